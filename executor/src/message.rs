@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use swarm_protocol::{Ending, Hash, Limits, codec};
+use swarm_protocol::{Argument, Ending, EnvName, EnvValue, Hash, Limits, codec};
 
 use crate::codegen::Codegen;
 
@@ -50,9 +50,9 @@ pub struct Program {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Task {
     /// Arguments; the first is the program's name.
-    pub args: Vec<String>,
+    pub args: Vec<Argument>,
     /// The whole environment: names and values.
-    pub env: Vec<(String, String)>,
+    pub env: Vec<(EnvName, EnvValue)>,
     /// Standard input.
     pub stdin: Input,
     /// The folder that the guest sees as `/in`, read-only. It must not change meanwhile.

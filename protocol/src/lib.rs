@@ -28,14 +28,15 @@ pub use questions::reasons;
 pub use shards::{recorded_in, shard_key};
 pub use swarm::{HEARTBEAT, LINK_SILENCE_MAX, LINKS_FULL_MAX, placement};
 pub use types::{
-    ANY_COMMAND, Attribute, Axis, BadCommand, BadLabel, BadLabels, BadName, BadOutputs, BadRecord, COMMAND_LABEL,
-    CONDITIONS_MAX, Comparison, Condition, Content, Edge, Elements, Ending, Epoch, FOLDER_LABEL, GENERATIONS_MAX,
-    GROWTH, Grown, Hash, Here, INLINE_BYTES_MAX, Input, InputSource, InvalidSpec, Item, JOB_SPEC_BYTES_MAX, JobId,
-    JobOptions, JobSource, JobSpec, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX, LeaseId,
-    Limits, MORE, NETWORK_LABEL, NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX, NodeId, NodeRecord, NotGrown, OUTPUTS_MAX,
-    Outcome, OutputFile, OutputSpec, PRIORITIES, PROTOCOL, ParseIdError, RESOURCE_LABEL, Range, Resources, Retry,
-    RetryOn, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX, STAGE_TASKS_MAX, STAGES_MAX, SameNeed, ShardId, SharedRecord,
-    SignedJob, StageOptions, StageSpec, Stdin, Strategy, Table, Test, Time, Took, TopClaim, TreeFile, Unmet,
-    ValueCount, VerifyError, Where, Write, check_command, check_label, check_output, check_outputs, codec, is_inside,
-    lattice, limits, modules, size_in_words, time_in_words, wait_reports,
+    ANY_COMMAND, Argument, Attribute, Axis, BadCommand, BadLabel, BadLabels, BadName, BadOutputs, BadRecord,
+    COMMAND_LABEL, CONDITIONS_MAX, CommandName, Comparison, Condition, Content, Edge, Elements, Ending, EnvName,
+    EnvValue, Epoch, FOLDER_LABEL, GENERATIONS_MAX, GROWTH, Grown, Hash, Here, INLINE_BYTES_MAX, Input, InputSource,
+    InvalidPath, InvalidProcessText, InvalidSpec, Item, JOB_SPEC_BYTES_MAX, JobId, JobOptions, JobSource, JobSpec,
+    KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX, LeaseId, Limits, MORE, NETWORK_LABEL,
+    NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX, NodeId, NodeRecord, NotGrown, OUTPUTS_MAX, Outcome, OutputFile,
+    OutputSpec, PRIORITIES, PROTOCOL, ParseIdError, RELATIVE_PATH_BYTES_MAX, RESOURCE_LABEL, Range, RelativePath,
+    Resources, Retry, RetryOn, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX, STAGE_TASKS_MAX, STAGES_MAX, SameNeed, ShardId,
+    SharedRecord, SignedJob, StageOptions, StageSpec, Stdin, Strategy, Table, Test, Time, Took, TopClaim, TreeFile,
+    Unmet, ValueCount, VerifyError, Where, Write, check_command, check_label, check_output, check_outputs, codec,
+    is_inside, lattice, limits, modules, size_in_words, time_in_words, wait_reports,
 };

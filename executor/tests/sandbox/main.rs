@@ -106,8 +106,8 @@ impl<'a> Run<'a> {
             reserve_bytes: self.reserve_bytes,
         };
         let task = Task {
-            args: [self.guest].iter().chain(self.args).map(|&arg| arg.to_owned()).collect(),
-            env: self.env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            args: [self.guest].iter().chain(self.args).map(|arg| arg.parse().unwrap()).collect(),
+            env: self.env.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect(),
             stdin: Input::Text(self.stdin.into()),
             in_dir: self.in_dir.map(Path::to_owned),
             out_dir: self.out_dir.map(Path::to_owned),

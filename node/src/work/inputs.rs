@@ -1,7 +1,7 @@
 //! Inputs: what guests see under `/in`.
 //!
 //! Always true:
-//! - paths come from jobs, which are not trusted: none leads out of its directory;
+//! - paths come from jobs, which are not trusted: each is a [`RelativePath`], so none leads out of its directory;
 //! - a file is a hard link to its blob: nothing is copied, and no guest can write to it;
 //! - a worker can read only the inputs of its own tasks, which are linked below its own folder;
 //! - a directory is removed when the last task that uses it has ended.
@@ -10,17 +10,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use swarm_protocol::{Hash, Here, Input, InputSource, Item, size_in_words};
+use swarm_protocol::{Hash, Here, Input, InputSource, InvalidPath, Item, RelativePath, size_in_words};
 use swarm_store::{BlobError, Blobs};
 
 use crate::common::scratch::{Scratch, remove_tree};
 use crate::jobfile::STDIN_BYTES_MAX;
-
-/// The longest path of an input or output, in bytes: below what systems allow (4096), with room for where it is put.
-const PATH_BYTES_MAX: usize = 2048;
 
 /// Where a command finds its inputs.
 pub(super) const IN: &str = "/in";
@@ -31,8 +28,8 @@ const OWN_PATHS: &str = ".";
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InputError {
     /// A path that is empty, absolute, or has `.`, `..` or NUL in it.
-    #[error("{0:?} is not a plain path below a directory")]
-    Path(String),
+    #[error(transparent)]
+    Path(#[from] InvalidPath),
     /// Two inputs, or two tasks of an earlier stage, with one name.
     #[error("two inputs are named {0:?}")]
     Twice(PathBuf),
@@ -50,11 +47,17 @@ pub(super) enum InputError {
     LongStdin,
 }
 
+impl InputError {
+    fn placing(path: &RelativePath, source: io::Error) -> Self {
+        Self::Place { path: path.as_path().to_owned(), source }
+    }
+}
+
 /// One file under `/in`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Link {
     /// Where, relative to `/in`.
-    pub(super) path: PathBuf,
+    pub(super) path: RelativePath,
     /// Its bytes.
     pub(super) source: Source,
 }
@@ -102,7 +105,7 @@ impl InDir {
     /// The files of an input joined, in the order of the numbers that are their names; empty if there are none.
     pub(super) fn joined(&self, input: &str) -> Result<Vec<u8>, InputError> {
         let Some(dir) = self.path() else { return Ok(Vec::new()) };
-        let folder = dir.join(plain_path(input)?);
+        let folder = dir.join(input.parse::<RelativePath>()?);
         let failed = |source| InputError::Read { path: input.to_owned(), source };
         let mut files = match fs::read_dir(&folder) {
             Ok(files) => files.map(|file| Ok(file?.file_name())).collect::<io::Result<Vec<_>>>().map_err(failed)?,
@@ -191,16 +194,16 @@ fn place_all(dir: &Path, links: &[Link], blobs: &Blobs) -> Result<(), InputError
 }
 
 /// The paths of an item's files: in a folder by their names, and in `.` by the user's own paths.
-fn places_of(input: &str, item: &Item) -> Result<Vec<PathBuf>, InputError> {
+fn places_of(input: &str, item: &Item) -> Result<Vec<RelativePath>, InvalidPath> {
     let below = |path: &str| match input {
-        OWN_PATHS => plain_path(path.trim_start_matches("./").trim_start_matches('/')),
-        _ => plain_path(&format!("{}/{path}", input.trim_end_matches('/'))),
+        OWN_PATHS => path.trim_start_matches("./").trim_start_matches('/').parse(),
+        _ => format!("{}/{path}", input.trim_end_matches('/')).parse(),
     };
     match &*item.files {
         // A text has no path.
         [] if input == OWN_PATHS => item.file.iter().map(|_| below(&item.text)).collect(),
         [] if input.ends_with('/') => Ok(vec![below(item.text.rsplit('/').next().unwrap_or_default())?]),
-        [] => Ok(vec![plain_path(input)?]),
+        [] => Ok(vec![input.parse()?]),
         files => files.iter().map(|file| below(&file.path)).collect(),
     }
 }
@@ -218,7 +221,7 @@ pub(super) fn put_here(
         for input in inputs.iter().filter(|input| input.here == wanted) {
             let paths = match &input.source {
                 InputSource::Item => places_of(&input.path, item)?,
-                _ => files_below(from, plain_path(&input.path)?),
+                _ => files_below(from, input.path.parse()?)?,
             };
             for path in paths {
                 let place = make_room(to, &path)?;
@@ -229,8 +232,8 @@ pub(super) fn put_here(
                 let made = done.and_then(|()| fs::symlink_metadata(&place)?.modified());
                 match made {
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                    Err(source) => return Err(InputError::Place { path, source }),
-                    Ok(made) => drop(put.insert(path, made)),
+                    Err(source) => return Err(InputError::placing(&path, source)),
+                    Ok(made) => drop(put.insert(path.as_path().to_owned(), made)),
                 }
             }
         }
@@ -239,11 +242,13 @@ pub(super) fn put_here(
 }
 
 /// A file, or all files of a folder.
-fn files_below(dir: &Path, path: PathBuf) -> Vec<PathBuf> {
-    match fs::read_dir(dir.join(&path)) {
-        Ok(entries) => entries.flatten().flat_map(|entry| files_below(dir, path.join(entry.file_name()))).collect(),
-        Err(_) => vec![path],
+fn files_below(dir: &Path, path: RelativePath) -> Result<Vec<RelativePath>, InvalidPath> {
+    let Ok(entries) = fs::read_dir(dir.join(&path)) else { return Ok(vec![path]) };
+    let mut files = Vec::new();
+    for entry in entries.flatten() {
+        files.extend(files_below(dir, path.join(&entry.file_name().to_string_lossy())?)?);
     }
+    Ok(files)
 }
 
 fn copy(file: &Path, place: &Path) -> io::Result<()> {
@@ -269,31 +274,31 @@ fn place_item(dir: &Path, input: &str, item: &Item, blobs: &Blobs) -> Result<(),
     })
 }
 
-fn write(dir: &Path, path: &Path, bytes: &[u8]) -> Result<(), InputError> {
-    let failed = |source| InputError::Place { path: path.to_owned(), source };
+fn write(dir: &Path, path: &RelativePath, bytes: &[u8]) -> Result<(), InputError> {
+    let failed = |source| InputError::placing(path, source);
     let place = make_room(dir, path)?;
     let mut file = fs::File::create_new(place).map_err(failed)?;
     io::Write::write_all(&mut file, bytes).map_err(failed)
 }
 
-pub(super) fn link(dir: &Path, path: &Path, blob: &Path) -> Result<(), InputError> {
+pub(super) fn link(dir: &Path, path: &RelativePath, blob: &Path) -> Result<(), InputError> {
     let place = make_room(dir, path)?;
     match fs::hard_link(blob, &place) {
         Ok(()) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(InputError::Twice(path.to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(InputError::Twice(path.as_path().to_owned())),
         // The blob is on another file system, or has the most links that this one allows.
         Err(_) => match fs::copy(blob, &place) {
             Ok(_) => Ok(()),
-            Err(source) => Err(InputError::Place { path: path.to_owned(), source }),
+            Err(source) => Err(InputError::placing(path, source)),
         },
     }
 }
 
 /// Makes the directories above a file.
-fn make_room(dir: &Path, path: &Path) -> Result<PathBuf, InputError> {
+fn make_room(dir: &Path, path: &RelativePath) -> Result<PathBuf, InputError> {
     let place = dir.join(path);
     let parent = place.parent().expect("a plain path has a parent below `dir`");
-    fs::create_dir_all(parent).map_err(|source| InputError::Place { path: path.to_owned(), source })?;
+    fs::create_dir_all(parent).map_err(|source| InputError::placing(path, source))?;
     Ok(place)
 }
 
@@ -304,33 +309,4 @@ pub(super) fn empty(dir: &Path) -> io::Result<()> {
         _ => {}
     }
     fs::create_dir_all(dir)
-}
-
-/// An untrusted path, if it stays below its directory.
-pub(super) fn plain_path(path: &str) -> Result<PathBuf, InputError> {
-    let plain = |part: &str| !part.is_empty() && part != "." && part != ".." && !part.contains('\0');
-    let short = path.len() <= PATH_BYTES_MAX;
-    let parsed = PathBuf::from(path);
-    let normal = || parsed.components().all(|part| matches!(part, Component::Normal(_)));
-    if short && path.split('/').all(plain) && normal() { Ok(parsed) } else { Err(InputError::Path(cut(path))) }
-}
-
-/// The beginning of a text, enough to recognise it.
-fn cut(text: &str) -> String {
-    text.chars().take(200).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_that_lead_out_are_refused() {
-        for path in ["", "/", "/etc/passwd", "..", "a/../b", "a//b", "./a", "a/", "a\0b", &"x".repeat(5000)] {
-            assert!(plain_path(path).is_err(), "{path:?}");
-        }
-        for path in ["a", "a/b.c", "..a", "a b/ü"] {
-            assert_eq!(plain_path(path).unwrap(), Path::new(path));
-        }
-    }
 }

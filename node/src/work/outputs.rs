@@ -15,7 +15,10 @@ use rustix::fs::CWD;
 use rustix::io::Errno;
 
 use swarm_protocol::limits::FILE_PATH_BYTES_MAX;
-use swarm_protocol::{BadOutputs, Ending, OUTPUTS_MAX, OutputFile, OutputSpec, check_outputs, size_in_words as size};
+use swarm_protocol::{
+    BadOutputs, Ending, InvalidPath, OUTPUTS_MAX, OutputFile, OutputSpec, RelativePath, check_outputs,
+    size_in_words as size,
+};
 use swarm_store::{BlobError, Blobs};
 
 use crate::common::scratch::{names_in, open_in};
@@ -31,21 +34,38 @@ pub(super) enum OutputError {
     Keep(#[from] BlobError),
 }
 
-/// Refuses outputs whose names are not possible on every system. The node that accepted the job checked them, too, but may have been more
-/// lenient.
-pub(super) fn check(declared: &[OutputSpec]) -> Result<(), BadOutputs> {
-    check_outputs(declared.iter().map(|output| output.path.as_str()))
+/// Why the declared outputs have no valid names for one task.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidOutputName {
+    #[error("the name of an output cannot be rendered")]
+    Render(#[from] RenderError),
+    #[error(transparent)]
+    NotPortable(#[from] BadOutputs),
+    #[error(transparent)]
+    Path(#[from] InvalidPath),
 }
 
-/// The declared outputs by the names that they have for one task.
-pub(super) fn named(declared: &[OutputSpec], names: &Names) -> Result<Vec<OutputSpec>, RenderError> {
-    let named = |output: &OutputSpec| Ok(OutputSpec { path: output_path(&output.path, names)?, ..output.clone() });
-    declared.iter().map(named).collect()
+/// A declared output, with the validated name that it has for one task.
+pub(super) struct DeclaredOutput {
+    path: RelativePath,
+    pub(super) required: bool,
+    bytes_max: Option<u64>,
+}
+
+/// Renders the names of the declared outputs for one task, and refuses those that are not possible on every system.
+pub(super) fn named(declared: &[OutputSpec], names: &Names) -> Result<Vec<DeclaredOutput>, InvalidOutputName> {
+    let paths: Vec<String> =
+        declared.iter().map(|output| output_path(&output.path, names)).collect::<Result<_, _>>()?;
+    check_outputs(paths.iter().map(String::as_str))?;
+    let validated = |(output, path): (&OutputSpec, &String)| {
+        Ok(DeclaredOutput { path: path.parse()?, required: output.required, bytes_max: output.bytes_max })
+    };
+    declared.iter().zip(&paths).map(validated).collect()
 }
 
 /// Creates the folders of the declared files.
-pub(super) fn make_folders(dir: &Path, declared: &[OutputSpec]) -> io::Result<()> {
-    let folders = declared.iter().filter_map(|output| output.path.rsplit_once('/'));
+pub(super) fn make_folders(dir: &Path, declared: &[DeclaredOutput]) -> io::Result<()> {
+    let folders = declared.iter().filter_map(|output| output.path.as_str().rsplit_once('/'));
     let mut folders = folders.filter(|(folder, _)| !is_pattern(folder));
     folders.try_for_each(|(folder, _)| fs::create_dir_all(dir.join(folder)))
 }
@@ -55,7 +75,7 @@ pub(super) fn make_folders(dir: &Path, declared: &[OutputSpec]) -> io::Result<()
 /// the directory, with their times: an unchanged one is not an output, unless it is declared by its own path.
 pub(super) fn collect(
     dir: &Path,
-    declared: &[OutputSpec],
+    declared: &[DeclaredOutput],
     here: &BTreeMap<PathBuf, SystemTime>,
     bytes_max: u64,
     blobs: &Blobs,
@@ -69,9 +89,10 @@ pub(super) fn collect(
         all.sort_unstable();
         all
     });
-    for OutputSpec { path, required, bytes_max: max } in declared {
+    for DeclaredOutput { path, required, bytes_max: max } in declared {
+        let path = path.as_str();
         let files = match look(&dir, path)? {
-            Found::File(_, len) => vec![(path.clone(), len)],
+            Found::File(_, len) => vec![(path.to_owned(), len)],
             Found::Other(what) => {
                 return Ok(Err(Ending::Trapped(format!("declared output `{path}` is {what}, not a file"))));
             }
@@ -220,6 +241,10 @@ mod tests {
 
     use super::*;
 
+    fn required(path: &str) -> DeclaredOutput {
+        DeclaredOutput { path: path.parse().unwrap(), required: true, bytes_max: None }
+    }
+
     #[test]
     fn a_link_that_takes_the_place_of_the_folder_gives_nothing_away() {
         let dir = tempfile::tempdir().unwrap();
@@ -228,7 +253,7 @@ mod tests {
         fs::write(secrets.join("key"), "secret").unwrap();
         symlink(&secrets, &out).unwrap();
         let blobs = Blobs::open(&dir.path().join("blobs")).unwrap();
-        let kept = collect(&out, &[OutputSpec::required("key")], &BTreeMap::new(), 100, &blobs);
+        let kept = collect(&out, &[required("key")], &BTreeMap::new(), 100, &blobs);
         assert!(matches!(kept, Err(OutputError::Look { .. })), "{kept:?}");
     }
 
@@ -238,9 +263,7 @@ mod tests {
         assert!(Command::new("mkfifo").arg(dir.path().join("a")).status().unwrap().success());
         let blobs = Blobs::open(&dir.path().join("blobs")).unwrap();
         let (done, ended) = channel();
-        thread::spawn(move || {
-            done.send(collect(dir.path(), &[OutputSpec::required("a")], &BTreeMap::new(), 100, &blobs))
-        });
+        thread::spawn(move || done.send(collect(dir.path(), &[required("a")], &BTreeMap::new(), 100, &blobs)));
         let kept =
             ended.recv_timeout(Duration::from_secs(20)).expect("it waits for the other end of the pipe").unwrap();
         assert_eq!(kept, Err(Ending::Trapped("declared output `a` is a device, pipe or socket, not a file".into())));

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use parking_lot::Mutex;
+use swarm_protocol::{EnvName, EnvValue};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 
 use super::batch::Batch;
@@ -88,6 +89,12 @@ pub(super) struct Share {
 impl Share {
     pub(super) fn bytes(&self) -> u64 {
         self.memory.lock().num_permits() as u64 * MIB
+    }
+
+    /// The variables that tell a command which things it has.
+    pub(super) fn variables(&self) -> io::Result<Vec<(EnvName, EnvValue)>> {
+        let of_things: Result<Vec<_>, _> = self.things.iter().map(Held::variables).collect();
+        Ok(of_things.map_err(io::Error::other)?.concat())
     }
 
     /// Tries to reserve this many more bytes. Returns whether they were free.

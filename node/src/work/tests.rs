@@ -10,8 +10,8 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, pr
 use swarm_protocol::lattice::{End, Results, Span, TaskState};
 use swarm_protocol::{
     Axis, Batch, Content, Elements, Ending, Epoch, Event, Hash, Here, INLINE_BYTES_MAX, Input, InputSource, Item,
-    JobId, JobOptions, JobSpec, LeaseId, Limits, NodeId, Outcome, OutputFile, OutputSpec, Range, Retry, ShardId,
-    StageOptions, StageSpec, Stdin, TreeFile, codec,
+    JobId, JobOptions, JobSpec, LeaseId, Limits, NodeId, Outcome, OutputFile, OutputSpec, Range, Retry, SameNeed,
+    ShardId, StageOptions, StageSpec, Stdin, TreeFile, codec,
 };
 use swarm_store::Blobs;
 use tempfile::TempDir;
@@ -273,30 +273,76 @@ async fn what_cannot_be_started_is_rejected_with_the_reason() {
     let nothing = StageSpec { wasm: Hash::of(b"nothing"), ..node.stage("returns") };
     let text = StageSpec { wasm: node.blobs.put(b"#!/bin/sh\n").unwrap(), ..node.stage("returns") };
     let entry = StageSpec { entry: "main".into(), ..node.stage("returns") };
-    let template = StageSpec { args: vec!["{{ nothing }}".into()], ..node.stage("returns") };
     let file = InputSource::File { hash: node.blobs.put(b"x").unwrap(), len: 1 };
     let escape = StageSpec { inputs: vec![input("../x", file.clone())], ..node.stage("returns") };
     let twice = StageSpec { inputs: vec![input("x", file.clone()), input("x", file)], ..node.stage("returns") };
+    for (stage, reason) in [
+        (nothing, "not here"),
+        (text, "this is not a WebAssembly module"),
+        (entry, "the module does not export a function `main`"),
+        (escape, "\"../x\" is not a plain path"),
+        (twice, "two inputs are named \"x\""),
+    ] {
+        let outcomes = node.run(stage).await;
+        assert_eq!(outcomes.len(), 1);
+        assert!(rejection(&outcomes[0].1).starts_with(reason), "{:?}", outcomes[0].1);
+    }
+}
+
+#[tokio::test]
+async fn a_task_that_no_node_could_start_fails_with_the_reason() {
+    let mut node = TestNode::start();
+    let template = StageSpec { args: vec!["{{ nothing }}".into()], ..node.stage("returns") };
+    let variable = StageSpec { env: vec![("A=B".into(), "c".into())], ..node.stage("returns") };
     let output = StageSpec { outputs: outputs(&["/etc/passwd"]), ..node.stage("returns") };
     let clash = StageSpec { outputs: outputs(&["a", "A"]), ..node.stage("returns") };
     let many: Vec<String> = (0..1001).map(|number| format!("{number}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     let many = StageSpec { outputs: outputs(&many), ..node.stage("returns") };
     for (stage, reason) in [
-        (nothing, "not here"),
-        (text, "this is not a WebAssembly module"),
-        (entry, "the module does not export a function `main`"),
         (template, "an argument or variable cannot be rendered: "),
-        (escape, "\"../x\" is not a plain path"),
-        (twice, "two inputs are named \"x\""),
+        (variable, "the variable \"A=B\" is invalid: its name contains `=`"),
         (output, "the output `/etc/passwd` must be relative"),
         (clash, "the outputs `a` and `A` differ in capitals only, and are one file on some systems"),
         (many, "a task declares 1001 outputs, and at most 1000 are possible"),
     ] {
         let outcomes = node.run(stage).await;
-        assert_eq!(outcomes.len(), 1);
-        assert!(rejection(&outcomes[0].1).starts_with(reason), "{:?}", outcomes[0].1);
+        assert!(failure(&outcomes[0].1).starts_with(reason), "{:?}", outcomes[0].1);
     }
+}
+
+#[tokio::test]
+async fn a_nul_in_an_item_adds_no_argument_or_variable_to_a_module() {
+    let mut node = TestNode::start();
+    let mut stage = node.for_each(&["plain", "x\0SWARM_JOB=forged"], node.stage("prints_args"));
+    let outcomes = node.run(stage.clone()).await;
+    assert_eq!(text(&outcomes[0].1), "only\0");
+    assert_eq!(failure(&outcomes[1].1), "the variable \"SWARM_ITEM\" is invalid: it contains a NUL byte");
+
+    stage.args = vec!["{{ item }}".into()];
+    let outcomes = node.run(stage).await;
+    assert_eq!(text(&outcomes[0].1), "only\0plain\0");
+    assert_eq!(failure(&outcomes[1].1), "argument 1 is invalid: it contains a NUL byte");
+}
+
+#[tokio::test]
+async fn an_item_that_makes_a_bad_path_fails_only_its_own_task() {
+    let mut node = TestNode::start();
+    let mut earlier = node.for_each(&["good", ".."], node.stage("returns"));
+    earlier.inputs = vec![input("items/", InputSource::Item)];
+    let outcomes = node.run(earlier.clone()).await;
+    assert_eq!(text(&outcomes[0].1), "");
+    assert_eq!(failure(&outcomes[1].1), "\"items/..\" is not a plain path below a directory");
+
+    // The same item names the output of an earlier task, which a later task needs.
+    node.leave(&[(0, b"a"), (1, b"b")]);
+    let part = InputSource::From { stage: 0, path: "part".into(), name: "{{ item }}".into() };
+    let mut later = StageSpec { needs: vec![0], inputs: vec![input("parts", part)], ..earlier.clone() };
+    later.options.needs_same = vec![SameNeed { stage: 0, names: vec!["index".into()] }];
+    let batch = node.batch(vec![earlier, later]);
+    let outcomes = node.run_batch(batch).await;
+    assert_eq!(text(&outcomes[0].1), "");
+    assert_eq!(failure(&outcomes[1].1), "\"parts/..\" is not a plain path below a directory");
 }
 
 #[tokio::test]
@@ -542,6 +588,13 @@ impl TestNode {
         }
     }
 
+    /// The stage with one task for each of these items.
+    pub(super) fn for_each(&self, items: &[&str], stage: StageSpec) -> StageSpec {
+        let items: Vec<_> = items.iter().copied().map(Item::text).collect();
+        let list = self.blobs.put(&codec::encode(&items)).unwrap();
+        StageSpec { count: items.len().try_into().unwrap(), elements: Elements::List(list), ..stage }
+    }
+
     /// What the swarm has recorded of every task of stage 0.
     fn leave(&self, parts: &[(u32, &[u8])]) {
         for (index, bytes) in parts {
@@ -610,6 +663,7 @@ impl TestNode {
             }
         }
         assert_eq!(known, count);
+        all.ranges.sort_by_key(|(range, _)| range.first);
         all.ranges
     }
 
@@ -704,6 +758,13 @@ fn text(outcome: &Outcome) -> &str {
 
 fn texts(outcomes: &[(Range, Outcome)]) -> Vec<&str> {
     outcomes.iter().map(|(_, outcome)| text(outcome)).collect()
+}
+
+pub(super) fn failure(outcome: &Outcome) -> &str {
+    match &outcome.ending {
+        Ending::Trapped(reason) => reason,
+        _ => panic!("{outcome:?}"),
+    }
 }
 
 fn rejection(outcome: &Outcome) -> &str {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use swarm_protocol::RESOURCE_LABEL;
+use swarm_protocol::{EnvName, EnvValue, InvalidProcessText, RESOURCE_LABEL};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The name of cards in job files.
@@ -98,12 +98,12 @@ impl Held {
     }
 
     /// The variables that name the things for the task. CUDA uses only the cards in its variable.
-    pub(super) fn variables(&self) -> Vec<(String, String)> {
+    pub(super) fn variables(&self) -> Result<Vec<(EnvName, EnvValue)>, InvalidProcessText> {
         let ids: Vec<_> = self.things.iter().map(|thing| thing.id.as_str()).collect();
         let own = format!("SWARM_RESOURCE_{}", self.name.to_ascii_uppercase().replace(['-', '.'], "_"));
         let cuda = ["CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"].map(str::to_owned);
         let cuda = cuda.into_iter().filter(|_| self.name == CARDS);
-        cuda.chain([own]).map(|name| (name, ids.join(","))).collect()
+        cuda.chain([own]).map(|name| Ok((name.try_into()?, ids.join(",").try_into()?))).collect()
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
         let machine = machine();
         let pool = Pool::of(cards(machine.path()));
         let (one, two) = (pool.take(CARDS, 1).await, pool.take(CARDS, 1).await);
-        let id = |held: &Held| held.variables()[0].1.clone();
+        let id = |held: &Held| held.variables().unwrap()[0].1.clone();
         assert_ne!(id(&one), id(&two));
         assert!(pool.take(CARDS, 1).now_or_never().is_none(), "it has to wait");
         let (freed, ()) = (id(&one), drop(one));

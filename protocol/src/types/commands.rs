@@ -4,6 +4,8 @@
 //!
 //! Elsewhere: which outcome of a command counts is `lattice`; running one is `node::work`.
 
+use core::str::FromStr;
+
 use crate::{
     Attribute, Comparison, Condition, LABEL_NAME_CHARS_MAX, LABELS_MAX, NodeRecord, StageSpec, Test, check_label,
 };
@@ -31,6 +33,25 @@ const MISSING_LABEL: &str = "missing-command.";
     max = LABEL_NAME_CHARS_MAX - COMMAND_LABEL.len()
 )]
 pub struct BadCommand(pub String);
+
+/// The name of a program that a job asks for. It is neither a path nor an option, so it is safe to look up and to execute.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommandName(String);
+
+impl CommandName {
+    /// The validated name.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for CommandName {
+    type Err = BadCommand;
+
+    fn from_str(name: &str) -> Result<Self, BadCommand> {
+        check_command(name).map(|()| Self(name.to_owned()))
+    }
+}
 
 /// Checks the name of a command.
 pub fn check_command(name: &str) -> Result<(), BadCommand> {

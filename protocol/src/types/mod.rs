@@ -15,7 +15,9 @@ mod node_set;
 mod options;
 mod outcome;
 mod outputs;
+mod process_text;
 mod record;
+mod relative_path;
 mod signing;
 mod spec;
 mod task_set;
@@ -26,7 +28,7 @@ pub mod wait_reports;
 mod write;
 
 pub use self::commands::{
-    ANY_COMMAND, BadCommand, COMMAND_LABEL, FOLDER_LABEL, NETWORK_LABEL, RESOURCE_LABEL, check_command,
+    ANY_COMMAND, BadCommand, COMMAND_LABEL, CommandName, FOLDER_LABEL, NETWORK_LABEL, RESOURCE_LABEL, check_command,
 };
 pub(crate) use self::demands::Needs;
 pub use self::demands::{Attribute, CONDITIONS_MAX, Comparison, Condition, Resources, Strategy, Test, Where};
@@ -43,9 +45,11 @@ pub use self::options::{
 };
 pub use self::outcome::{Content, Ending, INLINE_BYTES_MAX, Outcome, OutputFile, Took};
 pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputSpec, check_output, check_outputs};
+pub use self::process_text::{Argument, EnvName, EnvValue, InvalidProcessText};
 pub use self::record::{
     BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX, NodeRecord, SharedRecord,
 };
+pub use self::relative_path::{InvalidPath, RELATIVE_PATH_BYTES_MAX, RelativePath};
 pub(crate) use self::signing::{is_signed, sign};
 pub use self::spec::{
     Axis, Elements, Here, Input, InputSource, InvalidSpec, Item, JOB_SPEC_BYTES_MAX, JobSource, JobSpec, Limits,

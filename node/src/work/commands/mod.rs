@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use swarm_protocol::{COMMAND_LABEL, Ending, NETWORK_LABEL, Outcome};
+use swarm_protocol::{Argument, COMMAND_LABEL, CommandName, Ending, NETWORK_LABEL, Outcome};
 
 use super::batch::Batch;
 use super::metrics::TaskMetrics;
@@ -227,7 +227,9 @@ impl Program {
     }
 
     fn installed(name: &str) -> Option<Self> {
-        let path = INSTALLED.iter().map(|folder| Path::new(folder).join(name)).find(|path| path.is_file())?;
+        // A job's placement conditions name programs too, and a path there would probe this machine's files.
+        let name: CommandName = name.parse().ok()?;
+        let path = INSTALLED.iter().map(|folder| Path::new(folder).join(name.as_str())).find(|path| path.is_file())?;
         Some(Self { path, folders: Vec::new(), version: String::new() })
     }
 }
@@ -244,8 +246,8 @@ impl Offered {
     }
 
     /// A program of this name in a root folder.
-    pub(super) fn within(self, root: Arc<Root>, name: &str, network: bool) -> Self {
-        let program = Program { path: name.into(), ..self.program };
+    pub(super) fn within(self, root: Arc<Root>, name: &CommandName, network: bool) -> Self {
+        let program = Program { path: name.as_str().into(), ..self.program };
         Self { program, network, root: Some(root), ..self }
     }
 
@@ -261,12 +263,12 @@ impl Offered {
 
     /// Its answer to `--version`; empty if it has none.
     fn ask_version(&self) -> String {
-        let said = self.ask(&["--version".into()]).map_or_else(|_| String::new(), |(_, said)| said);
+        let said = self.ask(&[Argument::from_static("--version")]).map_or_else(|_| String::new(), |(_, said)| said);
         version_in(&said).unwrap_or_default().to_owned()
     }
 
     /// Runs it for a moment, and returns how it ended and what it printed.
-    fn ask(&self, args: &[String]) -> io::Result<(Ending, String)> {
+    fn ask(&self, args: &[Argument]) -> io::Result<(Ending, String)> {
         let folder = tempfile::tempdir()?;
         let folders = Folders::make(folder.path(), None, None)?;
         let printed = printed_files(folder.path())?;

@@ -10,6 +10,8 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
+use swarm_protocol::{EnvName, EnvValue};
+
 pub(in crate::work) struct Sandboxed {
     pub(super) command: Command,
     never: Infallible,
@@ -25,7 +27,7 @@ impl Sandboxed {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub(super) fn add_unseen(&mut self, _words: &[&str]) -> io::Result<()> {
+    pub(super) fn set_env(&mut self, _variables: &[(EnvName, EnvValue)]) -> io::Result<()> {
         match self.never {}
     }
 

@@ -19,6 +19,7 @@ use rustix::process::{
     pidfd_send_signal, prlimit, setsid, waitid,
 };
 use serde::Deserialize;
+use swarm_protocol::{EnvName, EnvValue};
 
 use super::group::Group;
 use super::{THREADS_MAX, keyring, usage};
@@ -67,13 +68,13 @@ impl Sandboxed {
         Ok(Self { command, info, gate })
     }
 
-    /// Adds arguments that other users of this machine cannot see in the process list.
+    /// Sets environment variables through bubblewrap's `--args`, which keeps them out of the process list.
     #[expect(unsafe_code, reason = "the standard library hands on no more than three files")]
-    pub(super) fn add_unseen(&mut self, words: &[&str]) -> io::Result<()> {
+    pub(super) fn set_env(&mut self, variables: &[(EnvName, EnvValue)]) -> io::Result<()> {
         let mut file = File::from(memfd_create("arguments", MemfdFlags::CLOEXEC)?);
-        for word in words {
-            file.write_all(word.as_bytes())?;
-            file.write_all(&[0])?;
+        for (name, value) in variables {
+            // NUL separates bubblewrap's options here. Neither type can hold one, so a value cannot add an option.
+            write!(file, "--setenv\0{}\0{}\0", name.as_str(), value.as_str())?;
         }
         file.rewind()?;
         let file = above(file)?;

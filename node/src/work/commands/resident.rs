@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use swarm_executor::{Finished, leave_abstract_sockets};
-use swarm_protocol::{Ending, Hash};
+use swarm_protocol::{Ending, EnvName, EnvValue, Hash};
 
 use super::attempt::{Attempt, Bounds, Sink};
 use super::processes::{Processes, Sandboxed, wait_for};
@@ -41,7 +41,7 @@ const ANSWER_BYTES_MAX: usize = 64;
 pub(in crate::work) struct Residents(Mutex<Vec<Resident>>);
 
 /// What a program is started with: a hash of its stage's settings, and the variables of its reserved things.
-pub(in crate::work) type StartedWith = (Hash, Vec<(String, String)>);
+pub(in crate::work) type StartedWith = (Hash, Vec<(EnvName, EnvValue)>);
 
 /// A program that stays, and its folders.
 pub(in crate::work) struct Resident {

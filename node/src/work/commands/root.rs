@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use swarm_protocol::Ending;
+use swarm_protocol::{Argument, Ending};
 
 use super::{Attempt, Bounds, Folders, Offered, PRINTED, printed_files};
 use crate::common::scratch::Scratch;
@@ -46,16 +46,12 @@ impl Root {
         let (folder, inputs) = (root.0.path(), root.0.path().join("in"));
         fs::create_dir(&inputs)?;
         let archive = lend(archive, &inputs)?;
-        let name = archive.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = archive.file_name().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)?;
+        let script = if is_root { UNPACK_ROOT } else { UNPACK };
+        let args = [Argument::from_static("-c"), Argument::from_static(script), name];
         let (folders, printed) = (Folders::make(folder, Some(inputs), None)?, printed_files(folder)?);
         let bounds = Bounds { run_max: UNPACK_MAX, has_room, ..Bounds::small(&folders).writing(ROOT_BYTES_MAX) };
-        let command = shell.command(
-            &folders,
-            &["-c".into(), if is_root { UNPACK_ROOT } else { UNPACK }.into(), name],
-            &[],
-            &[],
-            bounds.memory_bytes_max,
-        )?;
+        let command = shell.command(&folders, &args, &[], &[], bounds.memory_bytes_max)?;
         let ran = attempt.run(command, None, &printed, &bounds)?;
         match ran.ending {
             Ending::Exited(0) => Ok(root),

@@ -1,7 +1,8 @@
 //! The sandbox of a command: bubblewrap, which gives it namespaces of its own.
 //!
 //! Always true: a command sees `/usr` with its settings, its own inputs and folders, and no other file or process. It has no network,
-//! unless its task asks for one and the node's owner allows it. It does not see the node's environment.
+//! unless its task asks for one and the node's owner allows it. It does not see the node's environment. Text from a job reaches
+//! bubblewrap only as a variable's name or value, or after `--`; every mount is a path that this node or its owner chose.
 
 use std::env;
 use std::ffi::OsString;
@@ -13,7 +14,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use rustix::process::geteuid;
-use swarm_protocol::Ending;
+use swarm_protocol::{Argument, Ending, EnvName, EnvValue};
 
 use super::group::Group;
 use super::processes::Sandboxed;
@@ -222,8 +223,8 @@ impl Offered {
     pub(in crate::work) fn command(
         &self,
         Folders { inputs, outputs, temporary, tasks }: &Folders,
-        args: &[String],
-        variables: &[(String, String)],
+        args: &[Argument],
+        variables: &[(EnvName, EnvValue)],
         devices: &[&Path],
         memory_bytes: u64,
     ) -> io::Result<Sandboxed> {
@@ -280,9 +281,8 @@ impl Offered {
             command.args(["--chdir", "/out"]);
         }
         // For the program alone: bubblewrap itself obeys some, such as LD_PRELOAD.
-        let words: Vec<&str> = variables.iter().flat_map(|(name, value)| ["--setenv", name, value]).collect();
-        sandboxed.add_unseen(&words)?;
-        sandboxed.command.arg("--").arg(&program.path).args(args);
+        sandboxed.set_env(variables)?;
+        sandboxed.command.arg("--").arg(&program.path).args(args.iter().map(Argument::as_str));
         Ok(sandboxed)
     }
 }

@@ -18,7 +18,7 @@ use swarm_protocol::{
 
 use super::{AllowedCommand, OfferedCommands, try_sandbox, version_in};
 use crate::work::Things;
-use crate::work::tests::TestNode;
+use crate::work::tests::{TestNode, failure};
 
 /// A node that runs every program below `/usr`, also with its network; nothing, and why, where there is no sandbox.
 fn node() -> Option<TestNode> {
@@ -88,6 +88,63 @@ async fn a_command_finds_no_files_but_its_own() {
     let outcome = run(&mut node, shell("for dir in / /usr /dev /in; do touch $dir/x && echo $dir; done; true")).await;
     assert_eq!(text(&outcome.stdout), "");
     assert_eq!(run(&mut node, shell("touch /out/x /tmp/x /var/tmp/x x")).await.ending, Ending::Exited(0));
+}
+
+#[tokio::test]
+async fn a_nul_in_an_item_or_a_variable_adds_no_option_to_the_sandbox() {
+    let Some(mut node) = node() else { return };
+    let private = node.dir.path().to_str().unwrap().to_owned();
+    std::fs::write(node.dir.path().join("key"), "secret").unwrap();
+    let injection = ["x", "--ro-bind", &private, "/tmp/seen"].join("\0");
+    let reads_key = shell("cat /tmp/seen/key || echo nothing");
+
+    let outcomes = node.run(node.for_each(&["plain", &injection], reads_key.clone())).await;
+    assert_eq!(text(&outcomes[0].1.stdout), "nothing\n");
+    assert_eq!(failure(&outcomes[1].1), "the variable \"SWARM_ITEM\" is invalid: it contains a NUL byte");
+
+    // The template has only an escape sequence, so the NUL does not exist until it is rendered.
+    let template = format!("{{{{ {} }}}}", serde_json::to_string(&injection).unwrap());
+    let outcome = run(&mut node, StageSpec { env: vec![("X".into(), template)], ..reads_key }).await;
+    assert_eq!(failure(&outcome), "the variable \"X\" is invalid: it contains a NUL byte");
+}
+
+#[tokio::test]
+async fn text_that_looks_like_an_option_of_the_sandbox_reaches_the_command_unchanged() {
+    let Some(mut node) = node() else { return };
+    let mut stage = shell(r#"echo "$0 $* $SWARM_ITEM"; printenv -- --bind"#);
+    stage.args.extend(["--ro-bind", "/", "/tmp/seen", "--"].map(String::from));
+    stage.env = vec![("--bind".into(), "--share-net".into())];
+    let stage = node.for_each(&["--args"], stage);
+    let outcome = run(&mut node, stage).await;
+    assert_eq!(text(&outcome.stdout), "--ro-bind / /tmp/seen -- --args\n--share-net\n", "{outcome:?}");
+}
+
+#[test]
+fn a_path_is_not_looked_up_as_a_program() {
+    if try_sandbox().is_err() {
+        return;
+    }
+    let offered = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref());
+    assert!(offered.get("sh", false).is_some());
+    for path in ["/etc/passwd", "../../etc/passwd"] {
+        assert!(offered.get(path, false).is_none(), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn an_archive_writes_nothing_outside_its_folder() {
+    let Some(mut node) = node() else { return };
+    let outside = node.dir.path().join("outside");
+    std::fs::create_dir(&outside).unwrap();
+    // One entry has an absolute path, one leads up, and one lies behind a link.
+    let pack = r#"echo x > x && ln -s "$PWD/outside" link && tar -cf archive.tar link &&
+        for name in "$PWD/outside/x" ../../../outside/x link/x; do tar -P --transform "s|x|$name|" -rf archive.tar x; done"#;
+    assert!(Command::new("sh").args(["-c", pack]).current_dir(node.dir.path()).status().unwrap().success());
+    let mut stage = shell("true");
+    stage.options.unpack = Some(node.blobs.put(&std::fs::read(node.dir.path().join("archive.tar")).unwrap()).unwrap());
+    let outcome = run(&mut node, stage).await;
+    assert!(matches!(outcome.ending, Ending::Rejected(_)), "{outcome:?}");
+    assert_eq!(std::fs::read_dir(outside).unwrap().count(), 0);
 }
 
 #[tokio::test]

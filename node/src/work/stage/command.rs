@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_executor::{Finished, Input, Task};
-use swarm_protocol::{ANY_COMMAND, Ending, Event, Hash, Item, NodeId, Outcome, StageOptions, Where};
+use swarm_protocol::{ANY_COMMAND, Ending, EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Where};
 
 use super::fetching::Wanted;
 use super::running::{Files, Unstarted};
@@ -59,7 +59,7 @@ impl Stages {
         };
         let shell = self.commands.shell().ok_or_else(|| Unready::Command(ANY_COMMAND.to_owned()))?;
         let root = self.root((archive, true), &shell, from).await?;
-        Ok(shell.within(root, name, options.network).with(folders, unpacked))
+        Ok(shell.within(root, &name.parse()?, options.network).with(folders, unpacked))
     }
 
     async fn root(&self, archive: (Hash, bool), shell: &Offered, from: &[NodeId]) -> Result<Arc<Root>, Unready> {
@@ -179,7 +179,8 @@ impl Stage {
 
     /// An idle program that stays, or the folders of a new one.
     fn take_resident(&self, share: &Share) -> Result<Resident, Ending> {
-        let started_with = (self.program_name, share.things.iter().flat_map(Held::variables).collect());
+        let things = share.variables().map_err(|error| self.failed(&Unstarted::Command(error)))?;
+        let started_with = (self.program_name, things);
         if let Some(resident) = self.residents.take(&started_with) {
             return Ok(resident);
         }
@@ -242,7 +243,7 @@ impl Stage {
             return Err(io::Error::new(io::ErrorKind::NotFound, "its program was removed"));
         }
         let args = task.args.get(1..).unwrap_or_default(); // the first is the task's name
-        let things = share.things.iter().flat_map(Held::variables).collect();
+        let things = share.variables()?;
         let devices: Vec<_> = share.things.iter().flat_map(Held::devices).collect();
         offered.command(folders, args, &self.variables(things, task.env), &devices, self.memory_bytes())
     }
@@ -277,15 +278,15 @@ impl Stage {
     /// The variables of a command. The task's own come last and override the others. Without the first two, many programs start a thread
     /// for each processor, and slow down other tasks. The third one makes the output of Python appear at once, and the last one keeps its
     /// caches out of the outputs.
-    fn variables(&self, things: Vec<(String, String)>, own: Vec<(String, String)>) -> Vec<(String, String)> {
-        let slots = self.slots().to_string();
-        let ours = [
-            ("OMP_NUM_THREADS", &*slots),
-            ("OMP_THREAD_LIMIT", &*slots),
-            ("PYTHONUNBUFFERED", "1"),
-            ("PYTHONDONTWRITEBYTECODE", "1"),
+    fn variables(&self, things: Vec<(EnvName, EnvValue)>, own: Vec<(EnvName, EnvValue)>) -> Vec<(EnvName, EnvValue)> {
+        let defaults = [
+            ("OMP_NUM_THREADS", self.slots()),
+            ("OMP_THREAD_LIMIT", self.slots()),
+            ("PYTHONUNBUFFERED", 1),
+            ("PYTHONDONTWRITEBYTECODE", 1),
         ];
-        ours.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().chain(things).chain(own).collect()
+        let defaults = defaults.map(|(name, number)| (EnvName::from_static(name), EnvValue::from(number)));
+        defaults.into_iter().chain(things).chain(own).collect()
     }
 }
 

@@ -5,21 +5,32 @@
 //! Elsewhere: `work::inputs` makes the directory that a task sees.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use swarm_protocol::codec;
 use swarm_protocol::lattice::{End, Span};
 use swarm_protocol::{
-    Batch, Content, Edge, Hash, InputSource, Item, NodeId, Outcome, Range, ShardId, StageSpec, Stdin, TreeFile,
+    Batch, Content, Edge, Hash, InputSource, InvalidPath, Item, NodeId, Outcome, Range, RelativePath, ShardId,
+    StageSpec, Stdin, TreeFile,
 };
 
 use super::fetching::{AT_ONCE, Wanted};
 use super::{Stage, Stages, Unready};
 use crate::common::blocking;
 use crate::core::earlier::{EARLIER_BYTES_MAX, Earlier, substitute};
-use crate::jobfile::{ALL_IN_ONE, FROM_FILES_MAX, Params, STDOUT, is_declared, names, output_path, render};
-use crate::work::inputs::{Inputs, Link, Source, plain_path};
+use crate::jobfile::{
+    ALL_IN_ONE, FROM_FILES_MAX, Names, Params, RenderError, STDOUT, is_declared, names, output_path, render,
+};
+use crate::work::inputs::{Inputs, Link, Source};
+
+/// Why an output of an earlier stage has no valid name as an input. The name depends on the earlier task's item.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(in crate::work) enum InvalidInputName {
+    #[error("a name of its inputs cannot be rendered")]
+    Render(#[from] RenderError),
+    #[error(transparent)]
+    Path(#[from] InvalidPath),
+}
 
 /// One output of an earlier stage, and where it goes.
 #[derive(Clone, Copy)]
@@ -28,7 +39,23 @@ struct Output<'a> {
     path: &'a str,
     /// A template, evaluated with the earlier task's names.
     name: &'a str,
-    below: &'a Path,
+    below: &'a RelativePath,
+}
+
+impl Output<'_> {
+    /// The files that one task of the earlier stage contributes.
+    fn links(self, stage: &StageSpec, outcome: &Outcome, names: &Names) -> Result<Vec<Link>, InvalidInputName> {
+        let place = match self.name {
+            ALL_IN_ONE => self.below.clone(),
+            name => self.below.join(&render(name, names)?)?,
+        };
+        let link = |(inner, source): (&str, Source)| {
+            let path = if inner.is_empty() { place.clone() } else { place.join(inner)? };
+            Ok(Link { path, source })
+        };
+        // The output may be missing if it is not required.
+        left(stage, outcome, &output_path(self.path, names)?).into_iter().map(link).collect()
+    }
 }
 
 impl Stages {
@@ -36,7 +63,7 @@ impl Stages {
         let (mut links, mut items, mut has_own) = (Vec::new(), Vec::new(), false);
         let mut wanted = Wanted::default();
         for input in &stage.inputs {
-            let place = || plain_path(&input.path);
+            let place = || input.path.parse::<RelativePath>();
             match &input.source {
                 InputSource::File { hash, .. } => links.push(Link { path: place()?, source: Source::Blob(*hash) }),
                 InputSource::Tree(hash) => links.extend(self.tree(&place()?, *hash, &batch.sources).await?),
@@ -62,10 +89,9 @@ impl Stages {
         Ok(blocking(move || Inputs::new(links, items, has_own, &blobs, &in_dir)).await?)
     }
 
-    async fn tree(&self, below: &Path, list: Hash, from: &[NodeId]) -> Result<Vec<Link>, Unready> {
+    async fn tree(&self, below: &RelativePath, list: Hash, from: &[NodeId]) -> Result<Vec<Link>, Unready> {
         let files: Vec<TreeFile> = self.list(list, from).await?;
-        let link =
-            |file: TreeFile| Ok(Link { path: below.join(plain_path(&file.path)?), source: Source::Blob(file.hash) });
+        let link = |file: TreeFile| Ok(Link { path: below.join(&file.path)?, source: Source::Blob(file.hash) });
         files.into_iter().map(link).collect()
     }
 
@@ -77,7 +103,7 @@ impl Stages {
         tasks: &[Range],
         wanted: &mut Wanted,
     ) -> Result<Vec<Link>, Unready> {
-        let Output { stage: position, path: output, name, below } = source;
+        let Output { stage: position, path: output, .. } = source;
         let stage = batch.spec.stages.get(usize::from(position)).ok_or(Unready::NoStage(position))?;
         let whole = Range { first: 0, count: stage.count };
         let tasks: Vec<Range> = tasks.iter().filter_map(|range| range.within(whole)).collect();
@@ -96,17 +122,11 @@ impl Stages {
             for index in done.indexes() {
                 let item = items.as_ref().and_then(|items| items.get(index as usize));
                 let names = names(stage, index, item).with_params(&params);
-                let place = match name {
-                    ALL_IN_ONE => below.to_owned(),
-                    name => below.join(plain_path(&render(name, &names)?)?),
-                };
-                // The output may be missing if it is not required.
-                for (inner, source) in left(stage, results.outcome(), &output_path(output, &names)?) {
-                    if let Source::Blob(hash) = source {
+                for link in source.links(stage, results.outcome(), &names)? {
+                    if let Source::Blob(hash) = link.source {
                         wanted.add(hash, &holders);
                     }
-                    let path = if inner.is_empty() { place.clone() } else { place.join(plain_path(inner)?) };
-                    links.push(Link { path, source });
+                    links.push(link);
                 }
             }
         }
@@ -152,16 +172,21 @@ impl Stages {
     pub(super) async fn fetch_own(&self, stage: &Stage, batch: &Batch) -> Result<(), Unready> {
         let spec = stage.spec();
         let edges = Edge::of(&batch.spec, spec);
-        let mut own: BTreeMap<u32, Vec<Link>> = BTreeMap::new();
+        let mut own: BTreeMap<u32, Result<Vec<Link>, InvalidInputName>> = BTreeMap::new();
         let mut wanted = Wanted::default();
         for input in &spec.inputs {
             let InputSource::From { stage: earlier, path, name } = &input.source else { continue };
             let Some(edge) = edges.iter().find(|edge| edge.stage == *earlier) else { continue };
-            let below = plain_path(&input.path)?;
+            let below = input.path.parse()?;
             for task in batch.tasks.iter().flat_map(|(range, _)| range.indexes()) {
                 let source = Output { stage: *earlier, path, name, below: &below };
-                let links = self.outputs_of(batch, source, &edge.needed(task), &mut wanted).await?;
-                own.entry(task).or_default().extend(links);
+                let entry = own.entry(task).or_insert_with(|| Ok(Vec::new()));
+                match self.outputs_of(batch, source, &edge.needed(task), &mut wanted).await {
+                    Ok(links) => entry.iter_mut().for_each(|known| known.extend_from_slice(&links)),
+                    // A bad name fails the task that needs it, not the whole batch.
+                    Err(Unready::InputName(error)) => *entry = Err(error),
+                    Err(error) => return Err(error),
+                }
             }
         }
         if own.is_empty() {

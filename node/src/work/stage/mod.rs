@@ -24,19 +24,20 @@ use parking_lot::Mutex;
 use swarm_executor::{Codegen, Program};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::{
-    Batch, Elements, Hash, Item, JobId, JobSpec, Limits, NodeId, NotGrown, Resources, StageOptions, StageSpec, Stdin,
-    Where, codec, size_in_words,
+    BadCommand, Batch, Elements, Hash, InvalidPath, Item, JobId, JobSpec, Limits, NodeId, NotGrown, Resources,
+    StageOptions, StageSpec, Stdin, Where, codec, size_in_words,
 };
 use swarm_store::{BlobError, Blobs};
 
 use self::code::{Code, CodeKey, Verdict};
 use self::fetching::Wanted;
+use self::files::InvalidInputName;
 pub(super) use self::running::{Files, Unstarted};
 use crate::common::board::TaskKey;
 use crate::common::scratch::Scratch;
 use crate::common::words;
 use crate::common::{blocking, causes};
-use crate::jobfile::{FROM_FILES_MAX, Params, RenderError};
+use crate::jobfile::{FROM_FILES_MAX, Params};
 use crate::work::Sources;
 use crate::work::cache::Cache;
 use crate::work::commands::{Offered, OfferedCommands, Residents, Root};
@@ -98,8 +99,12 @@ pub(super) enum Unready {
     List(#[from] DecodeError),
     #[error(transparent)]
     Input(#[from] InputError),
-    #[error("a name of its inputs cannot be rendered")]
-    Render(#[from] RenderError),
+    #[error(transparent)]
+    InputName(#[from] InvalidInputName),
+    #[error(transparent)]
+    Path(#[from] InvalidPath),
+    #[error(transparent)]
+    CommandName(#[from] BadCommand),
     #[error("`{stage}` has {count} tasks, more than the {FROM_FILES_MAX} that an input may take files from")]
     TooManyFiles { stage: String, count: u32 },
     #[error("the items that were handed over do not make a valid job")]
@@ -194,7 +199,7 @@ pub(super) struct Stage {
     /// The shared inputs and code for each worker, below the folder that the worker can read.
     lent: Mutex<BTreeMap<PathBuf, Scratch>>,
     /// Outputs of earlier elements for single tasks of a batch that is about to run.
-    own: Mutex<BTreeMap<u32, Vec<Link>>>,
+    own: Mutex<BTreeMap<u32, Result<Vec<Link>, InvalidInputName>>>,
     blobs: Blobs,
     /// The folder of inputs for commands.
     in_dir: PathBuf,

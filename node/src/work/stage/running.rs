@@ -12,19 +12,20 @@ use std::time::{Duration, Instant, SystemTime};
 
 use swarm_executor::{Finished, Input, Program, Task};
 use swarm_protocol::{
-    BadOutputs, Content, Ending, Hash, INLINE_BYTES_MAX, InputSource, Item, Outcome, OutputSpec, Stdin, size_in_words,
+    Argument, Content, Ending, EnvName, EnvValue, Hash, INLINE_BYTES_MAX, InputSource, InvalidProcessText, Item,
+    Outcome, Stdin, size_in_words,
 };
 use swarm_store::{BlobError, NoRoom, is_full};
 use tempfile::TempPath;
 
-use super::files::is_printed;
+use super::files::{InvalidInputName, is_printed};
 use super::{Executable, ROOM_EVERY, ROOM_WAIT, Stage, note_disk};
 use crate::common::board::Part;
 use crate::common::causes;
 use crate::common::scratch::Scratch;
 use crate::jobfile::{ARGS_ENV_BYTES_MAX, Names, RenderError, STRING_BYTES_MAX, names, render};
 use crate::work::inputs::{self, InDir, InputError, Inputs, link};
-use crate::work::outputs::{self, OutputError};
+use crate::work::outputs::{self, DeclaredOutput, InvalidOutputName, OutputError};
 use crate::work::tasks::Taken;
 use crate::work::workers::{Place, lend, seen_from};
 
@@ -47,6 +48,10 @@ pub(in crate::work) enum Unstarted {
     OtherFile(String),
     #[error("an argument or variable cannot be rendered")]
     Render(#[from] RenderError),
+    #[error("argument {position} is invalid")]
+    Argument { position: usize, source: InvalidProcessText },
+    #[error("the variable {name:?} is invalid")]
+    Variable { name: String, source: InvalidProcessText },
     #[error("its standard input cannot be read")]
     Stdin(#[source] BlobError),
     #[error("pass its files to and from the worker")]
@@ -56,11 +61,28 @@ pub(in crate::work) enum Unstarted {
     #[error(transparent)]
     Output(#[from] OutputError),
     #[error(transparent)]
-    Names(#[from] BadOutputs),
+    InputName(#[from] InvalidInputName),
+    #[error(transparent)]
+    OutputName(#[from] InvalidOutputName),
     #[error("keep what it printed")]
     Printed(#[source] BlobError),
     #[error("run the command in its sandbox")]
     Command(#[source] io::Error),
+}
+
+impl Unstarted {
+    /// Whether the task's own text is the cause, so that it would fail in the same way on every node.
+    const fn is_invalid_task(&self) -> bool {
+        matches!(
+            self,
+            Self::Render(_)
+                | Self::Argument { .. }
+                | Self::Variable { .. }
+                | Self::InputName(_)
+                | Self::OutputName(_)
+                | Self::Input(InputError::Path(_) | InputError::Twice(_))
+        )
+    }
 }
 
 /// The files of a running task.
@@ -71,7 +93,7 @@ pub(in crate::work) struct Files {
     /// Inputs in that folder, and when each was put there.
     pub(super) here: BTreeMap<PathBuf, SystemTime>,
     /// The declared outputs, with their names for this task.
-    outputs: Vec<OutputSpec>,
+    outputs: Vec<DeclaredOutput>,
 }
 
 impl Stage {
@@ -116,7 +138,7 @@ impl Stage {
         let folder =
             Scratch::new("stage-", reads).map_err(|source| InputError::Place { path: reads.to_owned(), source })?;
         if let Executable::Module(code) = &self.executable {
-            link(folder.path(), CODE.as_ref(), &code.file)?;
+            link(folder.path(), &CODE.parse()?, &code.file)?;
         }
         self.inputs.lend(&self.blobs, &folder.path().join(SHARED))?;
         let path = folder.path().to_owned();
@@ -154,6 +176,8 @@ impl Stage {
             _ if self.blobs.has_failed() => Ending::Cancelled,
             // It is not the task's fault, and another node may have room.
             error if is_no_room(error) => Ending::Lost,
+            // A rejection would be retried on every node, and keep the stage's other tasks away from each (decision 0095).
+            error if error.is_invalid_task() => Ending::Trapped(causes(error)),
             error => Ending::Rejected(causes(error)),
         }
     }
@@ -169,7 +193,7 @@ impl Stage {
         let mut bytes_left = ARGS_ENV_BYTES_MAX;
         let args = self.arguments(&names, &mut bytes_left)?;
         let env = self.environment(task, &names, &seed, &mut bytes_left)?;
-        let own = self.own.lock().get(&task.index).cloned().unwrap_or_default();
+        let own = self.own.lock().get(&task.index).cloned().transpose()?.unwrap_or_default();
         let element = item.cloned().unwrap_or_else(|| Item::text(names.get("item").unwrap_or("")));
         let lent = (!self.runs_command()).then(|| self.lend(place.reads)).transpose()?;
         let in_dir = match (&self.inputs, lent) {
@@ -178,7 +202,6 @@ impl Stage {
         };
         let (stdin, stdin_file) = self.stdin(&names, item, &in_dir, place)?;
         let outputs = outputs::named(&spec.outputs, &names)?;
-        outputs::check(&outputs)?;
         let out_dir =
             (!outputs.is_empty()).then(|| Scratch::new("out-", place.dir)).transpose().map_err(Unstarted::Lend)?;
         let here = match (in_dir.path(), &out_dir) {
@@ -225,12 +248,15 @@ impl Stage {
         blake3::hash(&[self.job.as_bytes().as_slice(), &self.position.to_le_bytes(), &index.to_le_bytes()].concat())
     }
 
-    fn arguments(&self, names: &Names, bytes_left: &mut usize) -> Result<Vec<String>, RenderError> {
+    fn arguments(&self, names: &Names, bytes_left: &mut usize) -> Result<Vec<Argument>, Unstarted> {
         let mut args = vec![self.spec().name.clone()];
         for arg in &self.spec().args {
             args.push(render_within(bytes_left, arg, names)?);
         }
-        Ok(args)
+        let validated = |(position, text): (usize, String)| {
+            Argument::try_from(text).map_err(|source| Unstarted::Argument { position, source })
+        };
+        args.into_iter().enumerate().map(validated).collect()
     }
 
     fn environment(
@@ -239,7 +265,7 @@ impl Stage {
         names: &Names,
         seed: &blake3::Hash,
         bytes_left: &mut usize,
-    ) -> Result<Vec<(String, String)>, RenderError> {
+    ) -> Result<Vec<(EnvName, EnvValue)>, Unstarted> {
         let mut env = Vec::new();
         for (name, value) in &self.spec().env {
             env.push((name.clone(), render_within(bytes_left, value, names)?));
@@ -255,7 +281,7 @@ impl Stage {
             ("SWARM_SEED_HEX", seed.to_hex().to_string()),
         ];
         env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
-        Ok(env)
+        env.into_iter().map(|(name, value)| variable(&name, value)).collect()
     }
 
     fn stdin(
@@ -362,6 +388,12 @@ fn stdin_of(bytes: &[u8], place: Place<'_>) -> Result<(Input, Option<TempPath>),
     io::Write::write_all(&mut file, bytes).map_err(Unstarted::Lend)?;
     let file = file.into_temp_path();
     Ok((Input::File(seen_from(place.dir, &file)), Some(file)))
+}
+
+/// Validates a rendered variable.
+fn variable(name: &str, value: String) -> Result<(EnvName, EnvValue), Unstarted> {
+    let invalid = |source| Unstarted::Variable { name: name.to_owned(), source };
+    Ok((name.parse().map_err(invalid)?, value.try_into().map_err(invalid)?))
 }
 
 /// A seed that every language can read as a number, even with signed 32-bit integers.

@@ -1,0 +1,98 @@
+//! A validated path that stays inside the directory it is joined to.
+//!
+//! Always true: a [`RelativePath`] is not empty or absolute, and has no `.`, `..`, empty component or NUL. The check is lexical: code that
+//! joins one to a directory which an attacker can modify must still refuse to follow symbolic links.
+
+use core::fmt;
+use core::str::FromStr;
+use std::path::Path;
+
+use super::limits::PATH_PART_BYTES_MAX;
+
+/// Bytes of a relative path: half of Linux's `PATH_MAX`, which leaves room for the directory it is joined to.
+pub const RELATIVE_PATH_BYTES_MAX: usize = 2048;
+/// Characters of a rejected path that its error shows.
+const SHOWN_CHARS_MAX: usize = 200;
+
+/// A `/`-separated path that cannot lead out of a directory.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RelativePath(String);
+
+/// Why text is not a [`RelativePath`]. Each variant holds the beginning of the text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidPath {
+    /// It is absolute, or has a component that is not a file name.
+    #[error("{0:?} is not a plain path below a directory")]
+    NotPlain(String),
+    /// It, or one of its components, is too long.
+    #[error("the path {0:?} is over {RELATIVE_PATH_BYTES_MAX} bytes, or a part of it over {PATH_PART_BYTES_MAX}")]
+    TooLong(String),
+}
+
+impl RelativePath {
+    /// The validated text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The same as a path of the standard library.
+    pub fn as_path(&self) -> &Path {
+        Path::new(&self.0)
+    }
+
+    /// Appends untrusted text as further components.
+    pub fn join(&self, below: &str) -> Result<Self, InvalidPath> {
+        format!("{self}/{below}").parse()
+    }
+}
+
+impl FromStr for RelativePath {
+    type Err = InvalidPath;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPath> {
+        let shown = || text.chars().take(SHOWN_CHARS_MAX).collect();
+        if text.contains('\0') || text.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            return Err(InvalidPath::NotPlain(shown()));
+        }
+        if text.len() > RELATIVE_PATH_BYTES_MAX || text.split('/').any(|part| part.len() > PATH_PART_BYTES_MAX) {
+            return Err(InvalidPath::TooLong(shown()));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl AsRef<Path> for RelativePath {
+    fn as_ref(&self) -> &Path {
+        self.as_path()
+    }
+}
+
+impl fmt::Display for RelativePath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_that_lead_out_are_rejected() {
+        for path in ["", "/", "/etc/passwd", "..", "a/../b", "a//b", "./a", "a/", "a\0b", &"x".repeat(256)] {
+            assert!(path.parse::<RelativePath>().is_err(), "{path:?}");
+        }
+        for path in ["a", "a/b.c", "..a", "-a b/ü"] {
+            assert_eq!(path.parse::<RelativePath>().unwrap().as_str(), path);
+        }
+    }
+
+    #[test]
+    fn joining_validates_what_is_appended() {
+        let base: RelativePath = "a".parse().unwrap();
+        assert_eq!(base.join("b/c").unwrap().as_str(), "a/b/c");
+        for below in ["", "/etc", "../b"] {
+            assert!(base.join(below).is_err(), "{below:?}");
+        }
+    }
+}
