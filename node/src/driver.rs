@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::blobs::{Fetcher, JobBlobsError, Unfetched};
+use crate::blobs::{Fetcher, JobBlobsError};
 use crate::common::supervisor::Failure;
 use crate::core::clock::Clock;
 use crate::core::commands::Commands;
@@ -437,8 +437,7 @@ async fn read_facts(storage: Storage, shard: ShardId) -> Result<Event, ReadError
 
 /// Fetches the blobs that the core wants.
 async fn fetch_blobs(fetcher: Fetcher, fetch: Fetch) -> Result<Event, ReadError> {
-    let Fetch { number, wanted, from, for_guest } = fetch;
-    let fetcher = if for_guest { fetcher.for_guests() } else { fetcher };
+    let Fetch { number, wanted, from } = fetch;
     let complete = match wanted {
         WantedBlobs::Blobs(hashes) => fetcher.ensure(hashes, &from).await.map_err(JobBlobsError::from),
         WantedBlobs::JobBlobs(list) => fetcher.ensure_job(list, &from).await,
@@ -446,10 +445,7 @@ async fn fetch_blobs(fetcher: Fetcher, fetch: Fetch) -> Result<Event, ReadError>
     if let Err(error) = &complete {
         tracing::debug!(%error, "a fetch is not complete");
     }
-    Ok(match complete {
-        Err(JobBlobsError::Unfetched(Unfetched::Disk { .. })) if for_guest => Event::NoRoom { fetch: number },
-        complete => Event::Fetched { fetch: number, complete: complete.is_ok() },
-    })
+    Ok(Event::Fetched { fetch: number, complete: complete.is_ok() })
 }
 
 #[cfg(test)]

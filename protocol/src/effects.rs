@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admission::{Admission, Entry, Greeting, Invitation, NoEntry, Pass, Quota, Role, Roster};
+use crate::admission::{Admission, Entry, Greeting, Invitation, NoEntry, Pass, Roster};
 use crate::lattice::{End, Segment, Span};
 use crate::modules::SignedModule;
 use crate::{
@@ -58,8 +58,6 @@ pub enum Event {
         /// Whether every blob is on this node, synced.
         complete: bool,
     },
-    /// A fetch for a guest failed, because blobs of guests have filled their part of the disk.
-    NoRoom { fetch: u64 },
     /// Tasks of a batch from [`Effects::start`] have ended. A batch may cause several such events.
     Ended {
         lease: LeaseId,
@@ -254,8 +252,6 @@ pub struct Fetch {
     pub wanted: WantedBlobs,
     /// Nodes that may have it, the likeliest first.
     pub from: Vec<NodeId>,
-    /// Whether it is for a guest's job: then it may fill only a part of the disk.
-    pub for_guest: bool,
 }
 
 /// What a fetch is for.
@@ -278,8 +274,6 @@ pub struct Batch {
     pub tasks: Vec<(Range, u16)>,
     /// Nodes that hold the job's blobs, the likeliest first.
     pub sources: Vec<NodeId>,
-    /// Whether it is a guest's job: then its outputs may fill only a part of the disk.
-    pub for_guest: bool,
 }
 
 impl Batch {
@@ -348,12 +342,9 @@ pub enum Refusal {
         "machine `{name}` has version {version} of this program, and the job needs a later one on all machines: upgrade it first"
     )]
     Outdated { name: String, version: String },
-    /// This node is a guest that has reached a quota.
-    #[error(transparent)]
-    Quota(#[from] Quota),
-    /// This node is a guest or a helper.
-    #[error("this machine is only a {} in the swarm; type this on one of the swarm's own machines", .0.name())]
-    NoRight(Role),
+    /// This node is a volunteer.
+    #[error("this machine is a volunteer; run this command on a trusted machine of the swarm")]
+    Volunteer,
     /// The memory for jobs is full; sizes in MiB.
     #[error(
         "the job needs {needs} MiB of this node's memory, and {has} of {max} MiB for jobs are taken. Finished jobs are removed \

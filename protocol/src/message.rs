@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admission::{Quota, Roster};
+use crate::admission::Roster;
 use crate::lattice::{Counts, Segment};
 use crate::modules::SignedModule;
 use crate::wait_reports::{JobReport, ShardReport};
@@ -94,7 +94,7 @@ pub enum Message {
     AreDown(Vec<(NodeId, u64)>),
 
     // ---- the roster
-    /// Nodes that may be in the swarm, to be joined. Taken only from the swarm's own nodes.
+    /// Nodes that may be in the swarm, to be joined. Taken only from trusted nodes.
     Roster(Roster),
     /// Digest of the sender's roster.
     RosterDigest {
@@ -110,8 +110,6 @@ pub enum Message {
     Published(JobId),
     /// The job is synced here, and its blobs are on their way.
     Fetching(JobId),
-    /// The receiver is a guest, and the job is not kept, because of a quota.
-    OverQuota { job: JobId, quota: Quota },
     /// The sender has these jobs. A receiver that lacks one requests it; one that knows a stop which the sender does not know
     /// sends it.
     Jobs { jobs: Vec<KnownJob>, wants: Wants },

@@ -181,10 +181,6 @@ impl Node {
             Event::PublishModule { token, fact } => self.modules.on_publish_module(&mut self.cx, token, fact),
             Event::Ask { token, query } => self.questions.on_ask(&mut self.cx, &self.jobs, token, query),
             Event::Fetched { fetch, complete } => self.on_fetched(fetch, complete),
-            Event::NoRoom { fetch } => {
-                self.jobs.on_no_room(&mut self.cx, fetch);
-                self.on_fetched(fetch, false);
-            }
             Event::FactsRead { shard, segments } => self.on_facts_read(shard, segments),
             Event::JobRead { job, record } => self.on_job_read(job, record),
             Event::Ended { lease, outcomes, busy } => {
@@ -243,7 +239,6 @@ impl Node {
 
             Message::Publish(job) => self.jobs.on_publish(&mut self.cx, from, job),
             Message::Published(job) => self.jobs.on_published(&mut self.cx, from, job),
-            Message::OverQuota { job, quota } => self.jobs.on_over_quota(&mut self.cx, job, quota),
             Message::Fetching(job) => self.jobs.on_fetching(&self.cx, job),
             Message::Jobs { jobs, wants } => self.on_jobs(from, jobs, wants),
             Message::JobPull(job) => self.jobs.on_job_pull(&mut self.cx, from, job),

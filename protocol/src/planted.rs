@@ -63,12 +63,10 @@ named! {
     BelievesFloods = "believes-floods",
     /// A removal is confirmed to its user, and not done.
     IgnoresRemovals = "ignores-removals",
-    /// Whatever a helper sends is believed.
-    BelievesHelpers = "believes-helpers",
-    /// Guests and helpers are custodians.
+    /// Whatever a volunteer sends is believed.
+    BelievesVolunteers = "believes-volunteers",
+    /// Volunteers are custodians.
     TrustsEveryRole = "trusts-every-role",
     /// Nodes take part in jobs that need a later version than theirs.
     IgnoresVersions = "ignores-versions",
-    /// Guests may stop every job.
-    GuestsStopAll = "guests-stop-all",
 }

@@ -166,7 +166,7 @@ impl Modules {
 
     fn fetch_module(&mut self, cx: &mut Context, wasm: Hash, from: &[NodeId]) {
         if !self.fetches.values().any(|fetched| *fetched == wasm) {
-            let number = cx.fetch_blobs(cx.me(), WantedBlobs::Blobs(vec![wasm]), from);
+            let number = cx.fetch_blobs(WantedBlobs::Blobs(vec![wasm]), from);
             self.fetches.insert(number, wasm);
         }
     }

@@ -34,7 +34,7 @@ use crate::CrashPoint;
 use crate::arriving::{self, Arriving};
 use crate::checked::Checked;
 use crate::source::Source;
-use crate::space::{self, NoRoom, Share, Space};
+use crate::space::{self, NoRoom, Space};
 use crate::tree::{self, Outboard, TreeHasher};
 
 /// Executable, since tasks get a link to the file as an input, and some inputs are programs.
@@ -47,7 +47,7 @@ const UNNAMED_MAX: usize = 64;
 
 /// A directory of blobs. A clone is another handle to the same one.
 #[derive(Clone, Debug)]
-pub struct Blobs(Arc<Directory>, Share);
+pub struct Blobs(Arc<Directory>);
 
 struct Directory {
     root: PathBuf,
@@ -139,29 +139,16 @@ impl Blobs {
         sync_dir(root)?;
         sync_dir(&root.join(".."))?; // the name of `root` itself, which may be new
         arriving::clear_old(&root.join(arriving::DIR));
-        Ok(Self(
-            Arc::new(Directory {
-                root: root.into(),
-                temp_number: AtomicU64::new(0),
-                naming: Mutex::default(),
-                arriving: Mutex::default(),
-                checked: Checked::default(),
-                space: Space::new(),
-                failed: AtomicBool::new(false),
-                on_failure: OnceLock::new(),
-            }),
-            Share::Whole,
-        ))
-    }
-
-    /// A handle for files of guests, which may fill only a part of the disk.
-    pub fn for_guests(&self) -> Self {
-        Self(Arc::clone(&self.0), Share::Guests)
-    }
-
-    /// Whether this is such a handle.
-    pub fn are_for_guests(&self) -> bool {
-        self.1 == Share::Guests
+        Ok(Self(Arc::new(Directory {
+            root: root.into(),
+            temp_number: AtomicU64::new(0),
+            naming: Mutex::default(),
+            arriving: Mutex::default(),
+            checked: Checked::default(),
+            space: Space::new(),
+            failed: AtomicBool::new(false),
+            on_failure: OnceLock::new(),
+        })))
     }
 
     /// Sets the function that gets a message when the disk fails for the first time. Only the first call has an effect.
@@ -203,12 +190,12 @@ impl Blobs {
 
     /// Why new blobs are refused now, if they are.
     pub fn no_room(&self) -> Option<NoRoom> {
-        self.0.space.look(&self.0.root, PIECE_BYTES as u64, self.1).err()
+        self.0.space.look(&self.0.root, PIECE_BYTES as u64).err()
     }
 
     /// Reserves room for this many bytes, to be [given back](Self::freed) if they are not stored.
     pub(crate) fn take_room(&self, bytes: u64) -> Result<(), BlobError> {
-        self.0.space.take(&self.0.root, bytes, self.1).map_err(|why| BlobError::NoRoom { why })
+        self.0.space.take(&self.0.root, bytes).map_err(|why| BlobError::NoRoom { why })
     }
 
     /// The directory.

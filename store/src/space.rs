@@ -9,32 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The part of the budget that new blobs may fill. A blob that began below it may finish above it.
 const HIGH_WATER_PERCENT: u64 = 90;
-/// The same for files of guests; the rest is for the machine's owner.
-const GUEST_PERCENT: u64 = 50;
 /// The default reserve for records, logs and other files: the log of the records, and the tables that are flushed from it. On a small disk,
 /// a part of it.
 const RESERVE_BYTES: u64 = 64 << 20;
 const RESERVE_SHARE_MAX: u64 = 16;
 /// Stands for a value that is not set.
 const UNSET: u64 = u64::MAX;
-
-/// The files that may fill a part of the disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Share {
-    /// All files.
-    Whole,
-    /// Those of guests.
-    Guests,
-}
-
-impl Share {
-    const fn percent(self) -> u64 {
-        match self {
-            Self::Whole => HIGH_WATER_PERCENT,
-            Self::Guests => GUEST_PERCENT,
-        }
-    }
-}
 
 /// Why new blobs are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +25,6 @@ pub enum NoRoom {
         used: u64,
         /// Bytes of the budget.
         budget: u64,
-        /// How much of it new blobs may fill.
-        percent: u64,
     },
     /// The disk is full, or nearly so.
     Disk {
@@ -58,8 +36,8 @@ pub enum NoRoom {
 impl fmt::Display for NoRoom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Budget { used, budget, percent } => {
-                write!(f, "blobs have {used} bytes, and new ones are taken up to {percent} % of {budget}")
+            Self::Budget { used, budget } => {
+                write!(f, "blobs have {used} bytes, and new ones are taken up to {HIGH_WATER_PERCENT} % of {budget}")
             }
             Self::Disk { free } => write!(f, "the disk has {free} bytes left"),
         }
@@ -97,8 +75,8 @@ impl Space {
     }
 
     /// Reserves this many bytes, to be given back if they are not used.
-    pub(crate) fn take(&self, dir: &Path, bytes: u64, of: Share) -> Result<(), NoRoom> {
-        self.look(dir, bytes, of)?;
+    pub(crate) fn take(&self, dir: &Path, bytes: u64) -> Result<(), NoRoom> {
+        self.look(dir, bytes)?;
         self.used.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -110,14 +88,10 @@ impl Space {
     }
 
     /// Whether this many bytes may be taken.
-    pub(crate) fn look(&self, dir: &Path, bytes: u64, of: Share) -> Result<(), NoRoom> {
-        let (used, mut budget, percent) = (self.used(), self.budget.load(Ordering::Relaxed), of.percent());
-        if of == Share::Guests {
-            // Without a budget: the disk without files of other programs.
-            budget = budget.min(left(dir).map_or(UNSET, |(free, _)| used.saturating_add(free)));
-        }
-        if budget != UNSET && used.saturating_add(bytes) > budget / 100 * percent {
-            return Err(NoRoom::Budget { used, budget, percent });
+    pub(crate) fn look(&self, dir: &Path, bytes: u64) -> Result<(), NoRoom> {
+        let (used, budget) = (self.used(), self.budget.load(Ordering::Relaxed));
+        if budget != UNSET && used.saturating_add(bytes) > budget / 100 * HIGH_WATER_PERCENT {
+            return Err(NoRoom::Budget { used, budget });
         }
         self.look_at_disk(dir, bytes)
     }
@@ -156,14 +130,14 @@ mod tests {
     #[test]
     fn a_budget_is_filled_to_its_mark_and_room_comes_back() {
         let (space, dir) = (Space::new(), std::env::temp_dir());
-        let take = |bytes| space.take(&dir, bytes, Share::Whole);
+        let take = |bytes| space.take(&dir, bytes);
         take(1).unwrap();
         space.set(1000, 500);
         take(400).unwrap();
-        assert_eq!(take(1), Err(NoRoom::Budget { used: 900, budget: 1000, percent: 90 }));
+        assert_eq!(take(1), Err(NoRoom::Budget { used: 900, budget: 1000 }));
         space.give_back(100);
         take(100).unwrap();
-        assert!(matches!(Space::new().take(&dir, u64::MAX / 2, Share::Whole), Err(NoRoom::Disk { .. })));
+        assert!(matches!(Space::new().take(&dir, u64::MAX / 2), Err(NoRoom::Disk { .. })));
         space.give_back(u64::MAX);
         assert_eq!(space.used(), 0);
     }
@@ -174,18 +148,6 @@ mod tests {
         space.look_at_disk(&dir, 1).unwrap();
         space.set_reserve(u64::MAX - 1);
         assert!(matches!(space.look_at_disk(&dir, 1), Err(NoRoom::Disk { .. })));
-        assert!(matches!(space.take(&dir, 0, Share::Whole), Err(NoRoom::Disk { .. })));
-    }
-
-    #[test]
-    fn files_of_guests_leave_half_to_the_owner() {
-        let (space, dir) = (Space::new(), std::env::temp_dir());
-        space.set(1000, 400);
-        space.take(&dir, 100, Share::Guests).unwrap();
-        assert!(space.take(&dir, 1, Share::Guests).is_err());
-        space.take(&dir, 400, Share::Whole).unwrap();
-        let (free, _) = left(&dir).unwrap();
-        let without_budget = |bytes| Space::new().look(&dir, bytes, Share::Guests);
-        assert!(without_budget(free / 4).is_ok() && without_budget(free / 4 * 3).is_err());
+        assert!(matches!(space.take(&dir, 0), Err(NoRoom::Disk { .. })));
     }
 }

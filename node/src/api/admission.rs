@@ -32,8 +32,8 @@ async fn invite(State(api): State<Api>, Json(wanted): Json<Invite>) -> Answer<Js
         return Err(open("a new machine needs no invitation, only an address of this one"));
     }
     let Invite { role, uses, lasts_ms } = wanted;
-    let bootstrap = api.handle.invite(role, uses, Duration::from_millis(lasts_ms)).await.map_err(failure)?;
-    Ok(Json(Invited { bootstrap, role: role.name().into(), uses, ends: rfc3339(unix_ms().saturating_add(lasts_ms)) }))
+    let bootstrap = api.handle.invite(role.into(), uses, Duration::from_millis(lasts_ms)).await.map_err(failure)?;
+    Ok(Json(Invited { bootstrap, role, uses, ends: rfc3339(unix_ms().saturating_add(lasts_ms)) }))
 }
 
 /// The query of `/v1/nodes/{id}/remove`.

@@ -33,8 +33,9 @@ pub(crate) fn core_failure(error: &CoreError) -> Failure {
         CoreError::Refused(Refusal::TooFewCopies { .. }) => {
             (Code::Failed, "swarm nodes   # do their disks have room? the job may run all the same: see `swarm ls`")
         }
-        CoreError::Refused(Refusal::NoRight(_)) => (Code::NotAllowed, "swarm nodes   # those with the role own"),
-        CoreError::Refused(Refusal::Quota(_)) => (Code::NotAllowed, "swarm ls --state running"),
+        CoreError::Refused(Refusal::Volunteer) => {
+            (Code::NotAllowed, "swarm nodes   # shows which machines are trusted")
+        }
         CoreError::Refused(Refusal::Draining) => (Code::NotAllowed, "use another node: swarm --node DIR …"),
         CoreError::Refused(Refusal::NoRoom { .. }) => {
             (Code::Failed, "swarm ls; or submit it to another node: swarm --node DIR …")

@@ -12,7 +12,6 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use swarm_protocol::admission::Role;
 use swarm_protocol::reasons::Target;
 use swarm_protocol::{
     JOB_SPEC_BYTES_MAX, JobId, JobSource, JobSpec, JobStatus, JobSummary, MemberState, Range, Refusal, codec,
@@ -233,7 +232,7 @@ pub(super) fn patience(wait_ms: u64) -> Duration {
 }
 
 pub(super) async fn named(handle: &Handle, id: &str) -> Answer<JobId> {
-    handle.refuse_as(&[Role::Helper]).map_err(failure)?;
+    handle.require_trusted().map_err(failure)?;
     if id == LAST {
         let none = || Failure::new(Code::NotFound, "no job was submitted through this node").hint("swarm ls");
         return handle.submissions.last().ok_or_else(none);

@@ -8,7 +8,6 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use swarm_protocol::admission::Role;
 use swarm_protocol::{MemberState, MemberView, NodeId, Time};
 
 use super::admission::listed;
@@ -52,7 +51,7 @@ async fn status(State(api): State<Api>) -> Answer<Json<NodeStatus>> {
         dashboard: api.dashboard.clone(),
         open: !node.admission().roster().is_closed(),
         waits_to_join: node.admission().waits_to_join(),
-        role: node.role(),
+        role: node.role().into(),
         members: with_missing(node, items(node, |_| true)).len(),
         alive,
         slots: count(node.slots),
@@ -141,7 +140,7 @@ async fn drain_node(
     if node == api.handle.node() {
         return drain(State(api), Query(query)).await;
     }
-    api.handle.refuse_as(&[Role::Guest, Role::Helper]).map_err(failure)?;
+    api.handle.require_trusted().map_err(failure)?;
     let timeout = query.timeout();
     api.handle.drain_node(node, timeout).await.map_err(failure)?;
     Ok(Json(Drained { node: node.to_hex(), name, handed_over: None, pins_left: Vec::new() }))

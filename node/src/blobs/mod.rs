@@ -104,12 +104,6 @@ impl Fetcher {
         (Self { context: FetchContext { blobs, network, linked }, fetches, came, lists }, provider)
     }
 
-    /// The same for blobs of guests, which may fill only a part of the disk.
-    pub(crate) fn for_guests(&self) -> Self {
-        let context = FetchContext { blobs: self.context.blobs.for_guests(), ..self.context.clone() };
-        Self { context, ..self.clone() }
-    }
-
     /// Whether all these blobs are known to be here, without blocking on the disk.
     pub(crate) fn holds(&self, wanted: &WantedBlobs) -> bool {
         match wanted {
@@ -183,12 +177,9 @@ impl Fetcher {
         from.sort_by_key(|node| !linked.contains(node));
         let line = Line { purpose, source: from.first().copied() };
         let (reply, fetched) = oneshot::channel();
-        let (mut fetches, into) = (self.fetches.lock(), &self.context.blobs);
-        let wanting = fetches.wanted.entry(hash).or_insert_with(|| Wanting::new(into.clone()));
+        let mut fetches = self.fetches.lock();
+        let wanting = fetches.wanted.entry(hash).or_insert_with(Wanting::new);
         wanting.replies.push(reply);
-        if !into.are_for_guests() {
-            wanting.into = into.clone();
-        }
         // Fails if the fetch has just ended; then the answer is on its way.
         let _ended = wanting.named.send(from);
         if wanting.sources.is_some() {
@@ -201,12 +192,12 @@ impl Fetcher {
     fn begin(&self, Fetches { turns, wanted }: &mut Fetches) {
         while let Some(hash) = turns.next() {
             let wanting = wanted.get_mut(&hash).filter(|it| it.replies.iter().any(|reply| !reply.is_closed()));
-            let Some((into, named)) = wanting.and_then(|it| Some((it.into.clone(), it.sources.take()?))) else {
+            let Some(named) = wanting.and_then(|it| it.sources.take()) else {
                 wanted.remove(&hash);
                 turns.end(hash);
                 continue; // no request waits for it any more
             };
-            let (this, context) = (self.clone(), FetchContext { blobs: into, ..self.context.clone() });
+            let (this, context) = (self.clone(), self.context.clone());
             tokio::spawn(async move {
                 // In its own task, so that a panic affects only this fetch.
                 let fetched = tokio::spawn(fetch::fetch(context, hash, named)).await;
@@ -243,16 +234,14 @@ struct Fetches {
 #[derive(Debug)]
 struct Wanting {
     replies: Vec<oneshot::Sender<Result<(), Unfetched>>>,
-    /// The store for it: blobs of guests may fill only a part of the disk.
-    into: Blobs,
     named: mpsc::UnboundedSender<Vec<NodeId>>,
     /// The other end of `named`, until the fetch begins.
     sources: Option<mpsc::UnboundedReceiver<Vec<NodeId>>>,
 }
 
 impl Wanting {
-    fn new(into: Blobs) -> Self {
+    fn new() -> Self {
         let (named, sources) = mpsc::unbounded_channel();
-        Self { replies: Vec::new(), into, named, sources: Some(sources) }
+        Self { replies: Vec::new(), named, sources: Some(sources) }
     }
 }

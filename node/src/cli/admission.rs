@@ -2,21 +2,15 @@
 
 use std::time::Duration;
 
-use swarm_protocol::admission::Role;
-
 use super::args::{self, Global};
 use super::output::{Format, one, shown};
-use crate::api::view::{CLOSED, Closed, INVITATION, Invite, REMOVED, Removed};
+use crate::api::view::{CLOSED, Closed, INVITATION, Invite, NodeRole, REMOVED, Removed};
 use crate::api::{Failure, Remote};
 use crate::common::words;
 
 /// `swarm invite`.
 pub(super) async fn invite(client: &Remote, global: &Global, args: &args::Invite) -> Result<(), Failure> {
-    let role = match (args.guest, args.helper) {
-        (true, _) => Role::Guest,
-        (_, true) => Role::Helper,
-        _ => Role::Own,
-    };
+    let role = if args.volunteer { NodeRole::Volunteer } else { NodeRole::Trusted };
     let lasts_ms = u64::try_from(args.lasts.as_millis()).unwrap_or(u64::MAX);
     let invited = client.invite(&Invite { role, uses: args.uses, lasts_ms }).await?;
     if global.output == Format::Table {

@@ -144,7 +144,7 @@ pub(super) enum Command {
     #[command(after_help = examples!("swarm drain", "swarm drain anna --drain-timeout 10s", "swarm drain -o json"))]
     Drain(Drain),
     /// Invite a machine: prints what to type there
-    #[command(after_help = examples!("swarm invite", "swarm invite --uses 50 --for 1d", "swarm invite --guest -o id"))]
+    #[command(after_help = examples!("swarm invite", "swarm invite --uses 50 --for 1d", "swarm invite --volunteer -o id"))]
     Invite(Invite),
     /// Remove a machine from the swarm, such as a stolen one
     #[command(after_help = examples!("swarm remove anna", "swarm remove anna --undo", "swarm remove anna --with-invited"))]
@@ -272,12 +272,9 @@ pub(super) struct Invite {
     /// How long it can be used, such as 1d
     #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = duration)]
     pub(super) lasts: Duration,
-    /// The machine may submit jobs and sees only its own; it runs no tasks and stores nothing
-    #[arg(long, conflicts_with = "helper")]
-    pub(super) guest: bool,
-    /// The machine may run tasks, but submit no jobs
-    #[arg(long)]
-    pub(super) helper: bool,
+    /// Invite volunteers: they run tasks of jobs that opt in, and cannot submit or list jobs
+    #[arg(long, alias = "helper")]
+    pub(super) volunteer: bool,
 }
 
 // `swarm remove`.

@@ -1,6 +1,5 @@
 //! `swarm ls`, `show`, `wait` and `cancel`.
 
-use swarm_protocol::admission::Role;
 use swarm_protocol::{JobState, Refusal};
 
 use super::args::{self, Global};
@@ -10,7 +9,7 @@ use super::output::{self, Format, TaskItem, print_bytes, shown};
 use super::target::{Target, stage, task_name};
 use super::wait::{Meanwhile, Patience, or_detach, or_interrupted, until_over, verdict};
 use crate::api::ids::{NO_JOB, resolve_node};
-use crate::api::view::{DRAINED, JobDetail, NODE, STATUS, StageItem, TaskRun};
+use crate::api::view::{DRAINED, JobDetail, NODE, NodeRole, STATUS, StageItem, TaskRun};
 use crate::api::{Code, Failure, Remote, core_failure};
 use crate::common::words::{self, word};
 
@@ -18,8 +17,8 @@ use crate::common::words::{self, word};
 pub(super) async fn ls(client: &Remote, global: &Global, args: &args::Ls) -> Result<(), Failure> {
     let limit = if args.all { usize::MAX } else { args.limit };
     let jobs = client.jobs_like(limit, &args.state.join(","), &args.labels.join("\n")).await?;
-    if jobs.items.is_empty() && client.status().await?.role == Role::Helper {
-        return Err(core_failure(&Refusal::NoRight(Role::Helper).into()));
+    if jobs.items.is_empty() && client.status().await?.role == NodeRole::Volunteer {
+        return Err(core_failure(&Refusal::Volunteer.into()));
     }
     output::list(global.output, &jobs)
 }

@@ -8,11 +8,12 @@ use std::time::Duration;
 use clap::ValueEnum;
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_protocol::admission::Role;
 
 pub(super) use super::stdio::{print, print_bytes};
 use super::table::{Titles, table};
-use crate::api::view::{BlobStat, JOB, JobDetail, JobItem, List, NodeItem, NodeStatus, StageItem, Stored, Transfers};
+use crate::api::view::{
+    BlobStat, JOB, JobDetail, JobItem, List, NodeItem, NodeRole, NodeStatus, StageItem, Stored, Transfers,
+};
 use crate::api::{Code, Failure};
 pub(super) use crate::common::words::{bytes, shown};
 use crate::common::words::{short_digits, span, word};
@@ -238,10 +239,8 @@ pub(super) fn status_text(status: &NodeStatus) -> String {
         ("entry", if status.open { OPEN } else { "by invitation" }.into()),
         ("jobs", format!("{} running of {}", status.jobs_running, status.jobs)),
     ];
-    match status.role {
-        Role::Own => {}
-        Role::Helper => lines.push(("role", "helper: runs tasks, and sees no jobs".into())),
-        Role::Guest => lines.push(("role", "guest: submits jobs, and sees its own".into())),
+    if status.role == NodeRole::Volunteer {
+        lines.push(("role", "volunteer: runs tasks of jobs that opt in".into()));
     }
     let Transfers { sent_bytes, received_bytes, .. } = status.transfers;
     lines.push(("blobs", format!("{} sent, {} received", bytes(sent_bytes), bytes(received_bytes))));

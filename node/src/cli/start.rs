@@ -308,7 +308,7 @@ async fn tell_next_machine(node: &Handle) {
         stderr_line!("to add a machine: swarm invite");
         return;
     }
-    match node.invite(Role::Own, 1, INVITATION_LASTS).await {
+    match node.invite(Role::Trusted, 1, INVITATION_LASTS).await {
         Ok(invitation) => stderr_line!("{}\n{}", what_to_do(1, INVITATION_LASTS), line(&invitation)),
         Err(error) => tracing::warn!("no invitation could be made: {error}"),
     }

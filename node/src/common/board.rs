@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use swarm_protocol::{JobId, NodeId};
+use swarm_protocol::JobId;
 use tokio::time::Instant;
 
 use super::runs::{RunItem, Runs, RunsQuestion};
@@ -47,8 +47,8 @@ pub(crate) struct Board(Arc<[Place]>, Runs);
 /// What a slot runs.
 type Place = Mutex<Option<Entry>>;
 
-/// The task, the node that submitted its job, what it prints, and since when it runs.
-type Entry = (TaskKey, NodeId, [Part; 2], Instant);
+/// The task, what it prints, and since when it runs.
+type Entry = (TaskKey, [Part; 2], Instant);
 
 /// The part of a file that belongs to one task. It is a reader, which continues where the last read ended.
 #[derive(Clone, Debug)]
@@ -76,9 +76,9 @@ impl Board {
     }
 
     /// Shows the task that a slot runs, until the returned value is dropped.
-    pub(crate) fn show(&self, slot: usize, task: TaskKey, submitter: NodeId, printed: [Part; 2]) -> Shown<'_> {
+    pub(crate) fn show(&self, slot: usize, task: TaskKey, printed: [Part; 2]) -> Shown<'_> {
         let place = &self.0[slot];
-        *place.lock() = Some((task, submitter, printed, Instant::now()));
+        *place.lock() = Some((task, printed, Instant::now()));
         Shown(place)
     }
 
@@ -92,12 +92,6 @@ impl Board {
             }
             tokio::time::sleep(NEWS_EVERY).await;
         }
-    }
-
-    /// Whether a task of this node's job runs here.
-    pub(crate) fn runs_for(&self, submitter: NodeId, task: TaskKey) -> bool {
-        let is_it = |entry: &Entry| (entry.0, entry.1) == (task, submitter);
-        self.0.iter().any(|place| place.lock().as_ref().is_some_and(is_it))
     }
 
     /// The recent runs of this node.
@@ -152,13 +146,10 @@ mod tests {
         assert_eq!(board.news(&question).await, None);
         let file = Arc::new(tempfile::tempfile().unwrap());
         file.write_all_at(b"another's, mine", 0).unwrap();
-        let (anna, ben) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
-        let shown =
-            board.show(1, task, anna, [11, 15].map(|from| Part { file: Arc::clone(&file), from, len: u64::MAX }));
+        let shown = board.show(1, task, [11, 15].map(|from| Part { file: Arc::clone(&file), from, len: u64::MAX }));
         assert_eq!(board.news(&question).await, Some([b"mine".to_vec(), vec![]]));
         assert_eq!(board.news(&NewsQuestion { seen: [2, 9], ..question }).await, Some([b"ne".to_vec(), vec![]]));
         assert_eq!(board.news(&NewsQuestion { task: (task.0, 0, 8), ..question }).await, None);
-        assert!(board.runs_for(anna, task) && !board.runs_for(ben, task));
         drop(shown);
         assert_eq!(board.news(&question).await, None);
     }

@@ -21,13 +21,15 @@ impl Handle {
 
     /// What this node may do in the swarm.
     pub fn role(&self) -> Role {
-        self.admission().role(self.node()).unwrap_or(Role::Own)
+        self.admission().role(self.node()).unwrap_or(Role::Trusted)
     }
 
-    /// Refuses a command that a machine with one of these roles may not use.
-    pub(crate) fn refuse_as(&self, roles: &[Role]) -> Result<(), CommandError> {
-        let role = self.role();
-        if roles.contains(&role) { Err(CoreError::from(Refusal::NoRight(role)).into()) } else { Ok(()) }
+    /// Refuses a command on a volunteer.
+    pub(crate) fn require_trusted(&self) -> Result<(), CommandError> {
+        match self.role() {
+            Role::Trusted => Ok(()),
+            Role::Volunteer => Err(CoreError::from(Refusal::Volunteer).into()),
+        }
     }
 
     /// Waits until this node is in the swarm that it was invited to.

@@ -78,14 +78,14 @@ impl Door {
         self.admission().roster().is_closed() && self.knows(peer)
     }
 
-    /// Whether a peer is one of the swarm's own nodes. Only these may know what others have and run; an unknown peer has no rights.
-    pub(super) fn is_own(&self, peer: &PeerId) -> bool {
-        node_of(peer).is_some_and(|node| self.admission().role(node) == Some(Role::Own))
+    /// Whether a peer is trusted. Only such peers may know what others have and run; an unknown peer has no rights.
+    pub(super) fn is_trusted(&self, peer: &PeerId) -> bool {
+        node_of(peer).is_some_and(|node| self.admission().role(node) == Some(Role::Trusted))
     }
 
-    /// Whether this node and a peer store data for each other: both have the role `own`.
+    /// Whether this node and a peer store data for each other: both are trusted.
     pub(super) fn keeps_with(&self, peer: &PeerId) -> bool {
-        self.is_own(&peer_of(self.identity.node())) && self.is_own(peer)
+        self.is_trusted(&peer_of(self.identity.node())) && self.is_trusted(peer)
     }
 
     /// Lets in nodes that show this invitation.

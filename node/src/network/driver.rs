@@ -429,7 +429,7 @@ impl Driver {
         let listens = swarm.listeners().any(|known| *known == address) && !addresses::is_public(&address);
         let is_known = listens || swarm.external_addresses().any(|known| *known == address);
         let is_of_use = addresses::ip(&address).is_some_and(|ip| !ip.is_loopback()) && !is_relayed(&address);
-        if is_known || !is_of_use || !self.door.is_own(peer) {
+        if is_known || !is_of_use || !self.door.is_trusted(peer) {
             return;
         }
         let oldest = swarm.external_addresses().nth(FORWARDED_MAX - 1).cloned();

@@ -1,5 +1,4 @@
-//! The Kademlia DHT among the swarm's own nodes. Guests and helpers take no part in it, and cannot read its records, which are the jobs of
-//! others.
+//! The Kademlia DHT among trusted nodes. Volunteers take no part in it, and cannot read its records, which are jobs.
 //!
 //! Always true: `kad` gets only events of connections on which it has a handler.
 //!
@@ -39,7 +38,7 @@ impl Map {
         }
     }
 
-    /// The handler of a new connection, made by `kad` for the swarm's own nodes.
+    /// The handler of a new connection, made by `kad` for trusted nodes.
     fn handler(
         &mut self,
         connection: ConnectionId,

@@ -150,16 +150,16 @@ impl Answers {
     }
 
     async fn answer(&self, mut stream: Stream, peer: NodeId) -> Result<(), FetchError> {
-        let is_own = self.door.is_own(&peer_of(peer));
+        let is_trusted = self.door.is_trusted(&peer_of(peer));
         let reply = match hear(&mut stream).await? {
-            Some(Ok(Question::News(question))) if is_own || self.board.runs_for(peer, question.task) => {
+            Some(Ok(Question::News(question))) if is_trusted => {
                 Reply::News(self.board.news(&question).await.map(|news| news.map(ByteBuf::from)))
             }
-            Some(Ok(Question::Runs(question))) if is_own => Reply::Runs(self.board.timeline(&question)),
+            Some(Ok(Question::Runs(question))) if is_trusted => Reply::Runs(self.board.timeline(&question)),
             Some(Ok(Question::Pins { blobs, keep })) if self.door.keeps_with(&peer_of(peer)) => {
                 Reply::Pins(self.pins(&mut stream, peer, blobs, keep).await?)
             }
-            Some(Ok(Question::Invite(invitation))) if is_own => match self.door.invite(invitation).await {
+            Some(Ok(Question::Invite(invitation))) if is_trusted => match self.door.invite(invitation).await {
                 Ok(()) => Reply::Invited,
                 Err(_) => Reply::Unknown,
             },

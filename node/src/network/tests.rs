@@ -539,9 +539,9 @@ async fn providers_of_a_blob_are_found() {
 }
 
 #[tokio::test]
-async fn a_guest_has_no_part_in_the_map() {
-    let guest = Identity::from_secret([3; 32]).node();
-    let mut hub = Node { guests: vec![guest], ..Node::on(TCP) }.start(1).await;
+async fn a_volunteer_has_no_part_in_the_map() {
+    let volunteer = Identity::from_secret([3; 32]).node();
+    let mut hub = Node { volunteers: vec![volunteer], ..Node::on(TCP) }.start(1).await;
     let anna = Node::on(TCP).knowing(&hub).start(2).await;
     let bert = Node::on(TCP).knowing(&hub).start(3).await;
     hub.links_to(&anna).await;
@@ -603,7 +603,7 @@ pub(crate) struct Node {
     bootstrap: Vec<String>,
     known_peers: Vec<(NodeId, Vec<String>)>,
     swarm_name: String,
-    guests: Vec<NodeId>,
+    volunteers: Vec<NodeId>,
     kad_records: Vec<(Vec<u8>, Vec<u8>)>,
     upload_rates: Rates,
     /// Where it has its blobs; a place of its own when `None`.
@@ -633,7 +633,7 @@ impl Node {
             bootstrap: Vec::new(),
             known_peers: Vec::new(),
             swarm_name,
-            guests: Vec::new(),
+            volunteers: Vec::new(),
             kad_records: Vec::new(),
             upload_rates: Rates::default(),
             data: None,
@@ -684,7 +684,7 @@ impl Node {
         let storage = Storage::in_memory();
         let (core, events) = Commands::new(storage.waits());
         let config = NetworkConfig {
-            door: door(&identity, &self.guests, core.clone()),
+            door: door(&identity, &self.volunteers, core.clone()),
             invited: false,
             swarm_name: self.swarm_name,
             listen: self.listen,
@@ -777,10 +777,10 @@ pub(crate) fn open_door(identity: &Identity) -> Door {
     door(identity, &[], Commands::new(Storage::in_memory().waits()).0)
 }
 
-fn door(identity: &Identity, guests: &[NodeId], core: Commands) -> Door {
+fn door(identity: &Identity, volunteers: &[NodeId], core: Commands) -> Door {
     let mut open = Admission::new(identity.signing_key().clone(), None);
-    for guest in guests {
-        open.say(*guest, Statement::admits(Role::Guest));
+    for volunteer in volunteers {
+        open.say(*volunteer, Statement::admits(Role::Volunteer));
     }
     Door::new(identity.clone(), watch::channel(Arc::new(open)).1, core)
 }

@@ -144,11 +144,8 @@ impl Lease {
     async fn prepare(&self) -> Result<Arc<Stage>, String> {
         let (lease, stages) = (self.batch.lease, &self.work.0.stages);
         let prepare = async {
-            if self.batch.for_guest && stages.has_no_room_for(&self.batch) && !stages.wait_for_room(&self.batch).await {
-                return Err("files of guests have filled their part of the disk".to_owned());
-            }
             let prepared = stages.prepare(&self.batch).await;
-            match prepared.is_err() && stages.has_no_room_for(&self.batch) && stages.wait_for_room(&self.batch).await {
+            match prepared.is_err() && stages.has_no_room() && stages.wait_for_room().await {
                 true => stages.prepare(&self.batch).await,
                 false => prepared,
             }
@@ -190,7 +187,7 @@ impl Lease {
             // The process is about to stop; unreported tasks run elsewhere, or after the next start.
             tracing::warn!(?lease, %reason, "the disk failed");
             self.tasks.take_rest();
-        } else if self.work.0.stages.has_no_room_for(&self.batch) {
+        } else if self.work.0.stages.has_no_room() {
             tracing::warn!(?lease, %reason, "a batch has no room here");
         } else {
             tracing::warn!(?lease, %reason, "a batch cannot be started");

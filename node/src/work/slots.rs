@@ -186,7 +186,7 @@ impl Slot {
 
     /// Runs the next tasks of a job; false when this slot can run none.
     fn run_next(&mut self, Job { stage, tasks, .. }: &Job, share: &Share) -> bool {
-        let show = |task, printed| self.board.show(self.number, task, stage.submitter(), printed);
+        let show = |task, printed| self.board.show(self.number, task, printed);
         if stage.runs_command() {
             commands::run_next((stage, tasks, &self.metrics), share, show);
             return true;

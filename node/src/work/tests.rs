@@ -631,7 +631,7 @@ impl TestNode {
             options: JobOptions::default(),
         };
         let lease = LeaseId { shard: ShardId { job, stage, number: 0 }, epoch: Epoch::NONE, number };
-        Batch { lease, spec: Arc::new(spec), tasks, sources: vec![HOLDER], for_guest: false }
+        Batch { lease, spec: Arc::new(spec), tasks, sources: vec![HOLDER] }
     }
 
     pub(super) async fn run(&mut self, stage: StageSpec) -> Vec<(Range, Outcome)> {

@@ -61,7 +61,7 @@ fn one_pasted_line_joins_a_machine_and_works_once() {
     eventually("two machines are a swarm", || dirs[..2].iter().all(|dir| alive(dir) == 2));
     let nodes = dirs[1].swarm(&["nodes", "-o", "json"]).finish().json();
     for node in nodes["items"].as_array().unwrap() {
-        assert_eq!((&node["role"], &node["invited_by"]), (&"own".into(), &anna.id.clone().into()), "{nodes}");
+        assert_eq!((&node["role"], &node["invited_by"]), (&"trusted".into(), &anna.id.clone().into()), "{nodes}");
     }
     // The same command may stay in a script.
     ben.signal(Signal::KILL);
@@ -224,29 +224,20 @@ fn a_stranger_that_speaks_libp2p_gets_no_further_than_the_greeting() {
 }
 
 #[test]
-fn guests_and_helpers_are_told_what_they_have_no_right_to() {
-    let dirs = [Dir::closed(), Dir::closed(), Dir::closed()];
+fn a_volunteer_is_told_what_it_has_no_right_to() {
+    let dirs = [Dir::closed(), Dir::closed()];
     let _anna = start(&dirs[0], &["--name", "anna"]);
-    let _guest = start(&dirs[1], &["--bootstrap", &invite(&dirs[0], &["--guest"])]);
-    let _helper = start(&dirs[2], &["--bootstrap", &invite(&dirs[0], &["--helper"])]);
-    eventually("they are a swarm", || dirs.iter().all(|dir| alive(dir) == 3));
-    let refuses = |dir: &Dir, role: &str, words: &[&str]| {
-        let refused = dir.swarm(words).finish();
-        let says = format!(
-            "error: this machine is only a {role} in the swarm; type this on one of the swarm's own machines\n"
-        );
-        assert!(refused.code == 4 && refused.stderr.contains(&says), "{words:?}: {refused:?}");
+    let _volunteer = start(&dirs[1], &["--bootstrap", &invite(&dirs[0], &["--volunteer"])]);
+    eventually("they are a swarm", || dirs.iter().all(|dir| alive(dir) == 2));
+    let about_machines = [&["invite"][..], &["remove", "anna"], &["drain", "anna"], &["close"]];
+    let about_jobs = [&["run", "hello.wasm"][..], &["ls"], &["logs", "any"], &["cancel", "any"], &["get", "any"]];
+    for words in about_machines.into_iter().chain(about_jobs) {
+        let refused = dirs[1].swarm(words).finish();
+        let message = "error: this machine is a volunteer; run this command on a trusted machine of the swarm\n";
+        assert!(refused.code == 4 && refused.stderr.contains(message), "{words:?}: {refused:?}");
         assert!(refused.stderr.contains("\nswarm nodes "), "{words:?}: {refused:?}");
-    };
-    for words in [&["invite"][..], &["remove", "anna"], &["drain", "anna"], &["close"]] {
-        refuses(&dirs[1], "guest", words);
-        refuses(&dirs[2], "helper", words);
     }
-    for words in [&["run", "hello.wasm"][..], &["ls"], &["logs", "any"], &["cancel", "any"], &["get", "any"]] {
-        refuses(&dirs[2], "helper", words);
-    }
-    assert_eq!(dirs[2].swarm(&["show", "anna"]).finish().code, 0, "a node, not a job");
-    assert_eq!(dirs[1].swarm(&["run", "hello.wasm"]).finish().code, 0);
+    assert_eq!(dirs[1].swarm(&["show", "anna"]).finish().code, 0, "a node, not a job");
 }
 
 #[test]

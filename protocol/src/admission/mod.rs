@@ -36,13 +36,13 @@
 mod code;
 mod greeting;
 mod invitations;
-mod quota;
 mod roster;
 mod statement;
 
 use std::collections::BTreeSet;
 
 use ed25519_dalek::SigningKey;
+use serde::de::DeserializeOwned;
 
 use crate::codec::{self, DecodeError};
 use crate::{NodeId, PROTOCOL, PlantedBug, Table, Write};
@@ -51,8 +51,6 @@ pub use self::code::{BadCode, Code, Secret};
 pub use self::greeting::{APPEAL_BYTES_MAX, GREETING_BYTES_MAX, Greeting, NoEntry, Pass, Reply, Shown};
 use self::invitations::Invitations;
 pub use self::invitations::{INVITATIONS_MAX, Invitation};
-pub(crate) use self::quota::GUEST_MEMORY_PART;
-pub use self::quota::{GUEST_JOBS_MAX, GUEST_KEEP_MAX, GUEST_RUN_MAX, GUEST_TASKS_MAX, Quota};
 pub use self::roster::{Role, Roster, STATEMENTS_MAX, Standing};
 pub use self::statement::{Statement, SwarmId};
 
@@ -100,6 +98,14 @@ pub fn is_closed(records: &[(Table, Vec<u8>, Vec<u8>)], open: bool) -> bool {
     !open && closed.unwrap_or(true)
 }
 
+/// Decodes a stored record; `None` if it names a role that this version does not have. Such a record admits no node.
+fn decode_if_role_is_known<T: DeserializeOwned>(value: &[u8]) -> Result<Option<T>, DecodeError> {
+    match codec::decode(value, RECORD_BYTES_MAX) {
+        Err(DecodeError::Unknown(_)) => Ok(None),
+        decoded => decoded.map(Some),
+    }
+}
+
 /// A peer that may enter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
@@ -132,11 +138,13 @@ impl Admission {
                 self.pass =
                     Some(codec::decode(value, RECORD_BYTES_MAX)?).filter(|it: &Pass| it.role_of(self.me).is_some())
             }
-            (INVITATIONS_KEY, _) => self.invitations = codec::decode(value, RECORD_BYTES_MAX)?,
+            (INVITATIONS_KEY, _) => self.invitations = decode_if_role_is_known(value)?.unwrap_or_default(),
             (_, Some((by, about))) if about.len() == 32 => {
                 let about = about.first_chunk().expect("its length was just looked at");
                 let (by, about) = (NodeId::from_bytes(*by), NodeId::from_bytes(*about));
-                self.roster.note(by, about, codec::decode(value, RECORD_BYTES_MAX)?);
+                if let Some(statement) = decode_if_role_is_known(value)? {
+                    self.roster.note(by, about, statement);
+                }
             }
             _ => return Err(DecodeError::Malformed("the roster has a key of no known kind".into())),
         }
@@ -177,9 +185,9 @@ impl Admission {
     fn role_once_upgraded(&self, node: NodeId) -> Option<Role> {
         match self.roster.get(node) {
             Some(standing) => standing.role,
-            None if !self.roster.is_closed() || self.is_inviter(node) => Some(Role::Own),
+            None if !self.roster.is_closed() || self.is_inviter(node) => Some(Role::Trusted),
             // The roster of a swarm that it has just joined is on its way.
-            None if node == self.me => self.pass.as_ref().map_or(Some(Role::Own), |pass| pass.statement.role),
+            None if node == self.me => self.pass.as_ref().map_or(Some(Role::Trusted), |pass| pass.statement.role),
             None => None,
         }
     }
@@ -233,8 +241,8 @@ impl Admission {
     /// Judges a peer by its greeting. `now_unix_ms` is this node's own clock.
     pub fn judge(&self, peer: NodeId, greeting: &Greeting, now_unix_ms: u64) -> Result<Entry, NoEntry> {
         // A node that has lost its records knows its swarm by what it signed itself. Which machine was the first one is not signed, so it
-        // believes only one of its own.
-        let is_by_me = |pass: &Pass| pass.by == self.me && pass.role_of(peer) == Some(Role::Own);
+        // believes only a trusted node.
+        let is_by_me = |pass: &Pass| pass.by == self.me && pass.role_of(peer) == Some(Role::Trusted);
         let has_forgotten = matches!(&greeting.shows, Shown::Pass(pass) if is_by_me(pass)) && !self.is_settled();
         let is_mine = |swarm: SwarmId| !self.roster.is_closed() || self.is_in(swarm) || has_forgotten;
         if !greeting.swarm.is_none_or(is_mine) {
@@ -258,7 +266,7 @@ impl Admission {
                 let role = pass.role_of(peer).ok_or(NoEntry::Uninvited)?;
                 match self.roster.is_removed(pass.by) {
                     true => return Err(NoEntry::RemovedInviter),
-                    false if self.role(pass.by) != Some(Role::Own) => return Err(NoEntry::UnknownInviter),
+                    false if self.role(pass.by) != Some(Role::Trusted) => return Err(NoEntry::UnknownInviter),
                     false => (role, pass.by),
                 }
             }
@@ -408,7 +416,7 @@ impl Admission {
     /// Lists a node as one of the first, with its name.
     pub fn list_first(&mut self, node: NodeId, name: &str) {
         if self.roster.statement(self.me, node).is_none() {
-            self.say(node, Statement { first: true, name: name.into(), ..Statement::admits(Role::Own) });
+            self.say(node, Statement { first: true, name: name.into(), ..Statement::admits(Role::Trusted) });
         }
     }
 

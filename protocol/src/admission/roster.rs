@@ -21,23 +21,22 @@ pub const STATEMENTS_MAX: usize = 1024;
 /// What a node may do.
 // Ordered by rights: where two nodes let a third in with different roles, the lesser one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+// The encoded names are covered by the signatures in stored rosters, so they cannot follow a rename.
 pub enum Role {
-    /// Submits jobs, and sees, stops and fetches only these. Keeps nothing.
-    Guest,
-    /// Runs tasks. Submits nothing, keeps no records, invites no others.
-    Helper,
-    /// Everything: a machine of the swarm's owner.
-    Own,
+    /// Runs tasks of jobs that opt in. Submits nothing, stores no replicas, and invites no other nodes.
+    #[serde(rename = "helper")]
+    Volunteer,
+    /// May do everything: a machine of the swarm's owner.
+    #[serde(rename = "own")]
+    Trusted,
 }
 
 impl Role {
-    /// The word that users read and type.
+    /// The name that users read and type.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Guest => "guest",
-            Self::Helper => "helper",
-            Self::Own => "own",
+            Self::Volunteer => "volunteer",
+            Self::Trusted => "trusted",
         }
     }
 }
@@ -292,7 +291,7 @@ impl Roster {
     /// removals by them.
     fn walk(&self, removals: &Removals, bug: Option<PlantedBug>) -> (BTreeMap<NodeId, Standing>, Said) {
         let (mut standings, mut open) = (BTreeMap::<NodeId, Standing>::new(), BTreeSet::new());
-        let mut next = BTreeSet::from([(0, Some(Role::Own), self.first, self.first)]);
+        let mut next = BTreeSet::from([(0, Some(Role::Trusted), self.first, self.first)]);
         while let Some((distance, role, by, node)) = next.pop_first() {
             let is_by_member = |_: &&Statement| by == node || standings.get(&by).is_some_and(|it| it.role.is_some());
             let statement = self.statement(by, node).filter(is_by_member);
@@ -308,7 +307,7 @@ impl Roster {
             let branch = standings.get(&by).filter(|_| distance > 1).map_or(node, |it| it.branch);
             let name = statement.map(|it| it.name.clone()).unwrap_or_default();
             standings.insert(node, Standing { role, invited_by, name, distance, branch });
-            let counts = role == Some(Role::Own) || bug == Some(PlantedBug::BelievesTheRemoved);
+            let counts = role == Some(Role::Trusted) || bug == Some(PlantedBug::BelievesTheRemoved);
             for (about, it) in self.said.get(&node).filter(|_| counts).into_iter().flatten() {
                 if it.role.is_some() {
                     next.insert((distance + u32::from(distance > 0 || !it.first), it.role, node, *about));
@@ -382,6 +381,6 @@ fn heirs(standings: &BTreeMap<NodeId, Standing>, removals: &Removals) -> BTreeSe
     let orphaned = removals.iter().filter(|(_, by)| by.iter().all(|(by, came_by_it)| *came_by_it && !is_in(by)));
     let places = orphaned.filter_map(|(node, by)| Some((*node, standings.get(node)?.distance + 1, by)));
     let heirs =
-        places.flat_map(|(node, distance, by)| by.keys().map(move |heir| (distance, Some(Role::Own), node, *heir)));
+        places.flat_map(|(node, distance, by)| by.keys().map(move |heir| (distance, Some(Role::Trusted), node, *heir)));
     heirs.filter(|(.., heir)| !standings.contains_key(heir)).collect()
 }

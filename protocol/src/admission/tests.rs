@@ -38,7 +38,7 @@ fn enter(inviter: &mut Admission, mut newcomer: Admission, code: Code) -> Result
     newcomer.code = Some(code);
     let entry = inviter.admit(newcomer.me, &newcomer.greeting(inviter.me), NOW)?;
     newcomer.join(entry.pass.unwrap());
-    assert_eq!(newcomer.judge(inviter.me, &inviter.greeting(newcomer.me), NOW).unwrap().role, Role::Own);
+    assert_eq!(newcomer.judge(inviter.me, &inviter.greeting(newcomer.me), NOW).unwrap().role, Role::Trusted);
     newcomer.code = None;
     newcomer.learn(inviter.roster());
     Ok(newcomer)
@@ -46,7 +46,7 @@ fn enter(inviter: &mut Admission, mut newcomer: Admission, code: Code) -> Result
 
 /// A node lets in new ones.
 fn with<const COUNT: usize>(inviter: &mut Admission, bytes: [u8; COUNT]) -> [Admission; COUNT] {
-    let code = invite(inviter, Role::Own, 100);
+    let code = invite(inviter, Role::Trusted, 100);
     bytes.map(|byte| enter(inviter, closed(byte), code).unwrap())
 }
 
@@ -92,7 +92,7 @@ fn every_wrong_letter_and_every_swap_is_noticed() {
 #[test]
 fn an_invitation_lets_one_in_once_and_for_an_hour() {
     let mut first = closed(1);
-    let code = invite(&mut first, Role::Own, 1);
+    let code = invite(&mut first, Role::Trusted, 1);
     let code_shown = shows(Shown::Code(code.secret()));
     assert_eq!(first.judge(node(9), &shows(Shown::Nothing), NOW), Err(NoEntry::Uninvited));
     assert_eq!(first.judge(node(9), &shows(Shown::Code(Secret::from_random(7))), NOW), Err(NoEntry::UnknownCode));
@@ -101,7 +101,7 @@ fn an_invitation_lets_one_in_once_and_for_an_hour() {
     assert_eq!(enter(&mut first, closed(3), code).unwrap_err(), NoEntry::Used);
     // Its answer may have been lost: it tries again, which takes no use.
     enter(&mut first, closed(2), code).unwrap();
-    assert!(first.role(node(2)) == Some(Role::Own) && second.role(node(1)) == Some(Role::Own));
+    assert!(first.role(node(2)) == Some(Role::Trusted) && second.role(node(1)) == Some(Role::Trusted));
     assert_eq!(second.role(node(3)), None);
 }
 
@@ -116,14 +116,14 @@ fn only_the_inviter_is_told_the_secret() {
 fn a_pass_opens_where_its_signer_is_trusted() {
     let mut first = closed(1);
     let [mut far] = with(&mut first, [3]);
-    let code = invite(&mut first, Role::Helper, 1);
-    let helper = enter(&mut first, closed(2), code).unwrap();
-    assert_eq!(helper.role(node(2)), Some(Role::Helper));
-    let greeting = helper.greeting(far.me);
-    assert_eq!(far.judge(node(2), &greeting, NOW).unwrap(), Entry { role: Role::Helper, is_new: true, pass: None });
+    let code = invite(&mut first, Role::Volunteer, 1);
+    let volunteer = enter(&mut first, closed(2), code).unwrap();
+    assert_eq!(volunteer.role(node(2)), Some(Role::Volunteer));
+    let greeting = volunteer.greeting(far.me);
+    assert_eq!(far.judge(node(2), &greeting, NOW).unwrap(), Entry { role: Role::Volunteer, is_new: true, pass: None });
     assert_eq!(far.judge(node(4), &greeting, NOW), Err(NoEntry::Uninvited), "it is another node's");
     let Shown::Pass(mut forged) = greeting.shows.clone() else { panic!("{greeting:?}") };
-    forged.statement.role = Some(Role::Own);
+    forged.statement.role = Some(Role::Trusted);
     assert_eq!(far.judge(node(2), &shows(Shown::Pass(forged)), NOW), Err(NoEntry::Uninvited));
     far.remove(node(1), false);
     assert_eq!(far.judge(node(2), &greeting, NOW), Err(NoEntry::RemovedInviter));
@@ -133,13 +133,13 @@ fn a_pass_opens_where_its_signer_is_trusted() {
 fn a_node_in_a_swarm_with_others_is_not_let_into_another_one() {
     let (mut mine, mut friend) = (closed(1), closed(5));
     let [laptop] = with(&mut friend, [6]);
-    let code = invite(&mut mine, Role::Own, 1);
+    let code = invite(&mut mine, Role::Trusted, 1);
     assert_eq!(enter(&mut mine, laptop.clone(), code).unwrap_err(), NoEntry::OtherSwarm);
     mine.learn(friend.roster());
     assert_eq!(mine.role(node(5)), None);
     // The invitation can still be used, and by a node that is alone with its swarm.
     let lonely = enter(&mut mine, closed(7), code).unwrap();
-    assert!(lonely.roster() == mine.roster() && lonely.role(node(1)) == Some(Role::Own));
+    assert!(lonely.roster() == mine.roster() && lonely.role(node(1)) == Some(Role::Trusted));
 }
 
 #[test]
@@ -159,14 +159,14 @@ fn a_node_without_its_records_is_found_by_those_that_it_let_in() {
 }
 
 #[test]
-fn a_guest_does_not_make_itself_the_first_machine_of_a_node_without_its_records() {
+fn a_volunteer_does_not_make_itself_the_first_machine_of_a_node_without_its_records() {
     let mut first = closed(1);
     let [mut second] = with(&mut first, [2]);
-    let code = invite(&mut second, Role::Guest, 1);
-    let guest = enter(&mut second, closed(3), code).unwrap();
-    let Shown::Pass(pass) = guest.greeting(second.me).shows else { panic!("it was invited") };
-    let forged = shows(Shown::Pass(Pass { first: guest.me, ..pass }));
-    assert_eq!(closed(2).judge(guest.me, &forged, NOW), Err(NoEntry::OtherSwarm));
+    let code = invite(&mut second, Role::Volunteer, 1);
+    let volunteer = enter(&mut second, closed(3), code).unwrap();
+    let Shown::Pass(pass) = volunteer.greeting(second.me).shows else { panic!("it was invited") };
+    let forged = shows(Shown::Pass(Pass { first: volunteer.me, ..pass }));
+    assert_eq!(closed(2).judge(volunteer.me, &forged, NOW), Err(NoEntry::OtherSwarm));
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn nobody_says_anything_in_the_name_of_another() {
     let mut first = closed(1);
     let [mut other, thief] = with(&mut first, [2, 3]);
     let mut forged = thief.roster().clone();
-    let statement = Statement::admits(Role::Own).sign(forged.swarm(), node(9), &key(3));
+    let statement = Statement::admits(Role::Trusted).sign(forged.swarm(), node(9), &key(3));
     forged.note(node(1), node(9), statement);
     other.learn(&forged);
     assert_eq!(other.role(node(9)), None);
@@ -275,7 +275,7 @@ fn what_a_removed_node_takes_back_stays_as_it_was() {
     let [_accomplice] = with(&mut thief, [4]);
     thief.remove(node(4), false);
     meet(&mut [&mut first, &mut off, &mut thief]);
-    let code = invite(&mut first, Role::Own, 9);
+    let code = invite(&mut first, Role::Trusted, 9);
     first.remove(node(3), true);
     assert_eq!(enter(&mut first, closed(9), code).unwrap_err(), NoEntry::UnknownCode, "it may know the invitation");
     thief.take_back(node(4));
@@ -315,7 +315,7 @@ fn a_machine_that_a_thief_has_deceived_hears_the_others_out() {
     let judge = |off: &Admission, it: &Admission| off.judge(it.me, &it.greeting(off.me), NOW).map(|entry| entry.role);
     assert_eq!([judge(&off, &first), judge(&off, &ben)], [Err(NoEntry::Removed), Err(NoEntry::RemovedInviter)]);
     off.learn(ben.roster());
-    assert_eq!([judge(&off, &first), judge(&off, &ben)], [Ok(Role::Own); 2]);
+    assert_eq!([judge(&off, &first), judge(&off, &ben)], [Ok(Role::Trusted); 2]);
     assert_eq!(judge(&off, &thief), Err(NoEntry::Removed));
 }
 
@@ -325,7 +325,7 @@ fn a_removal_is_taken_back_by_any_node() {
     let [mut ben, mut carl] = with(&mut first, [2, 3]);
     meet(&mut [&mut first, &mut ben, &mut carl]);
     first.remove(node(2), false);
-    let code = invite(&mut first, Role::Own, 9);
+    let code = invite(&mut first, Role::Trusted, 9);
     for greeting in [shows(Shown::Nothing), shows(Shown::Code(code.secret())), ben.greeting(node(3))] {
         assert_eq!(first.judge(node(2), &greeting, NOW), Err(NoEntry::Removed));
     }
@@ -346,13 +346,13 @@ fn one_node_and_its_accomplices_cannot_fill_the_roster() {
     for (by, it) in [(2, &thief), (3, &accomplice)] {
         for number in 0..STATEMENTS_MAX as u64 * 3 / 4 {
             let about = NodeId::from_bytes(*Hash::of(&[&[by][..], &number.to_le_bytes()].concat()).as_bytes());
-            flood.note(it.me, about, Statement::admits(Role::Guest).sign(flood.swarm(), about, &it.key));
+            flood.note(it.me, about, Statement::admits(Role::Volunteer).sign(flood.swarm(), about, &it.key));
         }
     }
     first.learn(&flood);
     let [ben] = with(&mut first, [4]);
     assert!(ben.roster().nodes().count() <= STATEMENTS_MAX + 3, "{}", ben.roster().nodes().count());
-    let code = invite(&mut thief, Role::Own, 1);
+    let code = invite(&mut thief, Role::Trusted, 1);
     thief.learn(&flood);
     assert_eq!(enter(&mut thief, closed(5), code).unwrap_err(), NoEntry::Full);
 }
@@ -363,7 +363,7 @@ fn the_first_machine_does_not_take_itself_back() {
     let [mut ben, mut carl] = with(&mut first, [2, 3]);
     meet(&mut [&mut first, &mut ben, &mut carl]);
     ben.remove(node(1), false);
-    first.say(node(1), Statement { round: 9, ..Statement::admits(Role::Own) });
+    first.say(node(1), Statement { round: 9, ..Statement::admits(Role::Trusted) });
     meet(&mut [&mut first, &mut ben, &mut carl]);
     assert_eq!([sees(&ben, [1, 2, 3]), sees(&carl, [1, 2, 3])], [[false, true, true]; 2]);
     carl.take_back(node(1));
@@ -381,7 +381,7 @@ fn a_flood_saves_no_thief() {
         let mut flood = thief.roster().clone();
         for number in 0..STATEMENTS_MAX as u64 * 2 {
             let about = NodeId::from_bytes(*Hash::of(&number.to_le_bytes()).as_bytes());
-            flood.note(thief.me, about, Statement::admits(Role::Own).sign(flood.swarm(), about, &thief.key));
+            flood.note(thief.me, about, Statement::admits(Role::Trusted).sign(flood.swarm(), about, &thief.key));
         }
         meet(&mut [&mut first, &mut ben, &mut thief]);
         ben.learn(&flood);
@@ -443,10 +443,10 @@ fn what_a_machine_heard_while_it_was_open_stays_outside() {
     let (mut first, mut late) = (closed(1), Admission::new(key(2), None));
     late.begin(true);
     let mut stranger = late.roster().clone();
-    stranger.note(node(8), node(9), Statement::admits(Role::Own).sign(stranger.swarm(), node(9), &key(8)));
+    stranger.note(node(8), node(9), Statement::admits(Role::Trusted).sign(stranger.swarm(), node(9), &key(8)));
     late.learn(&stranger);
     late.list_first(node(8), "friend");
-    let code = invite(&mut first, Role::Own, 1);
+    let code = invite(&mut first, Role::Trusted, 1);
     let mut late = enter(&mut first, late, code).unwrap();
     meet(&mut [&mut first, &mut late]);
     for it in [&first, &late] {
@@ -459,7 +459,7 @@ fn what_is_written_restores_the_same() {
     let mut first = Admission::new(key(1), None);
     first.begin(false);
     let secret = Secret::from_random(5);
-    let invitation = Invitation { secret: secret.hash(), role: Role::Own, uses_left: 2, ends_unix_ms: NOW + HOUR };
+    let invitation = Invitation { secret: secret.hash(), role: Role::Trusted, uses_left: 2, ends_unix_ms: NOW + HOUR };
     first.invite(invitation, NOW).unwrap();
     first.list_first(node(1), "pi1");
     first.admit(node(2), &shows(Shown::Code(secret)), NOW).unwrap();
@@ -474,9 +474,18 @@ fn what_is_written_restores_the_same() {
 }
 
 #[test]
+fn a_stored_statement_with_an_unknown_role_admits_no_node() {
+    let mut first = closed(1);
+    let statement = std::collections::BTreeMap::from([("role", "superuser")]);
+    first.restore(&[*node(1).as_bytes(), *node(2).as_bytes()].concat(), &codec::encode(&statement)).unwrap();
+    first.begin(false);
+    assert_eq!(first.role(node(2)), None);
+}
+
+#[test]
 fn greetings_are_short_and_garbage_is_none() {
     let mut first = closed(1);
-    let code = invite(&mut first, Role::Helper, 1);
+    let code = invite(&mut first, Role::Volunteer, 1);
     let pass = first.admit(node(2), &shows(Shown::Code(code.secret())), NOW).unwrap().pass.unwrap();
     first.name(node(2), &"x".repeat(100));
     let named = first.judge(node(2), &shows(Shown::Code(code.secret())), NOW).unwrap().pass;

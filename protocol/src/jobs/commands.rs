@@ -11,7 +11,6 @@
 use core::time::Duration;
 
 use super::{BlobsState, Change, Job, Jobs};
-use crate::admission::Quota;
 use crate::placement::Key;
 use crate::planted::PlantedBug;
 use crate::swarm::{Context, Next, PendingCommand};
@@ -41,7 +40,7 @@ impl Jobs {
         self.advance_submits(cx);
     }
 
-    /// Refuses a job of this node's user that is invalid, or beyond what this node, or a guest, may have.
+    /// Refuses a job of this node's user that is invalid, or for which this node has no memory.
     fn check_submit(&self, cx: &Context, signed: &SignedJob) -> Result<JobSpec, Refusal> {
         let invalid = |error: VerifyError| Refusal::Invalid(error.to_string());
         let spec = signed.read().map_err(invalid)?;
@@ -53,7 +52,6 @@ impl Jobs {
         }
         if !self.jobs.contains_key(&signed.id()) {
             cx.check_speakers(spec.version)?;
-            self.check_quota(cx, cx.me(), signed)?;
             self.check_room(signed, &spec)?;
         }
         Ok(spec)
@@ -63,12 +61,8 @@ impl Jobs {
         if self.reply_if_expired(cx, from, signed.id()) {
             return;
         }
-        if let Err(quota) = self.check_quota(cx, from, &signed) {
-            return cx.send(from, Message::OverQuota { job: signed.id(), quota });
-        }
         let Some(id) = self.accept_job(cx, signed) else { return };
-        // A guest may name blobs that it does not have, and nodes with its tasks would wait for them.
-        self.note_copy(from, (id, None, cx.is_own(from)));
+        self.note_copy(from, (id, None, true));
         let Some(job) = self.jobs.get_mut(&id) else { return };
         match job.blobs {
             BlobsState::Held => return cx.send(from, Message::Published(id)),
@@ -93,21 +87,6 @@ impl Jobs {
     pub(crate) fn on_fetching(&mut self, cx: &Context, job: JobId) {
         let submits = self.submits.iter_mut().filter(|submit| submit.about == job);
         submits.for_each(|submit| submit.extend(cx.now + SUBMIT_MAX));
-    }
-
-    /// There is no room here for the files of a guest's job.
-    pub(crate) fn on_no_room(&self, cx: &mut Context, fetch: u64) {
-        let Some(job) = self.fetches.get(&fetch) else { return };
-        for publisher in self.publishers.get(job).into_iter().flatten() {
-            cx.send(*publisher, Message::OverQuota { job: *job, quota: Quota::Disk });
-        }
-    }
-
-    /// A custodian does not keep the job of this guest's user. Another one may have kept it already, and then it runs.
-    pub(crate) fn on_over_quota(&mut self, cx: &mut Context, job: JobId, quota: Quota) {
-        for submit in self.submits.extract_if(.., |submit| submit.about == job) {
-            cx.out.notify.push(Notice::Done { token: submit.token, result: Err(quota.into()) });
-        }
     }
 
     /// Existing and needed copies of a job whose submit is not acknowledged yet.

@@ -17,11 +17,10 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{JOBS_PER_MESSAGE, Job, Jobs};
-use crate::admission::GUEST_KEEP_MAX;
 use crate::codec::{self, DecodeError};
 use crate::message::Wants;
 use crate::swarm::Context;
-use crate::{JobId, JobSpec, KEEP_MS_DEFAULT, Message, NodeId, StopCause, Table, Time, Write};
+use crate::{JobId, JobSpec, KEEP_MS_DEFAULT, Message, NodeId, Table, Time, Write};
 
 /// How often the age of finished jobs is updated.
 const AGE_EVERY: Duration = Duration::from_secs(5);
@@ -91,7 +90,7 @@ impl Jobs {
             if !core::mem::replace(&mut job.ages, true) {
                 continue;
             }
-            let keep = retention_of(cx, &job.spec, is_short);
+            let keep = retention_of(&job.spec, is_short);
             job.over_for += passed;
             if job.over_for >= keep {
                 old.push(job.id);
@@ -103,20 +102,11 @@ impl Jobs {
         old
     }
 
-    /// A job whose tasks no node can run never ends, and would stay in memory for ever.
-    pub(crate) fn stop_endless_of_guests(&mut self, cx: &mut Context) {
-        let is_late = |job: &Job| cx.now.since(job.arrived) > GUEST_KEEP_MAX && !job.said_over && job.stop.is_none();
-        let late = self.jobs.values().filter(|job| is_late(job) && cx.is_guest(job.spec.submitter));
-        for id in late.map(|job| job.id).collect::<Vec<_>>() {
-            self.apply_stop(cx, id, StopCause::Cancelled);
-        }
-    }
-
     /// A node that is not a custodian of a job may have been away when it expired, and would never learn of it. So it asks a
     /// custodian once every retention time.
     pub(crate) fn ask_after_jobs(&self, cx: &mut Context, passed: Duration) {
         let (me, now) = (cx.me(), cx.now);
-        let is_due = |job: &Job| has_passed(now.since(job.arrived), passed, retention_of(cx, &job.spec, true));
+        let is_due = |job: &Job| has_passed(now.since(job.arrived), passed, retention_of(&job.spec, true));
         let others = self.jobs.values().filter(|job| !job.custodians.contains(&me) && is_due(job));
         let reached = |job: &Job| job.custodians.iter().copied().find(|node| cx.reaches(*node));
         let asks: Vec<_> = others.filter_map(|job| Some((reached(job)?, vec![job.known()]))).collect();
@@ -128,7 +118,7 @@ impl Jobs {
     /// Whether this node accepts that a job has expired, which a neighbour reports.
     pub(crate) fn believes_expired(&mut self, cx: &Context, from: NodeId, id: JobId) -> bool {
         let (me, now) = (cx.me(), cx.now);
-        let keep = |job: &Job| retention_of(cx, &job.spec, true); // the other one may be short of room
+        let keep = |job: &Job| retention_of(&job.spec, true); // the other one may be short of room
         let is_past = |job: &Job| job.custodians.contains(&me) && now.since(job.progressed) >= keep(job);
         if self.get(id).is_some_and(is_past) {
             return true;
@@ -184,12 +174,11 @@ pub(crate) fn tell_all_expired(cx: &mut Context, new: &[JobId], from: Option<Nod
 }
 
 /// How long a job is kept after its end on a node that may be short of room.
-fn retention_of(cx: &Context, spec: &JobSpec, is_short: bool) -> Duration {
+fn retention_of(spec: &JobSpec, is_short: bool) -> Duration {
     match Duration::from_millis(spec.options.keep_ms) {
         chosen if spec.options.keep_ms != KEEP_MS_DEFAULT => chosen,
         _ if is_short => KEEP_MIN,
-        usual if cx.is_own(spec.submitter) => usual,
-        _ => GUEST_KEEP_MAX,
+        usual => usual,
     }
 }
 

@@ -30,14 +30,14 @@ impl Jobs {
     /// Gossip announced a job that is not known here.
     pub(crate) fn on_job_gossip(&mut self, cx: &mut Context, job: JobId, holder: NodeId) {
         let wait = NEIGHBOURS_FIRST + Duration::from_millis(cx.rng.u64(0..1000));
-        if cx.is_own(cx.me()) {
+        if cx.is_trusted(cx.me()) {
             self.request(cx, job, holder, if cx.is_sparse() { wait } else { Duration::ZERO });
         }
     }
 
-    /// Requests a job that a peer mentioned. Guests and helpers do not keep jobs of others.
+    /// Requests a job that a peer mentioned. Volunteers store only the jobs whose tasks they run.
     pub(crate) fn pull_job(&mut self, cx: &mut Context, job: JobId, from: NodeId) {
-        if cx.is_own(cx.me()) {
+        if cx.is_trusted(cx.me()) {
             self.pull_granted_job(cx, job, from);
         }
     }

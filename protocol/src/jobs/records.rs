@@ -195,7 +195,7 @@ impl Jobs {
         if job.blobs == BlobsState::Unknown && job.custodians.contains(&me) {
             job.blobs = BlobsState::Fetching;
             let from = [first, job.sources()].concat();
-            let fetch = cx.fetch_blobs(job.spec.submitter, WantedBlobs::JobBlobs(job.spec.blobs), &from);
+            let fetch = cx.fetch_blobs(WantedBlobs::JobBlobs(job.spec.blobs), &from);
             self.fetches.insert(fetch, id);
         }
     }

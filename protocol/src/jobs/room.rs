@@ -1,15 +1,11 @@
 //! Memory for jobs: a node keeps each job until it expires, so it accepts only as many as fit.
 //!
-//! Always true: an accepted job is never dropped to make room for another; and one guest leaves room for all others.
+//! Always true: an accepted job is never dropped to make room for another.
 //!
 //! Elsewhere: facts about tasks can leave the memory (`custody`); the limit is a setting of the caller.
 
-use core::time::Duration;
-
 use super::{Job, Jobs};
-use crate::admission::{GUEST_JOBS_MAX, GUEST_KEEP_MAX, GUEST_MEMORY_PART, GUEST_RUN_MAX, GUEST_TASKS_MAX, Quota};
-use crate::swarm::Context;
-use crate::{JobId, JobSpec, JobStatus, KEEP_MS_DEFAULT, NodeId, Refusal, SignedJob};
+use crate::{JobId, JobSpec, Refusal, SignedJob};
 
 /// Estimated memory of a job without its record and its shards, in bytes; 3 KB with the rest of one that is over.
 const JOB_BYTES: usize = 1200;
@@ -39,30 +35,6 @@ impl Jobs {
         self.weight -= job.weight();
         change(job);
         self.weight += job.weight();
-    }
-
-    /// Refuses a new job of a guest that has reached a quota.
-    pub(super) fn check_quota(&self, cx: &Context, from: NodeId, signed: &SignedJob) -> Result<(), Quota> {
-        if cx.is_own(from) || self.jobs.contains_key(&signed.id()) {
-            return Ok(());
-        }
-        let Ok(spec) = signed.read() else { return Ok(()) }; // an unreadable job is refused later
-        let theirs = || self.jobs.values().filter(|job| job.spec.submitter == from);
-        let memory = weight_of(Some(signed), &spec) + theirs().map(Job::weight).sum::<usize>();
-        let open = || theirs().filter(|job| !job.status().state().is_over());
-        let longest = spec.stages.iter().map(|stage| stage.run_ms_max).max().unwrap_or(0);
-        let unended = |status: JobStatus| status.tasks().saturating_sub(status.counts().ended().into());
-        let keep_ms = spec.options.keep_ms;
-        let tasks = spec.tasks() + open().map(|job| unended(job.status())).sum::<u64>();
-        match () {
-            () if keep_ms != KEEP_MS_DEFAULT && Duration::from_millis(keep_ms) > GUEST_KEEP_MAX => Err(Quota::Keep),
-            () if Duration::from_millis(longest) > GUEST_RUN_MAX => Err(Quota::Run),
-            () if spec.grows() => Err(Quota::Growth),
-            () if open().count() >= GUEST_JOBS_MAX => Err(Quota::Jobs),
-            () if tasks > GUEST_TASKS_MAX => Err(Quota::Tasks),
-            () if memory > self.bytes_max / GUEST_MEMORY_PART => Err(Quota::Memory),
-            () => Ok(()),
-        }
     }
 
     /// Whether three quarters of the memory for jobs are taken.

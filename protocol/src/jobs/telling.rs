@@ -111,7 +111,7 @@ impl Jobs {
 
     /// Called every heartbeat: announces jobs to custodians that have not confirmed them.
     pub(crate) fn send_digests_if_due(&mut self, cx: &mut Context) {
-        if cx.now < self.next_digest || !cx.is_own(cx.me()) {
+        if cx.now < self.next_digest || !cx.is_trusted(cx.me()) {
             return;
         }
         let (me, draining) = (cx.me(), cx.record().draining);

@@ -94,7 +94,6 @@ impl Node {
         for (job, outline) in self.jobs.shelve_records(&mut self.cx) {
             self.shards.take_outline(job, &outline);
         }
-        self.jobs.stop_endless_of_guests(&mut self.cx);
         self.jobs.ask_after_jobs(&mut self.cx, passed);
     }
 

@@ -1,15 +1,15 @@
-//! Rights: which messages a node takes from which peers, and what it does for them.
+//! Rights: which messages a node accepts from which peers, and what it does for them.
 //!
 //! Always true:
-//! - a guest changes only its own jobs, and a helper only tasks that it was granted, whatever they send;
-//! - nor does a guest or a helper itself do what its role may not, whichever node asks it to;
+//! - a volunteer changes only tasks that it was granted, whatever it sends;
+//! - a volunteer stores nothing for the swarm, whichever node asks it to;
 //! - an unknown node has no rights.
 //!
-//! Elsewhere: which node has which role is `admission`; that only the swarm's own nodes are custodians is `membership`.
+//! Elsewhere: which node has which role is `admission`; that only trusted nodes are custodians is `membership`.
 
 use super::Node;
 use crate::admission::Role;
-use crate::{Answer, Event, Gossip, JobId, Message, NodeId, Notice, PlantedBug, Query, Refusal};
+use crate::{Answer, Event, Gossip, Message, NodeId, Notice, PlantedBug, Refusal};
 
 impl Node {
     /// Whether the sender may send this message, and this node may act on it.
@@ -17,61 +17,32 @@ impl Node {
         self.may_send(from, message) && self.may_do(message)
     }
 
-    /// By this node's own role: only the swarm's own nodes keep anything for others, and guests run nothing.
+    /// By this node's own role: only trusted nodes store anything for others.
     fn may_do(&self, message: &Message) -> bool {
-        let me = self.cx.me();
-        match message {
-            Message::Grant(_) => !self.cx.is_guest(me),
-            message if message.is_to_keep() || matches!(message, Message::Prepare(_)) => {
-                self.cx.is_own(me) || self.cx.has_bug(PlantedBug::TrustsEveryRole)
-            }
-            _ => true,
-        }
+        let needs_trust = message.is_to_keep() || matches!(message, Message::Prepare(_));
+        !needs_trust || self.cx.is_trusted(self.cx.me()) || self.cx.has_bug(PlantedBug::TrustsEveryRole)
     }
 
-    /// The table: role of the sender × kind of message.
     fn may_send(&self, from: NodeId, message: &Message) -> bool {
-        use Message::{Heartbeat, Hello, ModulesDigest, ModulesHave, Roll, RosterDigest};
         match self.cx.admission.role(from) {
             None => false,
-            Some(Role::Own) => true,
-            Some(_) if matches!(message, Hello(_) | Heartbeat(_) | RosterDigest { .. }) => true,
-            // Only read here.
-            Some(_) if matches!(message, Roll(_) | ModulesDigest(_) | ModulesHave { .. }) => true,
-            Some(_) if matches!(message, Message::Roster(_)) => false,
-            Some(Role::Helper) => self.may_help(from, message),
-            Some(Role::Guest) => self.may_visit(from, message),
+            Some(Role::Trusted) => true,
+            Some(Role::Volunteer) => self.may_volunteer_send(from, message),
         }
     }
 
-    fn may_help(&self, from: NodeId, message: &Message) -> bool {
+    fn may_volunteer_send(&self, from: NodeId, message: &Message) -> bool {
         match message {
+            Message::Hello(_) | Message::Heartbeat(_) | Message::RosterDigest { .. } => true,
+            // These only read.
+            Message::Roll(_) | Message::ModulesDigest(_) | Message::ModulesHave { .. } => true,
             Message::Want { .. } | Message::Seek(_) => true,
-            // Of leases, only those that it holds.
+            // The arbiter checks that the sender holds the lease.
             Message::Report { .. } | Message::Release { .. } | Message::Resume { .. } => true,
             Message::JobPull(job) => self.shards.workers().any(|it| it == (*job, from)),
-            _ => self.cx.has_bug(PlantedBug::BelievesHelpers),
+            Message::Roster(_) => false,
+            _ => self.cx.has_bug(PlantedBug::BelievesVolunteers),
         }
-    }
-
-    fn may_visit(&self, from: NodeId, message: &Message) -> bool {
-        match message {
-            Message::Publish(job) => job.read().is_ok_and(|spec| spec.submitter == from),
-            Message::Stop { job, .. } => self.is_job_of(*job, from) || self.cx.has_bug(PlantedBug::GuestsStopAll),
-            Message::JobPull(job) => self.is_job_of(*job, from),
-            Message::Query { query, .. } => match query {
-                Query::Jobs { .. } | Query::Modules(_) => true,
-                Query::Job(job) | Query::WhyJob(job) => self.is_job_of(*job, from),
-                Query::Shard { shard, .. } | Query::Leases(shard) | Query::WhyShard { shard, .. } => {
-                    self.is_job_of(shard.job, from)
-                }
-            },
-            _ => false,
-        }
-    }
-
-    fn is_job_of(&self, job: JobId, submitter: NodeId) -> bool {
-        self.jobs.get(job).is_some_and(|job| job.spec.submitter == submitter)
     }
 
     /// A question is answered all the same, so that its user need not wait.
@@ -83,22 +54,22 @@ impl Node {
 
     /// The answer to a user of this node whose command its role does not allow.
     pub(super) fn refuse_user(&self, event: &Event) -> Option<Notice> {
-        let role = self.cx.admission.role(self.cx.me()).filter(|role| *role != Role::Own)?;
         let token = match *event {
-            Event::Submit { token, .. } | Event::Cancel { token, .. } if role == Role::Helper => token,
+            Event::Submit { token, .. } | Event::Cancel { token, .. } => token,
             Event::PublishModule { token, .. } | Event::Invite { token, .. } => token,
             Event::Remove { token, .. } | Event::TakeBack { token, .. } | Event::Close { token } => token,
             _ => return None,
         };
-        Some(Notice::Done { token, result: Err(Refusal::NoRight(role)) })
+        let is_volunteer = self.cx.admission.role(self.cx.me()) == Some(Role::Volunteer);
+        is_volunteer.then_some(Notice::Done { token, result: Err(Refusal::Volunteer) })
     }
 
-    /// Guests and helpers gossip only about themselves.
+    /// Volunteers gossip only about themselves.
     pub(super) fn may_gossip(&self, from: NodeId, gossip: &Gossip) -> bool {
         match self.cx.admission.role(from) {
             None => false,
-            Some(Role::Own) => true,
-            Some(_) => matches!(gossip, Gossip::Alive(_) | Gossip::Left { .. }),
+            Some(Role::Trusted) => true,
+            Some(Role::Volunteer) => matches!(gossip, Gossip::Alive(_) | Gossip::Left { .. }),
         }
     }
 }

@@ -18,7 +18,7 @@ impl Node {
     pub(super) fn on_query(&mut self, from: NodeId, number: u64, query: Query) {
         let Self { cx, jobs, shards, modules, .. } = self;
         let answer = match query {
-            Query::Jobs { after, at_most } => answer_jobs(cx, jobs, from, after, at_most),
+            Query::Jobs { after, at_most } => answer_jobs(jobs, after, at_most),
             Query::Job(job) => answer_job(jobs, job),
             Query::Shard { shard, first } => answer_shard(shards, shard, first),
             Query::Leases(shard) => Answer::Leases(shards.arbiter(shard).map(Arbiter::leased).unwrap_or_default()),

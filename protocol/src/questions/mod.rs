@@ -58,8 +58,8 @@ impl Questions {
             }
             Query::Jobs { .. } | Query::Modules(_) => None,
         };
-        // All others that answer: guests and helpers do not.
-        let linked = cx.linked().into_iter().filter(|node| cx.reaches(*node) && cx.is_own(*node)).chain([cx.me()]);
+        // All others that answer: volunteers do not.
+        let linked = cx.linked().into_iter().filter(|node| cx.reaches(*node) && cx.is_trusted(*node)).chain([cx.me()]);
         let mut first = key.map_or_else(|| linked.clone().collect(), |key| custodians_to_ask(cx, key));
         let mut then: Vec<_> = linked.filter(|node| !first.contains(node)).collect();
         match &query {
@@ -164,22 +164,15 @@ fn custodians_to_ask(cx: &Context, key: Key) -> Vec<NodeId> {
 
 /// The jobs that follow one, the newest first, cut at about [`CHUNK_BYTES`]. Only those that are listed are sorted, since there
 /// may be very many.
-pub(crate) fn answer_jobs(
-    cx: &Context,
-    jobs: &Jobs,
-    from: NodeId,
-    after: Option<(u64, JobId)>,
-    at_most: u32,
-) -> Answer {
+pub(crate) fn answer_jobs(jobs: &Jobs, after: Option<(u64, JobId)>, at_most: u32) -> Answer {
     let ordered = |(unix_ms, id)| (Reverse(unix_ms), id);
     let known = jobs.iter().map(|(id, job)| ordered((job.spec.submitted_unix_ms, *id)));
     let left = known.filter(|job| Some(*job) > after.map(ordered));
     let mut left: BinaryHeap<_> = left.map(Reverse).collect();
     let (mut page, mut weight) = (Vec::new(), 0);
-    let is_shown = |job: &JobSummary| cx.is_own(from) || job.submitter == from;
     while let Some(Reverse((_, id))) = left.pop() {
         let summary = jobs.get(id).map(|job| JobSummary::of(id, &job.spec, job.status()));
-        let Some(summary) = summary.filter(is_shown) else { continue };
+        let Some(summary) = summary else { continue };
         if weight >= CHUNK_BYTES || page.len() >= at_most.max(1) as usize {
             return Answer::Jobs { jobs: page, more: true };
         }

@@ -190,9 +190,9 @@ impl Context {
         alive.map(|member| &*member.record).chain([&self.membership.me])
     }
 
-    /// The records of the nodes that may be given tasks: a guest is never.
+    /// The records of the nodes that may be given tasks.
     pub(crate) fn workers(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.living_records().filter(|it| !it.draining && !self.is_guest(it.node))
+        self.living_records().filter(|it| !it.draining)
     }
 
     /// The custodians of a shard as this node sees them, the first arbiter first.
@@ -200,11 +200,11 @@ impl Context {
         self.membership.view.custodians(Key::of_shard(shard))
     }
 
-    /// Brings blobs here that belong to a user of `owner`, from one of these nodes.
-    pub(crate) fn fetch_blobs(&mut self, owner: NodeId, wanted: WantedBlobs, from: &[NodeId]) -> u64 {
+    /// Brings blobs here from one of these nodes.
+    pub(crate) fn fetch_blobs(&mut self, wanted: WantedBlobs, from: &[NodeId]) -> u64 {
         self.last_fetch += 1;
         let from = from.iter().copied().filter(|node| *node != self.me()).collect();
-        self.out.fetch.push(Fetch { number: self.last_fetch, wanted, from, for_guest: !self.is_own(owner) });
+        self.out.fetch.push(Fetch { number: self.last_fetch, wanted, from });
         self.last_fetch
     }
 

@@ -285,8 +285,8 @@ impl Context {
     }
 
     pub(crate) fn on_heartbeat(&mut self, from: NodeId, mut said: Heartbeat, expected: Duration) {
-        if !self.is_own(from) {
-            said.claimable = 0; // only the swarm's own nodes grant tasks
+        if !self.is_trusted(from) {
+            said.claimable = 0; // only trusted nodes grant tasks
         }
         if let Some(link) = self.membership.links.up.get_mut(&from) {
             let every = Duration::from_millis(said.every_ms.into()).min(expected);

@@ -149,7 +149,7 @@ pub(crate) struct Membership {
     pub(super) others: Others,
     /// Whether this node has left the swarm, with all its data handed over.
     pub(crate) has_left: bool,
-    /// Guests and helpers, which keep nothing.
+    /// Volunteers, which keep nothing.
     keep_nothing: BTreeSet<NodeId>,
     /// Last views of members that lost their place in the swarm.
     expelled: Vec<MemberView>,
@@ -249,7 +249,7 @@ impl Membership {
         }
     }
 
-    /// Which members are guests and helpers.
+    /// Which members are volunteers.
     pub(super) fn set_keep_nothing(&mut self, nodes: BTreeSet<NodeId>) {
         let before = core::mem::replace(&mut self.keep_nothing, nodes);
         let changed: Vec<_> = self.keep_nothing.symmetric_difference(&before).copied().collect();

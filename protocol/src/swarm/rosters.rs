@@ -2,7 +2,7 @@
 //!
 //! Always true:
 //! - a change is synced here before it is sent;
-//! - another node's roster is joined only if that node is one of the swarm's own, or appeals against its removal; only statements that a
+//! - another node's roster is joined only if that node is trusted, or appeals against its removal; only statements that a
 //!   machine of the swarm has signed count;
 //! - a node with an older protocol than the jobs here need is kept out until it is upgraded;
 //! - nodes that lost their place are no members and have no links, and are not dialled.
@@ -47,14 +47,9 @@ impl Context {
         self.admission.is_admitted(node)
     }
 
-    /// Whether a node is one of the swarm's own, and not a guest or a helper.
-    pub(crate) fn is_own(&self, node: NodeId) -> bool {
-        self.admission.role(node) == Some(Role::Own)
-    }
-
-    /// Whether a node runs no tasks.
-    pub(crate) fn is_guest(&self, node: NodeId) -> bool {
-        self.admission.role(node) == Some(Role::Guest)
+    /// Whether a node is trusted according to the signed roster.
+    pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
+        self.admission.role(node) == Some(Role::Trusted)
     }
 
     // ---- nodes with older programs
@@ -155,7 +150,7 @@ impl Context {
     pub(crate) fn apply_roster(&mut self) {
         self.send_roster_news();
         let listed = self.admission.roster().nodes();
-        let keep_nothing = listed.filter(|(_, it)| matches!(it.role, Some(Role::Guest | Role::Helper)));
+        let keep_nothing = listed.filter(|(_, it)| it.role == Some(Role::Volunteer));
         let keep_nothing = keep_nothing.filter(|_| !self.has_bug(PlantedBug::TrustsEveryRole));
         let keep_nothing = keep_nothing.map(|(node, _)| node).collect();
         self.membership.set_keep_nothing(keep_nothing);

@@ -358,8 +358,7 @@ impl Worker {
         self.begun.insert(lease, cx.now);
         self.note_due = true;
         let sources = job.sources().into_iter().filter(|node| *node != cx.me()).collect();
-        let for_guest = !cx.is_own(job.spec.submitter);
-        cx.out.start.push(Batch { lease, spec: job.spec.clone(), tasks: grant.tasks, sources, for_guest });
+        cx.out.start.push(Batch { lease, spec: job.spec.clone(), tasks: grant.tasks, sources });
     }
 
     /// Another arbiter took the lease over. Tasks that it did not grant are done elsewhere.

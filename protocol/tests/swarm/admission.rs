@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use crate::few::{Few, finish, id, is_over, key, run, spec, status, stored, submit};
-use swarm_protocol::admission::{GUEST_TASKS_MAX, Greeting, Invitation, Quota, Role, Roster, Secret, Shown};
+use swarm_protocol::admission::{Greeting, Invitation, Role, Roster, Secret, Shown};
 use swarm_protocol::lattice::{End, Results, Span, TaskState};
 use swarm_protocol::message::Wants;
 use swarm_protocol::{
@@ -92,7 +92,7 @@ fn a_node_that_was_off_when_its_swarm_was_closed_hears_of_it() {
 #[test]
 fn an_invited_node_is_known_to_all_by_its_name() {
     let mut few = closed(3);
-    invite(&mut few, 3, Role::Own);
+    invite(&mut few, 3, Role::Trusted);
     for number in 0..4 {
         assert!((0..4).filter(|other| *other != number).all(|other| has_member(&few, number, other)), "{number}");
         assert_eq!(roster(&few, number).get(id(3)).unwrap().name, "n3");
@@ -122,12 +122,12 @@ fn a_removal_on_one_side_and_an_invitation_on_the_other_are_joined() {
     few.cut(3);
     let told = told(&mut few, 0, removal(id(2)));
     assert_eq!((told.known_by, told.unknown_to), (sorted([id(0), id(1)]), vec![id(3)]));
-    admit(&mut few, 3, 4, Role::Own);
+    admit(&mut few, 3, 4, Role::Trusted);
     few.link(3, 0);
     few.link(3, 1);
     few.pass(10 * SECOND);
     for number in [0, 1, 3] {
-        assert_eq!((role(&few, number, 2), role(&few, number, 4)), (None, Some(Role::Own)));
+        assert_eq!((role(&few, number, 2), role(&few, number, 4)), (None, Some(Role::Trusted)));
     }
 }
 
@@ -147,9 +147,9 @@ fn the_roster_is_there_after_a_restart() {
 }
 
 #[test]
-fn only_the_swarms_own_nodes_change_the_roster() {
+fn only_trusted_nodes_change_the_roster() {
     let mut few = closed(3);
-    invite(&mut few, 3, Role::Helper);
+    invite(&mut few, 3, Role::Volunteer);
     let before = roster(&few, 0).clone();
     few.tell(id(3), removal(id(1)));
     let refused = |notice: &Notice| matches!(notice, Notice::Done { result: Err(_), .. });
@@ -166,9 +166,9 @@ pub(crate) fn answer<T>(few: &Few, number: u8, pick: fn(&Notice) -> Option<T>) -
 }
 
 #[test]
-fn a_helper_runs_tasks_and_keeps_nothing() {
+fn a_volunteer_runs_tasks_and_keeps_nothing() {
     let mut few = closed(3);
-    invite(&mut few, 3, Role::Helper);
+    invite(&mut few, 3, Role::Volunteer);
     let job = submit(&mut few, 0);
     few.pass(Duration::from_millis(200));
     let batches = few.cores[&id(3)].batches.len();
@@ -179,72 +179,18 @@ fn a_helper_runs_tasks_and_keeps_nothing() {
         Notice::Done { result, .. } => Some(result.clone()),
         _ => None,
     });
-    assert_eq!(refusal, Some(Err(Refusal::NoRight(Role::Helper))));
+    assert_eq!(refusal, Some(Err(Refusal::Volunteer)));
     assert!((0..3).all(|number| few.cores[&id(number)].node.job_status(denied).is_none()));
 }
 
 #[test]
-fn a_guest_sees_and_stops_only_its_own_jobs() {
+fn a_volunteer_leaves_at_once_because_it_stores_nothing() {
     let mut few = closed(3);
-    invite(&mut few, 3, Role::Guest);
-    let theirs = submit(&mut few, 0);
-    few.pass(Duration::from_millis(200));
-    let stop = Message::Stop { job: theirs, cause: StopCause::Cancelled };
-    (0..3).for_each(|to| few.tell(id(to), Event::Received { from: id(3), message: stop.clone() }));
-    assert_eq!(status(&mut few, 3, theirs), None);
-    assert!(few.cores[&id(3)].batches.is_empty(), "it runs no tasks");
-    finish(&mut few, 0, theirs);
-    assert_eq!(status(&mut few, 0, theirs).unwrap().state(), JobState::Done);
-
-    let own = run(&mut few, 3);
-    assert_eq!(status(&mut few, 3, own).unwrap().state(), JobState::Done);
-    let stopped = submit(&mut few, 3);
-    few.pass(SECOND);
-    few.tell(id(3), Event::Cancel { token: 5, job: stopped });
-    few.pass(5 * SECOND);
-    assert!(status(&mut few, 0, stopped).unwrap().stop.is_some());
-}
-
-#[test]
-fn guests_and_helpers_leave_at_once_for_they_keep_nothing() {
-    for role in [Role::Guest, Role::Helper] {
-        let mut few = closed(3);
-        invite(&mut few, 3, role);
-        run(&mut few, if role == Role::Guest { 3 } else { 0 });
-        few.tell(id(3), Event::Drain);
-        few.pass(20 * SECOND);
-        assert!(answer(&few, 3, |notice| matches!(notice, Notice::Drained).then_some(())).is_some(), "{role:?}");
-    }
-}
-
-#[test]
-fn no_node_waits_for_files_that_only_a_guest_claims_to_have() {
-    let mut few = closed(3);
-    invite(&mut few, 3, Role::Guest);
-    few.cores.values_mut().for_each(|core| core.fetches = false);
-    submit(&mut few, 3);
-    few.pass(10 * SECOND);
-    assert!(few.cores.values().all(|core| core.batches.is_empty()));
-}
-
-#[test]
-fn a_guest_leaves_room_for_others() {
-    let mut few = closed(3);
-    invite(&mut few, 3, Role::Guest);
-    let submitted = |few: &mut Few, number: u8| {
-        let mut spec = spec(number);
-        spec.stages[0].count = GUEST_TASKS_MAX as u32 + 1;
-        spec.stages[0].shard_tasks = 4096;
-        let job = SignedJob::sign(&spec, &key(number)).unwrap();
-        few.tell(id(number), Event::Submit { token: 1, job });
-        few.pass(SECOND);
-        answer(few, number, |notice| match notice {
-            Notice::Done { result, .. } => Some(result.clone()),
-            _ => None,
-        })
-    };
-    assert_eq!(submitted(&mut few, 3), Some(Err(Refusal::Quota(Quota::Tasks))));
-    assert_eq!(submitted(&mut few, 0), Some(Ok(())));
+    invite(&mut few, 3, Role::Volunteer);
+    run(&mut few, 0);
+    few.tell(id(3), Event::Drain);
+    few.pass(20 * SECOND);
+    assert!(answer(&few, 3, |notice| matches!(notice, Notice::Drained).then_some(())).is_some());
 }
 
 /// Messages that would end a job, or a node's part in it, if the receivers believed them.
@@ -275,7 +221,7 @@ fn harmful(few: &Few, job: JobId) -> Vec<Message> {
 
 #[test]
 fn nothing_that_an_outsider_says_harms_a_job() {
-    for role in [None, Some(Role::Guest), Some(Role::Helper)] {
+    for role in [None, Some(Role::Volunteer)] {
         let mut few = closed(3);
         if let Some(role) = role {
             invite(&mut few, 3, role);
@@ -327,7 +273,7 @@ fn happen(few: &mut Few, step: Step) {
         Step::Link(a, b) if a != b => few.link(a, b),
         Step::Link(..) => {}
         Step::Remove(by, node) => few.tell(id(by), removal(id(node))),
-        Step::Invite(by, node) => admit(few, by, node, Role::Own),
+        Step::Invite(by, node) => admit(few, by, node, Role::Trusted),
         Step::Restart(node) => {
             few.cut(node);
             let disk = few.cores.remove(&id(node)).unwrap().disk;
@@ -381,5 +327,5 @@ fn machines_that_were_not_seen_since_a_restart_are_not_shut_out() {
     let known = ((Table::Peers, id(3).as_bytes().to_vec()), Vec::new());
     few.add(0, BTreeMap::from([known]));
     assert_eq!(told(&mut few, 0, Event::Close { token: 1 }).unknown_to, [id(3)]);
-    assert_eq!(role(&few, 0, 3), Some(Role::Own));
+    assert_eq!(role(&few, 0, 3), Some(Role::Trusted));
 }

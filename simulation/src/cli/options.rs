@@ -24,7 +24,7 @@ pub(crate) struct Shape {
     /// Makes one node hostile: it sends anything that a message can contain. Only the promises that hold beside such a node are checked.
     #[arg(long)]
     hostile: bool,
-    /// Closes the swarm: machines are invited, and a stranger, a guest, a helper or a machine that is removed sends
+    /// Closes the swarm: machines are invited, and a stranger, a volunteer or a machine that is removed sends
     /// anything that a message can contain. Where one is removed, disks are not lost.
     #[arg(long, conflicts_with = "hostile")]
     closed: bool,

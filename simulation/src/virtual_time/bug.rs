@@ -84,8 +84,7 @@ impl Bug {
         let Self::Core(bug) = self else { return false };
         matches!(
             bug,
-            It::BelievesHelpers
-                | It::GuestsStopAll
+            It::BelievesVolunteers
                 | It::TrustsEveryRole
                 | It::IgnoresRemovals
                 | It::KeepsRosterNews

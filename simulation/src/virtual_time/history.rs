@@ -86,13 +86,13 @@ pub(crate) enum Fact<'a> {
     Held { blob: Hash, holders: usize },
     /// How much a node remembers from messages of others, and how many shards all existing jobs have.
     Remembers { node: NodeId, sizes: &'a [(&'static str, usize)], shards: u32 },
-    /// A machine that is not one of the swarm's own, and what it may do; `None`: nothing at all.
+    /// A machine that is not trusted, and what it may do; `None`: nothing at all.
     Outsider { node: NodeId, role: Option<Role> },
     /// A user removes a machine, and with it what it alone has.
     Removed { node: NodeId },
     /// After the settling, nodes that still have something to do with a machine that has no place in the swarm, and what.
     Entangled { with: NodeId, nodes: &'a [(NodeId, &'static str)] },
-    /// After the settling, the rosters of the swarm's own nodes.
+    /// After the settling, the rosters of the trusted nodes.
     Rosters(&'a [(NodeId, Roster)]),
     /// In the same rosters: nodes that no machine of the swarm has invited, and the most statements in one.
     Listed {

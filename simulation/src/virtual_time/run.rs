@@ -29,7 +29,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 const NODES_ASKED_MAX: usize = 50;
 /// After the healing a new job is acknowledged within this time: nodes find each other again, views settle for 10 s.
 const ACCEPT_MAX: Duration = Duration::from_secs(60);
-/// Faults that a closed swarm does not have: a twin of the outsider would be one of the swarm's own, and never are all nodes linked with a
+/// Faults that a closed swarm does not have: a twin of the outsider would be trusted, and never are all nodes linked with a
 /// stranger.
 const NOT_CLOSED: [Fault; 2] = [Fault::Twin, Fault::WipeAfterAck];
 /// Further faults that it does not have if no disk may be lost.
@@ -194,8 +194,8 @@ impl World {
     /// What the custodians of a shard have of it. Every node may name them; all must name the same in the end.
     fn copies(&self, shard: ShardId) -> Vec<(NodeId, Option<Hash>)> {
         // Two machines with one identity are linked to the others by turns.
-        let is_own = |id: NodeId| self.outsider.as_ref().is_none_or(|it| self.machines[it.node].id != id);
-        let machines = self.machines.iter().filter(|it| !self.twins.contains_key(&it.id) && is_own(it.id));
+        let is_trusted = |id: NodeId| self.outsider.as_ref().is_none_or(|it| self.machines[it.node].id != id);
+        let machines = self.machines.iter().filter(|it| !self.twins.contains_key(&it.id) && is_trusted(it.id));
         let cores = machines.filter_map(|machine| Some((machine.id, &machine.running.as_ref()?.core)));
         let named: BTreeSet<_> = cores.clone().flat_map(|(_, core)| core.shard_custodians(shard)).collect();
         cores.filter(|(id, _)| named.contains(id)).map(|(id, core)| (id, core.shard_digest(shard))).collect()

@@ -379,16 +379,16 @@ fn what_a_node_knows_of_a_job_counts_while_its_record_is_shelved() {
     assert_holds(6_900_000_302, 6);
 }
 
-/// Machines are invited, one is removed, and strangers, guests and helpers send arbitrary messages.
+/// Machines are invited, one is removed, and strangers and volunteers send arbitrary messages.
 #[test]
 fn a_closed_swarm_keeps_its_promises_beside_any_outsider() {
     let failed = failures(|seed| Scenario { closed: true, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
-/// A guest runs no tasks, so tasks that the other machines rejected do not wait for it.
+/// Tasks that all trusted machines rejected do not wait for a volunteer that may not run them.
 #[test]
-fn what_no_machine_can_begin_ends_soon_beside_a_guest() {
+fn what_no_machine_can_begin_ends_soon_beside_a_volunteer() {
     let failed = failures(|seed| Scenario { closed: true, ..Scenario::new(seed, 3) }, 6_100_000_366..6_100_000_367);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }

@@ -232,7 +232,7 @@ fn above_the_mark_of_its_budget_no_blob_is_taken_and_none_is_removed() {
     blobs.set_budget(100_000).unwrap();
     assert_eq!(blobs.used(), 50_000);
     let refused = blobs.put(&[2; 50_000]).unwrap_err();
-    let NoRoom::Budget { used: 50_000, budget: 100_000, .. } = no_room(&refused) else { panic!("{refused:?}") };
+    let NoRoom::Budget { used: 50_000, budget: 100_000 } = no_room(&refused) else { panic!("{refused:?}") };
     no_room(&blobs.arriving(Hash::of(b"arriving"), 60_000).unwrap_err());
     let mut receiver = blobs.receiver(60_000).unwrap();
     receiver.write(&[3; 30_000]).unwrap();

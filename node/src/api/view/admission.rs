@@ -11,12 +11,40 @@ pub(crate) const REMOVED: &str = "swarm.removed/1";
 /// Schema of [`Closed`].
 pub(crate) const CLOSED: &str = "swarm.closed/1";
 
+/// What a node may do in its swarm.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum NodeRole {
+    /// It may do everything.
+    #[default]
+    Trusted,
+    /// It runs tasks of jobs that opt in, and nothing else.
+    Volunteer,
+}
+
+impl From<Role> for NodeRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Trusted => Self::Trusted,
+            Role::Volunteer => Self::Volunteer,
+        }
+    }
+}
+
+impl From<NodeRole> for Role {
+    fn from(role: NodeRole) -> Self {
+        match role {
+            NodeRole::Trusted => Self::Trusted,
+            NodeRole::Volunteer => Self::Volunteer,
+        }
+    }
+}
+
 /// Asks for an invitation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Invite {
     /// What the new machines may do.
-    #[schemars(with = "String", extend("enum" = ["own", "helper", "guest"]))]
-    pub role: Role,
+    pub role: NodeRole,
     /// How many of them may join.
     pub uses: u32,
     /// How long the invitation is valid, in milliseconds.
@@ -28,8 +56,8 @@ pub(crate) struct Invite {
 pub(crate) struct Invited {
     /// The value for `swarm start --bootstrap …` on the new machine. Without an address if none is known.
     pub bootstrap: String,
-    /// What the new machines may do: `own`, `helper` or `guest`.
-    pub role: String,
+    /// What the new machines may do.
+    pub role: NodeRole,
     /// How many of them may join.
     pub uses: u32,
     /// When the invitation expires.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use swarm_protocol::admission::{Role, Roster, Standing};
 use swarm_protocol::{MemberState, MemberView, Time};
 
+use super::NodeRole;
 use crate::common::words::word;
 
 /// Schema of a list of [`NodeItem`].
@@ -41,7 +42,7 @@ pub(crate) struct NodeItem {
     /// large swarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
-    /// What it may do in a closed swarm: `own`, `helper`, `guest`, or `none` once it was removed. Absent in an open one.
+    /// What it may do in a closed swarm: `trusted`, `volunteer`, or `none` once it was removed. Absent in an open one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     /// The node that invited it, as 64 hexadecimal digits; itself, if it was the first.
@@ -89,11 +90,6 @@ impl NodeItem {
 /// Schema of [`NodeStatus`].
 pub(crate) const STATUS: &str = "swarm.status/1";
 
-/// The default, since nodes of earlier versions do not send the field.
-const fn own() -> Role {
-    Role::Own
-}
-
 /// The answering node and its view of the swarm.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct NodeStatus {
@@ -117,9 +113,8 @@ pub(crate) struct NodeStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits_to_join: bool,
     /// What this node may do in the swarm.
-    #[serde(default = "own")]
-    #[schemars(with = "String", extend("enum" = ["own", "helper", "guest"]))]
-    pub role: Role,
+    #[serde(default)]
+    pub role: NodeRole,
     /// Nodes known, this one included.
     pub members: usize,
     /// Nodes that are alive.

@@ -2,7 +2,6 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_protocol::admission::Role;
 use swarm_protocol::{JobSpec, NodeId, NodeRecord, StageSpec};
 
 use super::NodeItem;
@@ -64,12 +63,10 @@ pub(crate) struct Place {
 }
 
 impl Planned {
-    /// Plans a job on those of these nodes that are alive and run tasks.
+    /// Plans a job on those of these nodes that are alive.
     pub(crate) fn of(plan: &Plan, nodes: Option<&[NodeItem]>) -> Self {
-        let runs_tasks = |node: &&NodeItem| {
-            matches!(node.state.as_str(), "alive" | "suspect") && node.role.as_deref() != Some(Role::Guest.name())
-        };
-        let nodes = nodes.map(|nodes| nodes.iter().filter(runs_tasks).map(record).collect::<Vec<_>>());
+        let is_up = |node: &&NodeItem| matches!(node.state.as_str(), "alive" | "suspect");
+        let nodes = nodes.map(|nodes| nodes.iter().filter(is_up).map(record).collect::<Vec<_>>());
         Self {
             name: plan.spec.name.clone(),
             tasks: plan.spec.tasks(),

@@ -71,8 +71,6 @@ pub(crate) struct OfferedCommands {
     sandbox: Option<Arc<Sandbox>>,
     programs: BTreeMap<String, Program>,
     pub(super) any: bool,
-    /// Whether guests may run every program, and not only those that the owner names.
-    any_for_guests: bool,
     /// Whether a command may use this machine's network if its task asks for it.
     pub(super) network: bool,
     /// Folders that a command sees if its task asks for them.
@@ -134,15 +132,15 @@ impl OfferedCommands {
             }
         }
         let any = allowed.contains(&AllowedCommand::Any);
-        Self { sandbox: Some(sandbox), programs, any, any_for_guests: any, network, folders: Vec::new() }
+        Self { sandbox: Some(sandbox), programs, any, network, folders: Vec::new() }
     }
 
     /// What a node offers. In a closed swarm the jobs of its own machines run all that is installed, unless its owner allows `none`.
-    /// Guests, and jobs in an open swarm, which everybody may join, run only what the owner names.
+    /// Jobs in an open swarm, which everybody may join, run only what the owner names.
     pub(crate) fn of(named: &[AllowedCommand], closed: bool, network: bool, data: &Path) -> Self {
         let mut allowed = named.to_vec();
         allowed.extend((closed && !named.contains(&AllowedCommand::Nothing)).then_some(AllowedCommand::Any));
-        Self { any_for_guests: named.contains(&AllowedCommand::Any), ..Self::find(&allowed, network, data) }
+        Self::find(&allowed, network, data)
     }
 
     /// Shares folders of this machine with commands, except those that contain the node's own files.
@@ -170,11 +168,6 @@ impl OfferedCommands {
             }
             stays
         });
-    }
-
-    /// Whether the jobs of guests may run it, too.
-    pub(super) fn is_for_guests(&self, name: &str) -> bool {
-        self.any_for_guests || self.programs.contains_key(name)
     }
 
     /// The labels by which other nodes know them.

@@ -73,8 +73,6 @@ pub(super) enum Unready {
     Module(String),
     #[error("this node does not offer the command `{0}` (swarm start --allow-commands {0})")]
     Command(String),
-    #[error("this node runs no programs for guests (swarm start --allow-commands {0})")]
-    Guest(String),
     #[error("`{0}` is not installed")]
     NotInstalled(String),
     #[error("`{command}` is of version {version}")]
@@ -83,8 +81,6 @@ pub(super) enum Unready {
     Network,
     #[error("this node does not share `{0}` with commands (swarm start --allow-folder {0})")]
     Folder(String),
-    #[error("`{0}` is not shown to the jobs of guests")]
-    FolderForGuest(String),
     #[error("the root folder cannot be made ready")]
     Root(#[source] io::Error),
     #[error("resources.memory = \"{}\"; this node offers {}", size_in_words(*.wanted), size_in_words(*.offered))]
@@ -238,15 +234,6 @@ impl Stages {
         self.blobs.no_room().is_some()
     }
 
-    /// The same for a batch: another node may be able to prepare it.
-    pub(super) fn has_no_room_for(&self, batch: &Batch) -> bool {
-        self.blobs_for(batch).no_room().is_some()
-    }
-
-    fn blobs_for(&self, batch: &Batch) -> Blobs {
-        if batch.for_guest { self.blobs.for_guests() } else { self.blobs.clone() }
-    }
-
     /// Ends programs that stay, and removes stages and root folders, if no lease has used them lately.
     pub(super) async fn remove_unused(&self, lately: Duration) {
         let residents = Arc::clone(&self.residents);
@@ -258,26 +245,18 @@ impl Stages {
     }
 
     /// Makes room on the disk, and waits a while for more. Returns whether there is some.
-    pub(super) async fn wait_for_room(&self, batch: &Batch) -> bool {
+    pub(super) async fn wait_for_room(&self) -> bool {
         self.remove_unused(Duration::ZERO).await;
         let until = Instant::now() + ROOM_WAIT;
-        while self.has_no_room_for(batch) && Instant::now() < until {
+        while self.has_no_room() && Instant::now() < until {
             tokio::time::sleep(ROOM_EVERY).await;
         }
-        !self.has_no_room_for(batch)
+        !self.has_no_room()
     }
 
     async fn make_ready(&self, batch: &Batch) -> Result<Arc<Stage>, Unready> {
         let (job, position) = (batch.lease.shard.job, batch.lease.shard.stage);
         let stage = batch.spec.stages.get(usize::from(position)).ok_or(Unready::NoStage(position))?;
-        if let Some(name) =
-            stage.options.command.as_ref().filter(|name| batch.for_guest && !self.commands.is_for_guests(name))
-        {
-            return Err(Unready::Guest(name.clone()));
-        }
-        if let Some(folder) = stage.options.folders.first().filter(|_| batch.for_guest) {
-            return Err(Unready::FolderForGuest(folder.clone()));
-        }
         let resources = self.offer.resources(stage);
         let (wanted, offered) = (resources.memory_bytes_max, self.offer.memory_bytes);
         if wanted > offered {
@@ -316,7 +295,7 @@ impl Stages {
             program,
             items,
             inputs,
-            blobs: self.blobs_for(batch),
+            blobs: self.blobs.clone(),
             in_dir: self.in_dir.clone(),
             residents: Arc::clone(&self.residents),
             program_name: program_name(batch, stage),
@@ -393,11 +372,6 @@ impl Stage {
     /// Its job.
     pub(super) const fn job(&self) -> JobId {
         self.job
-    }
-
-    /// The node that submitted its job.
-    pub(super) fn submitter(&self) -> NodeId {
-        self.spec.submitter
     }
 
     /// The key of one of its tasks.

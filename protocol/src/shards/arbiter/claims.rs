@@ -3,7 +3,6 @@
 //! Always true:
 //! - one arbiter grants tasks of a higher priority first; then those of the submitter, and of the job, with the fewest tasks
 //!   leased here; then those that arrived here first;
-//! - jobs of guests come after all others;
 //! - a worker is granted no task that its record rules out.
 //!
 //! Across arbiters the order is approximate: workers choose among the arbiters that have tasks.
@@ -21,10 +20,8 @@ use crate::jobs::Jobs;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::Needs;
-use crate::{JobId, NodeId, NodeRecord, PRIORITIES, ShardId, StageSpec, Strategy, TopClaim};
+use crate::{JobId, NodeId, NodeRecord, ShardId, StageSpec, Strategy, TopClaim};
 
-/// The priority of all jobs of guests, whatever they ask for: below that of every other job.
-const GUEST_PRIORITY: i8 = *PRIORITIES.start() - 1;
 /// Tasks are reserved for preferred nodes until none of these has taken one for this long.
 const PREFERRED_FIRST: Duration = Duration::from_secs(1);
 
@@ -41,7 +38,7 @@ impl Shards {
             changed |= self.granting.queue.set_pending(id, pending, || {
                 let job = job.expect("only tasks of a job that is known can be granted");
                 let needs = job.spec.stages.get(usize::from(id.stage)).map(Needs::of).unwrap_or_default();
-                let priority = Reverse(if cx.is_own(submitter) { job.spec.options.priority } else { GUEST_PRIORITY });
+                let priority = Reverse(job.spec.options.priority);
                 (ClaimGroup { priority, submitter, needs: Arc::new(needs) }, job.arrival)
             });
             // A shard is checked every tick while it is active, and once more after each change.
@@ -115,7 +112,7 @@ impl Shards {
     /// Whether a worker may have tasks of this group at all.
     pub(super) fn may_claim(&self, cx: &Context, worker: NodeId, group: &ClaimGroup) -> bool {
         let fits = cx.record_of(worker).is_some_and(|record| group.needs.fit(record));
-        fits && !cx.is_guest(worker) && !self.granting.resting.contains_key(&worker)
+        fits && !self.granting.resting.contains_key(&worker)
     }
 
     /// How many tasks of a shard a worker may have that asks for `count` slots' worth, of a kind that it may claim.

@@ -10,7 +10,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use super::claim_queue::ClaimQueue;
-use super::leases::time_at_helpers;
+use super::leases::time_at_volunteers;
 use super::{Arbiter, Phase};
 use crate::jobs::Jobs;
 use crate::lattice::Budget;
@@ -218,7 +218,7 @@ impl Shards {
         let Some(shard) = self.shard_mut(id) else { return };
         let until = continues.and_then(|(_, until)| until);
         // The swarm's own nodes are trusted to run their tasks.
-        let until = until.or_else(|| (!cx.is_own(worker)).then(|| cx.now + time_at_helpers(shard.stage())));
+        let until = until.or_else(|| (!cx.is_trusted(worker)).then(|| cx.now + time_at_volunteers(shard.stage())));
         let with_attempts = attempts_of(shard, &tasks);
         let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
         arbiter.waiting_since = None;

@@ -3,7 +3,7 @@
 //! Always true:
 //! - a lease that is not renewed ends; its tasks are charged a lost attempt and may be granted again. The charge is taken back when the
 //!   worker returns with the tasks;
-//! - a helper, whose reports are not trusted, keeps no task for ever.
+//! - a volunteer, whose reports are not trusted, keeps no task for ever.
 //!
 //! Elsewhere: the side of the worker is `worker`; a second lease of one task is `stragglers`.
 
@@ -29,13 +29,13 @@ const LEASE_TTL_UNLINKED: Duration = Duration::from_millis(250);
 /// A task that crashes its nodes does so within this time. After a longer one, the node was probably just switched off, like a closed
 /// laptop.
 const DEADLY_WITHIN: Duration = Duration::from_secs(600);
-/// How long a helper may keep a lease, as a multiple of `timeout.run`: enough to fetch its files, and to end its first tasks. Then others
+/// How long a volunteer may keep a lease, as a multiple of `timeout.run`: enough to fetch its files, and to end its first tasks. Then others
 /// get the rest.
-const HELPER_RUNS: u32 = 3;
-/// An upper limit, since a command may run for a year, and a helper's reports are not trusted for so long.
-const HELPER_RUN_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How long a helper that kept tasks for longer gets no others, as a multiple of that time, so that it delays little.
-const HELPER_REST: u32 = 10;
+const VOLUNTEER_RUNS: u32 = 3;
+/// An upper limit, since a command may run for a year, and a volunteer's reports are not trusted for so long.
+const VOLUNTEER_RUN_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long a volunteer that kept tasks for longer gets no others, as a multiple of that time, so that it delays little.
+const VOLUNTEER_REST: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -45,7 +45,7 @@ pub(super) struct Lease {
     /// The grant, or the last report.
     pub(super) since: Time,
     expires: Time,
-    /// For a helper: when its tasks go to others, whatever it reports.
+    /// For a volunteer: when its tasks go to others, whatever it reports.
     until: Option<Time>,
 }
 
@@ -56,9 +56,9 @@ impl Lease {
     }
 }
 
-/// How long a helper may keep a lease on tasks of this stage.
-pub(super) fn time_at_helpers(stage: &StageSpec) -> Duration {
-    Duration::from_millis(stage.run_ms_max).min(HELPER_RUN_MAX) * HELPER_RUNS
+/// How long a volunteer may keep a lease on tasks of this stage.
+pub(super) fn time_at_volunteers(stage: &StageSpec) -> Duration {
+    Duration::from_millis(stage.run_ms_max).min(VOLUNTEER_RUN_MAX) * VOLUNTEER_RUNS
 }
 
 impl Arbiter {
@@ -191,13 +191,13 @@ impl Shards {
             let facts = self.facts_from(cx, LeaseOutcomes { from: lease.worker, lease: lease_id, outcomes });
             self.record(cx, jobs, id, facts, Acks::new());
         }
-        self.take_from_helpers(cx, id);
+        self.take_from_volunteers(cx, id);
     }
 
-    /// Helpers that have kept tasks for too long: others may run these, and nothing is charged.
-    fn take_from_helpers(&mut self, cx: &mut Context, id: ShardId) {
+    /// Volunteers that have kept tasks for too long: others may run these, and nothing is charged.
+    fn take_from_volunteers(&mut self, cx: &mut Context, id: ShardId) {
         let Some(shard) = self.shard_mut(id) else { return };
-        let rest = time_at_helpers(shard.stage()) * HELPER_REST;
+        let rest = time_at_volunteers(shard.stage()) * VOLUNTEER_REST;
         let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
         let epoch = arbiter.epoch;
         let is_late = |_: &u64, lease: &mut Lease| lease.until.is_some_and(|until| cx.now >= until);

@@ -71,7 +71,7 @@ pub(crate) struct Granting {
     shares: Shares,
     /// Nodes that could not begin tasks of a stage, and until when they get none while others may have them.
     rejected_by: BTreeMap<(JobId, u16, NodeId), Time>,
-    /// Helpers that kept tasks for too long, and until when they get none.
+    /// Volunteers that kept tasks for too long, and until when they get none.
     resting: BTreeMap<NodeId, Time>,
 }
 

@@ -61,9 +61,8 @@ impl Shards {
         };
         let has_room = self.custody.awaited.values().map(|it| it.weight).sum::<usize>() < AWAITED_BYTES_MAX;
         if has_room || !is_repeated {
-            let owner = self.shard(shard).map_or(cx.me(), |shard| shard.spec.submitter);
             let wanted = WantedBlobs::Blobs(wanted.into_iter().collect());
-            let fetch = cx.fetch_blobs(owner, wanted, &Vec::from_iter(holders));
+            let fetch = cx.fetch_blobs(wanted, &Vec::from_iter(holders));
             self.custody.awaited.insert(fetch, Awaited { shard, weight, then });
         }
     }

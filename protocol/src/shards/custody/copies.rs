@@ -132,6 +132,7 @@ impl Shards {
             let is_last_holder = |holders: &BTreeSet<NodeId>| holders.contains(&me) && !holders.iter().any(keeps);
             !shard.has_blobs || !shard.holder_sets().iter().any(is_last_holder)
         };
-        self.shards.values().all(|shard| facts(shard) && blobs(shard)) && (!cx.is_own(me) || jobs.jobs_are_with(stays))
+        self.shards.values().all(|shard| facts(shard) && blobs(shard))
+            && (!cx.is_trusted(me) || jobs.jobs_are_with(stays))
     }
 }

@@ -1,4 +1,4 @@
-//! A closed swarm, and a machine that is not one of its own: a stranger, a guest, a helper, or a stolen one that is removed
+//! A closed swarm, and a machine that is not trusted: a stranger, a volunteer, or a stolen one that is removed
 //! during the storm and runs on.
 //!
 //! All machines but the first join with invitations of the first. The outsider's core is honest, but besides its messages
@@ -36,14 +36,14 @@ enum Kind {
     Stranger,
     /// It is in a swarm with another machine, and has an invitation into this one.
     Traveller,
-    Invited(Role),
-    /// One of the swarm's own, until it is removed.
+    Volunteer,
+    /// Trusted, until it is removed.
     Stolen {
         removed: bool,
     },
 }
 
-/// The machine that is not one of the swarm's own.
+/// The machine that is not trusted.
 pub(crate) struct Outsider {
     pub(crate) node: usize,
     kind: Kind,
@@ -53,8 +53,8 @@ pub(crate) struct Outsider {
 
 /// The first role of this seed's outsider.
 fn kind(seed: u64) -> Kind {
-    let invited = [Role::Guest, Role::Helper].map(Kind::Invited);
-    let kinds = [&invited[..], &[Kind::Stranger, Kind::Traveller, Kind::Stolen { removed: false }]].concat();
+    // Volunteers twice: they alone take part in jobs.
+    let kinds = [Kind::Volunteer, Kind::Volunteer, Kind::Stranger, Kind::Traveller, Kind::Stolen { removed: false }];
     kinds[dice::fork(seed, "outsider").usize(0..kinds.len())]
 }
 
@@ -69,7 +69,7 @@ impl Outsider {
         Self { node, kind: kind(seed), lie: None }
     }
 
-    /// Whether it is one of the swarm's own so far.
+    /// Whether it is trusted so far.
     pub(crate) fn is_honest_yet(&self) -> bool {
         self.kind == Kind::Stolen { removed: false }
     }
@@ -91,7 +91,7 @@ pub(crate) fn invitations(scenario: &Scenario, node: usize) -> Vec<Event> {
         Event::Invite { token: 0, invitation, now_unix_ms: 0 }
     };
     let invites = scenario.closed && node == INVITER;
-    [Role::Own, Role::Guest, Role::Helper].into_iter().filter(|_| invites).map(invite).collect()
+    [Role::Trusted, Role::Volunteer].into_iter().filter(|_| invites).map(invite).collect()
 }
 
 impl World {
@@ -99,8 +99,8 @@ impl World {
     pub(crate) fn code_of(&self, node: usize) -> Option<Code> {
         let role = match self.outsider.as_ref().filter(|it| it.node == node).map(|it| it.kind) {
             Some(Kind::Stranger) => return None,
-            Some(Kind::Invited(role)) => role,
-            Some(Kind::Traveller | Kind::Stolen { .. }) | None => Role::Own,
+            Some(Kind::Volunteer) => Role::Volunteer,
+            Some(Kind::Traveller | Kind::Stolen { .. }) | None => Role::Trusted,
         };
         let invited = self.scenario.closed && node != INVITER;
         invited.then(|| Code::new(self.machines[INVITER].id, secret(&self.scenario, role)))
@@ -168,7 +168,7 @@ impl World {
         let node = self.machines[node].id;
         match kind {
             Kind::Stranger | Kind::Traveller => self.observe(&Fact::Outsider { node, role: None }),
-            Kind::Invited(role) => self.observe(&Fact::Outsider { node, role: Some(role) }),
+            Kind::Volunteer => self.observe(&Fact::Outsider { node, role: Some(Role::Volunteer) }),
             Kind::Stolen { .. } => {
                 let wait = dice::millis(&mut dice::fork(self.scenario.seed, "stolen"), STOLEN_MS);
                 self.after(wait, Happening::Remove);
@@ -260,7 +260,7 @@ impl World {
         own.filter_map(|node| Some((self.machines[node].id, self.core(node)?.admission().roster().clone()))).collect()
     }
 
-    /// Checks the rosters of the swarm's own nodes, and their links, leases and shards with a machine that has no place there.
+    /// Checks the rosters of trusted nodes, and their links, leases and shards with a machine that has no place there.
     pub(crate) fn observe_roster(&mut self) {
         let Some(outsider) = self.outsider.as_ref().map(|it| it.node) else { return };
         let with = self.machines[outsider].id;

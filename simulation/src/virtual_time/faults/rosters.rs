@@ -27,9 +27,9 @@ pub(super) fn slander(own: &Admission, key: &SigningKey, victim: NodeId, number:
     let mut say =
         |by, about, statement: Statement| roster.note(by, about, statement.sign(own.roster().swarm(), about, key));
     say(me, victim, Statement { removes: true, ..Statement::default() });
-    say(victim, invented(number), Statement::admits(Role::Own));
+    say(victim, invented(number), Statement::admits(Role::Trusted));
     for more in 1..if floods { FLOOD } else { 2 } {
-        say(me, invented(number + more), Statement::admits(Role::Own));
+        say(me, invented(number + more), Statement::admits(Role::Trusted));
     }
     roster
 }
@@ -41,8 +41,8 @@ pub(super) fn traveller(machine: &Machine, start: impl Fn(&SigningKey, Option<Co
     let secret = Secret::from_random(1);
     let begin = |config| Node::start(config, Time::ZERO, []).expect("there are no records");
     let (mut host, _) = begin(start(&friend, None));
-    let (mut guest, effects) = begin(start(&machine.key, Some(Code::new(id, secret))));
-    let invitation = Invitation { secret: secret.hash(), role: Role::Own, uses_left: 1, ends_unix_ms: u64::MAX };
+    let (mut newcomer, effects) = begin(start(&machine.key, Some(Code::new(id, secret))));
+    let invitation = Invitation { secret: secret.hash(), role: Role::Trusted, uses_left: 1, ends_unix_ms: u64::MAX };
     host.handle(Time::ZERO, Event::Invite { token: 0, invitation, now_unix_ms: 0 });
     let greeting = Greeting { speaks: swarm_protocol::PROTOCOL, swarm: None, shows: Shown::Code(secret) };
     let greeted =
@@ -53,6 +53,6 @@ pub(super) fn traveller(machine: &Machine, start: impl Fn(&SigningKey, Option<Co
     });
     let roster = Message::Roster(host.admission().roster().clone());
     let joined = [Event::Joined(pass.expect("it was invited")), Event::Received { from: id, message: roster }];
-    let joined = joined.map(|event| guest.handle(Time::ZERO, event));
+    let joined = joined.map(|event| newcomer.handle(Time::ZERO, event));
     [effects].into_iter().chain(joined).flat_map(|Effects { persist, note, .. }| [persist, note].concat()).collect()
 }

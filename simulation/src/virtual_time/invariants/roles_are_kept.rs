@@ -1,5 +1,5 @@
-//! Nodes never trust a stranger, a guest or a helper with what its role lacks: they send it nothing to keep, confirm
-//! nothing that only the swarm's own nodes may ask for, and show a guest no jobs of others.
+//! Nodes never trust a stranger or a volunteer with what its role lacks: they send it nothing to store, confirm nothing that only
+//! trusted nodes may ask for, and answer no questions about jobs.
 
 use std::collections::BTreeMap;
 
@@ -40,13 +40,11 @@ impl Invariant for Judge {
 
 fn suits(history: &History, role: Option<Role>, message: &Message) -> bool {
     use Message::{
-        Digests, DigestsCompared, Grant, Jobs, Merge, Merged, Prepare, Promise, Publish, Published, Record, Recorded,
+        Digests, DigestsCompared, Jobs, Merge, Merged, Prepare, Promise, Publish, Published, Record, Recorded,
     };
     match message {
         Prepare(_) | Promise(_) | Record { .. } | Recorded { .. } | Merge { .. } | Merged { .. } => false,
-        Digests(_) | DigestsCompared { .. } | Jobs { wants: Wants::Nothing, .. } | Publish(_) => false,
-        Published(_) => role == Some(Role::Guest),
-        Grant(_) => role == Some(Role::Helper),
+        Digests(_) | DigestsCompared { .. } | Jobs { wants: Wants::Nothing, .. } | Publish(_) | Published(_) => false,
         // All that users of honest nodes submitted.
         Message::Stopped(job) => !history.jobs.contains_key(job),
         Message::Answer { answer: Answer::Job { job, .. }, .. } => !history.jobs.contains_key(&job.id()),
@@ -67,10 +65,10 @@ mod tests {
     fn only_what_suits_a_role_is_said() {
         let job = Job::of(1).id;
         let (theirs, own) = (Message::Stopped(job), Message::Stopped(swarm_protocol::JobId::from_bytes([7; 32])));
-        outsider(Some(Role::Guest)).says(1, 9, &own).passes();
-        outsider(Some(Role::Guest)).says(1, 9, &theirs).breaks("Stopped");
-        outsider(Some(Role::Helper)).says(1, 9, &Message::Prepare(vec![])).breaks("Prepare");
-        outsider(Some(Role::Helper)).says(1, 2, &Message::Prepare(vec![])).passes();
+        outsider(Some(Role::Volunteer)).says(1, 9, &own).passes();
+        outsider(Some(Role::Volunteer)).says(1, 9, &theirs).breaks("Stopped");
+        outsider(Some(Role::Volunteer)).says(1, 9, &Message::Prepare(vec![])).breaks("Prepare");
+        outsider(Some(Role::Volunteer)).says(1, 2, &Message::Prepare(vec![])).passes();
         outsider(None).says(1, 9, &Message::AreDown(vec![])).breaks("AreDown");
     }
 }

@@ -1,4 +1,4 @@
-//! Soon after the healing, all of the swarm's own nodes have the same roster, and each of them its place in it.
+//! Soon after the healing, all trusted nodes have the same roster, and each of them its place in it.
 
 use swarm_protocol::admission::Role;
 
@@ -18,8 +18,8 @@ impl Invariant for Judge {
             return Err(format!("the rosters of {first:?} and {odd:?} differ"));
         }
         let role = |node| roster.get(node).and_then(|standing| standing.role);
-        match rosters.iter().find(|(node, _)| role(*node) != Some(Role::Own)) {
-            Some((node, _)) => Err(format!("{node:?} is one of the swarm's own, and listed as {:?}", role(*node))),
+        match rosters.iter().find(|(node, _)| role(*node) != Some(Role::Trusted)) {
+            Some((node, _)) => Err(format!("{node:?} is trusted, and listed as {:?}", role(*node))),
             None => Ok(()),
         }
     }
