@@ -65,20 +65,6 @@ const NO_NAMESPACES: [&str; 2] = ["--unshare-user", "--disable-userns"];
 const MAKER: &str = "bwrap:";
 /// Beside `/usr`: links into it, or folders where the system is older.
 const SYSTEM: [&str; 5] = ["bin", "sbin", "lib", "lib32", "lib64"];
-/// Files in `/etc` that programs read, that no link in `/usr` leads to, and that hold no secrets.
-const SETTINGS: [&str; 11] = [
-    "ld.so.cache",
-    "ld.so.conf",
-    "ld.so.conf.d",
-    "fonts",
-    "localtime",
-    "mime.types",
-    "magic",
-    "nsswitch.conf",
-    "ImageMagick-6",
-    "ImageMagick-7",
-    "OpenCL",
-];
 
 /// The user and the host of a command, since programs look up their names.
 const NAMES: [(&str, &str); 3] = [
@@ -95,9 +81,8 @@ const USER: [(&str, &str); 4] = [("HOME", "/tmp"), ("USER", "swarm"), ("LOGNAME"
 /// Models are searched only on the disk. Otherwise, programs try to reach huggingface.co for half a minute before they say what is missing.
 const OFFLINE: [&str; 3] = ["--setenv", "HF_HUB_OFFLINE", "1"];
 
-/// Settings for commands with a network: name resolution and certificates.
-const NETWORK_SETTINGS: [&str; 6] =
-    ["resolv.conf", "services", "ssl/certs", "ca-certificates", "pki/tls/certs", "pki/ca-trust"];
+/// Settings for commands with a network: name resolution.
+const NETWORK_SETTINGS: [&str; 2] = ["/etc/resolv.conf", "/etc/services"];
 
 /// Where a program that stays has the inputs of its tasks.
 pub(in crate::work) const TASKS: &str = "/tasks";
@@ -210,10 +195,7 @@ impl Sandbox {
                 Err(_) => command.arg("--ro-bind-try").arg(&place).arg(&place),
             };
         }
-        show_settings(command, &SETTINGS);
-        for place in settings::linked().iter() {
-            command.arg("--ro-bind-try").arg(place).arg(place);
-        }
+        show_settings(command, &settings::visible());
         Ok(sandboxed)
     }
 }
@@ -293,10 +275,9 @@ fn show_folders(command: &mut Command, folders: &[AllowedFolder]) {
     }
 }
 
-fn show_settings(command: &mut Command, names: &[&str]) {
-    for name in names {
-        let place = Path::new("/etc").join(name);
-        command.arg("--ro-bind-try").arg(&place).arg(&place);
+fn show_settings(command: &mut Command, places: &[impl AsRef<Path>]) {
+    for place in places {
+        command.arg("--ro-bind-try").arg(place.as_ref()).arg(place.as_ref());
     }
 }
 

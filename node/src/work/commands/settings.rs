@@ -1,25 +1,81 @@
 //! Settings: the parts of `/etc` and `/var` that commands see.
 //!
-//! Always true: every user of this machine may read them, so a node that is root shows no more than others; and they contain no socket.
+//! Always true: a command sees only settings on the allow-list below, because these directories also hold passwords and tokens in
+//! world-readable files. Every user of this machine may read what is shown, so a node that is root shows no more than others; and it
+//! contains no socket.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use glob::Pattern;
 use parking_lot::Mutex;
 
-/// Not searched: it has many files, and programs need none of them.
-const DOCUMENTATION: &str = "/usr/share/doc";
+/// Glob patterns for the settings that installed programs need in order to start. Add a directory only if its package documents no file
+/// there as a place for credentials; otherwise add single files, as for Maven, whose `settings.xml` holds passwords.
+const ALLOWED: &[&str] = &[
+    // The dynamic linker and the C library.
+    "etc/alternatives",
+    "etc/ld.so.*",
+    "etc/locale.alias",
+    "etc/localtime",
+    "etc/nsswitch.conf",
+    // File types.
+    "etc/magic",
+    "etc/mime.types",
+    // Certificate authorities.
+    "etc/ca-certificates",
+    "etc/crypto-policies",
+    "etc/pki/ca-trust",
+    "etc/pki/java",
+    "etc/pki/tls/certs",
+    "etc/pki/tls/openssl.cnf",
+    "etc/ssl/certs",
+    "etc/ssl/openssl.cnf",
+    "var/lib/ca-certificates",
+    // Language runtimes and build tools.
+    "etc/R",
+    "etc/java",
+    "etc/java-*",
+    "etc/julia",
+    "etc/matplotlibrc",
+    "etc/maven/logging",
+    "etc/maven/m2.conf",
+    "etc/octave",
+    "etc/octave*.conf",
+    "etc/openmpi",
+    "etc/python3*",
+    "etc/tcltk",
+    "var/lib/ghc",
+    // Documents, fonts and dictionaries.
+    "etc/fonts",
+    "etc/ghostscript",
+    "etc/groff",
+    "etc/libreoffice",
+    "etc/papersize",
+    "etc/sgml",
+    "etc/texmf",
+    "etc/xml",
+    "var/lib/aspell",
+    "var/lib/dictionaries-common",
+    "var/lib/ghostscript",
+    "var/lib/libreoffice",
+    "var/lib/sgml-base",
+    "var/lib/texmf",
+    // Graphics.
+    "etc/ImageMagick-*",
+    "etc/OpenCL",
+    "etc/X11/rgb.txt",
+    "etc/povray",
+];
 
 /// Folders that change when packages are installed: `/etc`, and last the package manager's database.
 const CHANGED: [&str; 4] = ["/etc", "/var/lib/dpkg", "/var/lib/rpm", "/var/lib/pacman/local"];
 
-/// The settings that `/usr` links to, as of Java, LaTeX or OpenSSL. Finding them takes a moment, and is repeated only after packages were
-/// installed.
-pub(super) fn linked() -> Arc<[PathBuf]> {
+/// The settings of this machine that commands see. Finding them takes a moment, and is repeated only after packages were installed.
+pub(super) fn visible() -> Arc<[PathBuf]> {
     static KNOWN: Mutex<Option<(SystemTime, Arc<[PathBuf]>)>> = Mutex::new(None);
     let changed = CHANGED.iter().filter_map(|place| fs::metadata(place).and_then(|place| place.modified()).ok());
     let changed = changed.max().unwrap_or(SystemTime::UNIX_EPOCH);
@@ -27,44 +83,24 @@ pub(super) fn linked() -> Arc<[PathBuf]> {
     match &*known {
         Some((then, places)) if *then == changed => Arc::clone(places),
         _ => {
-            let places: Arc<[PathBuf]> =
-                settings_of(Path::new("/usr")).iter().flat_map(|place| public(place)).collect();
+            let places: Arc<[PathBuf]> = visible_below(Path::new("/")).into();
             *known = Some((changed, Arc::clone(&places)));
             places
         }
     }
 }
 
-/// The settings of packages to which links in a folder lead.
-fn settings_of(folder: &Path) -> BTreeSet<PathBuf> {
-    let (mut places, mut folders) = (BTreeSet::new(), vec![folder.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
-            let (path, kind) = (entry.path(), entry.file_type());
-            if kind.as_ref().is_ok_and(fs::FileType::is_dir) && path != Path::new(DOCUMENTATION) {
-                folders.push(path);
-            } else if kind.is_ok_and(|kind| kind.is_symlink()) {
-                places.extend(fs::read_link(path).ok().and_then(|target| package_of(&folder.join(target))));
-            }
-        }
-    }
-    places
-}
-
-/// `/etc/NAME` or `/var/lib/NAME`, if a path leads there: a program needs what lies beside its settings, too.
-fn package_of(path: &Path) -> Option<PathBuf> {
-    let mut plain = PathBuf::new();
-    for part in path.components() {
-        if part == Component::ParentDir { _ = plain.pop() } else { plain.push(part) }
-    }
-    let all = ["/etc", "/var/lib"].into_iter().find(|all| plain.starts_with(all))?;
-    let name = plain.strip_prefix(all).ok()?.components().next()?;
-    Some(Path::new(all).join(name))
+/// The allowed, world-readable settings of a machine whose files are below `root`.
+fn visible_below(root: &Path) -> Vec<PathBuf> {
+    let root = PathBuf::from(Pattern::escape(&root.to_string_lossy()));
+    let matches = |pattern: &&str| glob::glob(&root.join(pattern).to_string_lossy()).expect("the patterns are valid");
+    // A directory that cannot be listed is not world-readable.
+    ALLOWED.iter().flat_map(matches).flatten().flat_map(|place| public(&place)).collect()
 }
 
 /// The largest folders below a place that every user may read completely. Links in them lead to files that the sandbox has, too.
 fn public(place: &Path) -> Vec<PathBuf> {
-    let Ok(about) = fs::symlink_metadata(place) else { return Vec::new() };
+    let Ok(about) = fs::metadata(place) else { return Vec::new() };
     let whole = vec![place.to_owned()];
     if about.is_file() && about.mode() & 0o4 != 0 {
         return whole;
@@ -82,22 +118,25 @@ fn public(place: &Path) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
 
     #[test]
-    fn a_link_leads_to_the_settings_of_its_package() {
-        let usr = tempfile::tempdir().unwrap();
-        fs::create_dir(usr.path().join("lib")).unwrap();
-        for (name, target) in [
-            ("conf", "/etc/java-17/security/java.security"),
-            ("ls-R", "/usr/share/../../var/lib/texmf/ls-R"),
-            ("other", "/run/x"),
-        ] {
-            symlink(target, usr.path().join("lib").join(name)).unwrap();
+    fn a_link_from_usr_does_not_make_a_setting_visible() {
+        let root = tempfile::tempdir().unwrap();
+        let needed = ["etc/java-17-openjdk/jvm.cfg", "etc/maven/m2.conf"];
+        let with_credentials = ["etc/environment", "etc/maven/settings.xml", "etc/npmrc"];
+        fs::create_dir(root.path().join("usr")).unwrap();
+        for (number, name) in needed.iter().chain(&with_credentials).enumerate() {
+            let file = root.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(&file, "").unwrap();
+            symlink(&file, root.path().join(format!("usr/{number}"))).unwrap();
         }
-        assert_eq!(settings_of(usr.path()), ["/etc/java-17", "/var/lib/texmf"].map(PathBuf::from).into());
+        let expected = ["etc/java-17-openjdk", "etc/maven/m2.conf"].map(|name| root.path().join(name));
+        assert_eq!(visible_below(root.path()), expected);
     }
 
     #[test]

@@ -91,6 +91,14 @@ async fn a_command_finds_no_files_but_its_own() {
 }
 
 #[tokio::test]
+async fn a_command_does_not_see_settings_that_may_hold_credentials() {
+    let Some(mut node) = node() else { return };
+    // Distributions link to each of these from `/usr`.
+    let outcome = run(&mut node, shell("ls -d /etc/environment /etc/maven/settings.xml /etc/npmrc /etc/passwd")).await;
+    assert_eq!(text(&outcome.stdout), "/etc/passwd\n");
+}
+
+#[tokio::test]
 async fn a_nul_in_an_item_or_a_variable_adds_no_option_to_the_sandbox() {
     let Some(mut node) = node() else { return };
     let private = node.dir.path().to_str().unwrap().to_owned();
