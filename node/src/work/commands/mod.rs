@@ -13,13 +13,13 @@ mod attempt;
 mod folders;
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "there are no processes to limit"))]
 mod group;
-#[cfg(target_os = "linux")]
-mod keyring;
 #[cfg_attr(not(target_os = "linux"), path = "no_processes.rs")]
 mod processes;
 mod resident;
 mod root;
 mod sandbox;
+#[cfg(target_os = "linux")]
+mod seccomp;
 mod settings;
 #[cfg(test)]
 #[cfg(target_os = "linux")]

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use swarm_protocol::{EnvName, EnvValue};
 
+use super::sandbox::SetIdBits;
+
 pub(in crate::work) struct Sandboxed {
     pub(super) command: Command,
     never: Infallible,
@@ -23,7 +25,7 @@ pub(super) struct Processes {
 }
 
 impl Sandboxed {
-    pub(super) fn new(_bwrap: &Path) -> io::Result<Self> {
+    pub(super) fn new(_bwrap: &Path, _set_id_bits: SetIdBits) -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

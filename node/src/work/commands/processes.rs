@@ -22,7 +22,8 @@ use serde::Deserialize;
 use swarm_protocol::{EnvName, EnvValue};
 
 use super::group::Group;
-use super::{THREADS_MAX, keyring, usage};
+use super::sandbox::SetIdBits;
+use super::{THREADS_MAX, seccomp, usage};
 
 /// Attempts to stop all processes, which may start others meanwhile.
 const PAUSES_MAX: usize = 20;
@@ -56,11 +57,11 @@ pub(super) struct Processes {
 
 impl Sandboxed {
     /// Without the node's terminal and environment.
-    pub(super) fn new(bwrap: &Path) -> io::Result<Self> {
+    pub(super) fn new(bwrap: &Path, set_id_bits: SetIdBits) -> io::Result<Self> {
         let ((info, tell), (wait, gate)) = (pipe()?, pipe()?);
         let mut command = Command::new(bwrap);
         command.env_clear();
-        let theirs = [above(tell)?, above(wait)?, above(keyring::filter()?)?];
+        let theirs = [above(tell)?, above(wait)?, above(seccomp::filter(set_id_bits)?)?];
         for (option, file) in ["--info-fd", "--block-fd", "--seccomp"].into_iter().zip(&theirs) {
             command.args([option, &file.as_raw_fd().to_string()]);
         }

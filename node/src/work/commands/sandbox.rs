@@ -130,6 +130,15 @@ pub(in crate::work) struct Sandbox {
     closes: bool,
 }
 
+/// Whether a command may give files the setuid or setgid bit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SetIdBits {
+    /// It writes only below the data directory, which other users cannot enter.
+    Allowed,
+    /// It writes to a shared folder, where any user could run such a file with the rights of the node's user.
+    Denied,
+}
+
 /// The folders of one attempt.
 pub(in crate::work) struct Folders {
     /// Seen as `/in`.
@@ -182,8 +191,8 @@ impl Sandbox {
     }
 
     /// A sandbox with only the system's files.
-    fn alone(&self) -> io::Result<Sandboxed> {
-        let mut sandboxed = Sandboxed::new(&self.bwrap)?;
+    fn alone(&self, set_id_bits: SetIdBits) -> io::Result<Sandboxed> {
+        let mut sandboxed = Sandboxed::new(&self.bwrap, set_id_bits)?;
         let command = sandboxed.command.args(ALONE);
         for path in READ_ONLY {
             command.args(["--ro-bind-try", path, path]);
@@ -212,7 +221,9 @@ impl Offered {
     ) -> io::Result<Sandboxed> {
         let path = |root: &Option<Arc<Root>>| root.as_ref().map(|root| root.path());
         let (program, root, unpacked) = (&self.program, path(&self.root), path(&self.unpacked));
-        let mut sandboxed = self.sandbox.alone()?;
+        let writes_shared_folder = self.folders.iter().any(|folder| folder.is_writable);
+        let set_id_bits = if writes_shared_folder { SetIdBits::Denied } else { SetIdBits::Allowed };
+        let mut sandboxed = self.sandbox.alone(set_id_bits)?;
         let command = &mut sandboxed.command;
         let no_namespaces = if self.sandbox.closes { &NO_NAMESPACES[..] } else { &[] };
         if !self.nests {

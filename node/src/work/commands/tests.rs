@@ -763,3 +763,47 @@ async fn a_command_sees_a_folder_of_its_machine_and_nothing_that_links_there_lea
         assert!(matches!(run(&mut node, stage).await.ending, Ending::Rejected(_)));
     }
 }
+
+/// Tries every system call that takes a mode, each on a file of its own.
+#[cfg(target_arch = "x86_64")]
+const SET_ID_CALLS: &str = r#"
+    my ($cwd, $create, $regular, $mode) = (-100, 0101, 0100000, 06755);
+    my @name = map "file$_", 0..9;
+    open(my $file, ">", $name[0]); open(my $other, ">", $name[1]); open(my $third, ">", $name[2]);
+    syscall(91, fileno $file, $mode);               # fchmod
+    syscall(90, $name[1], $mode);                   # chmod
+    syscall(452, $cwd, $name[2], $mode, 0);         # fchmodat2
+    syscall(2, $name[3], $create, $mode);           # open
+    syscall(257, $cwd, $name[4], $create, $mode);   # openat
+    syscall(85, $name[5], $mode);                   # creat
+    syscall(133, $name[6], $regular | $mode, 0);    # mknod
+    syscall(259, $cwd, $name[7], $regular | $mode, 0); # mknodat
+    my $how = pack "QQQ", $create, $mode, 0;
+    syscall(437, $cwd, $name[8], $how, 24);         # openat2
+    my $here = "."; my $unnamed = syscall(257, $cwd, $here, 020200001, $mode); # O_TMPFILE, then linkat
+    my $link = "/proc/self/fd/$unnamed"; syscall(265, $cwd, $link, $cwd, $name[9], 0x400);
+"#;
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_command_leaves_no_setuid_or_setgid_file_in_a_shared_folder() {
+    if node().is_none() {
+        return;
+    }
+    let shared = tempfile::tempdir().unwrap();
+    let path = shared.path().to_str().unwrap();
+    let mut offered = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref());
+    offered.show(&[format!("{path}:rw").parse().unwrap()], "/nowhere".as_ref());
+    let mut node = TestNode::offering(offered);
+    let with_tools =
+        "touch user group plain; chmod u+s user; chmod g+s group; install -m 4755 /bin/true /tmp/x; mv /tmp/x .";
+    let mut stage = shell(&format!("cd {path}; {with_tools}; perl -e '{SET_ID_CALLS}' && chmod 750 plain"));
+    stage.options.folders = vec![path.to_owned()];
+    let outcome = run(&mut node, stage).await;
+    assert_eq!(outcome.ending, Ending::Exited(0), "{outcome:?}");
+    let mode = |path: &PathBuf| path.metadata().unwrap().permissions().mode() & 0o7777;
+    let files = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+    let set_id: Vec<_> = files.filter(|file| mode(file) & 0o6000 != 0).collect();
+    assert!(set_id.is_empty(), "{set_id:?}");
+    assert_eq!(mode(&shared.path().join("plain")), 0o750);
+}

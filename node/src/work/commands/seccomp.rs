@@ -1,0 +1,200 @@
+//! The seccomp filter of a command: it denies system calls whose effects no namespace confines.
+//!
+//! Always true: the rules hold for 32-bit programs too. That is why the filter is assembled here: `seccompiler` supports one architecture
+//! per filter, and kills programs of any other.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write as _};
+use std::os::fd::OwnedFd;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::sandbox::SetIdBits;
+
+// Offsets in `seccomp_data`. Each argument has 8 bytes, of which the rules read the lower half.
+const NUMBER_OFFSET: u32 = 0;
+const ARCHITECTURE_OFFSET: u32 = 4;
+const ARGUMENTS_OFFSET: u32 = 16;
+// Classic BPF opcodes.
+const LOAD: u16 = 0x20;
+const AND: u16 = 0x54;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const JUMP_IF_ANY_BIT: u16 = 0x45;
+const RETURN: u16 = 0x06;
+/// The bit in the call numbers of x32 programs.
+const X32_BIT: u32 = 0x4000_0000;
+/// The `open` flags with which its mode is used: `O_CREAT` and `__O_TMPFILE`.
+const CREATING_FLAGS: u32 = (libc::O_CREAT | (libc::O_TMPFILE & !libc::O_DIRECTORY)).cast_unsigned();
+// These calls have the same number on every architecture.
+const IO_URING_SETUP: u32 = 425;
+const OPENAT2: u32 = 437;
+const FCHMODAT2: u32 = 452;
+
+/// The system call numbers of one ABI.
+struct Abi {
+    /// `add_key`, `request_key` and `keyctl`.
+    keyring: [u32; 3],
+    socketcall: Option<u32>,
+    socket: u32,
+    /// `fcntl` and `fcntl64`.
+    fcntl: &'static [u32],
+    /// Calls whose second argument is a mode: `chmod`, `fchmod`, `creat` and `mknod`.
+    mode_second: &'static [u32],
+    /// Calls whose third argument is a mode: `fchmodat`, `fchmodat2` and `mknodat`.
+    mode_third: [u32; 3],
+    open: Option<u32>,
+    openat: u32,
+}
+
+/// `AUDIT_ARCH_X86_64`.
+#[cfg(target_arch = "x86_64")]
+const NATIVE_ARCHITECTURE: u32 = 0xC000_003E;
+/// x86-64 and i386.
+#[cfg(target_arch = "x86_64")]
+const ABIS: [Abi; 2] = [
+    Abi {
+        keyring: [248, 249, 250],
+        socketcall: None,
+        socket: 41,
+        fcntl: &[72],
+        mode_second: &[90, 91, 85, 133],
+        mode_third: [268, FCHMODAT2, 259],
+        open: Some(2),
+        openat: 257,
+    },
+    Abi {
+        keyring: [286, 287, 288],
+        socketcall: Some(102),
+        socket: 359,
+        fcntl: &[55, 221],
+        mode_second: &[15, 94, 8, 14],
+        mode_third: [306, FCHMODAT2, 297],
+        open: Some(5),
+        openat: 295,
+    },
+];
+
+/// `AUDIT_ARCH_AARCH64`.
+#[cfg(not(target_arch = "x86_64"))]
+const NATIVE_ARCHITECTURE: u32 = 0xC000_00B7;
+/// AArch64 and 32-bit Arm.
+#[cfg(not(target_arch = "x86_64"))]
+const ABIS: [Abi; 2] = [
+    Abi {
+        keyring: [217, 218, 219],
+        socketcall: None,
+        socket: 198,
+        fcntl: &[25],
+        mode_second: &[52],
+        mode_third: [53, FCHMODAT2, 33],
+        open: None,
+        openat: 56,
+    },
+    Abi {
+        keyring: [309, 310, 311],
+        socketcall: Some(102),
+        socket: 281,
+        fcntl: &[55, 221],
+        mode_second: &[15, 94, 8, 14],
+        mode_third: [333, FCHMODAT2, 324],
+        open: Some(5),
+        openat: 322,
+    },
+];
+
+/// A system call that fails if all conditions hold.
+struct Rule {
+    call: u32,
+    conditions: Vec<Condition>,
+    errno: i32,
+}
+
+/// A test of the argument at an index.
+#[derive(Clone, Copy)]
+enum Condition {
+    Equals(u32, u32),
+    HasAnyBit(u32, u32),
+}
+
+/// `sock_filter`: the opcode, how many instructions to skip if its comparison holds, how many if not, and the operand.
+type Instruction = (u16, u8, u8, u32);
+
+/// The filter, as bubblewrap reads it.
+pub(super) fn filter(set_id_bits: SetIdBits) -> io::Result<OwnedFd> {
+    let [native, compat] = ABIS.map(|abi| abi.compile(set_id_bits));
+    let skip_native = u8::try_from(native.len()).expect("it has about a hundred instructions");
+    let dispatch = vec![(LOAD, 0, 0, ARCHITECTURE_OFFSET), (JUMP_IF_EQUAL, 0, skip_native, NATIVE_ARCHITECTURE)];
+    let mut bytes = Vec::new();
+    for (opcode, if_true, if_false, operand) in [dispatch, native, compat].concat() {
+        bytes.extend(opcode.to_ne_bytes());
+        bytes.extend([if_true, if_false]);
+        bytes.extend(operand.to_ne_bytes());
+    }
+    let mut file = File::from(memfd_create("filter", MemfdFlags::CLOEXEC)?);
+    file.write_all(&bytes)?;
+    file.rewind()?;
+    Ok(file.into())
+}
+
+impl Abi {
+    /// A program that applies the rules, and allows every other call.
+    fn compile(&self, set_id_bits: SetIdBits) -> Vec<Instruction> {
+        let mut rules = self.base_rules();
+        if set_id_bits == SetIdBits::Denied {
+            rules.extend(self.set_id_rules());
+        }
+        let mut program = vec![(LOAD, 0, 0, NUMBER_OFFSET), (AND, 0, 0, !X32_BIT)];
+        program.extend(rules.iter().flat_map(Rule::compile));
+        program.push((RETURN, 0, 0, libc::SECCOMP_RET_ALLOW));
+        program
+    }
+
+    fn base_rules(&self) -> Vec<Rule> {
+        // The kernel keyring holds the user's Kerberos tickets and disk keys. The other two could open sockets past this filter.
+        let always = self.keyring.into_iter().chain([IO_URING_SETUP]).chain(self.socketcall);
+        let mut rules: Vec<_> = always.map(|call| Rule::deny(call, &[])).collect();
+        // These sockets lead from a virtual machine to its host.
+        rules.push(Rule::deny(self.socket, &[Condition::Equals(0, libc::AF_VSOCK.cast_unsigned())]));
+        // With a file lease, a command could delay all others that open its inputs.
+        let takes_lease = Condition::Equals(1, libc::F_SETLEASE.cast_unsigned());
+        rules.extend(self.fcntl.iter().map(|call| Rule::deny(*call, &[takes_lease])));
+        rules
+    }
+
+    /// The equivalent of systemd's `RestrictSUIDSGID=`. `mkdir` needs no rule, because the kernel ignores both bits there.
+    fn set_id_rules(&self) -> Vec<Rule> {
+        let sets_id = |argument| Condition::HasAnyBit(argument, libc::S_ISUID | libc::S_ISGID);
+        let creates = |argument| Condition::HasAnyBit(argument, CREATING_FLAGS);
+        let mut rules = Vec::new();
+        rules.extend(self.mode_second.iter().map(|call| Rule::deny(*call, &[sets_id(1)])));
+        rules.extend(self.mode_third.iter().map(|call| Rule::deny(*call, &[sets_id(2)])));
+        rules.extend(self.open.map(|call| Rule::deny(call, &[creates(1), sets_id(2)])));
+        rules.push(Rule::deny(self.openat, &[creates(2), sets_id(3)]));
+        // Its mode is behind a pointer, which a filter cannot follow. On `ENOSYS`, programs fall back to `openat`.
+        rules.push(Rule { call: OPENAT2, conditions: Vec::new(), errno: libc::ENOSYS });
+        rules
+    }
+}
+
+impl Rule {
+    fn deny(call: u32, conditions: &[Condition]) -> Self {
+        Self { call, conditions: conditions.to_vec(), errno: libc::EPERM }
+    }
+
+    /// Expects the call's number in the accumulator, and leaves it there for other calls. A call can have only one rule.
+    fn compile(&self) -> Vec<Instruction> {
+        let mut body = Vec::new();
+        for condition in &self.conditions {
+            let (jump, argument, operand) = match *condition {
+                Condition::Equals(argument, value) => (JUMP_IF_EQUAL, argument, value),
+                Condition::HasAnyBit(argument, bits) => (JUMP_IF_ANY_BIT, argument, bits),
+            };
+            body.push((LOAD, 0, 0, ARGUMENTS_OFFSET + 8 * argument));
+            body.push((jump, 1, 0, operand));
+            body.push((RETURN, 0, 0, libc::SECCOMP_RET_ALLOW));
+        }
+        body.push((RETURN, 0, 0, libc::SECCOMP_RET_ERRNO | self.errno.cast_unsigned()));
+        let skip_body = u8::try_from(body.len()).expect("a rule has at most two conditions");
+        [vec![(JUMP_IF_EQUAL, 0, skip_body, self.call)], body].concat()
+    }
+}
