@@ -807,3 +807,27 @@ async fn a_command_leaves_no_setuid_or_setgid_file_in_a_shared_folder() {
     assert!(set_id.is_empty(), "{set_id:?}");
     assert_eq!(mode(&shared.path().join("plain")), 0o750);
 }
+
+#[tokio::test]
+async fn a_task_that_hands_over_too_much_fails() {
+    let Some(mut node) = node() else { return };
+    let too_large = |limit: &str| Ending::OutputTooLarge(limit.to_owned());
+    for (lines, ending) in [
+        ("yes a | head -n 100000", Ending::Exited(0)),
+        (
+            "yes a | head -c 3000000",
+            too_large("`more.jsonl` has more than the 100000 lines that one task may hand over"),
+        ),
+        (
+            "yes $(seq -s, 200) | head -c 17M",
+            too_large("`more.jsonl` has more than the 16MiB that one task may hand over"),
+        ),
+        ("echo [$(seq -s, 20000)]", too_large("a line of `more.jsonl` is over 65536 bytes")),
+    ] {
+        let mut stage = shell(&format!("{lines} > more.jsonl"));
+        stage.options.more = true;
+        stage.outputs = vec![OutputSpec::required("more.jsonl")];
+        stage.limits.outputs_bytes_max = 64 << 20;
+        assert_eq!(run(&mut node, stage).await.ending, ending, "{lines}");
+    }
+}

@@ -32,6 +32,7 @@ use swarm_store::{BlobError, Blobs};
 use self::code::{Code, CodeKey, Verdict};
 use self::fetching::Wanted;
 use self::files::InvalidInputName;
+use self::growth::GrowthLimitError;
 pub(super) use self::running::{Files, Unstarted};
 use crate::common::board::TaskKey;
 use crate::common::scratch::Scratch;
@@ -105,6 +106,8 @@ pub(super) enum Unready {
     TooManyFiles { stage: String, count: u32 },
     #[error("the items that were handed over do not make a valid job")]
     Growth(#[from] NotGrown),
+    #[error(transparent)]
+    GrowthLimit(#[from] GrowthLimitError),
     #[error("the next generation is not accepted: {0}")]
     Unsubmitted(String),
     #[error("`{path}` of `{stage}` is known for only {known} of {count} tasks")]

@@ -19,7 +19,7 @@ use swarm_store::{BlobError, NoRoom, is_full};
 use tempfile::TempPath;
 
 use super::files::{InvalidInputName, is_printed};
-use super::{Executable, ROOM_EVERY, ROOM_WAIT, Stage, note_disk};
+use super::{Executable, ROOM_EVERY, ROOM_WAIT, Stage, growth, note_disk};
 use crate::common::board::Part;
 use crate::common::causes;
 use crate::common::scratch::Scratch;
@@ -340,13 +340,19 @@ impl Stage {
         if !ending.is_success() {
             files.outputs.iter_mut().for_each(|output| output.required = false);
         }
-        let left = match files.out_dir.filter(|_| is_finished) {
+        let mut left = match files.out_dir.filter(|_| is_finished) {
             Some(dir) => {
                 let bytes_max = spec.limits.outputs_bytes_max;
                 outputs::collect(dir.path(), &files.outputs, &files.here, bytes_max, &self.blobs)?
             }
             None => Ok(Default::default()),
         };
+        if let Ok((outputs, _)) = &left
+            && spec.options.more
+            && let Err(limit) = growth::check_task(outputs, &self.blobs).map_err(OutputError::Keep)?
+        {
+            left = Err(Ending::OutputTooLarge(limit.to_string()));
+        }
         let (ending, (outputs, note)) = match left {
             Ok(left) => (ending, left),
             Err(ending) => (ending, Default::default()),
