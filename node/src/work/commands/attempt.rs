@@ -54,6 +54,8 @@ pub(in crate::work) struct Bounds<'a> {
     pub(in crate::work) folders: &'a Folders,
     /// Whether the disk has room for more.
     pub(in crate::work) has_room: &'a (dyn Fn() -> bool + Sync),
+    /// Is told how many bytes it has written whenever they are measured, and may end it.
+    pub(in crate::work) on_written: &'a (dyn Fn(u64) -> Result<(), Ending> + Sync),
     /// Bytes that were free on the disk before.
     pub(in crate::work) room: u64,
 }
@@ -65,7 +67,17 @@ impl<'a> Bounds<'a> {
         let (printed_bytes_max, outputs_bytes_max) = (4096, 4096);
         let room = usage::room(&folders.outputs);
         let (share, has_room): (_, &(dyn Fn() -> bool + Sync)) = (None, &|| true);
-        Self { run_max, memory_bytes_max, share, printed_bytes_max, outputs_bytes_max, folders, has_room, room }
+        Self {
+            run_max,
+            memory_bytes_max,
+            share,
+            printed_bytes_max,
+            outputs_bytes_max,
+            folders,
+            has_room,
+            on_written: &|_| Ok(()),
+            room,
+        }
     }
 
     /// The same, and it may write this many bytes to files.
@@ -105,7 +117,12 @@ impl<'a> Bounds<'a> {
         if !(self.has_room)() {
             return Err(usage::without_room(self.written_to(), Hidden::of(&all).disk, self.room));
         }
-        if with_files { usage::written(self.written_to(), hidden.disk, self.outputs_bytes_max) } else { Ok(()) }
+        if with_files { self.check_written(hidden.disk) } else { Ok(()) }
+    }
+
+    /// Measures its folders; `hidden_bytes` more are in deleted files.
+    pub(super) fn check_written(&self, hidden_bytes: u64) -> Result<(), Ending> {
+        (self.on_written)(usage::written(self.written_to(), hidden_bytes, self.outputs_bytes_max)?)
     }
 
     fn written_to(&self) -> [&Path; 2] {

@@ -51,7 +51,7 @@ pub(super) use self::folders::is_there;
 pub use self::folders::{AllowedFolder, BadFolder};
 pub(super) use self::processes::Sandboxed;
 pub(super) use self::resident::{Resident, Residents};
-pub(super) use self::root::Root;
+pub(super) use self::root::{Root, UnpackError};
 use self::sandbox::Sandbox;
 pub(super) use self::sandbox::check_sandbox;
 pub(super) use self::sandbox::{Folders, TASKS};

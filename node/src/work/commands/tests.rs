@@ -259,6 +259,42 @@ async fn a_command_finds_an_archive_unpacked_and_cannot_change_it() {
     assert_eq!((outcome.ending.clone(), text(&outcome.stdout)), (Ending::Exited(0), "hello\n"), "{outcome:?}");
 }
 
+/// A task that unpacks a small, compressed archive of what this script makes.
+fn unpacking(node: &TestNode, script: &str) -> StageSpec {
+    let dir = tempfile::tempdir().unwrap();
+    let packed = Command::new("sh").args(["-c", &format!("{script} && tar -cz .")]).current_dir(&dir).output().unwrap();
+    assert!(packed.status.success());
+    let mut stage = shell("true");
+    stage.options.unpack = Some(node.blobs.put(&packed.stdout).unwrap());
+    stage
+}
+
+#[tokio::test]
+async fn an_archive_that_exceeds_the_disk_budget_is_rejected() {
+    let Some(mut node) = node() else { return };
+    node.blobs.set_budget(10 << 20).unwrap();
+    // Small files take a whole block each.
+    for script in ["head -c 20M /dev/zero > zeros", "seq 3000 | split -l 1 -a 4"] {
+        let stage = unpacking(&node, script);
+        let used_before = node.blobs.used();
+        let ending = run(&mut node, stage).await.ending;
+        assert!(matches!(&ending, Ending::Rejected(why) if why.contains("--disk")), "{script}: {ending:?}");
+        assert_eq!(node.blobs.used(), used_before);
+    }
+}
+
+#[tokio::test]
+async fn an_unpacked_archive_counts_against_the_disk_budget_until_another_needs_the_room() {
+    let Some(mut node) = node() else { return };
+    node.blobs.set_budget(10 << 20).unwrap();
+    for name in ["first", "second"] {
+        let stage = unpacking(&node, &format!("head -c 6M /dev/zero > {name}"));
+        assert_eq!(run(&mut node, stage).await.ending, Ending::Exited(0), "{name}");
+        assert_eq!(node.blobs.used() >> 20, 6, "{name}");
+        node.wait_until(|work| work.0.leases.lock().is_empty()).await;
+    }
+}
+
 #[tokio::test]
 async fn a_command_reaches_no_other_process() {
     let Some(mut node) = node() else { return };

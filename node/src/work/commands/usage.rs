@@ -142,8 +142,8 @@ impl Content {
     }
 }
 
-/// How a command ends that has written too much to these folders, or to hidden files.
-pub(super) fn written(folders: [&Path; 2], hidden: u64, outputs_bytes_max: u64) -> Result<(), Ending> {
+/// The bytes that a command has written to these folders and to hidden files; or how it ends, if that is too much.
+pub(super) fn written(folders: [&Path; 2], hidden: u64, outputs_bytes_max: u64) -> Result<u64, Ending> {
     let Content { bytes, files, is_too_deep } = Content::of(folders);
     let what = if files > FILES_MAX {
         format!("more than {FILES_MAX} files and folders were made")
@@ -153,7 +153,7 @@ pub(super) fn written(folders: [&Path; 2], hidden: u64, outputs_bytes_max: u64) 
         let most = size_in_words(outputs_bytes_max);
         format!("more than {WRITTEN_FACTOR} times limits.outputs = \"{most}\" was written to files")
     } else {
-        return Ok(());
+        return Ok(bytes + hidden);
     };
     Err(Ending::OutputTooLarge(what))
 }

@@ -19,7 +19,8 @@ use crate::common::blocking;
 use crate::common::board::{Part, Shown, TaskKey};
 use crate::common::scratch::Scratch;
 use crate::work::commands::{
-    Attempt, Bounds, Folders, Offered, Resident, Root, Sandboxed, TASKS, check_sandbox, is_there, printed_files,
+    Attempt, Bounds, Folders, Offered, Resident, Root, Sandboxed, TASKS, UnpackError, check_sandbox, is_there,
+    printed_files,
 };
 use crate::work::inputs::{IN, InDir};
 use crate::work::slots::Share;
@@ -64,7 +65,17 @@ impl Stages {
 
     async fn root(&self, archive: (Hash, bool), shell: &Offered, from: &[NodeId]) -> Result<Arc<Root>, Unready> {
         let place = self.roots.place(archive);
-        place.get_or_try_init(|| self.unpack(archive, shell.clone(), from)).await.map(Arc::clone)
+        let unpack = async || {
+            let unpacked = self.unpack(archive, shell.clone(), from).await;
+            if !matches!(unpacked, Err(Unready::Root(UnpackError::OverBudget(_)))) {
+                return unpacked;
+            }
+            // Archives that are only cached may be what fills the budget.
+            let used_before = self.blobs.used();
+            self.remove_unused(Duration::ZERO).await;
+            if self.blobs.used() < used_before { self.unpack(archive, shell.clone(), from).await } else { unpacked }
+        };
+        place.get_or_try_init(unpack).await.map(Arc::clone)
     }
 
     /// The error if a task's program is missing here. A node that allows every program also updates its labels.
@@ -113,10 +124,7 @@ impl Stages {
         let (blobs, scratch) = (self.blobs.clone(), self.in_dir.parent().unwrap_or(&self.in_dir).to_owned());
         let attempt = Arc::new(Attempt::default());
         let _ends_with_us = StopOnDrop(Arc::clone(&attempt));
-        let unpack = move || {
-            let archive = (&*blobs.path(archive), is_root);
-            Root::unpack(&attempt, &shell, archive, &scratch, &|| blobs.disk_has_room(0))
-        };
+        let unpack = move || Root::unpack(&attempt, &shell, (archive, is_root), &scratch, &blobs);
         blocking(unpack).await.map(Arc::new).map_err(Unready::Root)
     }
 }

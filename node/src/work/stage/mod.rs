@@ -41,7 +41,7 @@ use crate::common::{blocking, causes};
 use crate::jobfile::{FROM_FILES_MAX, Params};
 use crate::work::Sources;
 use crate::work::cache::Cache;
-use crate::work::commands::{Offered, OfferedCommands, Residents, Root};
+use crate::work::commands::{Offered, OfferedCommands, Residents, Root, UnpackError};
 use crate::work::inputs::{InputError, Inputs, Link};
 use crate::work::recent::Recent;
 use crate::work::slots::Room;
@@ -83,7 +83,7 @@ pub(super) enum Unready {
     #[error("this node does not share `{0}` with commands (swarm start --allow-folder {0})")]
     Folder(String),
     #[error("the root folder cannot be made ready")]
-    Root(#[source] io::Error),
+    Root(#[from] UnpackError),
     #[error("resources.memory = \"{}\"; this node offers {}", size_in_words(*.wanted), size_in_words(*.offered))]
     Memory { wanted: u64, offered: u64 },
     #[error(transparent)]
