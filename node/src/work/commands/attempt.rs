@@ -108,7 +108,8 @@ impl<'a> Bounds<'a> {
         let with_files = looks.is_multiple_of(LOOKS_FOR_FILES);
         let hidden = if with_files { Hidden::of(&all) } else { Hidden::default() };
         let most = self.share.map_or(self.memory_bytes_max, Share::bytes);
-        let taken = processes.memory_bytes().unwrap_or_else(|| usage::memory(&all, hidden.memory, most));
+        let taken =
+            processes.memory_bytes(self.memory_bytes_max).unwrap_or_else(|| usage::memory(&all, hidden.memory, most));
         attempt.memory_bytes.fetch_max(taken, Ordering::Relaxed);
         attempt.note_cpu(&all);
         if taken > most && !self.share.is_some_and(|share| share.grow(taken)) {

@@ -51,7 +51,7 @@ impl Processes {
         match self.never {}
     }
 
-    pub(super) fn memory_bytes(&self) -> Option<u64> {
+    pub(super) fn memory_bytes(&self, _limit_bytes: u64) -> Option<u64> {
         match self.never {}
     }
 

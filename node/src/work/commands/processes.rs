@@ -170,9 +170,9 @@ impl Processes {
         self.first.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Their memory in bytes, if their control group counts it.
-    pub(super) fn memory_bytes(&self) -> Option<u64> {
-        self.group.as_ref()?.memory_bytes()
+    /// Their memory in bytes, if their control group counts it. See [`Group::memory_bytes`].
+    pub(super) fn memory_bytes(&self, limit_bytes: u64) -> Option<u64> {
+        self.group.as_ref()?.memory_bytes(limit_bytes)
     }
 
     /// Stops all processes until [`Self::resume`]; whether that succeeded. Their limits are enforced only while a task runs.

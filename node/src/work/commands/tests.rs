@@ -16,6 +16,7 @@ use swarm_protocol::{
     Content, Elements, Ending, Hash, Here, Input, InputSource, Outcome, OutputSpec, StageOptions, StageSpec, Stdin,
 };
 
+use super::group::Group;
 use super::{AllowedCommand, OfferedCommands, try_sandbox, version_in};
 use crate::work::Things;
 use crate::work::tests::{TestNode, failure};
@@ -463,6 +464,54 @@ async fn memory_counts_wherever_a_command_has_it() {
     ] {
         assert_eq!(run(&mut node, shell(place)).await.ending, Ending::OutOfMemory, "{place}");
     }
+}
+
+/// A node whose commands have control groups that count memory; nothing, and why, elsewhere.
+fn node_with_cgroups() -> Option<TestNode> {
+    if Group::make().ok().and_then(|group| group.memory_bytes(u64::MAX)).is_none() {
+        println!("skipped: this user cannot make a control group for memory");
+        return None;
+    }
+    node()
+}
+
+/// Fills the buffers of what `$open` returns, in processes that have 24 MiB each in them, and waits.
+const FILLS_BUFFERS: &str = r#"
+    for (1..4) { last unless fork }
+    my ($bytes, $chunk, @kept) = (0, "x" x 4096);
+    while ($bytes < 24 << 20) {
+        my ($writer, $reader) = $open->();
+        push @kept, $writer, $reader;
+        $writer->blocking(0);
+        while (my $written = syswrite $writer, $chunk) { $bytes += $written }
+    }
+    sleep 600;
+"#;
+
+#[tokio::test]
+async fn memory_in_buffers_of_the_kernel_counts() {
+    let Some(mut node) = node_with_cgroups() else { return };
+    let mut endings = Vec::new();
+    for open in [
+        "IO::Socket->socketpair(AF_UNIX, SOCK_STREAM, 0)",
+        r#"my $server = IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1");
+           (IO::Socket::INET->new("127.0.0.1:" . $server->sockport), scalar $server->accept)"#,
+        "pipe my $reader, my $writer; ($writer, $reader)",
+    ] {
+        let mut stage = shell(&format!("perl -MIO::Socket -e 'my $open = sub {{ {open} }}; {FILLS_BUFFERS}'"));
+        (stage.limits.memory_bytes_max, stage.run_ms_max) = (32 << 20, 15_000);
+        endings.push(run(&mut node, stage).await.ending);
+    }
+    assert_eq!(endings, [Ending::OutOfMemory, Ending::OutOfMemory, Ending::OutOfMemory]);
+}
+
+#[tokio::test]
+async fn caches_of_the_kernel_do_not_count_as_memory() {
+    let Some(mut node) = node_with_cgroups() else { return };
+    // Each failed lookup leaves a cached directory entry, 80 MB in all. The file is larger than the limit, too.
+    let mut stage = shell("perl -e 'stat qq(/out/$_) for 1..400000'; head -c 64M /dev/zero > big; cksum big");
+    (stage.limits.memory_bytes_max, stage.limits.outputs_bytes_max) = (32 << 20, 64 << 20);
+    assert_eq!(run(&mut node, stage).await.ending, Ending::Exited(0));
 }
 
 #[tokio::test]
