@@ -17,6 +17,7 @@
 mod batch;
 mod cache;
 mod commands;
+mod idle_workers;
 mod inputs;
 mod leases;
 mod metrics;
@@ -219,7 +220,6 @@ impl Work {
             codes: Recent::new(CODES_MAX),
             roots: Recent::new(ROOTS_MAX),
             ready: Recent::new(STAGES_MAX),
-            residents: Arc::default(),
         };
         let first = workers.take()?;
         let slots = Slots::start(slots, first, &workers, &room, &board).map_err(WorkError::Threads)?;

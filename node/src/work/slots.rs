@@ -1,13 +1,13 @@
 //! Slots: each is a thread that feeds one worker at a time.
 //!
-//! Always true: running tasks and compilations together take no more slots and memory than the node offers. Requests are served in order,
-//! so that a task with many slots does not starve.
+//! Always true: running tasks, compilations and idle persistent workers together take no more slots, memory and things than the node
+//! offers. Requests are served in order, so that a task with many slots does not starve.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread;
 
 use parking_lot::Mutex;
@@ -15,7 +15,8 @@ use swarm_protocol::{EnvName, EnvValue};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 
 use super::batch::Batch;
-use super::commands;
+use super::commands::{self, Resident};
+use super::idle_workers::{HeldResource, IdleWorkers, WorkerKey};
 use super::metrics::TaskMetrics;
 use super::stage::Stage;
 use super::tasks::Tasks;
@@ -44,13 +45,20 @@ pub(super) struct Room {
     memory_mib: Arc<Semaphore>,
     memory_mib_max: u32,
     things: BTreeMap<String, Pool>,
+    pub(super) idle_workers: Arc<IdleWorkers>,
 }
 
 impl Room {
     pub(super) fn new(slots: usize, memory_bytes: u64, things: Things) -> Self {
         let memory_mib_max = mib(memory_bytes);
         let memory_mib = Arc::new(Semaphore::new(memory_mib_max as usize));
-        Self { slots: Semaphore::new(slots), memory_mib, memory_mib_max, things: things.pools() }
+        Self {
+            slots: Semaphore::new(slots),
+            memory_mib,
+            memory_mib_max,
+            things: things.pools(),
+            idle_workers: IdleWorkers::start(),
+        }
     }
 
     /// How many attempts of a stage this node has enough things for at the same time.
@@ -60,33 +68,64 @@ impl Room {
     }
 
     /// Waits for this much memory, and reserves it until the permit is dropped. A request for more than the node has gets all.
-    pub(super) async fn memory(&self, bytes: u64) -> OwnedSemaphorePermit {
+    pub(super) async fn memory(&self, bytes: u64, reuses: Option<WorkerKey>) -> OwnedSemaphorePermit {
         let wanted = mib(bytes).min(self.memory_mib_max);
-        Arc::clone(&self.memory_mib).acquire_many_owned(wanted).await.expect("it is never closed")
+        let acquire = Arc::clone(&self.memory_mib).acquire_many_owned(wanted);
+        self.idle_workers.evict_until(acquire, HeldResource::Memory, reuses).await.expect("it is never closed")
+    }
+
+    /// Waits for what a task of this stage needs: the reservation of an idle worker that it can reuse, or else a new one.
+    async fn take(&self, stage: &Stage) -> (SemaphorePermit<'_>, Share) {
+        let Some(key) = stage.worker_key() else { return self.reserve(stage).await };
+        loop {
+            tokio::select! {
+                biased;
+                () = self.idle_workers.wait_for(key) => {}
+                reserved = self.reserve(stage) => return reserved,
+            }
+            // The worker stays evictable during this wait: a task that has the slots may be waiting for its memory.
+            let slots = self.slots_for(stage).await;
+            if let Some(share) = self.idle_workers.take(key) {
+                return (slots, share);
+            }
+        }
     }
 
     /// Things are taken first, in the order of their names, so that tasks cannot deadlock, and no slot waits for a card.
-    async fn take(&self, stage: &Stage) -> (SemaphorePermit<'_>, Share) {
-        let mut things = Vec::new();
+    async fn reserve(&self, stage: &Stage) -> (SemaphorePermit<'_>, Share) {
+        let (mut things, reuses) = (Vec::new(), stage.worker_key());
         for (name, count) in stage.things() {
             if let Some(pool) = self.things.get(name) {
-                things.push(pool.take(name, *count).await);
+                let resource = HeldResource::Things(name.clone());
+                things.push(self.idle_workers.evict_until(pool.take(name, *count), resource, reuses).await);
             }
         }
+        let slots = self.slots_for(stage).await;
+        let memory = Mutex::new(self.memory(stage.reserved_bytes(), reuses).await);
+        (slots, Share { worker: Mutex::default(), memory, things, idle_workers: Arc::downgrade(&self.idle_workers) })
+    }
+
+    async fn slots_for(&self, stage: &Stage) -> SemaphorePermit<'_> {
         let slots = u32::try_from(stage.slots()).unwrap_or(u32::MAX);
-        let slots = self.slots.acquire_many(slots).await.expect("it is never closed");
-        let memory = Mutex::new(self.memory(stage.reserved_bytes()).await);
-        (slots, Share { memory, things })
+        self.slots.acquire_many(slots).await.expect("it is never closed")
     }
 }
 
 /// What is reserved for a task: memory and things.
 pub(super) struct Share {
+    /// The persistent worker that uses them, between its tasks. The first field, so that it ends before they are released.
+    pub(super) worker: Mutex<Option<Resident>>,
     memory: Mutex<OwnedSemaphorePermit>,
     pub(super) things: Vec<Held>,
+    idle_workers: Weak<IdleWorkers>,
 }
 
 impl Share {
+    /// Whether it has a persistent worker for which this holds.
+    pub(super) fn has_worker_that(&self, holds: impl FnOnce(&Resident) -> bool) -> bool {
+        self.worker.lock().as_ref().is_some_and(holds)
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.memory.lock().num_permits() as u64 * MIB
     }
@@ -97,8 +136,17 @@ impl Share {
         Ok(of_things.map_err(io::Error::other)?.concat())
     }
 
-    /// Tries to reserve this many more bytes. Returns whether they were free.
+    /// Tries to raise the reservation to this many bytes, evicting idle workers if necessary. Returns whether that succeeded.
     pub(super) fn grow(&self, bytes: u64) -> bool {
+        while !self.try_grow(bytes) {
+            if !self.idle_workers.upgrade().is_some_and(|idle| idle.evict_oldest()) {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn try_grow(&self, bytes: u64) -> bool {
         let mut taken = self.memory.lock();
         let missing = (mib(bytes) as usize).saturating_sub(taken.num_permits());
         let memory = Arc::clone(taken.semaphore());
@@ -175,7 +223,15 @@ impl Slot {
             while !job.tasks.is_over() {
                 let (_slots, share) = futures::executor::block_on(room.take(&job.stage));
                 busy.fetch_add(1, Ordering::Relaxed);
-                let can_go_on = self.run_next(&job, &share);
+                let mut can_go_on = self.run_next(&job, &share);
+                // A persistent worker keeps its reservation for the whole lease: two jobs that need the same GPU would otherwise evict
+                // each other after every task.
+                while can_go_on && share.has_worker_that(Resident::is_running) && !job.tasks.is_over() {
+                    can_go_on = self.run_next(&job, &share);
+                }
+                if let Some(key) = job.stage.worker_key().filter(|_| share.has_worker_that(Resident::is_running)) {
+                    room.idle_workers.park(key, share);
+                }
                 busy.fetch_sub(1, Ordering::Relaxed);
                 if !can_go_on {
                     break;

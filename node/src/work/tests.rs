@@ -639,6 +639,24 @@ impl TestNode {
         self.run_batch(batch).await
     }
 
+    /// Runs a lease for each stage at the same time, and returns the outcomes of all.
+    pub(super) async fn run_together(&mut self, stages: impl IntoIterator<Item = StageSpec>) -> Vec<Outcome> {
+        let (mut missing, mut all) = (0, Vec::new());
+        for stage in stages {
+            missing += stage.count;
+            self.work.run(self.batch(vec![stage]));
+        }
+        while missing > 0 {
+            let event = timeout(DEADLINE, self.events.recv()).await.expect("outcomes come").unwrap();
+            let Event::Ended { outcomes, .. } = event else { continue };
+            for (range, outcome) in outcomes {
+                missing -= range.count;
+                all.push(outcome);
+            }
+        }
+        all
+    }
+
     async fn run_batch(&mut self, batch: Batch) -> Vec<(Range, Outcome)> {
         let count = batch.tasks.iter().map(|(range, _)| range.count).sum();
         self.work.run(batch.clone());

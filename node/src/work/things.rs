@@ -93,6 +93,11 @@ pub(super) struct Held {
 }
 
 impl Held {
+    /// The name of the things in job files.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     pub(super) fn devices(&self) -> impl Iterator<Item = &Path> {
         self.things.iter().flat_map(|thing| &thing.devices).map(PathBuf::as_path)
     }

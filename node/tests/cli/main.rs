@@ -16,5 +16,7 @@ mod local;
 mod mistakes;
 mod modules;
 mod names;
+#[cfg(target_os = "linux")]
+mod persistent_workers;
 mod starts;
 mod support;

@@ -25,7 +25,7 @@ use crate::work::slots::Share;
 use crate::work::tasks::Stop;
 
 /// How often its limits are checked.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub(in crate::work) const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Its files are measured at every tenth check, since that takes longer.
 const LOOKS_FOR_FILES: u32 = 10;
 /// How long it may continue after SIGTERM: enough to save its work.
@@ -103,7 +103,7 @@ impl<'a> Bounds<'a> {
     }
 
     /// How the attempt ends, if it exceeds one of them.
-    fn look(&self, attempt: &Attempt, processes: &Processes, looks: u32) -> Result<(), Ending> {
+    pub(super) fn look(&self, attempt: &Attempt, processes: &Processes, looks: u32) -> Result<(), Ending> {
         let all = usage::processes(processes.first())?;
         let with_files = looks.is_multiple_of(LOOKS_FOR_FILES);
         let hidden = if with_files { Hidden::of(&all) } else { Hidden::default() };
@@ -209,7 +209,7 @@ impl Attempt {
     }
 
     /// Notes the processor time that its processes have used.
-    pub(super) fn note_cpu(&self, all: &[u32]) {
+    fn note_cpu(&self, all: &[u32]) {
         let cpu_ms = usage::cpu_ms(all).saturating_sub(self.cpu_ms_before.load(Ordering::Relaxed));
         self.cpu_ms.fetch_max(cpu_ms, Ordering::Relaxed);
     }

@@ -111,6 +111,12 @@ impl Group {
         self.can_freeze && fs::write(self.freezer.join("cgroup.freeze"), "1").is_ok()
     }
 
+    /// Whether freezing is complete. A process in a long system call finishes that first.
+    pub(super) fn is_frozen(&self) -> bool {
+        let events = fs::read_to_string(self.freezer.join("cgroup.events")).unwrap_or_default();
+        events.lines().any(|line| line == "frozen 1")
+    }
+
     /// Lets frozen processes continue.
     pub(super) fn thaw(&self) {
         let _no_freezer = fs::write(self.freezer.join("cgroup.freeze"), "0");

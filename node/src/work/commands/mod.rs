@@ -3,7 +3,8 @@
 //! Always true: only programs that the machine's owner allows run, and only in a sandbox.
 //!
 //! `allowed` reads the owner's setting, `sandbox` calls bubblewrap, `processes` controls the processes of a sandbox, `attempt` runs one
-//! command to its end, `resident` one that stays, `settings` finds what it may see of `/etc`, `usage` measures its resources, `root`
+//! command to its end, `resident` a persistent worker, `suspension` holds that between tasks,
+//! `settings` finds what it may see of `/etc`, `usage` measures its resources, `root`
 //! unpacks its `/`, `folders` are the shared ones of the machine, `group` limits its processes if the node is root.
 //!
 //! Elsewhere: `swarm_protocol` decides which node is granted a command, from the node's labels.
@@ -21,6 +22,7 @@ mod sandbox;
 #[cfg(target_os = "linux")]
 mod seccomp;
 mod settings;
+mod suspension;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
@@ -46,11 +48,11 @@ use crate::common::scratch::Scratch;
 
 use self::allowed::folders_of;
 pub use self::allowed::{AllowedCommand, NotAllowable};
-pub(super) use self::attempt::{Attempt, Bounds};
+pub(super) use self::attempt::{Attempt, Bounds, LOOK_EVERY};
 pub(super) use self::folders::is_there;
 pub use self::folders::{AllowedFolder, BadFolder};
 pub(super) use self::processes::Sandboxed;
-pub(super) use self::resident::{Resident, Residents};
+pub(super) use self::resident::Resident;
 pub(super) use self::root::{Root, UnpackError};
 use self::sandbox::Sandbox;
 pub(super) use self::sandbox::check_sandbox;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use swarm_protocol::{EnvName, EnvValue};
 
+use super::group::Group;
 use super::sandbox::SetIdBits;
 
 pub(in crate::work) struct Sandboxed {
@@ -52,6 +53,10 @@ impl Processes {
     }
 
     pub(super) fn memory_bytes(&self, _limit_bytes: u64) -> Option<u64> {
+        match self.never {}
+    }
+
+    pub(super) fn group(&self) -> Option<&Group> {
         match self.never {}
     }
 

@@ -175,7 +175,12 @@ impl Processes {
         self.group.as_ref()?.memory_bytes(limit_bytes)
     }
 
-    /// Stops all processes until [`Self::resume`]; whether that succeeded. Their limits are enforced only while a task runs.
+    /// Their control group, if this node can make one.
+    pub(super) const fn group(&self) -> Option<&Group> {
+        self.group.as_ref()
+    }
+
+    /// Sends SIGSTOP to all processes; whether that succeeded. A process can undo this, with a timer that sends SIGCONT.
     pub(super) fn pause(&self) -> bool {
         let mut before = Vec::new();
         for _ in 0..PAUSES_MAX {

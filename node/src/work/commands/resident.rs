@@ -1,7 +1,10 @@
 //! Programs that stay: each is started once, and given one task of its stage after the other.
 //!
 //! Always true: a program that was given a task is given no other before it has answered. If it ends, only the task at hand is lost. It
-//! runs the tasks of all stages that would start it in the same way, of one job after the other.
+//! runs the tasks of all stages that would start it in the same way, of one job after the other. Between tasks it is
+//! suspended.
+//!
+//! Elsewhere: `work::idle_workers` keeps it, with its reservation, until the next lease.
 //!
 //! In its sandbox:
 //!
@@ -21,34 +24,25 @@ use std::process::{ChildStdin, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
+use rustix::io::ioctl_fionread;
 use swarm_executor::{Finished, leave_abstract_sockets};
-use swarm_protocol::{Ending, EnvName, EnvValue, Hash};
+use swarm_protocol::Ending;
 
 use super::attempt::{Attempt, Bounds, Sink};
 use super::processes::{Processes, Sandboxed, wait_for};
-use super::{Folders, Offered, usage};
+use super::suspension::Suspension;
+use super::{Folders, Offered};
 use crate::common::scratch::Scratch;
 use crate::work::inputs::InDir;
 
 /// The longest answer.
 const ANSWER_BYTES_MAX: usize = 64;
 
-/// The programs that stay and wait for a task.
-#[derive(Default)]
-pub(in crate::work) struct Residents(Mutex<Vec<Resident>>);
-
-/// What a program is started with: a hash of its stage's settings, and the variables of its reserved things.
-pub(in crate::work) type StartedWith = (Hash, Vec<(EnvName, EnvValue)>);
-
 /// A program that stays, and its folders.
 pub(in crate::work) struct Resident {
     running: Option<Running>,
-    started_with: StartedWith,
-    /// When it had its last task.
-    used: Instant,
     pub(in crate::work) folders: Arc<Folders>,
     _in_common: InDir,
     _folder: Scratch,
@@ -61,64 +55,39 @@ struct Running {
     tasks: ChildStdin,
     answers: PipeReader,
     printed: [File; 2],
+    /// Set between tasks.
+    suspension: Option<Suspension>,
+    /// Tasks that it has answered.
+    answered: u32,
     /// The system ends the sandbox with the thread that started it, and that thread ends when this is dropped.
     _keeper: Sender<()>,
 }
 
-impl Residents {
-    /// Takes a program that was started in this way and still runs.
-    pub(in crate::work) fn take(&self, started_with: &StartedWith) -> Option<Resident> {
-        let next = || {
-            let mut waiting = self.0.lock();
-            let at = waiting.iter().rposition(|it| it.started_with == *started_with)?;
-            Some(waiting.swap_remove(at))
-        };
-        let resident = std::iter::from_fn(next).find(Resident::is_running)?;
-        resident.running.iter().for_each(|running| running.processes.resume());
-        Some(resident)
-    }
-
-    /// Keeps a program for another task, unless it has ended. Its processes are stopped meanwhile.
-    pub(in crate::work) fn put(&self, resident: Resident) {
-        if resident.is_running() && resident.running.as_ref().is_some_and(|running| running.processes.pause()) {
-            self.0.lock().push(Resident { used: Instant::now(), ..resident });
-        }
-    }
-
-    /// Ends programs that were idle for this time.
-    pub(in crate::work) fn end_unused(&self, lately: Duration) {
-        let unused: Vec<_> = self.0.lock().extract_if(.., |it| it.used.elapsed() >= lately).collect();
-        drop(unused);
-    }
-}
-
 impl Resident {
     /// Creates its folders. The program is started when the first task is ready.
-    pub(in crate::work) fn new(
-        folder: Scratch,
-        in_common: InDir,
-        program: Offered,
-        started_with: StartedWith,
-    ) -> io::Result<Self> {
+    pub(in crate::work) fn new(folder: Scratch, in_common: InDir, program: Offered) -> io::Result<Self> {
         let tasks = folder.path().join("in");
         fs::create_dir(&tasks)?;
         let folders = Folders::make(folder.path(), in_common.path().map(Path::to_owned), None)?;
         let folders = Arc::new(Folders { tasks: Some(tasks), ..folders });
-        Ok(Self {
-            running: None,
-            started_with,
-            used: Instant::now(),
-            folders,
-            _in_common: in_common,
-            _folder: folder,
-            _program: program,
-        })
+        Ok(Self { running: None, folders, _in_common: in_common, _folder: folder, _program: program })
     }
 
     /// Whether the program runs.
     pub(in crate::work) fn is_running(&self) -> bool {
         let is_over = |it: &Running| wait_for(&[it.processes.maker_fd()], Some(Duration::ZERO)).unwrap_or(true);
         self.running.as_ref().is_some_and(|it| !is_over(it))
+    }
+
+    /// Whether it is suspended in a way that it can undo.
+    pub(in crate::work) const fn needs_watching(&self) -> bool {
+        matches!(self.running, Some(Running { suspension: Some(Suspension::Stopped { .. }), .. }))
+    }
+
+    /// Whether it has run since its last task.
+    pub(in crate::work) fn has_woken(&self) -> bool {
+        let Some(Running { suspension: Some(suspension), processes, .. }) = &self.running else { return false };
+        suspension.is_broken(processes)
     }
 
     /// Starts the program.
@@ -139,22 +108,26 @@ impl Resident {
         let printed = processes.take_printed();
         let tasks = processes.maker.stdin.take().expect("it was just asked for");
         processes.begin();
-        self.running = Some(Running { processes, tasks, answers, printed, _keeper: keeper });
+        self.running =
+            Some(Running { processes, tasks, answers, printed, suspension: None, answered: 0, _keeper: keeper });
         Ok(())
     }
 
-    /// Gives the program a task, whose folder this is, and waits for its answer.
+    /// Gives the program a task, whose folder this is, and waits for its answer. `None` if it has exited after an earlier task without
+    /// reading this one, which a new start can then take.
     pub(in crate::work) fn ask(
         &mut self,
         folder: &str,
         attempt: &Attempt,
         printed: &[Arc<File>; 2],
         bounds: &Bounds<'_>,
-    ) -> io::Result<Finished> {
+    ) -> io::Result<Option<Finished>> {
         let Some(mut running) = self.running.take() else { return Err(io::ErrorKind::BrokenPipe.into()) };
         attempt.begin(&running.processes);
-        // A program that has just ended does not read it.
-        let _unread = writeln!(running.tasks, "/out/{folder}");
+        if let Some(suspension) = running.suspension.take() {
+            suspension.end(&running.processes);
+        }
+        let is_sent = writeln!(running.tasks, "/out/{folder}").is_ok();
         let [stdout, stderr] = running.printed.each_ref().map(File::try_clone);
         let mut sinks = Sink::of([stdout?, stderr?], printed, bounds);
         let until = [running.processes.maker_fd(), running.answers.as_fd()];
@@ -166,16 +139,30 @@ impl Resident {
             ended = attempt.attend(&running.processes, &over, &mut sinks, bounds)?;
         }
         if let Some(code) = code {
-            sinks.iter_mut().try_for_each(Sink::take_rest)?;
-            attempt.note_cpu(&usage::processes(running.processes.first()).unwrap_or_default());
-            self.running = Some(running);
-            return Ok(Finished { ending: Ending::Exited(code), printed: sinks.map(|sink| sink.printed) });
+            // A short task is over before the first periodic check, and what it leaves adds up over the tasks.
+            let check_limits = || bounds.look(attempt, &running.processes, running.answered);
+            match Suspension::begin(&running.processes, check_limits) {
+                Ok(suspension) => {
+                    sinks.iter_mut().try_for_each(Sink::take_rest)?;
+                    let answered = running.answered.wrapping_add(1);
+                    // One that cannot be suspended ends here, and the next task starts another.
+                    self.running = suspension.is_some().then_some(Running { suspension, answered, ..running });
+                    let printed = sinks.map(|sink| sink.printed);
+                    return Ok(Some(Finished { ending: Ending::Exited(code), printed }));
+                }
+                Err(ending) => ended = Some(ending),
+            }
         }
         let mut finished = attempt.finish(&mut running.processes, sinks, ended, bounds)?;
+        // It may have been on its way out when it was suspended.
+        let is_unread = !is_sent || ioctl_fionread(&running.tasks)? > 0;
+        if running.answered > 0 && is_unread && matches!(finished.ending, Ending::Exited(_)) {
+            return Ok(None);
+        }
         if finished.ending == Ending::Exited(0) {
             finished.ending = Ending::Trapped("the program ended before it answered on descriptor 3".to_owned());
         }
-        Ok(finished)
+        Ok(Some(finished))
     }
 }
 

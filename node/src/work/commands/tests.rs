@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use swarm_protocol::{
-    Content, Elements, Ending, Hash, Here, Input, InputSource, Outcome, OutputSpec, StageOptions, StageSpec, Stdin,
+    Content, Elements, Ending, Hash, Here, Input, InputSource, Limits, Outcome, OutputSpec, StageOptions, StageSpec,
+    Stdin,
 };
 
 use super::group::Group;
@@ -775,21 +776,120 @@ async fn a_program_that_stays_leads_its_node_nowhere_while_that_fills_a_folder()
     assert_eq!(std::fs::read_dir(elsewhere).unwrap().count(), 0);
 }
 
+/// A persistent worker with this much memory that runs a script once, and then prints an id of its own for each task.
+fn persistent(script: &str, memory_mib: u64) -> StageSpec {
+    let answers = "id=$(cat /proc/sys/kernel/random/uuid); while read -r task; do echo $id; echo 0 >&3; done";
+    let mut stage = shell(&format!("{script}\n{answers}"));
+    stage.options.stays = true;
+    stage.outputs = vec![OutputSpec { required: false, ..OutputSpec::required("*") }];
+    stage.limits.memory_bytes_max = memory_mib << 20;
+    stage
+}
+
+/// The same with a process that [`sleepers`] finds by this mark.
+fn persistent_sleeper(mark: &str, memory_mib: u64) -> StageSpec {
+    persistent(&format!("sleep {mark} & until grep -qs ^sleep /proc/$!/comm; do :; done"), memory_mib)
+}
+
+/// Runs a task of a persistent worker, waits until its slot is free, and returns the worker's id.
+async fn worker_id(node: &mut TestNode, stage: StageSpec) -> String {
+    let outcome = run(node, stage).await;
+    assert_eq!(outcome.ending, Ending::Exited(0), "{outcome:?}");
+    node.wait_until(|work| work.slots_busy() == 0).await;
+    text(&outcome.stdout).to_owned()
+}
+
 #[tokio::test]
 async fn a_program_that_stays_does_nothing_between_tasks() {
     let Some(mut node) = node() else { return };
+    let has_freezer = node_with_cgroups().is_some() && unified_hierarchy().is_some();
     let mark = format!("602.{}", std::process::id());
-    let mut stage = shell(&format!("sleep {mark} & while read -r task; do echo 0 >&3; done"));
-    stage.options.stays = true;
-    stage.outputs = vec![OutputSpec { required: false, ..OutputSpec::required("*") }];
     for _ in 0..2 {
-        assert_eq!(run(&mut node, stage.clone()).await.ending, Ending::Exited(0));
-        let sleeps = |process: &PathBuf| {
-            std::fs::read_to_string(process.join("cmdline")).is_ok_and(|it| it == format!("sleep\0{mark}\0"))
-        };
-        let processes = std::fs::read_dir("/proc").unwrap().flatten().map(|it| it.path());
-        let states = processes.filter(sleeps).map(|it| std::fs::read_to_string(it.join("stat")).unwrap());
-        assert_eq!(states.filter(|stat| stat.contains(") T ")).count(), 1);
+        worker_id(&mut node, persistent_sleeper(&mark, 256)).await;
+        let read = |file: PathBuf| std::fs::read_to_string(file).unwrap_or_default();
+        let mut processes = std::fs::read_dir("/proc").unwrap().flatten().map(|it| it.path());
+        let sleeper = processes.find(|it| read(it.join("cmdline")) == format!("sleep\0{mark}\0")).unwrap();
+        if has_freezer {
+            let groups = read(sleeper.join("cgroup"));
+            let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap();
+            assert!(read(unified_hierarchy().unwrap().join(group).join("cgroup.events")).contains("frozen 1"));
+        } else {
+            node.wait_until(|_| read(sleeper.join("stat")).contains(") T ")).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_persistent_worker_may_exit_after_it_has_answered() {
+    let Some(mut node) = node() else { return };
+    let one_task = persistent("read -r task; echo 0 >&3; sleep 0.05; exit", 64);
+    let outcomes = node.run(StageSpec { count: 6, elements: Elements::Numbers { start: 0 }, ..one_task }).await;
+    assert!(outcomes.iter().all(|(_, outcome)| outcome.ending == Ending::Exited(0)), "{outcomes:?}");
+}
+
+/// Where version 2 of cgroups is mounted.
+fn unified_hierarchy() -> Option<PathBuf> {
+    let mounts = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(PathBuf::from);
+    mounts.into_iter().find(|mount| mount.join("cgroup.controllers").exists())
+}
+
+#[tokio::test]
+async fn memory_that_a_persistent_worker_gathers_over_short_tasks_counts() {
+    let Some(mut node) = node() else { return };
+    let gathers = r#"exec perl -e 'open my $answer, ">&=3"; my @kept;
+        while (<STDIN>) { vec($kept[@kept], 1 << 20, 8) = 1; syswrite $answer, "0\n" }'"#;
+    let stage = StageSpec { count: 100, elements: Elements::Numbers { start: 0 }, ..persistent(gathers, 16) };
+    let outcomes = node.run(stage).await;
+    let out_of_memory = outcomes.iter().filter(|(_, outcome)| outcome.ending == Ending::OutOfMemory).count();
+    assert!(out_of_memory >= 4, "100 MiB do not fit into fewer than six workers of 16 MiB: {out_of_memory}");
+}
+
+#[tokio::test]
+async fn an_idle_worker_is_evicted_only_when_another_task_needs_its_memory() {
+    let Some(mut node) = node() else { return };
+    let mark = format!("603.{}", std::process::id());
+    let with_limit =
+        |mib: u64| StageSpec { limits: Limits { memory_bytes_max: mib << 20, ..takes(1).limits }, ..takes(1) };
+    // The node has 1 GiB. The last task begins with 512 MiB, and grows.
+    for (other, survivors) in [(with_limit(600), 1), (with_limit(700), 0), (persistent("", 700), 0), (takes(700), 0)] {
+        worker_id(&mut node, persistent_sleeper(&mark, 400)).await;
+        assert_eq!(run(&mut node, other).await.ending, Ending::Exited(0));
+        assert_eq!(sleepers(&mark), survivors);
+    }
+}
+
+/// A node with one GPU, and a function that makes a stage need it.
+fn node_with_gpu() -> Option<(TestNode, impl Fn(StageSpec) -> StageSpec)> {
+    node()?;
+    let one_gpu = BTreeMap::from([("gpu".to_owned(), 1)]);
+    let offered = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref());
+    let node = TestNode::with(offered, Things::find(&one_gpu));
+    Some((node, move |stage: StageSpec| StageSpec {
+        options: StageOptions { things: one_gpu.clone(), ..stage.options },
+        ..stage
+    }))
+}
+
+#[tokio::test]
+async fn an_idle_worker_keeps_its_gpu_until_another_task_needs_it() {
+    let Some((mut node, on_gpu)) = node_with_gpu() else { return };
+    let mark = format!("604.{}", std::process::id());
+    let first = worker_id(&mut node, on_gpu(persistent_sleeper(&mark, 64))).await;
+    run(&mut node, shell("true")).await;
+    assert_eq!(worker_id(&mut node, on_gpu(persistent_sleeper(&mark, 64))).await, first);
+    assert_eq!(run(&mut node, on_gpu(shell("true"))).await.ending, Ending::Exited(0));
+    assert_eq!(sleepers(&mark), 0);
+}
+
+#[tokio::test]
+async fn leases_that_wait_for_one_gpu_reuse_or_evict_its_worker() {
+    let Some((mut node, on_gpu)) = node_with_gpu() else { return };
+    let many =
+        |script| StageSpec { count: 20, elements: Elements::Numbers { start: 0 }, ..on_gpu(persistent(script, 64)) };
+    for (scripts, workers) in [(["", ""], 1), ([": a", ": b"], 2)] {
+        let outcomes = node.run_together(scripts.map(many)).await;
+        let ids: BTreeSet<_> = outcomes.iter().map(|outcome| text(&outcome.stdout)).collect();
+        assert_eq!(ids.len(), workers, "{ids:?}");
     }
 }
 

@@ -115,7 +115,7 @@ impl Stages {
 
     /// Compiles a module in a process of its own, which ends when the caller stops waiting.
     async fn compile(&self, module: Hash, codegen: Codegen, memory: u64, seconds: u64) -> Result<Compiled, Unready> {
-        let _taken = self.room.memory(memory).await;
+        let _taken = self.room.memory(memory, None).await;
         let workers = Arc::clone(&self.workers);
         let mut worker = blocking(move || workers.take()).await?;
         let _ends_with_us = StopOnDrop(Arc::clone(worker.process()));

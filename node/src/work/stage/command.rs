@@ -166,8 +166,12 @@ impl Stage {
         folder: &Path,
         show: impl Fn(TaskKey, [Part; 2]) -> Shown<'b>,
     ) -> Outcome {
-        let ran = || {
-            let mut resident = self.spec().options.stays.then(|| self.take_resident(attempt.1)).transpose()?;
+        let (_, share) = attempt;
+        let mut resident = share.worker.lock().take().filter(Resident::is_running);
+        let mut ran = || {
+            if resident.is_none() && self.spec().options.stays {
+                resident = Some(self.new_resident().map_err(|error| self.failed(&error))?);
+            }
             let folders = resident.as_ref().map(|resident| Arc::clone(&resident.folders));
             let tasks = folders.as_ref().and_then(|folders| folders.tasks.as_deref());
             let place = Place { dir: folder, reads: tasks.unwrap_or(&self.in_dir) };
@@ -178,27 +182,19 @@ impl Stage {
                 Some(resident) => self.ask(resident, (message, &mut files), attempt, folder, show),
             };
             let (finished, printed) = ran.map_err(|error| self.failed(&Unstarted::Command(error)))?;
-            let outcome = self.outcome(finished, files, printed);
-            resident.into_iter().for_each(|resident| self.residents.put(resident));
-            Ok(outcome)
+            Ok(self.outcome(finished, files, printed))
         };
-        ran().unwrap_or_else(Outcome::bare)
+        let outcome = ran().unwrap_or_else(Outcome::bare);
+        *share.worker.lock() = resident.filter(Resident::is_running);
+        outcome
     }
 
-    /// An idle program that stays, or the folders of a new one.
-    fn take_resident(&self, share: &Share) -> Result<Resident, Ending> {
-        let things = share.variables().map_err(|error| self.failed(&Unstarted::Command(error)))?;
-        let started_with = (self.program_name, things);
-        if let Some(resident) = self.residents.take(&started_with) {
-            return Ok(resident);
-        }
-        let folder = Scratch::new("resident-", self.scratch()).map_err(Unstarted::Command);
-        let new = folder.and_then(|folder| {
-            let in_common = self.inputs.in_common(&self.blobs, &self.in_dir)?;
-            let program = self.offered().map_err(Unstarted::Command)?.clone();
-            Resident::new(folder, in_common, program, started_with).map_err(Unstarted::Command)
-        });
-        new.map_err(|error| self.failed(&error))
+    /// The folders of a new persistent worker.
+    fn new_resident(&self) -> Result<Resident, Unstarted> {
+        let folder = Scratch::new("resident-", self.scratch()).map_err(Unstarted::Command)?;
+        let in_common = self.inputs.in_common(&self.blobs, &self.in_dir)?;
+        let program = self.offered().map_err(Unstarted::Command)?.clone();
+        Resident::new(folder, in_common, program).map_err(Unstarted::Command)
     }
 
     /// Gives a task to a program that stays.
@@ -223,10 +219,14 @@ impl Stage {
         out_dir.hand_over(&folders.outputs)?;
         let name = out_dir.path().file_name().and_then(OsStr::to_str).ok_or(io::ErrorKind::InvalidData)?.to_owned();
         self.attend(&folders, folder, share, show, |printed, bounds| {
-            if !resident.is_running() {
-                resident.start(self.sandboxed(task, &folders, share)?)?;
+            if resident.is_running()
+                && let Some(finished) = resident.ask(&name, attempt, printed, bounds)?
+            {
+                return Ok(finished);
             }
-            resident.ask(&name, attempt, printed, bounds)
+            resident.start(self.sandboxed(task, &folders, share)?)?;
+            let finished = resident.ask(&name, attempt, printed, bounds)?;
+            Ok(finished.expect("a new worker has no earlier task"))
         })
     }
 

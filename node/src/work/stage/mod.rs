@@ -41,7 +41,8 @@ use crate::common::{blocking, causes};
 use crate::jobfile::{FROM_FILES_MAX, Params};
 use crate::work::Sources;
 use crate::work::cache::Cache;
-use crate::work::commands::{Offered, OfferedCommands, Residents, Root, UnpackError};
+use crate::work::commands::{Offered, OfferedCommands, Root, UnpackError};
+use crate::work::idle_workers::WorkerKey;
 use crate::work::inputs::{InputError, Inputs, Link};
 use crate::work::recent::Recent;
 use crate::work::slots::Room;
@@ -131,7 +132,6 @@ pub(super) struct Stages {
     /// By archive, and whether it is to be a program's `/`.
     pub(super) roots: Recent<(Hash, bool), Arc<Root>>,
     pub(super) ready: Recent<StageKey, Arc<Stage>>,
-    pub(super) residents: Arc<Residents>,
 }
 
 /// What this node offers.
@@ -202,9 +202,8 @@ pub(super) struct Stage {
     blobs: Blobs,
     /// The folder of inputs for commands.
     in_dir: PathBuf,
-    residents: Arc<Residents>,
-    /// A hash of all that a program that stays is started with.
-    program_name: Hash,
+    /// Set if its program is a persistent worker.
+    worker_key: Option<WorkerKey>,
 }
 
 impl Stages {
@@ -239,8 +238,8 @@ impl Stages {
 
     /// Ends programs that stay, and removes stages and root folders, if no lease has used them lately.
     pub(super) async fn remove_unused(&self, lately: Duration) {
-        let residents = Arc::clone(&self.residents);
-        blocking(move || residents.end_unused(lately.min(STAYS_FOR))).await;
+        let idle_workers = Arc::clone(&self.room.idle_workers);
+        blocking(move || idle_workers.end_unused(lately.min(STAYS_FOR))).await;
         let stages = self.ready.take_unused(lately);
         blocking(move || drop(stages)).await;
         let roots = self.roots.take_unused(lately);
@@ -300,8 +299,7 @@ impl Stages {
             inputs,
             blobs: self.blobs.clone(),
             in_dir: self.in_dir.clone(),
-            residents: Arc::clone(&self.residents),
-            program_name: program_name(batch, stage),
+            worker_key: stage.options.stays.then(|| worker_key(batch, stage)),
         }))
     }
 
@@ -335,6 +333,11 @@ impl Stage {
     /// Slots that an attempt takes.
     pub(super) fn slots(&self) -> usize {
         self.resources.slots.max(1) as usize
+    }
+
+    /// Which persistent workers can run its tasks, if it uses any.
+    pub(super) const fn worker_key(&self) -> Option<WorkerKey> {
+        self.worker_key
     }
 
     /// Things of this node that an attempt reserves.
@@ -384,7 +387,7 @@ impl Stage {
 }
 
 /// A hash of all that a program is started with: equal for stages of one user's jobs that run it in the same way.
-fn program_name(batch: &Batch, stage: &StageSpec) -> Hash {
+fn worker_key(batch: &Batch, stage: &StageSpec) -> WorkerKey {
     // These only decide which tasks there are, and where they run.
     let options = StageOptions {
         needs_finished: Vec::new(),

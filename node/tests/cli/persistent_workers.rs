@@ -1,0 +1,73 @@
+//! Persistent workers on real nodes, where it matters as which user the node or its client runs.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use rustix::process::geteuid;
+
+use crate::support::{Dir, Node, eventually};
+
+/// A user without privileges, who can make no control group.
+const NOBODY: u32 = 65534;
+
+/// Answers one task, has a timer send it SIGCONT ten times a second, and takes processor time as soon as it was stopped once.
+#[cfg(target_arch = "x86_64")]
+const WAKES_ITSELF: &str = r#"
+    my ($event, $timer, $interval) = (pack("Q i i x48", 0, 18, 0), pack("i", 0), pack("q4", 0, 1e8, 0, 1e8));
+    <STDIN>;
+    syscall(222, 1, $event, $timer) == 0 or die $!;                 # timer_create
+    syscall(223, unpack("i", $timer), 0, $interval, 0) == 0 or die $!; # timer_settime
+    open my $answer, ">&=3"; syswrite $answer, "0\n";
+    1 while 1;
+"#;
+
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn an_idle_worker_that_wakes_itself_is_ended_on_a_node_without_a_freezer() {
+    let Some(dir) = dir_for_all_users() else { return };
+    let _node = Node::greeted(dir.run(as_nobody(&dir, &["start", "--listen", "/ip4/127.0.0.1/tcp/0"])), &dir);
+    let mark = format!("wakes-{}", std::process::id());
+    dir.write("wakes.pl", WAKES_ITSELF);
+    let task = format!(r#"command = ["perl", "/in/wakes.pl", "{mark}"]"#);
+    dir.write("job.toml", &format!("name = 'j'\n[task.t]\n{task}\nstays = true\ninputs.'wakes.pl'.file = 'wakes.pl'"));
+    let submitted = dir.run(as_nobody(&dir, &["submit", "job.toml", "--wait"])).finish();
+    assert_eq!(submitted.code, 0, "{submitted:?}");
+    eventually("the worker is ended", || {
+        let Some(cpu_ticks) = cpu_ticks_of(&mark) else { return true };
+        assert!(cpu_ticks < 500, "it has computed for five seconds without a task");
+        false
+    });
+}
+
+/// The user time of the Perl process that has this argument, in hundredths of a second.
+#[cfg(target_arch = "x86_64")]
+fn cpu_ticks_of(argument: &str) -> Option<u64> {
+    let mut processes = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    let is_it = |line: String| line.starts_with("/usr/bin/perl\0") && line.contains(argument);
+    let process = processes.find(|process| fs::read_to_string(process.join("cmdline")).is_ok_and(is_it))?;
+    fs::read_to_string(process.join("stat")).ok()?.split(' ').nth(13)?.parse().ok()
+}
+
+/// A directory with the `swarm` command, which other users can use; nothing, and why, if this test cannot act as them.
+#[expect(clippy::print_stdout, reason = "a skipped test says so")]
+fn dir_for_all_users() -> Option<Dir> {
+    let has_sandbox = Command::new("bwrap").args(["--ro-bind", "/", "/", "true"]).uid(NOBODY).gid(NOBODY).status();
+    if !geteuid().is_root() || !has_sandbox.is_ok_and(|status| status.success()) {
+        println!("skipped: it needs root, and bubblewrap for other users");
+        return None;
+    }
+    let dir = Dir::closed();
+    fs::set_permissions(dir.path(""), fs::Permissions::from_mode(0o777)).unwrap();
+    // The build directory may be in a home that is closed to them.
+    let (built, copy) = (env!("CARGO_BIN_EXE_swarm"), dir.path("swarm"));
+    assert!(Command::new("cp").arg(built).arg(copy).status().unwrap().success());
+    Some(dir)
+}
+
+fn as_nobody(dir: &Dir, line: &[&str]) -> Command {
+    let mut command = Command::new(dir.path("swarm"));
+    command.args(line).uid(NOBODY).gid(NOBODY).env("HOME", dir.path("home"));
+    command
+}
