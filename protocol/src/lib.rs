@@ -28,7 +28,7 @@ pub use questions::reasons;
 pub use shards::{recorded_in, shard_key};
 pub use swarm::{HEARTBEAT, LINK_SILENCE_MAX, LINKS_FULL_MAX, placement};
 pub use types::{
-    ANY_COMMAND, Argument, Attribute, Axis, BadCommand, BadLabel, BadLabels, BadName, BadOutputs, BadRecord,
+    ANY_COMMAND, ApiClient, Argument, Attribute, Axis, BadCommand, BadLabel, BadLabels, BadName, BadOutputs, BadRecord,
     COMMAND_LABEL, CONDITIONS_MAX, CommandName, Comparison, Condition, Content, Edge, Elements, Ending, EnvName,
     EnvValue, Epoch, FOLDER_LABEL, GENERATIONS_MAX, GROWTH, Grown, Hash, Here, INLINE_BYTES_MAX, Input, InputSource,
     InvalidPath, InvalidProcessText, InvalidSpec, Item, JOB_SPEC_BYTES_MAX, JobId, JobOptions, JobSource, JobSpec,

@@ -17,6 +17,7 @@ use swarm_protocol::{
     JOB_SPEC_BYTES_MAX, JobId, JobSource, JobSpec, JobStatus, JobSummary, MemberState, Range, Refusal, codec,
 };
 
+use super::caller::Caller;
 use super::failures::failure;
 use super::ids::{LAST, NO_JOB, is_id_of, resolve};
 use super::routes::Routes;
@@ -167,11 +168,17 @@ async fn retry(
     State(api): State<Api>,
     Path(id): Path<String>,
     Query(query): Query<RetryQuery>,
+    Caller(client): Caller,
     body: Result<Bytes, BytesRejection>,
 ) -> Answer<Json<Submitted>> {
     let body = body.map_err(|error| unread(&error))?;
     let unreadable = |error| Failure::caused(Code::Invalid, "the job cannot be read", &error);
-    let spec = (!body.is_empty()).then(|| codec::decode(&body, JOB_SPEC_BYTES_MAX).map_err(unreadable)).transpose()?;
+    let mut spec: Option<JobSpec> =
+        (!body.is_empty()).then(|| codec::decode(&body, JOB_SPEC_BYTES_MAX).map_err(unreadable)).transpose()?;
+    // Without a new spec, it remains the job of the client that first submitted it.
+    if let Some(spec) = &mut spec {
+        spec.options.client = Some(client);
+    }
     let (old_job, old, _) = find(&api.handle, &id).await?;
     let old_id = short_id(&old.name, old_job);
     let what = match query.task {

@@ -9,6 +9,7 @@
 
 mod admission;
 mod blobs;
+mod caller;
 mod door;
 mod events;
 mod failures;

@@ -17,6 +17,7 @@ use swarm_protocol::JOB_SPEC_BYTES_MAX;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
+use super::caller::SocketPeer;
 use super::door::{Door, HttpError, HttpOptions};
 use super::metrics::JobCounts;
 use super::routes::{Routes, document};
@@ -91,7 +92,8 @@ impl Server {
         let router = router(self.api.clone());
         let serve = async |socket: &std::os::unix::net::UnixListener| {
             let listener = UnixListener::from_std(socket.try_clone()?)?;
-            axum::serve(listener, router.clone()).with_graceful_shutdown(stop()).await
+            let service = router.clone().into_make_service_with_connect_info::<SocketPeer>();
+            axum::serve(listener, service).with_graceful_shutdown(stop()).await
         };
         let here = try_join_all(self.sockets.iter().map(|(_, socket)| serve(socket)));
         let everywhere = async {

@@ -20,6 +20,7 @@ use swarm_protocol::{JOB_SPEC_BYTES_MAX, JobSpec, codec};
 use tempfile::TempDir;
 
 use super::blobs::keep;
+use super::caller::Caller;
 use super::failures::failure;
 use super::nodes::items;
 use super::routes::Routes;
@@ -70,9 +71,14 @@ enum Taken {
     Planned(Box<Planned>),
 }
 
-async fn submit(State(api): State<Api>, Query(query): Query<SubmitQuery>, request: Request) -> Answer<Json<Taken>> {
+async fn submit(
+    State(api): State<Api>,
+    Query(query): Query<SubmitQuery>,
+    Caller(client): Caller,
+    request: Request,
+) -> Answer<Json<Taken>> {
     let key = key(request.headers())?;
-    let spec = match Sent::receive(&api.handle, request).await? {
+    let mut spec = match Sent::receive(&api.handle, request).await? {
         Sent::Spec(_) if query.plan => return Err(Failure::new(Code::Usage, "only job files can be planned")),
         Sent::Spec(spec) => *spec,
         Sent::File(file) => {
@@ -84,6 +90,7 @@ async fn submit(State(api): State<Api>, Query(query): Query<SubmitQuery>, reques
             plan.spec
         }
     };
+    spec.options.client = Some(client);
     let name = spec.name.clone();
     let job = api.handle.submit_spec(spec, key).await.map_err(failure)?;
     Ok(Json(Taken::Submitted(Submitted { id: short_id(&name, job), job: job.to_hex(), kept: 0 })))

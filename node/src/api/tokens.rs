@@ -75,7 +75,8 @@ pub(super) struct Token {
 }
 
 impl Token {
-    fn id(&self) -> &str {
+    /// Its public name, as `swarm token ls` shows it.
+    pub(super) fn id(&self) -> &str {
         &self.hash[..ID_DIGITS.min(self.hash.len())]
     }
 

@@ -94,6 +94,12 @@ impl Client {
     }
 }
 
+/// Submits a job file with this token, and returns the job's id.
+pub(crate) fn submit_with(token: &str, node: &Node, job_file: &str) -> String {
+    let client = Client { address: address(node).into(), token: format!("Bearer {token}") };
+    client.ask("POST /v1/jobs", &[], job_file.as_bytes()).json()["job"].as_str().unwrap().to_owned()
+}
+
 /// A new token, as the value of `Authorization`.
 fn token(dir: &Dir, flags: &[&str]) -> String {
     let made = dir.swarm(&[&["token", "new"], flags].concat()).finish();

@@ -1,5 +1,6 @@
 //! Persistent workers on real nodes, where it matters as which user the node or its client runs.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -7,6 +8,7 @@ use std::process::Command;
 
 use rustix::process::geteuid;
 
+use crate::http::submit_with;
 use crate::support::{Dir, Node, eventually};
 
 /// A user without privileges, who can make no control group.
@@ -39,6 +41,40 @@ fn an_idle_worker_that_wakes_itself_is_ended_on_a_node_without_a_freezer() {
         assert!(cpu_ticks < 500, "it has computed for five seconds without a task");
         false
     });
+}
+
+/// Prints an id of its own for each task.
+const PRINTS_ITS_ID: &str = r#"name = "j"
+[task.t]
+command = ["sh", "-c", "id=$(cat /proc/sys/kernel/random/uuid); while read -r task; do echo $id; echo 0 >&3; done"]
+stays = true
+resources.memory = "16MiB"
+"#;
+
+#[test]
+fn users_and_tokens_of_one_node_do_not_share_a_worker() {
+    let Some(dir) = dir_for_all_users() else { return };
+    dir.write("job.toml", PRINTS_ITS_ID);
+    let node = Node::greeted(dir.run(as_nobody(&dir, &["start", "--listen", "/ip4/127.0.0.1/tcp/0"])), &dir);
+    let printed = |command: Command| {
+        let finished = dir.run(command).finish();
+        assert_eq!(finished.code, 0, "{finished:?}");
+        finished.stdout.trim().to_owned()
+    };
+    let worker_of = |job: &str| {
+        printed(as_nobody(&dir, &["wait", job]));
+        printed(as_nobody(&dir, &["logs", job])).split_whitespace().last().unwrap().to_owned()
+    };
+    let by_user = |user: u32| {
+        let mut submit = as_nobody(&dir, &["submit", "job.toml", "-o", "id"]);
+        submit.uid(user);
+        worker_of(&printed(submit))
+    };
+    let by_token = |token: &str| worker_of(&submit_with(token, &node, PRINTS_ITS_ID));
+    let tokens = [(); 2].map(|()| printed(as_nobody(&dir, &["token", "new"])));
+    let workers = [by_user(NOBODY), by_user(0), by_token(&tokens[0]), by_token(&tokens[1])];
+    assert_eq!(BTreeSet::from_iter(&workers).len(), 4, "{workers:?}");
+    assert_eq!([by_user(NOBODY), by_token(&tokens[0])], [workers[0].clone(), workers[2].clone()]);
 }
 
 /// The user time of the Perl process that has this argument, in hundredths of a second.

@@ -40,8 +40,8 @@ pub use self::in_words::{size_in_words, time_in_words};
 pub(crate) use self::named::named;
 pub(crate) use self::node_set::NodeSet;
 pub use self::options::{
-    BadLabel, JobOptions, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX, PRIORITIES,
-    SameNeed, StageOptions, check_label,
+    ApiClient, BadLabel, JobOptions, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX,
+    PRIORITIES, SameNeed, StageOptions, check_label,
 };
 pub use self::outcome::{Content, Ending, INLINE_BYTES_MAX, Outcome, OutputFile, Took};
 pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputSpec, check_output, check_outputs};

@@ -43,6 +43,18 @@ pub struct JobOptions {
     /// Its origin, if it grew from another job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grown: Option<Grown>,
+    /// Who submitted it through the API of its submitter, which sets this. Jobs of different clients share no persistent worker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client: Option<ApiClient>,
+}
+
+/// A client of a node's API. It separates users from each other's accidents, and grants no rights.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ApiClient {
+    /// A process of the user with this id, connected to the Unix socket.
+    UnixUser(u32),
+    /// An HTTP client, by the public id of its token.
+    Token(String),
 }
 
 impl Default for JobOptions {
@@ -56,6 +68,7 @@ impl Default for JobOptions {
             params: BTreeMap::new(),
             earlier: None,
             grown: None,
+            client: None,
         }
     }
 }

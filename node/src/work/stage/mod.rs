@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use swarm_executor::{Codegen, Program};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::{
-    BadCommand, Batch, Elements, Hash, InvalidPath, Item, JobId, JobSpec, Limits, NodeId, NotGrown, Resources,
-    StageOptions, StageSpec, Stdin, Where, codec, size_in_words,
+    BadCommand, Batch, Elements, Hash, InvalidPath, Item, JobId, JobOptions, JobSpec, Limits, NodeId, NotGrown,
+    Resources, StageOptions, StageSpec, Stdin, Where, codec, size_in_words,
 };
 use swarm_store::{BlobError, Blobs};
 
@@ -401,7 +401,8 @@ fn worker_key(batch: &Batch, stage: &StageSpec) -> WorkerKey {
     };
     // Outputs of earlier stages belong to the job.
     let job = (!stage.needs.is_empty()).then_some(batch.lease.shard.job);
-    let user = (batch.spec.submitter, &batch.spec.options.namespace, &batch.spec.options.params, job);
+    let JobOptions { client, namespace, params, .. } = &batch.spec.options;
+    let user = (batch.spec.submitter, client, namespace, params, job);
     Hash::of(&codec::encode(&(user, options, &stage.args, &stage.env, &stage.inputs, &stage.limits)))
 }
 
