@@ -82,7 +82,7 @@ fn member(number: u8, slots_free: u32) -> MemberView {
         node: id(number),
         incarnation: 1,
         sequence: 1,
-        name: format!("n{number}"),
+        name: format!("n{number}").parse().unwrap(),
         addresses: vec![],
         slots: 2,
         slots_free,

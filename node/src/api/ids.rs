@@ -38,9 +38,9 @@ pub(crate) fn resolve(text: &str, jobs: &[JobSummary]) -> Result<JobId, Failure>
 /// The one node among `nodes` that `text` names; `None` when there is none.
 pub(crate) fn resolve_node<'a>(text: &str, nodes: &'a [NodeItem]) -> Result<Option<&'a NodeItem>, Failure> {
     let whole_id = |node: &NodeItem| node.id.eq_ignore_ascii_case(text);
-    let name = |node: &NodeItem| node.name == text;
-    let begins_id = |node: &NodeItem| begins(text, || node.id.clone());
-    match meant(nodes, &[&whole_id, &name, &begins_id]).as_slice() {
+    // A name does not outrank a short id: a node could name itself after the id of another one.
+    let name_or_short_id = |node: &NodeItem| node.name == text || begins(text, || node.id.clone());
+    match meant(nodes, &[&whole_id, &name_or_short_id]).as_slice() {
         [] => Ok(None),
         [node] => Ok(Some(node)),
         several => Err(ambiguous(text, "nodes", several.iter().map(|node| line_of_node(node)).collect())),
@@ -175,7 +175,8 @@ mod tests {
         let id = |text: &str| resolve_node(text, &nodes).unwrap().map(|node| node.id.as_str());
         assert_eq!([id("anna"), id("333333"), id(&three)], [Some(three.as_str()); 3]);
         assert_eq!([id("3"), id("33333"), id("an"), id("Anna"), id("")], [None; 5]);
-        assert_eq!((id("444444"), id("4444444")), (Some("6"), Some(other.as_str())));
+        assert_eq!(id("4444444"), Some(other.as_str()));
+        assert!(resolve_node("444444", &nodes).is_err(), "it is the name of one node, and begins the id of another");
         let refused = resolve_node("ben", &nodes).unwrap_err();
         assert!(refused.message.starts_with("`ben` names 2 nodes:\n  444444444444 ben alive\n"), "{refused}");
     }

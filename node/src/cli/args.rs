@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
-use swarm_protocol::Hash;
+use swarm_protocol::{Hash, NodeName};
 
 use super::complete::complete_jobs;
 use super::output::Format;
@@ -399,9 +399,9 @@ pub(super) struct Start {
     /// A label of this node, such as zone=a, for the conditions of job files (repeatable)
     #[arg(long = "label", value_name = "K=V", env = "SWARM_LABEL", value_delimiter = ',', value_parser = node_label)]
     pub(super) labels: Vec<(String, String)>,
-    /// Name of the node [default: the host's name]
-    #[arg(long, env = "SWARM_NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub(super) name: Option<String>,
+    /// Name of the node: letters, digits, `-`, `_` and `.` [default: the host's name]
+    #[arg(long, env = "SWARM_NAME")]
+    pub(super) name: Option<NodeName>,
     /// Find other nodes on the local network (mDNS)
     #[arg(long, env = "SWARM_LAN", value_parser = clap::builder::BoolishValueParser::new())]
     pub(super) lan: bool,

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, MetadataExt, OpenOptions};
+use rustix::fs::{Mode, OFlags};
 use swarm_protocol::Hash;
 
 use crate::api::{Code, Failure};
@@ -34,6 +35,21 @@ impl Folder {
         let opened = made.and_then(|()| Dir::open_ambient_dir(path, ambient_authority()));
         let dir = Arc::new(opened.map_err(|error| unwritable(path, &error))?);
         Ok(Self { dir, path: path.into() })
+    }
+
+    /// The same, but fails if the last component is a symbolic link: for a name that the user did not type.
+    pub(super) fn open_no_follow(path: &Path) -> Result<Self, Failure> {
+        if path.is_symlink() {
+            let message = format!("`{}` is a symbolic link; outputs are not written through it", path.display());
+            return Err(Failure::new(Code::Failed, message).hint("swarm get @last DIR"));
+        }
+        let open = || {
+            std::fs::create_dir_all(path)?;
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            Ok(Dir::from(rustix::fs::open(path, flags, Mode::empty())?))
+        };
+        let dir = open().map_err(|error: io::Error| unwritable(path, &error))?;
+        Ok(Self { dir: Arc::new(dir), path: path.into() })
     }
 
     /// The path as the user typed it.

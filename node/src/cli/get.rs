@@ -258,7 +258,12 @@ pub(super) struct Destination {
 impl Destination {
     /// Creates the directory if it is missing. Files that are in it are replaced only with `replace`.
     pub(super) fn open(dir: &Path, replace: bool) -> Result<Self, Failure> {
-        Ok(Self { folder: Folder::open(dir)?, include: Vec::new(), replace })
+        Ok(Self::new(Folder::open(dir)?, replace))
+    }
+
+    /// The same for a directory that is open already.
+    pub(super) const fn new(folder: Folder, replace: bool) -> Self {
+        Self { folder, include: Vec::new(), replace }
     }
 
     async fn fill(&self, client: &Remote, job: &JobDetail, target: &Target) -> Result<Got, Failure> {

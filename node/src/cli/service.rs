@@ -114,11 +114,11 @@ mod tests {
 
     #[test]
     fn the_units_start_this_program_with_flags_as_they_were_typed() {
-        let flags = ["--name", "50% of $HOME", "--label", "zone=a"].map(str::to_owned);
+        let flags = ["--label", "a=50% of $HOME", "--name", "anna"].map(str::to_owned);
         for for_machine in [false, true] {
             let unit = unit(for_machine, &flags).unwrap();
             let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
-            assert!(command.ends_with(r#" start --name "50%% of $$HOME" --label zone=a"#), "{command}");
+            assert!(command.ends_with(r#" start --label "a=50%% of $$HOME" --name anna"#), "{command}");
         }
         assert!(unit(false, &["--nmae".into()]).unwrap_err().to_string().contains("--nmae"));
     }

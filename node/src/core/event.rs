@@ -82,7 +82,7 @@ impl EventItem {
     /// A node is new, or in another state.
     pub(crate) fn node(MemberView { record, state, .. }: &MemberView) -> Self {
         let kind = format!("node_{state:?}").to_lowercase();
-        Self { node: Some(record.node.to_hex()), name: Some(record.name.clone()), ..Self::now(kind) }
+        Self { node: Some(record.node.to_hex()), name: Some(record.name.to_string()), ..Self::now(kind) }
     }
 
     /// Events before this number are gone.

@@ -811,7 +811,7 @@ fn record(node: NodeId) -> NodeRecord {
         node,
         incarnation: 1,
         sequence: 1,
-        name: "anna".into(),
+        name: "anna".parse().unwrap(),
         addresses: vec!["/ip4/127.0.0.1/tcp/1".into()],
         slots: 2,
         slots_free: 1,

@@ -3,13 +3,18 @@
 use std::fs;
 use std::path::Path;
 
+use swarm_protocol::NodeName;
+
 /// The assumed memory, if the system does not report it.
 const MEMORY_BYTES_UNKNOWN: u64 = 1 << 30;
 
-/// The host's name.
-pub(crate) fn machine_name() -> Option<String> {
+/// The host's name, if it is a valid node name.
+pub(crate) fn machine_name() -> Option<NodeName> {
     let system = rustix::system::uname();
-    system.nodename().to_str().ok().filter(|name| !name.is_empty()).map(str::to_owned)
+    let host = system.nodename().to_string_lossy();
+    let name =
+        host.parse().inspect_err(|error| tracing::warn!("the node is named after its id, not `{host}`: {error}"));
+    name.ok()
 }
 
 /// The memory of the machine, or of the control group that this process may not leave.

@@ -31,7 +31,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use swarm_protocol::{Config, Node, NodeId, NodeRecord, Table, admission};
+use swarm_protocol::{Config, Node, NodeId, NodeName, NodeRecord, Table, admission};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::api::{HttpOptions, Server};
@@ -220,7 +220,7 @@ impl Parts {
         let collector = Collector::new(blobs.clone(), storage.clone(), commands.clone(), fetcher.clone(), times);
         let handle = Handle {
             identity,
-            name: config.record.name.clone(),
+            name: config.record.name.to_string(),
             swarm: options.swarm,
             data_dir: options.data,
             slots: options.slots,
@@ -286,7 +286,7 @@ fn node_record(options: &RuntimeOptions, node: NodeId) -> NodeRecord {
         node,
         incarnation: 0,
         sequence: 0,
-        name: options.name.clone().or_else(machine_name).unwrap_or_else(|| format!("{node:?}")),
+        name: options.name.clone().or_else(machine_name).unwrap_or_else(|| NodeName::from_id(node)),
         addresses: Vec::new(),
         slots,
         slots_free: slots,

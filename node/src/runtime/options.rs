@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use swarm_protocol::NodeName;
 use swarm_protocol::admission::Code;
 
 use super::machine::memory_bytes;
@@ -28,7 +29,7 @@ pub struct RuntimeOptions {
     /// The data directory; made when missing.
     pub data: PathBuf,
     /// The node's name, for people; the machine's when `None`.
-    pub name: Option<String>,
+    pub name: Option<NodeName>,
     /// The swarm it belongs to: nodes of different swarms do not talk, and a data directory stays with its swarm.
     pub swarm: String,
     /// Multiaddresses to listen on; if empty, port 7919 or the next free one, and the same one after a restart.

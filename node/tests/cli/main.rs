@@ -20,3 +20,4 @@ mod names;
 mod persistent_workers;
 mod starts;
 mod support;
+mod untrusted_text;

@@ -61,6 +61,11 @@ impl Dir {
         fs::read_to_string(self.path(name)).unwrap()
     }
 
+    /// Whether the nodes of this directory's closed swarm have a sandbox for commands.
+    pub(crate) fn runs_commands(&self) -> bool {
+        self.swarm(&["nodes", "-o", "json"]).finish().stdout.contains("command.any")
+    }
+
     pub(crate) fn swarm(&self, line: &[&str]) -> Running {
         let mut command = Command::new(env!("CARGO_BIN_EXE_swarm"));
         command.args(line);

@@ -402,7 +402,7 @@ impl Context {
             return;
         }
         // The inviter notes a newcomer's name, by which users call it when it is off.
-        self.admission.name(record.node, &record.name);
+        self.admission.name(record.node, record.name.as_str());
         self.correct_sender(&record);
         self.on_record(record, true);
     }

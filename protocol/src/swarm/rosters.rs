@@ -63,7 +63,7 @@ impl Context {
     pub(crate) fn check_speakers(&self, version: u16) -> Result<(), Refusal> {
         let is_old = |it: &&NodeRecord| it.speaks < version && !self.has_bug(PlantedBug::IgnoresVersions);
         let Some(old) = self.living_records().find(is_old) else { return Ok(()) };
-        Err(Refusal::Outdated { name: old.name.clone(), version: old.version.clone() })
+        Err(Refusal::Outdated { name: old.name.to_string(), version: old.version.clone() })
     }
 
     /// Keeps out nodes with an older protocol than the jobs here need.
@@ -86,7 +86,7 @@ impl Context {
     // ---- users
 
     pub(crate) fn on_invite(&mut self, token: u64, invitation: Invitation, now_unix_ms: u64) {
-        let (me, name) = (self.me(), self.membership.me.name.clone());
+        let (me, name) = (self.me(), self.membership.me.name.to_string());
         if self.admission.roster().get(me).is_some_and(|it| it.invited_by == me) {
             // The first machine of a swarm lets others know its name.
             self.admission.list_first(me, &name);
@@ -109,7 +109,7 @@ impl Context {
 
     /// Lists every known member, also those that are off, and closes the swarm.
     pub(crate) fn on_close(&mut self, token: u64) {
-        let members = self.members().into_iter().map(|member| (member.record.node, member.record.name.clone()));
+        let members = self.members().into_iter().map(|member| (member.record.node, member.record.name.to_string()));
         let away = self.expected.iter().map(|node| (*node, String::new()));
         let known: Vec<_> = members.chain(away).collect();
         if !self.admission.roster().is_closed() {

@@ -156,7 +156,7 @@ mod tests {
             node: NodeId::from_bytes([1; 32]),
             incarnation: 1,
             sequence: 0,
-            name: "anna".into(),
+            name: "anna".parse().unwrap(),
             addresses: vec![],
             slots: 1,
             slots_free: 1,

@@ -195,7 +195,7 @@ impl Attribute {
             Self::Label(key) => {
                 node.labels.get(key).cloned().or_else(|| self.command_version(node)).into_iter().collect()
             }
-            Self::Node => vec![node.node.to_hex(), node.name.clone()],
+            Self::Node => vec![node.node.to_hex(), node.name.to_string()],
             Self::Version => vec![node.version.clone()],
         }
     }
@@ -341,7 +341,7 @@ mod tests {
             node: NodeId::from_bytes([0xab; 32]),
             incarnation: 1,
             sequence: 0,
-            name: "anna".into(),
+            name: "anna".parse().unwrap(),
             addresses: vec![],
             slots: 4,
             slots_free: 4,

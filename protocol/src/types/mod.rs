@@ -11,6 +11,7 @@ pub mod lattice;
 pub mod limits;
 pub mod modules;
 mod named;
+mod node_name;
 mod node_set;
 mod options;
 mod outcome;
@@ -38,6 +39,7 @@ pub(crate) use self::ids::LEAP_MAX;
 pub use self::ids::{Epoch, Hash, JobId, LeaseId, NodeId, ParseIdError, Range, ShardId};
 pub use self::in_words::{size_in_words, time_in_words};
 pub(crate) use self::named::named;
+pub use self::node_name::{InvalidNodeName, NODE_NAME_BYTES_MAX, NodeName};
 pub(crate) use self::node_set::NodeSet;
 pub use self::options::{
     ApiClient, BadLabel, JobOptions, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX,
@@ -46,9 +48,7 @@ pub use self::options::{
 pub use self::outcome::{Content, Ending, INLINE_BYTES_MAX, Outcome, OutputFile, Took};
 pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputSpec, check_output, check_outputs};
 pub use self::process_text::{Argument, EnvName, EnvValue, InvalidProcessText};
-pub use self::record::{
-    BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX, NodeRecord, SharedRecord,
-};
+pub use self::record::{BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NodeRecord, SharedRecord};
 pub use self::relative_path::{InvalidPath, RELATIVE_PATH_BYTES_MAX, RelativePath};
 pub(crate) use self::signing::{is_signed, sign};
 pub use self::spec::{

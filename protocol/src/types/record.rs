@@ -12,10 +12,8 @@ use std::sync::Arc;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{BadLabel, LABELS_MAX, NodeId, check_label};
+use crate::{BadLabel, LABELS_MAX, NodeId, NodeName, check_label};
 
-/// Bytes of a node's name: as long as a host's full name may be.
-pub const NODE_NAME_BYTES_MAX: usize = 255;
 /// Addresses kept of one node: more than any honest node needs.
 pub const NODE_ADDRESSES_MAX: usize = 16;
 /// Estimated size of an encoded record without its texts: the names and values of its numbers.
@@ -41,9 +39,6 @@ pub enum BadLabels {
 /// Why a record of a node is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
-    /// The name.
-    #[error("the node's name (`--name`) must have up to {NODE_NAME_BYTES_MAX} bytes without control characters")]
-    Name,
     /// The labels.
     #[error("the node's labels (`--label`) are not usable: {0}")]
     Labels(#[from] BadLabels),
@@ -60,6 +55,9 @@ pub enum BadRecord {
     /// A field that users do not set.
     #[error("the record of a node has too many or too long addresses")]
     Addresses,
+    /// Fields that the program sets.
+    #[error("the architecture, the version and the addresses of a node must be printable ASCII without spaces")]
+    Unprintable,
 }
 
 /// Checks the labels of a node or a job.
@@ -70,25 +68,30 @@ pub(super) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), BadL
     Ok(labels.iter().try_for_each(|(name, value)| check_label(name, value))?)
 }
 
+fn is_printable(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 impl NodeRecord {
     /// The node's name for people, with the beginning of its id if another node has the same name.
     pub fn name_among<'a>(&self, mut others: impl Iterator<Item = &'a Self>) -> String {
         let is_twin = |other: &Self| other.node != self.node && other.name == self.name;
         match others.any(is_twin) {
             true => format!("{} ({:.6})", self.name, self.node.to_hex()),
-            false => self.name.clone(),
+            false => self.name.to_string(),
         }
     }
 
     /// Checks every limit. Fields that a user sets come first, so that the error names them.
     pub fn check(&self) -> Result<(), BadRecord> {
-        if self.name.len() > NODE_NAME_BYTES_MAX || self.name.chars().any(char::is_control) {
-            return Err(BadRecord::Name);
-        }
         check_labels(&self.labels)?;
         let (bytes, max) = (self.weight(), GOSSIP_BYTES_MAX - ADDRESSES_BYTES);
         if bytes > max {
             return Err(BadRecord::TooLong { bytes, max });
+        }
+        let mut generated = self.addresses.iter().chain([&self.arch, &self.version]);
+        if !generated.all(|text| is_printable(text)) {
+            return Err(BadRecord::Unprintable);
         }
         let addresses: usize = self.addresses.iter().map(|address| address.len() + TEXT_BYTES).sum();
         let fit = self.addresses.len() <= NODE_ADDRESSES_MAX && bytes + addresses <= GOSSIP_BYTES_MAX;
@@ -97,8 +100,8 @@ impl NodeRecord {
 
     /// Estimated size in a gossip message without its addresses, in bytes.
     fn weight(&self) -> usize {
-        let labels = self.labels.iter().flat_map(|(key, value)| [key, value]);
-        let texts = labels.chain([&self.name, &self.arch, &self.version]);
+        let labels = self.labels.iter().flat_map(|(key, value)| [key.as_str(), value]);
+        let texts = labels.chain([self.name.as_str(), &self.arch, &self.version]);
         NUMBERS_BYTES + texts.map(|text| text.len() + TEXT_BYTES).sum::<usize>()
     }
 
@@ -112,7 +115,9 @@ impl NodeRecord {
                 true
             })
         };
-        self.addresses = addresses.into_iter().take(NODE_ADDRESSES_MAX).take_while(fits).collect();
+        // Peers report some of the addresses, and one that is not printable would make all others refuse this record.
+        let printable = addresses.into_iter().filter(|address| is_printable(address));
+        self.addresses = printable.take(NODE_ADDRESSES_MAX).take_while(fits).collect();
     }
 }
 
@@ -129,7 +134,7 @@ mod tests {
             node: NodeId::from_bytes([200; 32]),
             incarnation: u64::MAX,
             sequence: u64::MAX,
-            name: "anna".into(),
+            name: "anna".parse().unwrap(),
             addresses: vec![],
             slots: u32::MAX,
             slots_free: u32::MAX,
@@ -149,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_longest_record_fits_a_gossip() {
-        let mut longest = NodeRecord { name: "é".repeat(127), labels: labels(6, 230), ..record() };
+        let mut longest = NodeRecord { name: "é".repeat(32).parse().unwrap(), labels: labels(7, 230), ..record() };
         longest.set_addresses((0..100).map(|port| format!("/dns4/{}/tcp/{port}", "a".repeat(100))).collect());
         longest.check().unwrap();
         assert!(longest.addresses.len() > 10, "{} addresses", longest.addresses.len());
@@ -160,11 +165,26 @@ mod tests {
     #[test]
     fn what_a_user_chose_is_refused_by_the_name_of_its_flag() {
         let refused = |record: NodeRecord| record.check().unwrap_err().to_string();
-        assert!(refused(NodeRecord { name: "x".repeat(256), ..record() }).contains("--name"));
-        assert!(refused(NodeRecord { name: "\u{1b}[2J".into(), ..record() }).contains("--name"));
         assert!(refused(NodeRecord { labels: labels(65, 1), ..record() }).contains("--label"));
         assert!(refused(NodeRecord { labels: labels(1, 256), ..record() }).contains("`label-0`"));
         assert!(refused(NodeRecord { labels: labels(10, 250), ..record() }).contains("at most 2048"));
+    }
+
+    #[test]
+    fn a_record_with_an_escape_sequence_in_any_field_is_not_read() {
+        let escape = || "\u{1b}[2J".to_owned();
+        for hostile in [
+            NodeRecord { arch: escape(), ..record() },
+            NodeRecord { version: escape(), ..record() },
+            NodeRecord { addresses: vec![escape()], ..record() },
+            NodeRecord { labels: BTreeMap::from([("zone".into(), escape())]), ..record() },
+        ] {
+            let bytes = codec::encode(&hostile);
+            assert!(codec::decode::<SharedRecord>(&bytes, bytes.len()).is_err(), "{hostile:?}");
+        }
+        let mut own = record();
+        own.set_addresses(vec![escape(), "/ip4/10.0.0.1/tcp/1".into()]);
+        assert_eq!(own.addresses, ["/ip4/10.0.0.1/tcp/1"]);
     }
 
     #[test]
@@ -185,7 +205,7 @@ pub struct NodeRecord {
     /// Grows with every record of one incarnation.
     pub sequence: u64,
     /// For people.
-    pub name: String,
+    pub name: NodeName,
     /// Multiaddresses at which it can be dialled.
     pub addresses: Vec<String>,
     /// Tasks it runs at once.

@@ -38,7 +38,7 @@ impl Lone {
             node: NodeId::from_bytes(key.verifying_key().to_bytes()),
             incarnation: 0,
             sequence: 0,
-            name: "lone".into(),
+            name: "lone".parse().unwrap(),
             addresses: vec![],
             slots: 2,
             slots_free: 2,

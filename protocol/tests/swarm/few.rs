@@ -75,7 +75,7 @@ impl Few {
             node: id(number),
             incarnation: 0,
             sequence: 0,
-            name: format!("n{number}"),
+            name: format!("n{number}").parse().unwrap(),
             addresses: vec![],
             slots: self.slots,
             slots_free: self.slots,

@@ -17,7 +17,7 @@ fn record(node: NodeId, incarnation: u64) -> SharedRecord {
         node,
         incarnation,
         sequence: 1,
-        name: "invented".into(),
+        name: "invented".parse().unwrap(),
         addresses: vec!["/ip4/10.0.0.1/tcp/1".into()],
         slots: 1000,
         slots_free: 1000,

@@ -437,7 +437,7 @@ pub(crate) fn record_of(machine: &Machine, node: usize) -> NodeRecord {
         node: machine.id,
         incarnation: 0,
         sequence: 0,
-        name: format!("n{node}"),
+        name: format!("n{node}").parse().expect("a letter and digits are a name"),
         addresses: Vec::new(),
         slots: machine.slots,
         slots_free: machine.slots,

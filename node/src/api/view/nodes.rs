@@ -57,7 +57,7 @@ impl NodeItem {
         let standing = roster.get(record.node).filter(|_| roster.is_closed());
         Self {
             id: record.node.to_hex(),
-            name: record.name.clone(),
+            name: record.name.to_string(),
             state: word(&member.state),
             slots: record.slots,
             slots_free: record.slots_free,

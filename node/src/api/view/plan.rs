@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_protocol::{JobSpec, NodeId, NodeRecord, StageSpec};
+use swarm_protocol::{JobSpec, NodeId, NodeName, NodeRecord, StageSpec};
 
 use super::NodeItem;
 use crate::common::words::shown;
@@ -107,11 +107,12 @@ fn need_of(spec: &JobSpec, stage: &StageSpec, need: u16) -> String {
 /// A node's record, with the fields that conditions use.
 fn record(node: &NodeItem) -> NodeRecord {
     let pair = |label: &String| label.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let id = NodeId::from_hex(&node.id).unwrap_or(NodeId::from_bytes([0; 32]));
     NodeRecord {
-        node: NodeId::from_hex(&node.id).unwrap_or(NodeId::from_bytes([0; 32])),
+        node: id,
         incarnation: 0,
         sequence: 0,
-        name: node.name.clone(),
+        name: node.name.parse().unwrap_or_else(|_| NodeName::from_id(id)),
         addresses: Vec::new(),
         slots: node.slots,
         slots_free: node.slots_free,

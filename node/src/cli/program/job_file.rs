@@ -6,6 +6,7 @@ use std::path::Path;
 use super::super::args;
 use super::super::run::{self, list, quoted};
 use super::super::stdin;
+use super::machines::Machine;
 use super::places::{has_place, shell_line, template};
 use super::sent::{below, file_of, files_in, folders_in, is_program};
 use super::{Program, is_line};
@@ -27,7 +28,7 @@ impl Program {
         ]
         .concat();
         let tasks: Vec<String> = match args.on_all {
-            true => self.machines.iter().map(|machine| format!("{}{task}", self.task_on(machine))).collect(),
+            true => self.machines.iter().map(|machine| format!("{}{task}", task_on(machine))).collect(),
             false => vec![format!("[task.main]\n{task}")],
         };
         let name = line("name", Some(quoted(&run::name(args.module.split_whitespace().next().unwrap_or_default()))));
@@ -109,18 +110,15 @@ impl Program {
         line("outputs", Some(format!("{{ {} }}", rules.join(", "))))
     }
 
-    /// The head of a task for one machine, named after it if no other machine has that name.
-    fn task_on(&self, (id, name): &(String, String)) -> String {
-        let plain: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(40).collect();
-        let is_only_one = !plain.is_empty() && self.machines.iter().filter(|(_, other)| other == name).count() == 1;
-        let short = short_digits(id);
-        let name = if is_only_one { plain } else { format!("{plain}-{short}") };
-        format!("[task.{}]\nwhere = {{ require = [{}] }}\n", quoted(&name), quoted(&format!("node = {short}")))
-    }
-
     pub(super) fn has_place(&self) -> bool {
         self.words.iter().any(|word| has_place(word, &self.lists))
     }
+}
+
+/// The head of the task table for one machine.
+fn task_on(machine: &Machine) -> String {
+    let condition = format!("node = {}", short_digits(&machine.id));
+    format!("[task.{}]\nwhere = {{ require = [{}] }}\n", quoted(&machine.stage), quoted(&condition))
 }
 
 fn line(key: &str, value: Option<String>) -> String {

@@ -4,6 +4,7 @@
 //! under these paths. No other file of the user is replaced without `--force`.
 
 mod job_file;
+mod machines;
 mod places;
 mod results;
 mod script;
@@ -15,6 +16,7 @@ use std::io::{self, BufRead, Write as _};
 use std::path::Path;
 use std::slice;
 
+use self::machines::Machine;
 use self::places::List;
 use self::sent::{Sent, file_of, is_program};
 pub(super) use self::typed::mark_program;
@@ -53,8 +55,8 @@ struct Program {
     /// For each task one text of each list.
     items: Vec<Vec<String>>,
     sent: Sent,
-    /// The machines that run it once each: their ids and names.
-    machines: Vec<(String, String)>,
+    /// The machines that run it once each, in the order of their stages.
+    machines: Vec<Machine>,
     /// Whether it reads what is piped into this command.
     reads: bool,
     /// Lines of the job file for the packages of a script.
@@ -65,8 +67,8 @@ struct Program {
 pub(super) async fn run(global: &Global, args: &args::Run) -> Result<(), Failure> {
     let mut program = Program::read(args)?;
     if args.on_all {
-        let nodes = Remote::new(&data_dir(global)?).nodes().await?.items.into_iter();
-        program.machines = nodes.filter(|node| node.state == "alive").map(|node| (node.id, node.name)).collect();
+        let nodes = Remote::new(&data_dir(global)?).nodes().await?.items;
+        program.machines = Machine::all_alive(&nodes)?;
     }
     let job_file = program.job_file(args)?;
     if let Some(path) = &args.save {

@@ -11,6 +11,7 @@ use super::Program;
 use super::sent::below;
 use crate::api::view::{JobDetail, Output, TaskRun};
 use crate::api::{Failure, Remote};
+use crate::common::words::shown;
 
 /// The next step after a failure, where there is no job file to correct.
 fn without_file(job: &JobDetail, failure: Failure) -> Failure {
@@ -47,6 +48,7 @@ impl Program {
                     let (folder, path) = self.place_of(task, &output.path);
                     // The names come from the program, or from a hostile node: none may be a dotfile, such as a shell's settings.
                     if path.split('/').any(|part| part.starts_with('.')) {
+                        stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
                         continue;
                     }
                     let replace = replace || self.sent.is_unchanged(&folder.join(path));
@@ -54,9 +56,12 @@ impl Program {
                     places.entry((folder, replace)).or_default().push(output);
                 }
                 for ((folder, replace), outputs) in places {
-                    let folder = self.machines.get(usize::from(run.stage)).map_or(folder, |(_, name)| name.into());
+                    let destination = match self.machines.get(usize::from(run.stage)) {
+                        Some(machine) => Destination::new(machine.directory.open()?, replace),
+                        None => Destination::open(&folder, replace)?,
+                    };
                     let run = TaskRun { outputs, ..run.clone() };
-                    Destination::open(&folder, replace)?.put(client, &run).await?;
+                    destination.put(client, &run).await?;
                 }
             }
         }

@@ -89,7 +89,7 @@ impl Evidence<'_> {
     pub(super) fn named(&self, node: NodeId) -> NodeLabel {
         let id = node.to_hex();
         let records = || self.members.iter().map(|member| &*member.record);
-        let known = records().find(|record| record.node == node && !record.name.is_empty());
+        let known = records().find(|record| record.node == node);
         let name = known.map(|record| record.name_among(records()));
         NodeLabel { name: name.unwrap_or_else(|| id.chars().take(12).collect()), id }
     }

@@ -9,7 +9,7 @@ use ed25519_dalek::SigningKey;
 use swarm_protocol::lattice::ShardState;
 use swarm_protocol::placement::{Key, View};
 use swarm_protocol::{
-    Answer, Config, Event, Hash, JobId, Node as Core, NodeId, NodeRecord, Notice, Query, ShardId, Table, Time,
+    Answer, Config, Event, Hash, JobId, Node as Core, NodeId, NodeName, NodeRecord, Notice, Query, ShardId, Table, Time,
 };
 use swarm_store::{Rocks, Store};
 
@@ -145,7 +145,7 @@ fn nobody(node: NodeId) -> NodeRecord {
         node,
         incarnation: 0,
         sequence: 0,
-        name: String::new(),
+        name: NodeName::from_id(node),
         addresses: Vec::new(),
         slots: 0,
         slots_free: 0,

@@ -21,8 +21,8 @@ use swarm_protocol::lattice::{AttemptId, Counts, End, Failure, Results, Segment,
 use swarm_protocol::message::{FRAME_BYTES_MAX, Grant, Heartbeat, ShardPromise, StageRate, Wants};
 use swarm_protocol::modules::{ModuleFact, ModuleVersion, SignedModule};
 use swarm_protocol::{
-    Answer, Content, Ending, Epoch, Gossip, Hash, JobId, JobSpec, JobStatus, LeaseId, Message, NodeId, NodeRecord,
-    Outcome, Query, Range, ShardId, SharedRecord, SignedJob, StageSpec, StopCause, TopClaim, codec,
+    Answer, Content, Ending, Epoch, Gossip, Hash, JobId, JobSpec, JobStatus, LeaseId, Message, NODE_NAME_BYTES_MAX,
+    NodeId, NodeRecord, Outcome, Query, Range, ShardId, SharedRecord, SignedJob, StageSpec, StopCause, TopClaim, codec,
 };
 
 use crate::virtual_time::clients::{StagePlan, spec_of};
@@ -242,12 +242,12 @@ impl Liar {
 
     fn record(&mut self) -> SharedRecord {
         let node = self.node_id();
-        let text = |it: &mut Self| "n".repeat(it.rng.usize(0..300));
+        let name_bytes = |it: &mut Self| it.rng.usize(0..300).clamp(1, NODE_NAME_BYTES_MAX);
         let record = NodeRecord {
             node,
             incarnation: self.number(),
             sequence: self.number(),
-            name: text(self),
+            name: "n".repeat(name_bytes(self)).parse().expect("letters within the limit are a name"),
             addresses: (0..self.rng.usize(0..4)).map(|at| format!("/ip4/10.0.0.{at}/tcp/4001")).collect(),
             slots: self.small(),
             slots_free: self.small(),

@@ -1,0 +1,46 @@
+//! Text that a peer or a task chooses does not become a path, an identity or a terminal command on the submitter's machine.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use crate::support::{Dir, Node, eventually};
+
+#[test]
+fn a_node_cannot_be_named_like_a_path() {
+    let dir = Dir::new();
+    for name in ["../home/.config", "/anywhere", ".git/hooks", "$(id)"] {
+        // `--slots` is invalid, too, so that no node starts if the name is accepted.
+        let refused = dir.swarm(&["start", "--name", name, "--slots", "many"]).finish();
+        assert!(refused.code == 2 && refused.stderr.contains("a node name has up to 64 bytes"), "{refused:?}");
+    }
+}
+
+#[test]
+fn outputs_of_a_machine_are_not_written_through_a_link_of_its_name() {
+    let (dir, elsewhere) = (Dir::closed(), tempfile::tempdir().unwrap());
+    let _node = Node::start_with(&dir, &["--name", "config"]);
+    if !dir.runs_commands() {
+        return println!("skipped: this machine has no sandbox for commands");
+    }
+    symlink(elsewhere.path(), dir.path("config")).unwrap();
+    let line = ["run", "--on-all", "--out", "marker", "--out", ".hidden", "touch", "marker", ".hidden"];
+    let refused = dir.swarm(&line).finish();
+    assert!(refused.code == 1 && refused.stderr.contains("`config` is a symbolic link"), "{refused:?}");
+    assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
+
+    fs::remove_file(dir.path("config")).unwrap();
+    let ran = dir.swarm(&line).finish();
+    assert!(ran.code == 0 && ran.stderr.contains("the hidden file `.hidden` is not fetched"), "{ran:?}");
+    assert!(dir.path("config/marker").exists() && !dir.path("config/.hidden").exists());
+}
+
+#[test]
+fn a_node_named_after_the_id_of_another_is_not_taken_for_it() {
+    let (here, there) = (Dir::new(), Dir::new());
+    let anna = Node::start(&here);
+    let short_id = &anna.id[..12];
+    let _impostor = Node::start_with(&there, &["--name", short_id, "--bootstrap", &anna.listen[0]]);
+    eventually("both are alive", || here.swarm(&["status", "-o", "json"]).finish().json()["alive"] == 2);
+    let refused = here.swarm(&["drain", short_id]).finish();
+    assert_eq!(refused.code, 5, "{refused:?}");
+}
