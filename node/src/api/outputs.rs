@@ -53,7 +53,7 @@ async fn output(
         let runs = api.handle.shard(&spec, &status, ShardId { job, stage, number }).await.map_err(failure)?;
         let runs = runs.iter().filter(|run| run.range.first < tasks.end() && tasks.first < run.range.end());
         for (files, holders) in runs.map(|run| left(&spec.stages[usize::from(stage)], run)) {
-            if let Some(file) = files.iter().find(|file| file.path == name) {
+            if let Some(file) = files.iter().find(|file| *file.path == *name) {
                 return serve(api.handle, file.hash, holders, 0, &headers).await;
             }
         }
@@ -104,7 +104,7 @@ async fn pack(handle: &Handle, pieces: &Pieces, job: JobId, spec: &JobSpec, stat
             let (files, holders) = left(stage, run);
             for task in run.range.indexes() {
                 for file in &files {
-                    let name = format!("{}/{}", folder(stage, task), file.path);
+                    let name = format!("{}/{}", folder(stage, task), &*file.path);
                     pieces.send(tar_header(&name, file.len)).await?;
                     pieces.send_blob(handle, file.hash, holders.clone(), 0).await?;
                     pieces.send(padding(file.len)).await?;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use futures::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_protocol::{Hash, check_output};
+use swarm_protocol::{Hash, OutputPath};
 use tokio::io::AsyncWriteExt;
 
 use super::args::{self, Global};
@@ -189,10 +189,10 @@ struct Wanted {
 impl Wanted {
     fn of(folder: &str, output: &Output, holders: Arc<[String]>) -> Result<Self, Failure> {
         let hash = parse_hash(&output.hash)?;
-        check_output(&output.path).map_err(|why| {
+        let path: OutputPath = output.path.parse().map_err(|why| {
             Failure::new(Code::Integrity, format!("an output is named `{}`, which {why}", output.path.escape_debug()))
         })?;
-        let path = if folder.is_empty() { output.path.clone() } else { format!("{folder}/{}", output.path) };
+        let path = if folder.is_empty() { path.to_string() } else { format!("{folder}/{}", &*path) };
         Ok(Self { path, hash, len: output.len_bytes, is_executable: output.executable, holders })
     }
 }

@@ -122,6 +122,7 @@ pub(super) fn collect(
         Found::File(file, _) => {
             let is_executable = file.metadata().is_ok_and(|about| about.permissions().mode() & 0o100 != 0);
             let (hash, len) = blobs.put_from(file.take(len), path.as_ref())?;
+            let path = path.parse().expect("`keep_apart` has left out invalid paths");
             Ok(OutputFile { path, hash, len, is_executable })
         }
         _ => Err(OutputError::Look { path, source: io::ErrorKind::NotFound.into() }),

@@ -157,7 +157,8 @@ async fn a_declared_output_becomes_a_blob() {
     let mut node = TestNode::start();
     let stage = StageSpec { outputs: outputs(&["data.txt"]), ..node.stage("writes_out") };
     let outcomes = node.run(stage).await;
-    let written = OutputFile { path: "data.txt".into(), hash: Hash::of(b"hello"), len: 5, is_executable: false };
+    let written =
+        OutputFile { path: "data.txt".parse().unwrap(), hash: Hash::of(b"hello"), len: 5, is_executable: false };
     assert_eq!(outcomes[0].1.outputs, [written]);
     assert_eq!(node.blobs.read(Hash::of(b"hello"), 100).unwrap(), b"hello");
 }
@@ -191,7 +192,7 @@ async fn an_output_that_is_not_required_may_be_missing() {
     let outcomes = node.run(stage).await;
     assert_eq!(
         outcomes[0].1.outputs,
-        [OutputFile { path: "data.txt".into(), hash: Hash::of(b"hello"), len: 5, is_executable: false }]
+        [OutputFile { path: "data.txt".parse().unwrap(), hash: Hash::of(b"hello"), len: 5, is_executable: false }]
     );
 }
 
@@ -599,7 +600,7 @@ impl TestNode {
     fn leave(&self, parts: &[(u32, &[u8])]) {
         for (index, bytes) in parts {
             let file = OutputFile {
-                path: "part".into(),
+                path: "part".parse().unwrap(),
                 hash: self.blobs.put(bytes).unwrap(),
                 len: bytes.len() as u64,
                 is_executable: false,

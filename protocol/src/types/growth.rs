@@ -57,7 +57,7 @@ impl StageSpec {
     /// The output files of a task for its user, without the items that it handed over.
     pub fn left<'a>(&self, outcome: &'a Outcome) -> impl Iterator<Item = &'a OutputFile> + use<'a> {
         let more = self.options.more;
-        outcome.outputs.iter().filter(move |file| !more || file.path != MORE)
+        outcome.outputs.iter().filter(move |file| !more || &*file.path != MORE)
     }
 
     /// The stage that makes the next generation from the items of the first stage's tasks.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::lattice::AttemptId;
 use crate::types::options::is_default;
-use crate::{Hash, NodeId};
+use crate::{Hash, NodeId, OutputPath};
 
 /// Output up to this many bytes is part of the record; longer output is a blob. With 1 KiB, a line or two need no transfer, and a
 /// full shard of them still fits a few frames.
@@ -135,7 +135,7 @@ impl Content {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OutputFile {
     /// The declared path, relative to `/out`.
-    pub path: String,
+    pub path: OutputPath,
     /// The blob.
     pub hash: Hash,
     /// Its length in bytes.

@@ -6,9 +6,12 @@
 //!
 //! Elsewhere: collecting the files is `node::work`, writing them below a folder `node::cli`.
 
+use core::ops::Deref;
+use core::str::FromStr;
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::limits::{FILE_PATH_BYTES_MAX, PATH_PART_BYTES_MAX};
 
@@ -30,6 +33,34 @@ impl OutputSpec {
     /// A required file, limited only by the total size of all outputs.
     pub fn required(path: impl Into<String>) -> Self {
         Self { path: path.into(), required: true, bytes_max: None }
+    }
+}
+
+/// The path of a file that a task has written, relative to `/out`. It has passed [`check_output`], so it stays inside the directory or
+/// archive that it is joined to, also if a hostile node reported it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct OutputPath(String);
+
+impl FromStr for OutputPath {
+    type Err = BadName;
+
+    fn from_str(path: &str) -> Result<Self, BadName> {
+        check_output(path).map(|()| Self(path.to_owned()))
+    }
+}
+
+impl<'de> Deserialize<'de> for OutputPath {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let path = String::deserialize(deserializer)?;
+        path.parse().map_err(|why| D::Error::custom(format_args!("the path of an output {why}")))
+    }
+}
+
+impl Deref for OutputPath {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
     }
 }
 
@@ -214,6 +245,15 @@ mod tests {
         }
         assert_eq!(check_output(&"x".repeat(PATH_PART_BYTES_MAX + 1)), Err(BadName::Long));
         assert_eq!(check_output(&"x/".repeat(FILE_PATH_BYTES_MAX)), Err(BadName::Long));
+    }
+
+    #[test]
+    fn a_reported_output_that_leads_out_of_its_directory_is_not_decoded() {
+        let decoded = |path: &str| crate::codec::decode::<OutputPath>(&crate::codec::encode(&path), usize::MAX);
+        assert_eq!(&*decoded("a/b.txt").unwrap(), "a/b.txt");
+        for path in ["../../.profile", "/etc/passwd", "a\0b", "a\u{1b}[2J"] {
+            assert!(decoded(path).is_err(), "{path:?}");
+        }
     }
 
     #[test]

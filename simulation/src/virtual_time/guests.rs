@@ -129,7 +129,8 @@ const COMMON: u64 = 3;
 
 fn wrote(number: u64) -> Outcome {
     let hash = Hash::of(&number.to_le_bytes());
-    let outputs = vec![OutputFile { path: FILE.into(), hash, len: 8, is_executable: false }];
+    let outputs =
+        vec![OutputFile { path: FILE.parse().expect("it is a plain file name"), hash, len: 8, is_executable: false }];
     Outcome { outputs, ..Outcome::bare(Ending::Exited(0)) }
 }
 

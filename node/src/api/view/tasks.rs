@@ -183,7 +183,12 @@ pub(crate) struct Output {
 
 impl Output {
     fn of(file: &OutputFile) -> Self {
-        Self { path: file.path.clone(), hash: file.hash.to_hex(), len_bytes: file.len, executable: file.is_executable }
+        Self {
+            path: file.path.to_string(),
+            hash: file.hash.to_hex(),
+            len_bytes: file.len,
+            executable: file.is_executable,
+        }
     }
 }
 

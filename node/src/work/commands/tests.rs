@@ -410,7 +410,7 @@ async fn a_command_may_leave_folders_and_what_patterns_fit() {
     let mut stage = shell("mkdir -p pages/more; touch pages/1 pages/more/2 a.png b.txt made/x; ln -s a.png c.png");
     stage.outputs = ["pages", "*.png", "made/x"].map(OutputSpec::required).into();
     let outcome = run(&mut node, stage).await;
-    let paths: Vec<_> = outcome.outputs.iter().map(|output| output.path.as_str()).collect();
+    let paths: Vec<_> = outcome.outputs.iter().map(|output| &*output.path).collect();
     assert_eq!(paths, ["pages/1", "pages/more/2", "a.png", "made/x"], "{outcome:?}");
     assert_eq!(text(&outcome.stderr), "swarm: not kept: `c.png`\n");
 }

@@ -59,7 +59,7 @@ struct Generation {
 
 /// Checks the `more.jsonl` among the stored outputs of a task.
 pub(super) fn check_task(outputs: &[OutputFile], blobs: &Blobs) -> Result<Result<(), GrowthLimitError>, BlobError> {
-    let Some(file) = outputs.iter().find(|file| file.path == MORE) else { return Ok(Ok(())) };
+    let Some(file) = outputs.iter().find(|file| &*file.path == MORE) else { return Ok(Ok(())) };
     if file.len > TASK_MAX.bytes {
         return Ok(Err(GrowthLimitError::TaskBytes));
     }
@@ -109,7 +109,7 @@ impl Stages {
         let (mut files, mut bytes) = (Vec::new(), 0u64);
         for (_, run) in self.runs(batch, 0, stage, &[Range { first: 0, count: stage.count }]).await? {
             let Some(End::Done(results)) = &run.state.end else { continue };
-            let Some(file) = results.outcome().outputs.iter().find(|file| file.path == MORE) else { continue };
+            let Some(file) = results.outcome().outputs.iter().find(|file| &*file.path == MORE) else { continue };
             let tasks = run.range.indexes().filter(|task| !is_skipped(*task)).count();
             // By the reported lengths, so that nothing is fetched in vain.
             bytes = bytes.saturating_add(file.len.saturating_mul(tasks as u64));
