@@ -56,12 +56,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::fmt::format::{FormatFields, debug_fn};
 
 use self::args::{Cli, Command, Global};
 use self::ending::leave;
 use self::node::node_dir;
 use crate::api::{Code, Failure, Remote};
-use crate::common::words::shown_lines;
+use crate::common::words::shown;
 
 /// Schema of [`Version`].
 const VERSION: &str = "swarm.version/1";
@@ -222,7 +224,7 @@ async fn each<T>(things: &[T], mut work: impl AsyncFnMut(&T) -> Result<(), Failu
 
 /// Prints what went wrong; the last line is what to type next. An empty failure was printed before.
 fn complain(failure: &Failure) {
-    let text = shown_lines(&failure.to_string());
+    let text = failure.to_string();
     match failure.code {
         _ if text.is_empty() => {}
         // These are news of a job, not errors of the command.
@@ -244,9 +246,19 @@ fn start_log(cli: &Cli) {
         stderr_line!("the node will wait for the reader of its log: {error}");
     }
     let terminal = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(terminal);
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(terminal).fmt_fields(log_fields());
     // The library's own complaints about a log that cannot be written would panic.
     log.with_writer(|| stdio::Stderr).log_internal_errors(false).init();
+}
+
+/// Formats the fields of a log event without control characters: errors quote peers, which could otherwise forge lines or control the
+/// terminal.
+fn log_fields() -> impl for<'writer> FormatFields<'writer> + Send + Sync + 'static {
+    let format_field = debug_fn(|writer, field, value| {
+        let text = shown(&format!("{value:?}"));
+        if field.name() == "message" { write!(writer, "{text}") } else { write!(writer, "{field}={text}") }
+    });
+    format_field.delimited(" ")
 }
 
 fn default_filter(cli: &Cli) -> String {

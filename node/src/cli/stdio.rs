@@ -37,8 +37,9 @@ macro_rules! stderr_line {
     ($($text:tt)*) => { $crate::cli::stdio::write_line(format_args!($($text)*)) };
 }
 
+/// Messages quote peers and tasks in many places, so control characters are replaced here, once for all of them.
 pub(super) fn write_line(text: fmt::Arguments<'_>) {
-    write_stderr(format!("{text}\n").as_bytes());
+    write_stderr(shown_lines(&format!("{text}\n")).as_bytes());
 }
 
 /// Writes to standard error.

@@ -44,3 +44,20 @@ fn a_node_named_after_the_id_of_another_is_not_taken_for_it() {
     let refused = here.swarm(&["drain", short_id]).finish();
     assert_eq!(refused.code, 5, "{refused:?}");
 }
+
+#[test]
+fn messages_pass_no_escape_sequences() {
+    let dir = Dir::new();
+    let saved = dir.swarm(&["run", "--save", "\u{1b}[2J.toml", "hello.wasm"]).finish();
+    assert_eq!((saved.code, saved.stderr.as_str()), (0, "swarm submit \u{fffd}[2J.toml --wait\n"));
+}
+
+#[test]
+fn the_log_passes_no_control_characters() {
+    let dir = Dir::new();
+    // The warning about a missing program quotes its path.
+    let node = Node::start_with(&dir, &["--allow-commands", "/missing\rforged/bin/tool"]);
+    node.signal(rustix::process::Signal::TERM);
+    let log = node.running.finish().stderr;
+    assert!(!log.contains('\r'), "{log:?}");
+}
