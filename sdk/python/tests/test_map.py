@@ -92,6 +92,20 @@ def test_a_program_that_ends_in_the_middle_of_a_call_says_how() -> None:
         list(swarm.map(os._exit, [9]))
 
 
+def test_errors_pass_no_escape_sequences_of_a_task() -> None:
+    def die(text: str) -> None:
+        os.write(2, text.encode())
+        os._exit(1)
+
+    def fail(text: str) -> None:
+        raise ValueError(text)
+
+    [died], [failed] = (swarm.map(call, ["\x1b[2Jcleared"]).as_completed() for call in (die, fail))
+    assert failed.error
+    assert "\ufffd[2Jcleared" in str(died.error)
+    assert "\ufffd[2Jcleared" in str(failed.error.__cause__)
+
+
 def test_each_slot_loads_a_model_once() -> None:
     models: list[str] = []
 

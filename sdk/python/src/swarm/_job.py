@@ -27,7 +27,7 @@ class RemoteError(Exception):
     """The details of an exception from another machine, as the cause of the same exception here."""
 
     def __str__(self) -> str:
-        return f"\n{self.args[0]}\n"
+        return _node.printable(f"\n{self.args[0]}\n")
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import socket
 import time
 from pathlib import Path
@@ -18,10 +19,20 @@ SUBMIT_SECONDS = 24 * 3600
 RESTART_SECONDS = 30
 # The socket of a node that runs as a system service, for its group.
 OF_MACHINE = Path("/run/swarm")
+# Control characters other than tab and newline.
+CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+def printable(text: str) -> str:
+    """Replace the characters with which text from a task or a peer could control a terminal."""
+    return CONTROL_CHARACTERS.sub("\ufffd", text.replace("\r\n", "\n"))
 
 
 class Error(Exception):
     """The node refused something, or does not answer. The last line says what to type."""
+
+    def __str__(self) -> str:
+        return printable(super().__str__())
 
 
 class NoAnswerError(Error):

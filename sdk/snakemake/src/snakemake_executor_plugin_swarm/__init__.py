@@ -123,7 +123,8 @@ class Executor(RemoteExecutor):
             self.report_job_success(info)
         elif run["ended"]:
             said = _back.said(info.external_jobid, info.job.log)
-            self.report_job_error(info, f"{said}\n{run['ending']}\nswarm explain {info.external_jobid}")
+            message = f"{said}\n{run['ending']}\nswarm explain {info.external_jobid}"
+            self.report_job_error(info, _node.printable(message))
         return bool(run["ended"])
 
     def print_job_error(self, job_info: SubmittedJobInfo, msg: str | None = None, **_: Any) -> None:
