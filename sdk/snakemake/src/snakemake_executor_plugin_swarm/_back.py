@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
-import subprocess
+import stat
+import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -31,18 +33,49 @@ def fetch(outputs: dict[str, Any], run: dict[str, Any]) -> None:
 
 
 def download(output: dict[str, Any], holders: list[str], to: Path) -> None:
-    with to.open("wb") as file:
+    to.unlink(missing_ok=True)  # a leftover could be a symbolic link
+    with to.open("xb") as file:
         for first in range(0, output["len_bytes"], PIECE_BYTES):
             piece = f"bytes={first}-{first + PIECE_BYTES - 1}"
             file.write(_node.ask_again(f"/v1/blobs/{output['hash']}?from={','.join(holders)}", Range=piece))
 
 
 def unpack(packed: Path, folder: Path) -> None:
-    """Python before 3.11.4 cannot be kept from writing outside of the folder; `tar` does not."""
+    """Extract a directory output. A task wrote the archive, so only regular files and directories are accepted.
+
+    Raises:
+        Error: If the archive is damaged, or an entry is a link or a special file, or lies outside of the directory.
+    """
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
-    subprocess.run(["tar", "--extract", "--file", packed, "--directory", folder], check=True)
-    packed.unlink()
+    try:
+        with tarfile.open(packed, "r:") as archive:
+            for entry in archive:
+                extract(archive, entry, folder)
+    except (tarfile.TarError, OSError, OverflowError, ValueError) as error:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise _node.Error(f"the output `{folder}` cannot be extracted: {error}") from error
+    finally:
+        packed.unlink()
+
+
+def extract(archive: tarfile.TarFile, entry: tarfile.TarInfo, folder: Path) -> None:
+    """Extract one entry. `TarFile.extract` has no safe mode before Python 3.11.4."""
+    name = Path(entry.name)
+    if name.is_absolute() or ".." in name.parts:
+        raise ValueError(f"{entry.name!r} lies outside of it")
+    path = folder / name
+    if entry.isdir():
+        path.mkdir(parents=True, exist_ok=True)
+        return
+    content = archive.extractfile(entry) if entry.isreg() else None
+    if content is None:
+        raise ValueError(f"{entry.name!r} is neither a regular file nor a directory")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch(0o777 if entry.mode & stat.S_IXUSR else 0o666, exist_ok=False)
+    with path.open("wb") as file:
+        shutil.copyfileobj(content, file)
+    os.utime(path, (entry.mtime, entry.mtime))
 
 
 def said(id: str, logs: list[str]) -> str:

@@ -25,9 +25,9 @@ def begin(folder: str) -> None:
 
 
 def end(*folders: str) -> None:
-    """Packs folders, which may have more files than a task can return."""
+    """Packs folders, which may have more files than a task can return. Links become copies of their targets."""
     for folder in folders:
-        with tarfile.open(f"{folder}.tar", "w") as archive:
+        with tarfile.open(f"{folder}.tar", "w", dereference=True) as archive:
             archive.add(folder, ".")
 
 
