@@ -40,8 +40,6 @@ pub enum Event {
     },
     /// A user submits a job whose blobs are on this node. Answered by [`Notice::Done`].
     Submit { token: u64, job: SignedJob },
-    /// A user asked for a job that no node knows any more, and its record was found elsewhere. Its custodians take it up again.
-    JobFound(SignedJob),
     /// A user cancels a job. Answered by [`Notice::Done`].
     Cancel { token: u64, job: JobId },
     /// A user publishes or yanks a module whose blob is on this node. Answered by [`Notice::Done`].

@@ -81,8 +81,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Restores a node from `records`, and returns its first effects. `records` are all records of all tables except
-    /// [`Table::Kad`]; segments of a shard with a record in [`Table::Summaries`] may be left out.
+    /// Restores a node from `records`, and returns its first effects. `records` are all records of all tables;
+    /// segments of a shard with a record in [`Table::Summaries`] may be left out.
     pub fn start(
         config: Config,
         now: Time,
@@ -116,7 +116,7 @@ impl Node {
                 Table::Roster => node.cx.admission.restore(&key, &value).map_err(unreadable)?,
                 Table::Expired => node.jobs.restore_expired(&key, &value).map_err(unreadable)?,
                 Table::Uses => node.shards.restore_use(&key).map_err(unreadable)?,
-                Table::Pins | Table::Events | Table::Kad => {}
+                Table::Pins | Table::Events => {}
             }
         }
         node.cx.admission.begin(config.open);
@@ -172,7 +172,6 @@ impl Node {
                 self.on_message(from, message);
             }
             Event::Submit { token, job } => self.jobs.on_submit(&mut self.cx, token, job),
-            Event::JobFound(job) => self.on_job_pushed(self.cx.me(), job, None),
             Event::Cancel { token, job } => {
                 self.jobs.on_cancel(&mut self.cx, token, job);
                 self.apply_job_changes();

@@ -12,6 +12,8 @@ use swarm_protocol::Table;
 pub const FORMAT: u32 = 2;
 /// The key of the stored format in [`Table::Meta`].
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
+/// The table in which earlier versions kept the DHT's copies of jobs, also of expired ones. It is dropped, which deletes its files.
+pub(crate) const OBSOLETE_TABLE: &str = "kad";
 
 const MIB: usize = 1 << 20;
 /// Per table. A batch of outcomes is some 100 KiB, so a flush is worth its file.

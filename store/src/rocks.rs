@@ -17,7 +17,7 @@ use rocksdb::{ColumnFamily, DB, ErrorKind, PrefixRange, ReadOptions, WriteBatch,
 use swarm_protocol::{Table, Write};
 
 use crate::contract::prefix_of;
-use crate::layout::{self, FORMAT, FORMAT_KEY};
+use crate::layout::{self, FORMAT, FORMAT_KEY, OBSOLETE_TABLE};
 use crate::mark::{FileList, Mark, Marked};
 use crate::{CrashPoint, EngineError, Store, StoreError, is_full, space};
 
@@ -337,7 +337,12 @@ fn last_change(dir: &Path) -> Result<u64, rocksdb::Error> {
 fn open(dir: &Path) -> Result<DB, rocksdb::Error> {
     let options = layout::database();
     let stored = if is_made(dir) { DB::list_cf(&options, dir)? } else { Vec::new() };
-    DB::open_cf_descriptors(&options, dir, layout::tables(stored))
+    let has_obsolete_table = stored.iter().any(|name| name == OBSOLETE_TABLE);
+    let mut db = DB::open_cf_descriptors(&options, dir, layout::tables(stored))?;
+    if has_obsolete_table {
+        db.drop_cf(OBSOLETE_TABLE)?;
+    }
+    Ok(db)
 }
 
 /// Whether RocksDB's pointer to its newest manifest exists; without it, there is no database yet.

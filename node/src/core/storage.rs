@@ -213,7 +213,7 @@ pub(crate) async fn watch_blobs(mut failed: watch::Receiver<Option<String>>) -> 
 }
 
 fn core_records(store: &dyn Store) -> Result<Vec<Record>, StoreError> {
-    let elsewhere = |table: &Table| matches!(table, Table::Kad | Table::Pins | Table::Events | Table::Segments);
+    let elsewhere = |table: &Table| matches!(table, Table::Pins | Table::Events | Table::Segments);
     let tables: Vec<_> = Table::ALL.into_iter().filter(|table| !elsewhere(table)).collect();
     let mut records = scan(store, &tables)?;
     let summaries = records.iter().filter(|(table, ..)| *table == Table::Summaries);
@@ -248,9 +248,9 @@ mod tests {
     #[tokio::test]
     async fn what_was_committed_is_read_back_and_nothing_after_the_close() {
         let storage = Storage::start(Memory::new()).unwrap();
-        storage.commit(vec![Write::put(Table::Jobs, b"a", b"1"), Write::put(Table::Kad, b"b", b"2")]).await.unwrap();
+        storage.commit(vec![Write::put(Table::Jobs, b"a", b"1"), Write::put(Table::Pins, b"b", b"2")]).await.unwrap();
         assert_eq!(storage.records().await.unwrap(), [(Table::Jobs, b"a".to_vec(), b"1".to_vec())]);
-        assert_eq!(storage.table(Table::Kad).await.unwrap(), [(Table::Kad, b"b".to_vec(), b"2".to_vec())]);
+        assert_eq!(storage.table(Table::Pins).await.unwrap(), [(Table::Pins, b"b".to_vec(), b"2".to_vec())]);
         let closing = storage.clone();
         blocking(move || closing.close()).await;
         assert!(matches!(storage.commit(Vec::new()).await, Err(CommitError::Writer(WriterError::Gone))));

@@ -8,9 +8,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use swarm_protocol::lattice::{End, Span};
-use swarm_protocol::{
-    Answer, Content, Event, JobId, JobSpec, JobStatus, JobSummary, Query, Refusal, ShardId, SignedJob,
-};
+use swarm_protocol::{Answer, Content, Event, JobId, JobSpec, JobStatus, JobSummary, Query, Refusal, ShardId};
 use tokio::time::{Instant, timeout_at};
 
 use crate::core::commands::CoreError;
@@ -30,18 +28,8 @@ pub(crate) const JOBS_LISTED_MAX: usize = 1 << 18;
 impl Handle {
     /// A job as submitted, and its status.
     pub async fn job(&self, job: JobId) -> Result<(JobSpec, JobStatus), CommandError> {
-        let (job, status) = match self.commands.job(job).await {
-            Err(CoreError::Refused(Refusal::Unknown)) => self.seek(job).await?,
-            known => known?,
-        };
+        let (job, status) = self.commands.job(job).await?;
         Ok((job.read()?, status))
-    }
-
-    /// After the loss of many disks, no node may know a job any more. Then it is restored from its record in the Kademlia DHT.
-    async fn seek(&self, job: JobId) -> Result<(SignedJob, JobStatus), CoreError> {
-        let found = self.network.find_job(job).await.ok_or(CoreError::Refused(Refusal::Unknown))?;
-        self.commands.tell(Event::JobFound(found)).await?;
-        self.commands.job(job).await
     }
 
     /// Every job that the swarm knows, the newest first.

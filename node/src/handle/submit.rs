@@ -2,22 +2,16 @@
 
 use std::fs::File;
 use std::io;
-use std::time::Duration;
 
 use swarm_executor::Engine;
 use swarm_protocol::{Hash, JobId, JobSpec, MemberState, Refusal, SignedJob, StageSpec, WantedBlobs};
 use tokio::runtime;
-use tokio::sync::watch;
 
 use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::common::{blocking, causes, unix_ms};
 use crate::core::commands::CoreError;
 use crate::handle::{CommandError, Handle, SubmissionKey};
 use crate::jobfile::{BlobBytes, BlobSource, JobFileError, LoadOptions, Plan};
-use crate::network::Network;
-
-/// A job that ends sooner is not put into the Kademlia DHT.
-const PUBLISH_AFTER: Duration = Duration::from_secs(1);
 
 impl Handle {
     /// Reads a job file with these parameters and this node's published modules; if `confined`, only files that were sent with it.
@@ -89,10 +83,7 @@ impl Handle {
         }
         let job = SignedJob::sign(&spec, self.identity.signing_key())?;
         self.submissions.begin(job.id(), key);
-        let end = self.endings.expect(job.id());
-        let id = self.commands.submit(job.clone()).await?;
-        tokio::spawn(publish_if_it_lasts(self.network.clone(), id, job, end));
-        Ok(id)
+        Ok(self.commands.submit(job).await?)
     }
 
     /// Fetches from the swarm what the user did not upload, such as a module named by its hash.
@@ -106,12 +97,4 @@ impl Handle {
 /// Whether a module can be run from an exported function, and with how much memory it begins.
 pub(crate) fn validate_module(bytes: &[u8], entry: &str) -> Result<u64, String> {
     Engine::validate(bytes, entry).map_err(|error| causes(&error))
-}
-
-/// Puts a job into the Kademlia DHT, unless it has ended by then: the DHT serves queries about running jobs, and writing a record there
-/// costs as much as all other messages of a small job.
-async fn publish_if_it_lasts(network: Network, id: JobId, job: SignedJob, mut end: watch::Receiver<bool>) {
-    if tokio::time::timeout(PUBLISH_AFTER, end.wait_for(|over| *over)).await.is_err() {
-        network.publish_job(id, &job);
-    }
 }

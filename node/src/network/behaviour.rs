@@ -40,7 +40,7 @@ const GOSSIP_HEARTBEAT_FIRST: Duration = Duration::from_millis(100);
 const GOSSIP_ENVELOPE_BYTES: usize = 512;
 /// A lookup in the Kademlia DHT that takes longer is given up.
 const QUERY_MAX: Duration = Duration::from_secs(10);
-/// How long records and provider records are valid. They are not republished, since custodians keep what matters.
+/// How long provider records are valid. They are not republished, since custodians keep what matters.
 const RECORD_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// How often mDNS asks the local network. After a new address it asks at once, and then less and less often, since packets get lost.
 const MDNS_QUERY: Duration = Duration::from_secs(300);
@@ -158,9 +158,7 @@ fn limits() -> ConnectionLimits {
 fn kad_config(names: &Names) -> kad::Config {
     let mut config = kad::Config::new(names.kad.clone());
     config
-        .set_record_filtering(kad::StoreInserts::FilterBoth)
         .set_query_timeout(QUERY_MAX)
-        .set_record_ttl(Some(RECORD_LIFE))
         .set_provider_record_ttl(Some(RECORD_LIFE))
         .set_replication_interval(None)
         .set_publication_interval(None)

@@ -12,12 +12,12 @@ use futures::StreamExt;
 use libp2p::core::ConnectedPoint;
 use libp2p::core::transport::PortUse;
 use libp2p::gossipsub::{self, MessageAcceptance};
-use libp2p::kad::{self, InboundRequest};
+use libp2p::kad;
 use libp2p::swarm::{ConnectionId, DialError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Stream, Swarm, TransportError, identify, mdns, ping};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::message::GOSSIP_BYTES_MAX;
-use swarm_protocol::{Gossip, Hash, JobId, NodeId, SignedJob, Table, Write, codec};
+use swarm_protocol::{Gossip, Hash, NodeId, Table, Write, codec};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -30,7 +30,6 @@ use super::fate::{Fate, TurnedAway};
 use super::links::{Ended, Links, Transfer};
 use super::queries::Queries;
 use super::questions::Answers;
-use super::records;
 use super::relays::{self, Places, is_relayed};
 use super::streams::{Incoming, Purpose};
 use super::transport;
@@ -72,8 +71,6 @@ pub(super) enum Command {
     Bootstrap(Vec<Multiaddr>),
     Visit(Vec<Multiaddr>),
     Ask { node: NodeId, answer: oneshot::Sender<BulkStream> },
-    PublishJob { id: JobId, value: Vec<u8> },
-    FindJob { id: JobId, answer: oneshot::Sender<Option<SignedJob>> },
     Provide { hash: Hash, done: oneshot::Sender<()> },
     Providers { hash: Hash, answer: oneshot::Sender<Vec<NodeId>> },
     Ways { answer: oneshot::Sender<HashMap<NodeId, Option<NodeId>>> },
@@ -203,8 +200,6 @@ impl Driver {
             }
             Command::Visit(addresses) => addresses.into_iter().for_each(|address| self.visit(&address)),
             Command::Ask { node, answer } => self.open_question(node, answer),
-            Command::PublishJob { id, value } => self.queries.publish_job(kad, id, value),
-            Command::FindJob { id, answer } => self.queries.find_job(kad, id, answer),
             Command::Provide { hash, done } => self.queries.provide(kad, hash, done),
             Command::Providers { hash, answer } => self.queries.providers(kad, hash, answer),
             // The request may have been dropped.
@@ -583,34 +578,8 @@ impl Driver {
     // ---- the Kademlia DHT
 
     fn on_kad(&mut self, event: kad::Event) {
-        match event {
-            kad::Event::OutboundQueryProgressed { id, result, step, .. } => {
-                let kad = &mut self.swarm.behaviour_mut().map.kad;
-                self.queries.on_progress(kad, id, result, step.last);
-            }
-            kad::Event::InboundRequest { request } => self.on_kad_request(request),
-            _ => {}
-        }
-    }
-
-    /// A record from a peer is stored only if it matches its key.
-    fn on_kad_request(&mut self, request: InboundRequest) {
-        use libp2p::kad::store::RecordStore;
-        let store = self.swarm.behaviour_mut().map.kad.store_mut();
-        let stored = match request {
-            InboundRequest::PutRecord { source, record: Some(record), .. } => {
-                if records::check(record.key.as_ref(), &record.value).is_none() {
-                    self.counters.own.lock().records_refused += 1;
-                    tracing::debug!(peer = %source, "record refused: it is not the job that its key names");
-                    return;
-                }
-                store.put(record)
-            }
-            InboundRequest::AddProvider { record: Some(record) } => store.add_provider(record),
-            _ => return,
-        };
-        if let Err(error) = stored {
-            tracing::debug!("record not kept: {error}");
+        if let kad::Event::OutboundQueryProgressed { id, result, step, .. } = event {
+            self.queries.on_progress(id, result, step.last);
         }
     }
 }

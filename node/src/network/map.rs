@@ -1,4 +1,4 @@
-//! The Kademlia DHT among trusted nodes. Volunteers take no part in it, and cannot read its records, which are jobs.
+//! The Kademlia DHT among trusted nodes. Volunteers take no part in it: they neither read nor write which nodes hold which blobs.
 //!
 //! Always true: `kad` gets only events of connections on which it has a handler.
 //!

@@ -61,7 +61,7 @@ use prometheus_client::registry::Registry;
 use serde_bytes::ByteBuf;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::message::FRAME_BYTES_MAX;
-use swarm_protocol::{Gossip, Hash, JobId, Message, NodeId, SignedJob, Write, codec};
+use swarm_protocol::{Gossip, Hash, Message, NodeId, Write, codec};
 use swarm_store::Blobs;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -94,7 +94,7 @@ use links::{Links, Outboxes};
 use metrics::Libp2pMetrics;
 use queries::Queries;
 use questions::{Answers, QUESTIONS_MAX, Question, Reply};
-use records::{RECORD_BYTES_MAX, Records};
+use records::Records;
 use relays::Places;
 use twins::{Life, Processes};
 
@@ -134,9 +134,7 @@ pub(crate) struct NetworkConfig {
     pub upload_rates: Rates,
     /// How fast blobs are received.
     pub download_rates: Rates,
-    /// Keys and values of `Table::Kad`, as earlier runs persisted them.
-    pub kad_records: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Where changes of `Table::Kad` go, and at which addresses peers were reached ([`reached_key`]).
+    /// Where the addresses at which peers were reached are stored ([`reached_key`]).
     pub storage: Storage,
     /// Gets the events of the network.
     pub core: Commands,
@@ -180,8 +178,6 @@ pub(crate) struct NetworkCounts {
     pub frames_refused: u64,
     /// Links closed because the peer read too slowly.
     pub links_slow: u64,
-    /// Kademlia records that did not match their key.
-    pub records_refused: u64,
     /// Bytes of blobs that were sent to peers, with their proofs.
     pub bytes_sent: u64,
     /// Bytes of blobs that peers sent, with their proofs.
@@ -229,7 +225,7 @@ impl Network {
         let (dialer, named) = dialer(id, &bootstrap, &config.known_peers);
         let (hints, to_keep) = mpsc::channel(HINTS_MAX);
         tokio::spawn(keep(to_keep, config.storage));
-        let records = Records::new(id, config.kad_records, hints.clone());
+        let records = Records::new(id);
         // With mDNS, machines of a closed swarm find each other again after a new router has given them other addresses.
         let is_local = !listen.is_empty() && listen.iter().all(|(_, address)| addresses::is_loopback(address));
         let mdns = if config.lan || config.alone || is_local { config.lan.then_some(true) } else { Some(false) };
@@ -466,21 +462,6 @@ impl Network {
         // Fails when the network closes.
         let _ = self.commands.send(Command::Ways { answer }).await;
         ways.await.unwrap_or_default()
-    }
-
-    /// Puts a job that this node verified into the Kademlia DHT, if it is short enough: at most 14 KiB. Does not wait.
-    pub(crate) fn publish_job(&self, id: JobId, signed: &SignedJob) {
-        let value = codec::encode(signed);
-        if value.len() <= RECORD_BYTES_MAX {
-            self.command(Command::PublishJob { id, value });
-        }
-    }
-
-    /// Finds a job in the Kademlia DHT, and verifies it.
-    pub(crate) async fn find_job(&self, id: JobId) -> Option<SignedJob> {
-        let (answer, found) = oneshot::channel();
-        self.commands.send(Command::FindJob { id, answer }).await.ok()?;
-        found.await.ok().flatten()
     }
 
     /// Returns when the libp2p task has ended, and the node receives nothing any more.

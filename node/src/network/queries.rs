@@ -5,21 +5,19 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use libp2p::kad::{self, GetProvidersOk, GetRecordOk, QueryId, QueryResult, Quorum, Record, RecordKey};
-use swarm_protocol::{Hash, JobId, NodeId, SignedJob};
+use libp2p::kad::{self, GetProvidersOk, QueryId, QueryResult, RecordKey};
+use swarm_protocol::{Hash, NodeId};
 use tokio::sync::oneshot;
 
 use super::addresses::node_of;
-use super::records::{self, Records};
+use super::records::Records;
 
 /// The most queries at once. Each asks some twenty peers.
 const QUERIES_MAX: usize = 256;
 
 enum Query {
-    PublishJob,
     Provide(oneshot::Sender<()>),
     Providers { found: BTreeSet<NodeId>, answer: oneshot::Sender<Vec<NodeId>> },
-    FindJob { id: JobId, answer: oneshot::Sender<Option<SignedJob>> },
 }
 
 /// All of them.
@@ -31,25 +29,6 @@ pub(super) struct Queries {
 type Kad = kad::Behaviour<Records>;
 
 impl Queries {
-    /// Puts a job's record (an encoded, verified `SignedJob`) into the DHT.
-    pub(super) fn publish_job(&mut self, kad: &mut Kad, id: JobId, value: Vec<u8>) {
-        if self.is_full() {
-            return;
-        }
-        match kad.put_record(Record::new(records::job_key(id), value), Quorum::One) {
-            Ok(query) => _ = self.running.insert(query, Query::PublishJob),
-            Err(error) => tracing::debug!(job = ?id, "record not published: {error}"),
-        }
-    }
-
-    /// Finds a job's record in the DHT.
-    pub(super) fn find_job(&mut self, kad: &mut Kad, id: JobId, answer: oneshot::Sender<Option<SignedJob>>) {
-        if !self.is_full() {
-            let query = kad.get_record(records::job_key(id));
-            self.running.insert(query, Query::FindJob { id, answer });
-        }
-    }
-
     /// Announces in the DHT that this node has a blob.
     pub(super) fn provide(&mut self, kad: &mut Kad, hash: Hash, done: oneshot::Sender<()>) {
         if self.is_full() {
@@ -69,38 +48,24 @@ impl Queries {
         }
     }
 
-    /// A query has a result.
-    pub(super) fn on_progress(&mut self, kad: &mut Kad, id: QueryId, result: QueryResult, last: bool) {
-        let found = match (self.running.get_mut(&id), result) {
-            (Some(Query::Providers { found, .. }), QueryResult::GetProviders(Ok(some))) => {
-                if let GetProvidersOk::FoundProviders { providers, .. } = some {
-                    found.extend(providers.iter().filter_map(node_of));
-                }
-                None
-            }
-            (Some(Query::FindJob { id, .. }), QueryResult::GetRecord(Ok(GetRecordOk::FoundRecord(some)))) => {
-                records::check(id.as_bytes(), &some.record.value)
-            }
-            _ => None,
-        };
-        if found.is_some()
-            && let Some(mut query) = kad.query_mut(&id)
+    /// A query has a result, which may be its last.
+    pub(super) fn on_progress(&mut self, id: QueryId, result: QueryResult, last: bool) {
+        if let Some(Query::Providers { found, .. }) = self.running.get_mut(&id)
+            && let QueryResult::GetProviders(Ok(GetProvidersOk::FoundProviders { providers, .. })) = result
         {
-            // One verified record is enough.
-            query.finish();
+            found.extend(providers.iter().filter_map(node_of));
         }
-        if found.is_some() || last {
-            self.answer(id, found);
+        if last {
+            self.answer(id);
         }
     }
 
     /// Answers a request, unless it was dropped meanwhile.
-    fn answer(&mut self, id: QueryId, job: Option<SignedJob>) {
+    fn answer(&mut self, id: QueryId) {
         match self.running.remove(&id) {
             Some(Query::Provide(done)) => _ = done.send(()),
             Some(Query::Providers { found, answer }) => _ = answer.send(found.into_iter().collect()),
-            Some(Query::FindJob { answer, .. }) => _ = answer.send(job),
-            Some(Query::PublishJob) | None => {}
+            None => {}
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use swarm_protocol::admission::{Admission, Role, Statement};
 use swarm_protocol::message::{FRAME_BYTES_MAX, NodeRecord};
-use swarm_protocol::{Event, JobSpec, StageSpec, Table};
+use swarm_protocol::{Event, JobId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -486,41 +486,6 @@ async fn a_peer_that_does_not_read_loses_its_link_and_costs_bounded_memory() {
 }
 
 #[tokio::test]
-async fn a_job_is_found_in_the_map_by_a_node_that_never_saw_it() {
-    let mut hub = Node::on(TCP).start(1).await;
-    let anna = Node::on(TCP).knowing(&hub).start(2).await;
-    hub.links_to(&anna).await;
-    let (id, signed) = job(7);
-    // A record reaches the nodes that are in the map by then; so it is put again until one has it.
-    until(async || {
-        anna.network.publish_job(id, &signed);
-        !hub.kept().await.is_empty()
-    })
-    .await;
-    anna.network.shutdown().await;
-    let bert = Node::on(TCP).knowing(&hub).start(3).await;
-    until(async || bert.network.find_job(id).await.as_ref() == Some(&signed)).await;
-    assert_eq!(bert.network.find_job(job(8).0).await, None);
-
-    let restarted = Node { kad_records: hub.kept().await, ..Node::on(TCP) }.start(4).await;
-    assert_eq!(restarted.network.find_job(id).await, Some(signed));
-}
-
-#[tokio::test]
-async fn a_record_under_a_key_that_is_not_its_own_is_refused() {
-    let mut hub = Node::on(TCP).start(1).await;
-    let liar = Node::on(TCP).knowing(&hub).start(2).await;
-    hub.links_to(&liar).await;
-    until(async || {
-        liar.network.publish_job(job(8).0, &job(7).1);
-        hub.network.counts().records_refused > 0
-    })
-    .await;
-    assert_eq!(hub.network.find_job(job(8).0).await, None);
-    assert!(hub.kept().await.is_empty());
-}
-
-#[tokio::test]
 async fn providers_of_a_blob_are_found() {
     let mut hub = Node::on(TCP).start(1).await;
     let anna = Node::on(TCP).knowing(&hub).start(2).await;
@@ -546,13 +511,13 @@ async fn a_volunteer_has_no_part_in_the_map() {
     let bert = Node::on(TCP).knowing(&hub).start(3).await;
     hub.links_to(&anna).await;
     hub.links_to(&bert).await;
-    let (id, signed) = job(7);
+    let provided = Hash::of(b"the hub's");
     until(async || {
-        hub.network.publish_job(id, &signed);
-        anna.network.find_job(id).await.is_some()
+        hub.network.provide(provided).await;
+        anna.network.providers(provided).await == [hub.id()]
     })
     .await;
-    assert_eq!(bert.network.find_job(id).await, None);
+    assert!(bert.network.providers(provided).await.is_empty());
     let hash = Hash::of(b"not Bert's");
     bert.network.provide(hash).await;
     assert!(anna.network.providers(hash).await.is_empty());
@@ -604,7 +569,6 @@ pub(crate) struct Node {
     known_peers: Vec<(NodeId, Vec<String>)>,
     swarm_name: String,
     volunteers: Vec<NodeId>,
-    kad_records: Vec<(Vec<u8>, Vec<u8>)>,
     upload_rates: Rates,
     /// Where it has its blobs; a place of its own when `None`.
     data: Option<std::path::PathBuf>,
@@ -614,7 +578,6 @@ pub(crate) struct Node {
 pub(crate) struct Started {
     pub(crate) network: Network,
     events: mpsc::Receiver<Event>,
-    storage: Storage,
     /// Every event so far, but messages.
     seen: Vec<Event>,
     messages: Vec<Message>,
@@ -634,7 +597,6 @@ impl Node {
             known_peers: Vec::new(),
             swarm_name,
             volunteers: Vec::new(),
-            kad_records: Vec::new(),
             upload_rates: Rates::default(),
             data: None,
         }
@@ -698,13 +660,12 @@ impl Node {
             pins: mpsc::channel(1).0,
             upload_rates: self.upload_rates,
             download_rates: Rates::default(),
-            kad_records: self.kad_records,
-            storage: storage.clone(),
+            storage,
             core,
         };
         let network = Network::start(config).await?;
         let (seen, messages, addresses) = (Vec::new(), Vec::new(), Vec::new());
-        let mut started = Started { network, events, storage, seen, messages, addresses, identity, blobs, _data: data };
+        let mut started = Started { network, events, seen, messages, addresses, identity, blobs, _data: data };
         started.sees(|event| matches!(event, Event::Addresses(_))).await;
         if let Some(Event::Addresses(addresses)) = started.seen.last() {
             started.addresses = addresses.clone();
@@ -721,12 +682,6 @@ impl Started {
     /// Where others can reach it.
     pub(crate) fn bootstrap(&self) -> Vec<String> {
         self.addresses.clone()
-    }
-
-    /// Its records of the Kademlia DHT on the disk.
-    async fn kept(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let records = self.storage.table(Table::Kad).await.unwrap();
-        records.into_iter().map(|(_, key, value)| (key, value)).collect()
     }
 
     /// Its first address, without its id.
@@ -783,27 +738,6 @@ fn door(identity: &Identity, volunteers: &[NodeId], core: Commands) -> Door {
         open.say(*volunteer, Statement::admits(Role::Volunteer));
     }
     Door::new(identity.clone(), watch::channel(Arc::new(open)).1, core)
-}
-
-/// A small job of its own for each number.
-pub(super) fn job(nonce: u64) -> (JobId, SignedJob) {
-    use swarm_protocol::{JobOptions, PROTOCOL};
-    let identity = Identity::from_secret([42; 32]);
-    let spec = JobSpec {
-        version: PROTOCOL,
-        name: "job".into(),
-        description: String::new(),
-        submitter: identity.node(),
-        submitted_unix_ms: 0,
-        nonce,
-        source: None,
-        blobs: Hash::of(b"list"),
-        failures_max: Some(0),
-        stages: vec![StageSpec::plain("only", Hash::of(b"module"))],
-        options: JobOptions::default(),
-    };
-    let signed = SignedJob::sign(&spec, identity.signing_key()).unwrap();
-    (signed.id(), signed)
 }
 
 fn record(node: NodeId) -> NodeRecord {

@@ -143,7 +143,6 @@ impl Parts {
         let db = options.data.join(RECORDS_DIR);
         let unread = |error: ReadError| StartError::storage(db.clone(), error.is_damage(), error);
         let records = storage.records().await.map_err(unread)?;
-        let kad_records = storage.table(Table::Kad).await.map_err(unread)?;
         let followed = storage.table(Table::Events).await.map_err(unread)?;
         let events_log = Events::open(&followed, storage.clone());
         let submissions = Submissions::open(&records, storage.clone());
@@ -193,7 +192,6 @@ impl Parts {
             pins,
             upload_rates: options.upload_rates,
             download_rates: options.download_rates,
-            kad_records: kad_records.into_iter().map(|(_, key, value)| (key, value)).collect(),
             storage: storage.clone(),
             core: commands.clone(),
         })

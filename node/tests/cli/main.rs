@@ -18,6 +18,7 @@ mod modules;
 mod names;
 #[cfg(target_os = "linux")]
 mod persistent_workers;
+mod secrets;
 mod starts;
 mod support;
 mod untrusted_text;

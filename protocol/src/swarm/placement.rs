@@ -35,7 +35,7 @@ impl Key {
         Self::of(&[&node.peer_id_bytes()])
     }
 
-    /// Where a job is kept: SHA-256 of its id, which is also its kad record key.
+    /// Where a job is kept: SHA-256 of its id.
     pub fn of_job(job: JobId) -> Self {
         Self::of(&[job.as_bytes()])
     }

@@ -32,8 +32,6 @@ named! {
     Pins = "pins",
     /// Position in a ring → a batch of events for programs that follow this node. Not used by the core.
     Events = "events",
-    /// Kademlia record key → record, written behind the bounded map in memory.
-    Kad = "kad",
 }
 
 /// One change to the store.

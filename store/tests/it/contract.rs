@@ -99,12 +99,34 @@ fn an_empty_batch_is_fine(store: &mut dyn Store) {
 fn a_reopened_store_has_everything() {
     let dir = tempfile::tempdir().unwrap();
     let mut rocks = Rocks::open(dir.path()).unwrap();
-    rocks.commit(&[put("a", "1"), Write::put(Table::Kad, "b", "2")]).unwrap();
+    rocks.commit(&[put("a", "1"), Write::put(Table::Pins, "b", "2")]).unwrap();
     drop(rocks);
     let rocks = Rocks::open(dir.path()).unwrap();
     assert_eq!(scan(&rocks, Table::Jobs, b""), [record(b"a", b"1")]);
-    assert_eq!(scan(&rocks, Table::Kad, b""), [record(b"b", b"2")]);
+    assert_eq!(scan(&rocks, Table::Pins, b""), [record(b"b", b"2")]);
     assert_eq!(rocks.get(Table::Meta, b"format").unwrap(), Some(FORMAT.to_be_bytes().to_vec()));
+}
+
+#[test]
+fn copies_of_jobs_that_an_earlier_version_kept_for_the_dht_leave_the_disk() {
+    const PASSWORD: &[u8] = b"q7Zk2xVb9w";
+    let dir = tempfile::tempdir().unwrap();
+    Rocks::open(dir.path()).unwrap().commit(&[put("a", "1")]).unwrap();
+    let options = rocksdb::Options::default();
+    let tables = rocksdb::DB::list_cf(&options, dir.path()).unwrap();
+    let mut earlier = rocksdb::DB::open_cf(&options, dir.path(), tables).unwrap();
+    earlier.create_cf("kad", &options).unwrap();
+    earlier.put_cf(earlier.cf_handle("kad").unwrap(), b"job", PASSWORD).unwrap();
+    drop(earlier);
+
+    // The second start shows that the store is intact without the table.
+    for _ in 0..2 {
+        assert_eq!(scan(&Rocks::open(dir.path()).unwrap(), Table::Jobs, b""), [record(b"a", b"1")]);
+    }
+    for file in files_ending(dir.path(), "sst").into_iter().chain(files_ending(dir.path(), "log")) {
+        let bytes = fs::read(&file).unwrap();
+        assert!(!bytes.windows(PASSWORD.len()).any(|window| window == PASSWORD), "{file:?}");
+    }
 }
 
 #[test]

@@ -49,7 +49,7 @@ impl Faulty {
         let identity = Identity::from_secret([seed; 32]);
         let (keypair, names) = (identity.keypair(), Names::new("test").unwrap());
         let me = keypair.public().to_peer_id();
-        let records = Records::new(me, Vec::new(), tokio::sync::mpsc::channel(1).0);
+        let records = Records::new(me);
         let mut swarm = behaviour::swarm(keypair, &super::open_door(&identity), &names, None, records).unwrap();
         swarm.listen_on(super::TCP.parse().unwrap()).unwrap();
         let address = loop {

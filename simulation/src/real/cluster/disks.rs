@@ -84,7 +84,7 @@ impl Alone {
         let store = Rocks::open(&node.dir().join(RECORDS)).map_err(|error| error.to_string())?;
         let mut records = Vec::new();
         // Without summaries, and without notes that jobs are over, the core takes everything into its memory, and answers at once.
-        for table in Table::ALL.into_iter().filter(|table| !matches!(table, Table::Kad | Table::Summaries)) {
+        for table in Table::ALL.into_iter().filter(|table| *table != Table::Summaries) {
             let is_note = |key: &[u8]| table == Table::Jobs && key.len() > 32;
             let mut keep = |key: &[u8], value: &[u8]| {
                 records.extend((!is_note(key)).then(|| (table, key.to_vec(), value.to_vec())));
