@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
-use swarm_protocol::{Hash, NodeName};
+use swarm_protocol::{Hash, NodeName, SecretName};
 
 use super::complete::complete_jobs;
 use super::output::Format;
 use super::schemas::{self, JOB_FILE};
+use super::secrets::SecretSource;
 use super::values::{
     Http, Peer, blob, duration, http, job, label, label_filter, listen, memory, node_label, peer, place, resource,
     runtime_name, setting, size,
@@ -393,6 +394,16 @@ pub(super) struct Start {
     /// (repeatable)
     #[arg(long = "allow-folder", value_name = "PATH[:rw]", env = "SWARM_ALLOW_FOLDER", value_delimiter = ',')]
     pub(super) folders: Vec<AllowedFolder>,
+    /// A secret that these programs get if their task names it: NAME takes the value from that environment variable, NAME=@FILE from a file
+    /// (repeatable); every machine of your swarm can read it through a task
+    #[arg(
+        long = "secret",
+        value_name = "NAME[=@FILE]",
+        env = "SWARM_SECRET",
+        value_delimiter = ',',
+        hide_env_values = true
+    )]
+    pub(super) secrets: Vec<SecretSource>,
     /// A resource that tasks reserve, and how many there are, such as licence=2 (repeatable) [default: gpu=N, as detected]
     #[arg(long = "resource", value_name = "NAME=N", env = "SWARM_RESOURCE", value_delimiter = ',', value_parser = resource)]
     pub(super) resources: Vec<(String, u32)>,
@@ -544,6 +555,10 @@ pub(super) struct Run {
     /// Memory of one task, such as 256MiB
     #[arg(long, value_name = "SIZE")]
     pub(super) memory: Option<String>,
+    /// A secret of the nodes that the program gets as an environment variable, such as HF_TOKEN; with --local, a variable of this shell
+    /// (repeatable)
+    #[arg(long = "secret", value_name = "NAME")]
+    pub(super) secrets: Vec<SecretName>,
     /// Run the program once on each machine
     #[arg(long, conflicts_with = "local")]
     pub(super) on_all: bool,

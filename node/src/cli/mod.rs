@@ -34,6 +34,7 @@ mod run;
 mod runtimes;
 mod schemas;
 mod screen;
+mod secrets;
 mod service;
 mod start;
 mod stdin;

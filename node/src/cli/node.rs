@@ -1,18 +1,20 @@
 //! Which node a command talks to: the one of a data directory, or an embedded swarm of one that lives as long as the
 //! command.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
 use rustix::process::geteuid;
-use swarm_protocol::{JobSpec, StageSpec};
+use swarm_protocol::{JobSpec, SecretName, StageSpec};
 use swarm_sdk::client::usual_dir;
 use tempfile::TempDir;
 
 use super::args::Global;
 use super::ending::make_temporary;
+use super::secrets::{self, SecretSource};
 use crate::api::{Code, Failure, Remote};
 use crate::runtime::{Runtime, RuntimeOptions};
 use crate::work::AllowedCommand;
@@ -101,8 +103,11 @@ impl Embedded {
         };
         let commands = job.stages.iter().filter_map(command).collect();
         let allow_network = job.stages.iter().any(|stage| stage.options.network);
+        let secret_names: BTreeSet<_> = job.stages.iter().flat_map(|stage| &stage.options.secrets).collect();
+        let from_environment = |name: &SecretName| SecretSource { name: name.clone(), file: None };
+        let secrets = secrets::read_all(&secret_names.into_iter().map(from_environment).collect::<Vec<_>>())?;
         let embedded = RuntimeOptions::embedded(dir.path());
-        let options = RuntimeOptions { code_cache: code_cache(), commands, allow_network, ..embedded };
+        let options = RuntimeOptions { code_cache: code_cache(), commands, allow_network, secrets, ..embedded };
         let runtime = Runtime::start(options).await.map_err(|error| failed(&error))?;
         Ok(Self { runtime, dir })
     }

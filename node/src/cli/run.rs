@@ -46,6 +46,9 @@ pub(super) async fn run(global: &Global, args: &args::Run) -> Result<(), Failure
     if args.on_all {
         return Err(Failure::new(Code::Usage, "--on-all is for programs that are installed on the machines"));
     }
+    if !args.secrets.is_empty() {
+        return Err(Failure::new(Code::Usage, "--secret is for programs: a module sees nothing of its node"));
+    }
     let args = &with_standard_input(args.clone())?;
     if let Some(path) = &args.save {
         return program::save(path, &job_file(args)?);

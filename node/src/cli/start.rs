@@ -12,6 +12,7 @@ use super::admission::{line, what_to_do};
 use super::args::{self, Global};
 use super::node::data_dir;
 use super::output::{Document, Format, OPEN, json};
+use super::secrets;
 use super::stdio::Stdout;
 use super::successor;
 use super::values::{Http, Peer};
@@ -54,7 +55,8 @@ pub(super) async fn start(global: &Global, args: args::Start) -> Result<(), Fail
     // Listened to from the beginning, so that a signal during the start is not lost.
     let mut signals = Signals::new()?;
     let leave = args.leave;
-    let options = options(global, args)?;
+    let secrets = secrets::read_all(&args.secrets)?;
+    let options = RuntimeOptions { secrets, ..options(global, args)? };
     loop {
         match run(global.output, options.clone(), leave, &mut signals).await? {
             Ended::Left => return Ok(()),
@@ -81,7 +83,9 @@ async fn run(output: Format, options: RuntimeOptions, leave: bool, signals: &mut
         () = signals.next() => return Ok(Ended::Left),
     };
     let (node, turned_away) = (runtime.handle().clone(), runtime.turned_away());
+    let secrets_refused = runtime.secrets_refused();
     let ended = tokio::select! {
+        refusal = secrets_refused => Err(not_started(&refusal.into())),
         away = turned_away => match away.why {
             NoEntry::OtherSwarm if leave => Ok(Ended::ForAnother),
             _ => Err(not_let_in(&node, &away, is_invited)),
@@ -237,7 +241,10 @@ fn not_started(error: &StartError) -> Failure {
         StartError::Api(ApiError::Http(_)) => {
             failure.hint("swarm start --http 127.0.0.1:0   # or off; which program uses a port: ss -tlpn")
         }
-        StartError::Record(_) => Failure { code: Code::Usage, ..failure },
+        StartError::SecretsRefused(_) => {
+            Failure { code: Code::NotAllowed, ..failure }.hint("swarm start   # without --secret")
+        }
+        StartError::Record(_) | StartError::TooManySecrets => Failure { code: Code::Usage, ..failure },
         StartError::Network(_) => {
             failure.hint("swarm start --listen 0.0.0.0:0   # which program uses a port: ss -tulpn")
         }

@@ -8,7 +8,7 @@ use bytesize::ByteSize;
 use clap::builder::{NonEmptyStringValueParser, PathBufValueParser, TypedValueParser};
 use swarm_protocol::admission::{BadCode, Code};
 use swarm_protocol::modules::is_module_name;
-use swarm_protocol::{COMMAND_LABEL, FOLDER_LABEL, Hash, NETWORK_LABEL, RESOURCE_LABEL, check_label};
+use swarm_protocol::{COMMAND_LABEL, FOLDER_LABEL, Hash, NETWORK_LABEL, RESOURCE_LABEL, SECRET_LABEL, check_label};
 
 use crate::common::text::at_home;
 use crate::jobfile::runtime_module;
@@ -92,6 +92,7 @@ pub(super) fn node_label(text: &str) -> Result<(String, String), String> {
         None if key == NETWORK_LABEL => "--allow-network".into(),
         None if key.starts_with(RESOURCE_LABEL) => "--resource".into(),
         None if key.starts_with(FOLDER_LABEL) => "--allow-folder".into(),
+        None if key.starts_with(SECRET_LABEL) => "--secret".into(),
         None => return Ok((key, value)),
     };
     Err(format!("`{key}` is set by the flag {flag}"))

@@ -43,6 +43,7 @@ pub(super) fn complete(task: &mut Task, blobs: &mut Blobs<'_>, faults: &mut Faul
     blobs.leave_in_place(Vec::new());
     faults.keep(program(task, blobs));
     faults.keep(stays(task));
+    faults.keep(secrets(task));
     let sources = task.inputs.clone();
     let mut paths: Vec<_> = sources.iter().map(|(path, source)| (path.as_str(), &source.span)).collect();
     paths.sort_by_key(|(_, span)| span.start);
@@ -146,6 +147,23 @@ fn program(task: &mut Task, blobs: &mut Blobs<'_>) -> Result<(), Fault> {
             Ok(())
         }
     }
+}
+
+/// A task runs only on nodes that have its secrets.
+fn secrets(task: &mut Task) -> Result<(), Fault> {
+    let options = &mut task.spec.options;
+    for secret in &task.secrets {
+        let name = &secret.value;
+        if task.env.contains_key(name.as_str()) {
+            return Err(secret.fault(format!("`{name}` is both a secret and a variable of `env`")));
+        }
+        if options.secrets.contains(name) {
+            return Err(secret.fault(format!("the secret `{name}` is named twice")));
+        }
+        options.secrets.push(name.clone());
+        options.place.require.push(Condition::has_secret(name));
+    }
+    Ok(())
 }
 
 /// A program that stays starts before its first task, so nothing in its command line can depend on one.

@@ -15,8 +15,8 @@ use swarm_protocol::limits::{
     OUTPUTS_BYTES_MAX, PARAMS_MAX, SLOTS_MAX, STDOUT_BYTES_MAX, WAIT_MAX,
 };
 use swarm_protocol::{
-    Here, Item, JobOptions, LABELS_MAX, OUTPUTS_MAX, OutputSpec, PRIORITIES, Resources, RetryOn, STAGES_MAX, StageSpec,
-    Strategy, Where,
+    Here, Item, JobOptions, LABELS_MAX, OUTPUTS_MAX, OutputSpec, PRIORITIES, Resources, RetryOn, SECRETS_MAX,
+    STAGES_MAX, SecretName, StageSpec, Strategy, Where,
 };
 
 use super::conditions::condition;
@@ -50,7 +50,7 @@ const STRATEGIES: &[(&str, Strategy)] =
 /// The keys that say what to run: a task has one of them.
 pub(super) const PROGRAMS: &[&str] = &["wasm", "script", "command"];
 /// The keys that only a `command` can have.
-const OF_COMMANDS: &[&str] = &["stays", "network", "folders", "root", "unpack"];
+const OF_COMMANDS: &[&str] = &["stays", "network", "folders", "secrets", "root", "unpack"];
 /// The keys that make several tasks of a table.
 pub(super) const SPREADS: &[&str] = &["array", "matrix", "each"];
 
@@ -101,6 +101,7 @@ pub(super) struct Task {
     pub(super) more: At<bool>,
     pub(super) network: At<bool>,
     pub(super) folders: Vec<At<String>>,
+    pub(super) secrets: Vec<At<SecretName>>,
     pub(super) root: Option<Word>,
     pub(super) unpack: Option<Word>,
     pub(super) args: Vec<Word>,
@@ -305,6 +306,8 @@ fn shared() -> Keys<Task> {
         network: boolean().placed() => it.network,
         /// Folders of the nodes that the program sees, such as "/mnt/nas". Items in them are not sent.
         folders: list("paths", word()) => it.folders,
+        /// Secrets of the nodes that the program gets as environment variables, such as "HF_TOKEN": `swarm start --secret HF_TOKEN`.
+        secrets: list("names", parsed("a string", secret_name)).of(0..=SECRETS_MAX) => it.secrets,
         /// An archive with the program's whole `/`, such as `docker export` writes; by default, it sees the node's programs.
         root: word().then(Some) => it.root,
         /// An archive whose files the program finds in /unpacked. Each machine unpacks it once, for all jobs with the same archive.
@@ -546,6 +549,11 @@ fn place() -> Form<Where> {
         strategy: one_of(STRATEGIES) => it.strategy,
     }
     .form()
+}
+
+fn secret_name(value: &Value<'_>) -> Result<At<SecretName>, Fault> {
+    let name = value.text().parse::<SecretName>().map_err(|error| value.fault(error.to_string()))?;
+    Ok(value.at(name))
 }
 
 fn retry_on(value: &Value<'_>) -> Result<RetryOn, Fault> {

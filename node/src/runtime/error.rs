@@ -3,7 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use swarm_protocol::{BadRecord, RestoreError};
+use swarm_protocol::admission::SecretsRefused;
+use swarm_protocol::{BadRecord, RestoreError, SECRETS_MAX};
 use swarm_store::BlobError;
 
 use super::data_dir::UnfitDir;
@@ -75,6 +76,12 @@ pub enum StartError {
     /// The node's own record is invalid.
     #[error(transparent)]
     Record(#[from] BadRecord),
+    /// The node has secrets, and its swarm or its role does not allow that.
+    #[error(transparent)]
+    SecretsRefused(#[from] SecretsRefused),
+    /// The node has more secrets than it can announce.
+    #[error("a node can have at most {SECRETS_MAX} secrets")]
+    TooManySecrets,
     /// The part that runs tasks.
     #[error(transparent)]
     Work(#[from] WorkError),

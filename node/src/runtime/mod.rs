@@ -31,7 +31,8 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use swarm_protocol::{Config, Node, NodeId, NodeName, NodeRecord, Table, admission};
+use swarm_protocol::admission::SecretsRefused;
+use swarm_protocol::{Config, Node, NodeId, NodeName, NodeRecord, SECRETS_MAX, Table, admission};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::api::{HttpOptions, Server};
@@ -47,7 +48,7 @@ use crate::core::storage::{ReadError, Storage, hear_of_failure, watch_blobs};
 use crate::driver::{self, Driver, Inbox, NodeState};
 use crate::handle::{Handle, Submissions};
 use crate::network::{Door, Network, NetworkConfig, PinsAsked, TurnedAway};
-use crate::work::{OfferedCommands, Things, Work, WorkOptions};
+use crate::work::{NodeSecrets, OfferedCommands, Things, Work, WorkOptions};
 use disk::{CACHE_DIR, Disk, RECORDS_DIR, SCRATCH_DIR};
 pub use error::StartError;
 use home::Home;
@@ -66,6 +67,7 @@ pub struct Runtime {
     supervisor: Supervisor,
     storage: Storage,
     lock: File,
+    secrets: NodeSecrets,
 }
 
 impl Runtime {
@@ -94,6 +96,12 @@ impl Runtime {
     pub fn turned_away(&self) -> impl Future<Output = TurnedAway> + Send + use<> {
         let network = self.handle.network.clone();
         async move { network.turned_away().await }
+    }
+
+    /// Waits until this node may no longer hold its secrets, as when it has joined a swarm as a volunteer. Tasks do not get them from then
+    /// on, but the node still announces them, so it should stop.
+    pub fn secrets_refused(&self) -> impl Future<Output = SecretsRefused> + Send + use<> {
+        self.secrets.clone().refused()
     }
 
     /// Waits until an older process with this node's key is met: this node runs on a copy of that one's data directory, and other nodes
@@ -128,11 +136,15 @@ struct Parts {
     http: Option<HttpOptions>,
     driver: Driver,
     provider: Provider,
+    secrets: NodeSecrets,
     pins_asked: Arc<Mutex<mpsc::Receiver<PinsAsked>>>,
 }
 
 impl Parts {
     async fn assemble(mut options: RuntimeOptions) -> Result<Self, StartError> {
+        if options.secrets.len() > SECRETS_MAX {
+            return Err(StartError::TooManySecrets);
+        }
         let opening = options.clone();
         let Disk { lock, identity, storage, blobs } = blocking(move || Disk::open(&opening)).await?;
         let there_is = memory_bytes();
@@ -156,6 +168,7 @@ impl Parts {
         options.labels.extend(offered.labels());
         let things = Things::find(&options.resources);
         options.labels.extend(things.labels());
+        options.labels.extend(options.secrets.keys().map(|name| (name.label(), String::new())));
         let joins = !options.bootstrap.is_empty() || options.invitation.is_some();
         let record = node_record(&options, identity.node());
         let config = Config {
@@ -175,6 +188,9 @@ impl Parts {
             Node::start(config.clone(), clock.now(), records).map_err(|error| StartError::restored(db, error))?;
         let (commands, events) = Commands::new(storage.waits());
         let (told, board) = (NodeState::new(first.0.admission().clone()), Board::new(options.slots));
+        let is_isolated = options.alone && !joins && !options.lan && peers.is_empty();
+        let secrets = NodeSecrets::new(options.secrets, (!is_isolated).then(|| told.admission.subscribe()));
+        secrets.check()?;
 
         let (pins, pins_asked) = mpsc::channel(PINS_ASKED_QUEUED_MAX);
         let network = Network::start(NetworkConfig {
@@ -211,6 +227,7 @@ impl Parts {
             board: board.clone(),
             offered,
             things,
+            secrets: secrets.clone(),
         };
         let (fetched, asked) = (fetcher.clone(), commands.clone());
         let work = blocking(move || Work::start(work, fetched, asked)).await?;
@@ -244,7 +261,7 @@ impl Parts {
         let driver =
             Driver { config, clock, storage, network, work, fetcher, commands, told, events: events_log, inbox };
         let (shared, http, pins_asked) = (options.shared, options.http, Arc::new(Mutex::new(pins_asked)));
-        Ok(Self { handle, lock, shared, http, driver, provider, pins_asked })
+        Ok(Self { handle, lock, shared, http, driver, provider, secrets, pins_asked })
     }
 
     async fn start(self) -> Result<Runtime, StartError> {
@@ -253,7 +270,8 @@ impl Parts {
     }
 
     async fn start_with(self, driver: Service) -> Result<Runtime, StartError> {
-        let Self { handle, lock, shared, http, driver: Driver { storage, network, .. }, provider, pins_asked } = self;
+        let Self { handle, lock, shared, http, driver: Driver { storage, network, .. }, provider, secrets, pins_asked } =
+            self;
         let data = handle.data_dir.clone();
         let api = Server::listen(handle.clone(), shared, http, Home::of(&data).http_port).await?;
         if let Some(port) = api.http_port() {
@@ -274,7 +292,7 @@ impl Parts {
             Service::new("api", OnFailure::Restart, move || served.clone().run()),
         ];
         let supervisor = Supervisor::start(children).await.map_err(|error| StartError::Supervisor(error.into()))?;
-        Ok(Runtime { handle, api, supervisor, storage, lock })
+        Ok(Runtime { handle, api, supervisor, storage, lock, secrets })
     }
 }
 

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use swarm_protocol::NodeName;
 use swarm_protocol::admission::Code;
+use swarm_protocol::{EnvValue, NodeName, SecretName};
 
 use super::machine::memory_bytes;
 use crate::api::HttpOptions;
@@ -71,6 +71,8 @@ pub struct RuntimeOptions {
     pub allow_network: bool,
     /// Folders of this machine that those programs see if their task asks for them.
     pub folders: Vec<AllowedFolder>,
+    /// Values that those programs get as environment variables if their task names them. Refused in an open swarm and on a volunteer.
+    pub secrets: BTreeMap<SecretName, EnvValue>,
     /// Things that only one task at a time can use, and how many there are. Graphics cards are detected.
     pub resources: BTreeMap<String, u32>,
     /// Labels to offer, for placement.
@@ -118,6 +120,7 @@ impl RuntimeOptions {
             commands: Vec::new(),
             allow_network: false,
             folders: Vec::new(),
+            secrets: BTreeMap::new(),
             resources: BTreeMap::new(),
             labels: BTreeMap::new(),
             disk_bytes: None,

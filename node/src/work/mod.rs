@@ -24,6 +24,7 @@ mod metrics;
 mod outcomes;
 mod outputs;
 mod recent;
+mod secrets;
 mod slots;
 mod stage;
 mod tasks;
@@ -57,6 +58,7 @@ pub use commands::{AllowedCommand, AllowedFolder, BadFolder, NotAllowable};
 pub(crate) use commands::{NoSandbox, OfferedCommands, try_sandbox};
 use leases::{REPORT_EVERY, Running};
 use recent::Recent;
+pub(crate) use secrets::NodeSecrets;
 use slots::{Room, Slots};
 use stage::{CODES_MAX, KEPT_FOR, Offer, ROOTS_MAX, STAGES_MAX, Stages};
 pub(crate) use things::Things;
@@ -93,6 +95,8 @@ pub(crate) struct WorkOptions {
     pub(crate) offered: OfferedCommands,
     /// Devices and licences that tasks reserve.
     pub(crate) things: Things,
+    /// Values that commands get if their stage names them.
+    pub(crate) secrets: NodeSecrets,
 }
 
 /// Why [`Work`] could not be started.
@@ -216,6 +220,7 @@ impl Work {
             offer: Offer { slots, memory_bytes },
             sources: sources.clone(),
             commands,
+            secrets: options.secrets,
             missing: Mutex::default(),
             codes: Recent::new(CODES_MAX),
             roots: Recent::new(ROOTS_MAX),

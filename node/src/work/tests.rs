@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{OfferedCommands, Sources, Things, Work, WorkOptions, this_test};
+use super::{NodeSecrets, OfferedCommands, Sources, Things, Work, WorkOptions, this_test};
 use crate::common::board::Board;
 
 pub(super) const SLOTS: usize = 2;
@@ -538,6 +538,7 @@ impl TestNode {
             board: Board::new(SLOTS),
             offered,
             things,
+            secrets: NodeSecrets::default(),
         };
         let work = Work::start_with(options, sources).unwrap();
         Self { work, blobs, events, left, leases: std::cell::Cell::new(0), dir }

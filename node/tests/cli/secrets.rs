@@ -1,12 +1,110 @@
 //! Secrets stay where they belong: out of data directories, API responses, process lists and systemd units.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Dir, Node, eventually};
+use rustix::process::Signal;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
+use crate::support::{DEADLINE, Dir, Node, Running, eventually};
+
+const START: [&str; 5] = ["start", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "1"];
 /// Has no repetitions, so that compression leaves it as it is.
 const VALUE: &str = "q7Zk2xVb9wTe4Rm";
+
+#[test]
+fn a_job_uses_a_secret_whose_value_is_in_no_data_directory_response_or_command_line() {
+    let (here, there) = (Dir::closed(), Dir::closed());
+    let anna = start(&here, &["--name", "anna"]);
+    if !here.runs_commands() {
+        return println!("skipped: this machine has no sandbox for commands");
+    }
+    // The task shows that it has the value without printing it, and then runs until it is cancelled.
+    let script = "printf %s $TOKEN | sha256sum; sleep 1000";
+    let job =
+        format!("name = \"user\"\n[task.main]\ncommand = [\"sh\", \"-c\", \"{script}\"]\nsecrets = [\"TOKEN\"]\n");
+    let id = here.swarm(&["submit", "-"]).stdin(&job).finish().stdout.trim().to_owned();
+    eventually("the job says what it waits for", || {
+        let reason = "anna lacks the secret `TOKEN` (swarm start --secret TOKEN)";
+        here.swarm(&["explain", &id]).finish().stdout.contains(reason)
+    });
+
+    let ben = start(&there, &["--name", "ben", "--secret", "TOKEN", "--bootstrap", &invite(&here, &[])]);
+    let followed = here.swarm(&["logs", &id, "--follow"]);
+    let printed = followed.stdout.as_ref().unwrap().recv_timeout(DEADLINE).unwrap();
+    assert!(printed.contains(&hex::encode(Sha256::digest(VALUE))), "{printed}");
+    assert!(!command_lines_containing(script).is_empty(), "the task runs, and its processes are listed");
+    assert_eq!(command_lines_containing(VALUE), [""; 0]);
+    let is_nowhere = || {
+        for dir in [&here, &there] {
+            assert_eq!(files_containing(&dir.data(), VALUE), [] as [PathBuf; 0]);
+            assert_eq!(responses_containing(dir, &id, VALUE), [""; 0]);
+        }
+    };
+    is_nowhere();
+    assert_eq!(here.swarm(&["cancel", &id]).finish().code, 0);
+    assert_eq!(here.swarm(&["wait", &id]).finish().code, 3);
+    is_nowhere();
+    for node in [ben, anna] {
+        node.signal(Signal::KILL);
+        let ended = node.running.finish();
+        assert!(!ended.stderr.contains(VALUE) && !ended.stdout.contains(VALUE), "it is in the log");
+    }
+}
+
+#[test]
+fn a_task_gets_only_the_secrets_that_it_names() {
+    let dir = Dir::closed();
+    dir.write("credential", "from a file\n");
+    let _node = start(&dir, &["--secret", "TOKEN", "--secret", "PASSWORD=@credential"]);
+    if !dir.runs_commands() {
+        return println!("skipped: this machine has no sandbox for commands");
+    }
+    let seen = |flags: &[&str]| {
+        let line = [&["run"], flags, &["echo \"$TOKEN,$PASSWORD.\""]].concat();
+        dir.swarm_in(&line, &[("TOKEN", "of the shell")]).finish().stdout
+    };
+    assert_eq!(seen(&["--secret", "PASSWORD"]), ",from a file.\n");
+    assert_eq!(seen(&[]), ",.\n");
+    assert_eq!(seen(&["--secret", "TOKEN", "--local"]), "of the shell,.\n");
+}
+
+#[test]
+fn a_secret_without_a_usable_value_gives_one_clear_error() {
+    let dir = Dir::closed();
+    dir.write("nul", &format!("{VALUE}\0--bind"));
+    dir.write("long", &VALUE.repeat(5000));
+    for (secret, reason) in [
+        ("UNSET", "the environment variable is not set"),
+        ("TOKEN=inline", "other users can read a command line"),
+        ("TOKEN=@missing", "read `missing`"),
+        ("TOKEN=@nul", "NUL"),
+        ("TOKEN=@long", "over 65536 bytes"),
+    ] {
+        let refused = dir.swarm(&[&START[..], &["--secret", secret]].concat()).finish();
+        assert!(refused.code == 2 && refused.stderr.contains(reason) && !refused.stderr.contains(VALUE), "{refused:?}");
+    }
+}
+
+#[test]
+fn secrets_are_refused_in_an_open_swarm() {
+    let refused = spawn(&Dir::new(), &["--secret", "TOKEN"]).finish();
+    assert!(refused.code == 4 && refused.stderr.contains("refused in an open swarm"), "{refused:?}");
+}
+
+#[test]
+fn secrets_are_refused_on_a_volunteer_when_it_joins_and_at_each_later_start() {
+    let (here, there) = (Dir::closed(), Dir::closed());
+    let _anna = start(&here, &[]);
+    let invitation = invite(&here, &["--volunteer"]);
+    for flags in [&["--secret", "TOKEN", "--bootstrap", &invitation][..], &["--secret", "TOKEN"]] {
+        let refused = spawn(&there, flags).finish();
+        assert!(refused.code == 4 && refused.stderr.contains("refused on a volunteer"), "{refused:?}");
+    }
+}
 
 #[test]
 fn an_expired_job_leaves_no_variables_in_the_data_directory() {
@@ -22,6 +120,46 @@ fn an_expired_job_leaves_no_variables_in_the_data_directory() {
     // The start replaces the write-ahead log, which has every record that was ever written.
     Node::start(&dir).leaves_in_order_when_told();
     assert_eq!(files_containing(&dir.data(), VALUE), [] as [PathBuf; 0]);
+}
+
+/// Starts a node that has the value in its environment, and logs all that it can.
+fn spawn(dir: &Dir, flags: &[&str]) -> Running {
+    dir.swarm_in(&[&START[..], &["-vv"], flags].concat(), &[("TOKEN", VALUE)])
+}
+
+fn start(dir: &Dir, flags: &[&str]) -> Node {
+    Node::greeted(spawn(dir, flags), dir)
+}
+
+fn invite(dir: &Dir, flags: &[&str]) -> String {
+    dir.swarm(&[&["invite", "-o", "id"], flags].concat()).finish().stdout.trim().to_owned()
+}
+
+/// The command lines of this machine's processes that contain a text.
+fn command_lines_containing(text: &str) -> Vec<String> {
+    let processes = fs::read_dir("/proc").unwrap().flatten();
+    let lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
+    lines.filter(|line| contains(line, text)).map(|line| String::from_utf8_lossy(&line).into_owned()).collect()
+}
+
+/// The paths of the API whose response to GET contains a text: all that the node describes, with this job and node as their ids.
+fn responses_containing(dir: &Dir, job: &str, text: &str) -> Vec<String> {
+    let get = |path: &str| {
+        let mut socket = UnixStream::connect(dir.data().join("api.sock")).unwrap();
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
+        write!(socket, "GET {path} HTTP/1.0\r\nhost: swarm\r\n\r\n").unwrap();
+        let mut response = Vec::new();
+        socket.read_to_end(&mut response).unwrap();
+        String::from_utf8_lossy(&response).into_owned()
+    };
+    let description: Value = serde_json::from_str(get("/v1/openapi.json").split_once("\r\n\r\n").unwrap().1).unwrap();
+    let node = dir.swarm(&["status", "-o", "id"]).finish().stdout;
+    let described = description["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods["get"].is_object());
+    let with_id = |path: &String| path.replace("{id}", if path.starts_with("/v1/jobs") { job } else { node.trim() });
+    let paths = described.map(|(path, _)| with_id(path)).filter(|path| !path.contains('{'));
+    let responses: Vec<_> = paths.map(|path| (get(&path), path)).collect();
+    assert!(responses.iter().any(|(response, _)| response.contains("sha256sum")), "the job is among the responses");
+    responses.into_iter().filter(|(response, _)| response.contains(text)).map(|(_, path)| path).collect()
 }
 
 fn files_containing(dir: &Path, text: &str) -> Vec<PathBuf> {

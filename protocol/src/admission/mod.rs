@@ -37,6 +37,7 @@ mod code;
 mod greeting;
 mod invitations;
 mod roster;
+mod secrets;
 mod statement;
 
 use std::collections::BTreeSet;
@@ -52,6 +53,7 @@ pub use self::greeting::{APPEAL_BYTES_MAX, GREETING_BYTES_MAX, Greeting, NoEntry
 use self::invitations::Invitations;
 pub use self::invitations::{INVITATIONS_MAX, Invitation};
 pub use self::roster::{Role, Roster, STATEMENTS_MAX, Standing};
+pub use self::secrets::SecretsRefused;
 pub use self::statement::{Statement, SwarmId};
 
 /// Keys in [`Table::Roster`]. All others are two node ids: the one that says something, and the one that it is about.

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 
 use super::record::check_labels;
 use crate::{
-    CONDITIONS_MAX, Elements, Input, InvalidSpec, JobOptions, JobSpec, Limits, PRIORITIES, Retry, StageOptions,
-    StageSpec,
+    CONDITIONS_MAX, Elements, Input, InvalidSpec, JobOptions, JobSpec, Limits, PRIORITIES, Retry, SECRETS_MAX,
+    StageOptions, StageSpec,
 };
 
 /// Bytes of a task's standard output, and of its standard error: kept with the results by every custodian.
@@ -142,6 +142,8 @@ impl StageOptions {
         let sound = self.alternatives.iter().all(|it| it.slots <= SLOTS_MAX);
         ensure(sound, "an alternative takes more than 4096 slots")?;
         ensure(self.things.len() <= THINGS_MAX, "`resources` names more than 16 things")?;
+        ensure(self.secrets.len() <= SECRETS_MAX, "`secrets` has more than 16 names")?;
+        ensure(self.secrets.is_empty() || self.command.is_some(), "only a command can have `secrets`")?;
         let waits = is_within(self.total_ms_max.unwrap_or(0), WAIT_MAX);
         ensure(waits, "a job may take 366 days at most (`timeout.total`)")
     }

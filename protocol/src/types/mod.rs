@@ -19,6 +19,7 @@ mod outputs;
 mod process_text;
 mod record;
 mod relative_path;
+mod secrets;
 mod signing;
 mod spec;
 mod task_set;
@@ -50,6 +51,7 @@ pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputPath, OutputSpec
 pub use self::process_text::{Argument, EnvName, EnvValue, InvalidProcessText};
 pub use self::record::{BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NodeRecord, SharedRecord};
 pub use self::relative_path::{InvalidPath, RELATIVE_PATH_BYTES_MAX, RelativePath};
+pub use self::secrets::{InvalidSecretName, SECRET_LABEL, SECRETS_MAX, SecretName};
 pub(crate) use self::signing::{is_signed, sign};
 pub use self::spec::{
     Axis, Elements, Here, Input, InputSource, InvalidSpec, Item, JOB_SPEC_BYTES_MAX, JobSource, JobSpec, Limits,

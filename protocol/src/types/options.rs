@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Grown, Hash, Range, Resources, Where};
+use crate::{Grown, Hash, Range, Resources, SecretName, Where};
 
 /// Default retention time of results: 30 days, where there is enough room.
 pub const KEEP_MS_DEFAULT: u64 = 30 * 24 * 3600 * 1000;
@@ -107,6 +107,9 @@ pub struct StageOptions {
     /// Shared folders of its node that the program sees.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<String>,
+    /// Secrets of its node that the program gets as environment variables.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretName>,
     /// Things of its node that an attempt reserves, such as graphics cards, and how many.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub things: BTreeMap<String, u32>,

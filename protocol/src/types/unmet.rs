@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::demands::size;
-use crate::{Attribute, Condition, FOLDER_LABEL, NodeRecord, Resources, StageSpec, Test};
+use crate::{Attribute, Condition, FOLDER_LABEL, NodeRecord, Resources, SECRET_LABEL, StageSpec, Test};
 
 /// Values of an attribute that are listed when no node meets a condition on it.
 const VALUES_NAMED_MAX: usize = 4;
@@ -26,6 +26,8 @@ pub enum Unmet {
     Network { nodes: Vec<String> },
     /// No node lets commands see this folder.
     Folder { folder: String, nodes: Vec<String> },
+    /// No node has this secret.
+    Secret { secret: String, nodes: Vec<String> },
     /// No node meets this condition.
     Condition {
         /// As it is written.
@@ -115,6 +117,9 @@ impl Condition {
             (_, Attribute::Label(label)) if label.starts_with(FOLDER_LABEL) => {
                 Unmet::Folder { folder: label[FOLDER_LABEL.len()..].to_owned(), nodes: names() }
             }
+            (_, Attribute::Label(label)) if label.starts_with(SECRET_LABEL) => {
+                Unmet::Secret { secret: label[SECRET_LABEL.len()..].to_owned(), nodes: names() }
+            }
             _ => Unmet::Condition {
                 condition: self.to_string(),
                 attribute: self.attribute.to_string(),
@@ -154,6 +159,9 @@ impl fmt::Display for Unmet {
             }
             Self::Folder { folder, nodes } => {
                 write!(f, "{} the folder `{folder}` (swarm start --allow-folder {folder})", who_lacks(nodes))
+            }
+            Self::Secret { secret, nodes } => {
+                write!(f, "{} the secret `{secret}` (swarm start --secret {secret})", who_lacks(nodes))
             }
             Self::Condition { condition, attribute, found } => {
                 write!(f, "no node satisfies `{condition}`")?;

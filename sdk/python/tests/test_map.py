@@ -17,7 +17,7 @@ import numpy
 import pytest
 
 import swarm
-from swarm import _conda, _node, _packages
+from swarm import _conda, _local, _node, _packages
 from swarm._pickle import pickled
 from swarm._send import slots
 
@@ -104,6 +104,19 @@ def test_errors_pass_no_escape_sequences_of_a_task() -> None:
     assert failed.error
     assert "\ufffd[2Jcleared" in str(died.error)
     assert "\ufffd[2Jcleared" in str(failed.error.__cause__)
+
+
+def test_a_call_gets_the_secrets_that_it_names_and_no_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("TOKEN", "value")
+    monkeypatch.setenv("SWARM_NODE", str(tmp_path / "node"))
+    options = ["--listen", "127.0.0.1:0", "--http", "off", "--slots", "1", "--secret", "TOKEN"]
+    with _local.node(tmp_path / "node", *options) as node:
+        _local.wait_for_ready(node, tmp_path / "node")
+        assert list(swarm.map(os.getenv, ["TOKEN"], secrets=["TOKEN"])) == ["value"]
+        # The persistent worker of the first job does not serve this one.
+        assert list(swarm.map(os.getenv, ["TOKEN"])) == [None]
+        with pytest.raises(swarm.Error, match="lacks the secret `OTHER`"):
+            list(swarm.map(os.getenv, ["OTHER"], secrets=["OTHER"]))
 
 
 def test_each_slot_loads_a_model_once() -> None:

@@ -15,6 +15,7 @@ use crate::common::words::short_digits;
 
 impl Program {
     pub(super) fn job_file(&self, args: &args::Run) -> Result<String, Failure> {
+        let secrets: Vec<String> = args.secrets.iter().map(ToString::to_string).collect();
         let task = [
             line("command", Some(list(&self.command()))),
             line("each", (!self.items.is_empty()).then(|| format!("{{ items = [{}] }}", self.listed().join(", ")))),
@@ -23,6 +24,7 @@ impl Program {
             self.outputs(args),
             self.packages.clone(),
             line("stdin", self.reads.then(|| format!("{{ file = {} }}", quoted(stdin::PATH)))),
+            line("secrets", (!secrets.is_empty()).then(|| list(&secrets))),
             line("timeout", args.timeout.as_deref().map(quoted)),
             line("resources", args.memory.as_deref().map(|size| format!("{{ memory = {} }}", quoted(size)))),
         ]

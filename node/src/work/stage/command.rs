@@ -283,7 +283,7 @@ impl Stage {
         Ok((finished, printed))
     }
 
-    /// The variables of a command. The task's own come last and override the others. Without the first two, many programs start a thread
+    /// The variables of a command. The task's own and its secrets come last and override the others. Without the first two, many programs start a thread
     /// for each processor, and slow down other tasks. The third one makes the output of Python appear at once, and the last one keeps its
     /// caches out of the outputs.
     fn variables(&self, things: Vec<(EnvName, EnvValue)>, own: Vec<(EnvName, EnvValue)>) -> Vec<(EnvName, EnvValue)> {
@@ -294,7 +294,7 @@ impl Stage {
             ("PYTHONDONTWRITEBYTECODE", 1),
         ];
         let defaults = defaults.map(|(name, number)| (EnvName::from_static(name), EnvValue::from(number)));
-        defaults.into_iter().chain(things).chain(own).collect()
+        defaults.into_iter().chain(things).chain(own).chain(self.secrets.iter().cloned()).collect()
     }
 }
 

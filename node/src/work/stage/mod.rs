@@ -24,8 +24,8 @@ use parking_lot::Mutex;
 use swarm_executor::{Codegen, Program};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::{
-    BadCommand, Batch, Elements, Hash, InvalidPath, Item, JobId, JobOptions, JobSpec, Limits, NodeId, NotGrown,
-    Resources, StageOptions, StageSpec, Stdin, Where, codec, size_in_words,
+    BadCommand, Batch, Elements, EnvName, EnvValue, Hash, InvalidPath, Item, JobId, JobOptions, JobSpec, Limits,
+    NodeId, NotGrown, Resources, StageOptions, StageSpec, Stdin, Where, codec, size_in_words,
 };
 use swarm_store::{BlobError, Blobs};
 
@@ -45,6 +45,7 @@ use crate::work::commands::{Offered, OfferedCommands, Root, UnpackError};
 use crate::work::idle_workers::WorkerKey;
 use crate::work::inputs::{InputError, Inputs, Link};
 use crate::work::recent::Recent;
+use crate::work::secrets::{NodeSecrets, SecretUnavailable};
 use crate::work::slots::Room;
 use crate::work::workers::{WorkerError, Workers};
 
@@ -83,6 +84,8 @@ pub(super) enum Unready {
     Network,
     #[error("this node does not share `{0}` with commands (swarm start --allow-folder {0})")]
     Folder(String),
+    #[error(transparent)]
+    Secret(#[from] SecretUnavailable),
     #[error("the root folder cannot be made ready")]
     Root(#[from] UnpackError),
     #[error("resources.memory = \"{}\"; this node offers {}", size_in_words(*.wanted), size_in_words(*.offered))]
@@ -126,6 +129,7 @@ pub(super) struct Stages {
     pub(super) offer: Offer,
     pub(super) sources: Sources,
     pub(super) commands: OfferedCommands,
+    pub(super) secrets: NodeSecrets,
     /// Programs that tasks asked for and that are not installed.
     pub(super) missing: Mutex<BTreeSet<String>>,
     pub(super) codes: Recent<CodeKey, Verdict>,
@@ -204,6 +208,8 @@ pub(super) struct Stage {
     in_dir: PathBuf,
     /// Set if its program is a persistent worker.
     worker_key: Option<WorkerKey>,
+    /// The secrets that it names, as environment variables.
+    secrets: Vec<(EnvName, EnvValue)>,
 }
 
 impl Stages {
@@ -264,6 +270,7 @@ impl Stages {
         if wanted > offered {
             return Err(Unready::Memory { wanted, offered });
         }
+        let secrets = self.secrets.variables(&stage.options.secrets)?;
         self.check_versions(&stage.options.place).await?;
         // At the same time: compiling uses a processor, fetching the network.
         let (executable, items, (), inputs) = tokio::try_join!(
@@ -300,6 +307,7 @@ impl Stages {
             blobs: self.blobs.clone(),
             in_dir: self.in_dir.clone(),
             worker_key: stage.options.stays.then(|| worker_key(batch, stage)),
+            secrets,
         }))
     }
 

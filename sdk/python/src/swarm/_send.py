@@ -32,7 +32,8 @@ def map(function: Callable[..., T], *arguments: Iterable[Any], chunksize: int = 
     """Calls a function with each of the arguments, on all machines, as one job.
 
     A task makes `chunksize` calls. The options are `memory`, such as "4GiB", `packages`, the names of modules that are
-    needed besides those that are found, and the keys of a job file and its tasks.
+    needed besides those that are found, and the keys of a job file and its tasks. With
+    `secrets=["HF_TOKEN"]`, calls run only on nodes that have this secret, and find it in `os.environ`.
     """
     calls = [pickled((args, {}), "arguments") for args in zip(*arguments, strict=False)]
     name = getattr(function, "__name__", type(function).__name__)

@@ -1,0 +1,91 @@
+//! The secrets of this node, which commands get as environment variables.
+//!
+//! Always true: a value is in memory alone, and leaves it only for the sandbox of a stage that names it. The node's role is checked each
+//! time that a stage is prepared, since a node learns its role only when it joins.
+//!
+//! Elsewhere: `swarm_protocol::admission` decides which nodes may hold secrets; `cli::secrets` reads the values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use swarm_protocol::admission::{Admission, SecretsRefused};
+use swarm_protocol::{EnvName, EnvValue, SecretName};
+use tokio::sync::watch;
+
+/// The secrets of a node. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct NodeSecrets {
+    values: Arc<BTreeMap<SecretName, EnvValue>>,
+    /// `None` on a node that no other node can reach, which runs the jobs of its own user alone.
+    admission: Option<watch::Receiver<Arc<Admission>>>,
+}
+
+/// Why a stage does not get its secrets on this node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SecretUnavailable {
+    #[error("this node does not have the secret `{0}` (swarm start --secret {0})")]
+    Missing(SecretName),
+    #[error(transparent)]
+    Refused(#[from] SecretsRefused),
+}
+
+impl NodeSecrets {
+    /// Secrets that are given out while `admission` allows it.
+    pub(crate) fn new(
+        values: BTreeMap<SecretName, EnvValue>,
+        admission: Option<watch::Receiver<Arc<Admission>>>,
+    ) -> Self {
+        Self { values: Arc::new(values), admission }
+    }
+
+    /// Fails if this node has secrets and may not have them.
+    pub(crate) fn check(&self) -> Result<(), SecretsRefused> {
+        match &self.admission {
+            Some(admission) if !self.values.is_empty() => admission.borrow().check_secrets(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until [`Self::check`] fails, which may be never.
+    pub(crate) async fn refused(self) -> SecretsRefused {
+        if let Some(mut admission) = self.admission.clone() {
+            loop {
+                if let Err(refusal) = self.check() {
+                    return refusal;
+                }
+                if admission.changed().await.is_err() {
+                    break; // the node is stopping
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// The environment variables for a stage that names these secrets.
+    pub(super) fn variables(&self, names: &[SecretName]) -> Result<Vec<(EnvName, EnvValue)>, SecretUnavailable> {
+        let variable = |name: &SecretName| {
+            self.check()?;
+            let value = self.values.get(name).ok_or_else(|| SecretUnavailable::Missing(name.clone()))?;
+            Ok((name.variable(), value.clone()))
+        };
+        names.iter().map(variable).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ed25519_dalek::SigningKey;
+
+    use super::*;
+
+    /// A task may be granted in the moment between the change of the node's role and its end.
+    #[test]
+    fn a_stage_gets_no_secret_while_the_node_may_not_hold_any() {
+        let names: [SecretName; 1] = ["TOKEN".parse().unwrap()];
+        let values = BTreeMap::from([(names[0].clone(), EnvValue::from_static("value"))]);
+        let open = watch::Sender::new(Arc::new(Admission::new(SigningKey::from_bytes(&[1; 32]), None)));
+        let secrets = NodeSecrets::new(values, Some(open.subscribe()));
+        assert_eq!(secrets.variables(&names), Err(SecretsRefused::OpenSwarm.into()));
+        assert_eq!(secrets.variables(&[]), Ok(Vec::new()));
+    }
+}

@@ -1,0 +1,97 @@
+//! The names of secrets: values that a node's owner gives to the commands of jobs that ask for them.
+//!
+//! Always true: the protocol carries names alone. A node announces each of its secrets as a label, so placement needs nothing of its own.
+//!
+//! Elsewhere: which nodes may hold secrets is `admission`; the values are in `node::work`.
+
+use core::fmt;
+use core::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Attribute, Condition, EnvName, LABEL_NAME_CHARS_MAX, Test};
+
+/// The labels that begin with this name the secrets of a node. Users cannot set them.
+pub const SECRET_LABEL: &str = "secret.";
+/// Secrets of one node, and of one stage: their labels take at most half of the room for labels in a node's record.
+pub const SECRETS_MAX: usize = 16;
+/// Characters of a secret's name, so that its label is valid.
+const SECRET_NAME_CHARS_MAX: usize = LABEL_NAME_CHARS_MAX - SECRET_LABEL.len();
+
+/// The name of a secret, which is also the environment variable in which a command finds it: `HF_TOKEN`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct SecretName(String);
+
+/// A text that is not a [`SecretName`]. The message does not repeat the text, which may be the value by mistake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the name of a secret has 1 to {SECRET_NAME_CHARS_MAX} letters, digits and `_`, and begins neither with a digit nor with `SWARM_`"
+)]
+pub struct InvalidSecretName;
+
+impl SecretName {
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The environment variable of this name.
+    pub fn variable(&self) -> EnvName {
+        self.0.parse().expect("letters, digits and `_` are a valid variable name")
+    }
+
+    /// The label of a node that has this secret.
+    pub fn label(&self) -> String {
+        format!("{SECRET_LABEL}{self}")
+    }
+}
+
+impl TryFrom<String> for SecretName {
+    type Error = InvalidSecretName;
+
+    fn try_from(text: String) -> Result<Self, InvalidSecretName> {
+        let is_identifier = text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+            && !text.starts_with(|c: char| c.is_ascii_digit());
+        let fits = (1..=SECRET_NAME_CHARS_MAX).contains(&text.len());
+        if is_identifier && fits && !text.starts_with("SWARM_") { Ok(Self(text)) } else { Err(InvalidSecretName) }
+    }
+}
+
+impl FromStr for SecretName {
+    type Err = InvalidSecretName;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSecretName> {
+        text.to_owned().try_into()
+    }
+}
+
+impl fmt::Display for SecretName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Condition {
+    /// The condition that a node has this secret.
+    pub fn has_secret(name: &SecretName) -> Self {
+        Self { attribute: Attribute::Label(name.label()), test: Test::Exists }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check_label;
+
+    #[test]
+    fn a_name_is_a_variable_and_fits_a_label() {
+        let longest = "X".repeat(SECRET_NAME_CHARS_MAX);
+        for text in ["HF_TOKEN", "_x1", &longest] {
+            check_label(&text.parse::<SecretName>().unwrap().label(), "").unwrap();
+        }
+        for text in ["", "1A", "A=b", "A B", "A\0", "SWARM_JOB", &format!("{longest}X")] {
+            assert_eq!(text.parse::<SecretName>(), Err(InvalidSecretName), "{text:?}");
+        }
+    }
+}
