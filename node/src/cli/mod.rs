@@ -20,6 +20,7 @@ mod explain;
 mod folder;
 mod generations;
 mod get;
+mod invitation_flag;
 mod jobs;
 mod logs;
 mod lost;
@@ -85,6 +86,9 @@ pub fn main() -> ! {
 
 fn command() -> Result<(), Failure> {
     let cli = config::parse()?;
+    if let Command::Start(start) = &cli.command {
+        invitation_flag::hide_invitation(start);
+    }
     start_log(&cli);
     std::panic::set_hook(Box::new(|panic| bug(&panic.to_string())));
     // The panic hook has printed the message; here it becomes an exit code. No state that the panic left half done is used again.

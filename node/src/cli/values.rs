@@ -1,5 +1,6 @@
 //! How the values of arguments are read: addresses, sizes, times, labels. Each error says what the value should look like.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,6 +25,14 @@ pub(super) struct Peer {
     pub(super) code: Option<Code>,
     /// Its multiaddress. Without it, the machine is found on the local network.
     pub(super) address: Option<String>,
+}
+
+/// The text that [`peer`] reads.
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts: Vec<String> = self.code.iter().map(Code::to_string).chain(self.address.clone()).collect();
+        f.write_str(&parts.join("@"))
+    }
 }
 
 /// `CODE@ADDRESS`, or one of the two.

@@ -107,6 +107,22 @@ fn secrets_are_refused_on_a_volunteer_when_it_joins_and_at_each_later_start() {
 }
 
 #[test]
+fn an_invitation_is_not_in_the_process_list_or_in_a_unit() {
+    let dirs = [Dir::closed(), Dir::closed(), Dir::closed()];
+    let _anna = start(&dirs[0], &[]);
+    let invitation = invite(&dirs[0], &["--uses", "3"]);
+    let code = invitation.split('@').next().unwrap();
+    let _ben = start(&dirs[1], &["--bootstrap", &invitation]);
+    let _carl = start(&dirs[2], &[&format!("--bootstrap={invitation}"), "--name", "carl"]);
+    eventually("both have joined", || dirs[0].swarm(&["status", "-o", "json"]).finish().json()["alive"] == 3);
+    assert_eq!(command_lines_containing(code), [""; 0]);
+
+    let line = ["service", "install", "--print", "--bootstrap", &invitation, "--secret", "TOKEN"];
+    let unit = dirs[0].swarm_in(&line, &[("TOKEN", VALUE)]).finish().stdout;
+    assert!(unit.contains(" start --secret TOKEN\n") && !unit.contains(code) && !unit.contains(VALUE), "{unit}");
+}
+
+#[test]
 fn an_expired_job_leaves_no_variables_in_the_data_directory() {
     let dir = Dir::new();
     let node = Node::start(&dir);

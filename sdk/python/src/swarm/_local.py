@@ -29,7 +29,7 @@ def local(nodes: int = 1, slots: int = 1) -> Iterator[list[subprocess.Popen[str]
         if nodes > 1:
             invitation = [program(), "--node", str(dirs[0]), "invite", "--uses", str(nodes - 1)]
             code = subprocess.run(invitation, check=True, capture_output=True, text=True).stdout.split()[-1]
-            processes += [running.enter_context(node(dir, *options, "--bootstrap", code)) for dir in dirs[1:]]
+            processes += [running.enter_context(node(dir, *options, invitation=code)) for dir in dirs[1:]]
             for process, dir in zip(processes, dirs, strict=True):
                 wait_for_ready(process, dir)
         before = os.environ.get("SWARM_NODE", "")
@@ -41,10 +41,11 @@ def local(nodes: int = 1, slots: int = 1) -> Iterator[list[subprocess.Popen[str]
 
 
 @contextlib.contextmanager
-def node(dir: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
+def node(dir: Path, *options: str, invitation: str = "") -> Iterator[subprocess.Popen[str]]:
     """A node without the user's settings. At the end it is killed, since its data is not needed."""
     command = [program(), "--config", os.devnull, "start", "--data", str(dir), *options]
     settings = {name: value for name, value in os.environ.items() if not name.startswith("SWARM_")}
+    settings["SWARM_BOOTSTRAP"] = invitation  # other users can read a command line
     with dir.with_suffix(".log").open("w") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log, text=True, env=settings)
     try:
