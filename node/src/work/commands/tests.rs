@@ -850,12 +850,23 @@ async fn an_idle_worker_is_evicted_only_when_another_task_needs_its_memory() {
     let mark = format!("603.{}", std::process::id());
     let with_limit =
         |mib: u64| StageSpec { limits: Limits { memory_bytes_max: mib << 20, ..takes(1).limits }, ..takes(1) };
-    // The node has 1 GiB. The last task begins with 512 MiB, and grows.
-    for (other, survivors) in [(with_limit(600), 1), (with_limit(700), 0), (persistent("", 700), 0), (takes(700), 0)] {
+    // The node has 1 GiB.
+    for (other, survivors) in [(with_limit(600), 1), (with_limit(700), 0), (persistent("", 700), 0)] {
         worker_id(&mut node, persistent_sleeper(&mark, 400)).await;
         assert_eq!(run(&mut node, other).await.ending, Ending::Exited(0));
         assert_eq!(sleepers(&mark), survivors);
     }
+}
+
+#[tokio::test]
+async fn a_task_that_grows_evicts_no_more_workers_than_it_has_to() {
+    let Some(mut node) = node() else { return };
+    let [older, newer] = [605, 606].map(|seconds| format!("{seconds}.{}", std::process::id()));
+    worker_id(&mut node, persistent_sleeper(&older, 400)).await;
+    worker_id(&mut node, persistent_sleeper(&newer, 32)).await;
+    // It begins with 512 MiB of the node's 1 GiB. If it had to start again, it would reserve all.
+    assert_eq!(run(&mut node, takes(700)).await.ending, Ending::Exited(0));
+    assert_eq!([sleepers(&older), sleepers(&newer)], [0, 1]);
 }
 
 /// A node with one GPU, and a function that makes a stage need it.
