@@ -419,7 +419,7 @@ pub(super) struct Start {
     /// How long running tasks may take to finish when the node leaves; after that they go to other nodes [default: 30s]
     #[arg(long, value_name = "TIME", env = "SWARM_DRAIN_TIMEOUT", value_parser = duration)]
     pub(super) drain_timeout: Option<Duration>,
-    /// Disk space for blobs, such as 100GiB; at 90 % of it new ones are refused [default: all but --disk-reserve]
+    /// Disk space for blobs and unpacked archives, such as 100GiB; at 90 % of it new ones are refused [default: all but --disk-reserve]
     #[arg(long, value_name = "SIZE", env = "SWARM_DISK", value_parser = size)]
     pub(super) disk: Option<u64>,
     /// Disk space that blobs, outputs and compiled modules leave free for the node's records, such as 1GiB [default: 64MiB, or
