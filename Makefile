@@ -2,6 +2,7 @@
 # make ui     the dashboard in a real browser; SCREENSHOTS=1 takes the README's screenshots instead
 # make test   everything that CI checks
 # make fix    formats
+# make fuzz   fuzzes the wire decoder and the handshake, each for FUZZ_SECONDS; needs cargo-fuzz
 # make dist   the packages of a release for this kind of machine, in dist/; BIN=FILE packs an existing program
 
 CARGO ?= cargo
@@ -12,11 +13,13 @@ SEEDS ?= 0..500
 NEW_SEEDS ?= $(shell first=$$((0x$$(git rev-parse --short=8 HEAD 2>/dev/null || echo 0))); echo $$first..$$((first + 50)))
 # The lowest permitted speed of no-op tasks on one node, relative to a bare wasmtime loop: finds a loss of an order of magnitude.
 OF_BARE ?= 0.03
+FUZZ_TARGETS ?= wire handshake
+FUZZ_SECONDS ?= 600
 
 # Skipped without a browser, with a message.
 DASHBOARD = ! command -v node >/dev/null && echo "dashboard: skipped: there is no Node.js" || node node/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
 
-.PHONY: setup build demo test test-others ui fix dist
+.PHONY: setup build demo test test-others ui fix fuzz dist
 setup:
 	@.ci/setup
 
@@ -47,6 +50,13 @@ ui: build
 
 fix: setup
 	$(CARGO) fmt --all
+
+# RUSTC_BOOTSTRAP lets the stable compiler take cargo-fuzz's flags. The core has no unsafe code, so a sanitizer would only slow it down.
+fuzz:
+	set -e; for target in $(FUZZ_TARGETS); do \
+	    RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --sanitizer none --debug-assertions --codegen-units 16 $$target -- \
+	        -max_total_time=$(FUZZ_SECONDS) -max_len=16384 -len_control=0 -timeout=20 -print_final_stats=1; \
+	done
 
 dist:
 	packaging/dist $(BIN)

@@ -1,0 +1,170 @@
+//! Decodes messages and gossip, and gives them to a core at some moment while its swarm runs jobs.
+//!
+//! Checked: nothing panics or overflows, accepted values survive another encoding, the core sends only what its peers can decode, and it
+//! can start again from what it has stored.
+#![no_main]
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use libfuzzer_sys::{fuzz_mutator, fuzz_target};
+use swarm_fuzz::{Core, Frame, Input, Peer, Swarm, mutate, write_seeds};
+use swarm_protocol::message::{FRAME_BYTES_MAX, GOSSIP_BYTES_MAX};
+use swarm_protocol::{
+    Content, Elements, Ending, Event, Gossip, HEARTBEAT, Hash, JOB_SPEC_BYTES_MAX, JobOptions, JobSpec, Message,
+    Outcome, OutputFile, PROTOCOL, Query, Range, ShardId, SignedJob, StageSpec, Time, codec,
+};
+
+/// The kinds of frames. A job is signed with the sender's key, since no mutation of a signed one would be accepted.
+const MESSAGE: u8 = 0;
+const GOSSIP: u8 = 1;
+const JOB: u8 = 2;
+const KINDS: u8 = 3;
+
+static SCENARIO: LazyLock<Scenario> = LazyLock::new(Scenario::record);
+
+fuzz_target!(init: write_seeds("wire", &SCENARIO.seeds), |bytes: &[u8]| SCENARIO.attack(&Input::parse(bytes)));
+
+fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
+    mutate(data, size, max_size, seed, &SCENARIO.seeds)
+});
+
+/// The life of the target while two jobs run.
+struct Scenario {
+    /// The target, from whose disk the scenario begins.
+    initial: Core,
+    /// Its events.
+    events: Vec<(Time, Event)>,
+    /// Each message of any member, at the moment when it was sent.
+    seeds: Vec<Input>,
+}
+
+impl Scenario {
+    fn record() -> Self {
+        let mut closed = Swarm::closed();
+        let mut swarm = closed.restarted();
+        run_jobs(&mut swarm);
+        let (mut events, mut seeds) = (Vec::new(), Vec::new());
+        for (receiver, now, event) in swarm.history {
+            let start = u16::try_from(events.len()).expect("the scenario is short");
+            seeds.extend(frame_of(&event).map(|frame| Input { start, frames: vec![frame] }));
+            events.extend((receiver == Peer::Target).then_some((now, event)));
+        }
+        Self { initial: closed.cores.remove(&Peer::Target).expect("it is a member"), events, seeds }
+    }
+
+    fn attack(&self, input: &Input) {
+        let received: Vec<Event> = input.frames.iter().filter_map(event_of).collect();
+        if received.is_empty() {
+            return;
+        }
+        let (mut core, mut now) = (self.initial.restarted(), Time::ZERO);
+        for (time, event) in &self.events[..usize::from(input.start) % self.events.len()] {
+            now = *time;
+            core.handle(now, event.clone());
+        }
+        for event in received {
+            handle_and_check(&mut core, now, event);
+        }
+        // Much is acted on only at the next heartbeat, or when a timeout has passed.
+        for wait in [HEARTBEAT, Duration::from_secs(60)] {
+            now = now + wait;
+            handle_and_check(&mut core, now, Event::Tick);
+        }
+        core.restarted();
+    }
+}
+
+fn handle_and_check(core: &mut Core, now: Time, event: Event) {
+    let effects = core.handle(now, event);
+    for (_, message) in effects.ask.iter().chain(&effects.send) {
+        codec::decode::<Message>(&codec::encode(message), FRAME_BYTES_MAX).expect("peers can decode the message");
+    }
+    for fetch in effects.fetch {
+        core.handle(now, Event::Fetched { fetch: fetch.number, complete: true });
+    }
+}
+
+fn event_of(frame: &Frame) -> Option<Event> {
+    let from = frame.from.id();
+    Some(match frame.kind % KINDS {
+        MESSAGE => Event::Received { from, message: frame.decode(FRAME_BYTES_MAX)? },
+        GOSSIP => Event::Gossip { from, gossip: frame.decode::<Gossip>(GOSSIP_BYTES_MAX)? },
+        _ => {
+            let job = SignedJob::sign(&frame.decode(JOB_SPEC_BYTES_MAX)?, frame.from.key()).ok()?;
+            Event::Received { from, message: Message::Publish(job) }
+        }
+    })
+}
+
+/// The frame of an event. What the target itself has sent is attributed to the other trusted node.
+fn frame_of(event: &Event) -> Option<Frame> {
+    let sender = |id| Peer::from_id(id).filter(|peer| *peer != Peer::Target).unwrap_or(Peer::Trusted);
+    match event {
+        Event::Received { from, message } => Some(Frame::new(sender(*from), MESSAGE, message)),
+        Event::Gossip { from, gossip } => Some(Frame::new(sender(*from), GOSSIP, gossip)),
+        Event::Submit { job, .. } => Some(Frame::new(Peer::Trusted, JOB, &job.read().ok()?)),
+        _ => None,
+    }
+}
+
+/// Submits two jobs, ends tasks in several ways, asks about the first job, cancels the second, and drains a node.
+fn run_jobs(swarm: &mut Swarm) {
+    swarm.pass(HEARTBEAT);
+    let [first, second] = [(Peer::Trusted, None), (Peer::Target, Some(3))].map(|(submitter, parallel_max)| {
+        let job = SignedJob::sign(&spec(submitter, parallel_max), submitter.key()).expect("the job is valid");
+        let id = job.id();
+        swarm.tell(submitter, Event::Submit { token: 0, job });
+        id
+    });
+    for ending in [Ending::Exited(0), Ending::Trapped("unreachable".into()), Ending::Exited(0)] {
+        swarm.pass(HEARTBEAT);
+        for (peer, batch) in std::mem::take(&mut swarm.batches) {
+            let outcomes = batch.tasks.iter().map(|(tasks, _)| (*tasks, outcome(ending.clone()))).collect();
+            swarm.tell(peer, Event::Ended { lease: batch.lease, outcomes, busy: Duration::from_millis(1) });
+        }
+    }
+    let shard = ShardId { job: first, stage: 0, number: 0 };
+    for query in [
+        Query::Jobs { after: None, at_most: 10 },
+        Query::Job(first),
+        Query::Shard { shard, first: 0 },
+        Query::Leases(shard),
+        Query::Modules(String::new()),
+        Query::WhyJob(first),
+        Query::WhyShard { shard, tasks: Range { first: 0, count: 64 } },
+    ] {
+        swarm.tell(Peer::Target, Event::Ask { token: 0, query });
+    }
+    swarm.tell(Peer::Volunteer, Event::LinkDown(Peer::Target.id()));
+    swarm.tell(Peer::Volunteer, Event::LinkUp(Peer::Target.id()));
+    swarm.tell(Peer::Trusted, Event::Cancel { token: 0, job: second });
+    swarm.tell(Peer::Trusted, Event::Drain);
+    swarm.pass(HEARTBEAT);
+}
+
+/// Two stages, of which the first has two shards.
+fn spec(submitter: Peer, parallel_max: Option<u32>) -> JobSpec {
+    let map =
+        StageSpec { name: "map".into(), count: 100, elements: Elements::Numbers { start: 0 }, ..StageSpec::default() };
+    let reduce = StageSpec { name: "reduce".into(), needs: vec![0], ..StageSpec::default() };
+    JobSpec {
+        version: PROTOCOL,
+        name: "job".into(),
+        description: String::new(),
+        submitter: submitter.id(),
+        submitted_unix_ms: 0,
+        nonce: 0,
+        source: None,
+        blobs: Hash::of(b"list"),
+        failures_max: Some(100),
+        stages: vec![map, reduce],
+        options: JobOptions { parallel_max, ..JobOptions::default() },
+    }
+}
+
+fn outcome(ending: Ending) -> Outcome {
+    let path = "a.txt".parse().expect("it is a plain file name");
+    let output = OutputFile { path, hash: Hash::of(b"output"), len: 6, is_executable: false };
+    Outcome { stdout: Content::Inline(b"printed".to_vec()), outputs: vec![output], ..Outcome::bare(ending) }
+}

@@ -1,0 +1,88 @@
+//! The format of a fuzz input: a sequence of frames, each as one peer would send it.
+
+use std::fmt::Debug;
+use std::fs;
+use std::path::Path;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use swarm_protocol::{Hash, codec};
+
+use crate::Peer;
+
+/// Frames of one input. More would slow the fuzzer down without reaching other states.
+const FRAMES_MAX: usize = 16;
+
+/// One input. Any bytes are one.
+#[derive(Clone, Debug, Default)]
+pub struct Input {
+    /// Selects the state of the node before the first frame.
+    pub start: u16,
+    /// What the node receives.
+    pub frames: Vec<Frame>,
+}
+
+/// Bytes from a peer.
+#[derive(Clone, Debug)]
+pub struct Frame {
+    /// The sender, whose key the transport has authenticated.
+    pub from: Peer,
+    /// Selects the type as which a target decodes the payload.
+    pub kind: u8,
+    /// The bytes on the wire.
+    pub payload: Vec<u8>,
+}
+
+impl Input {
+    /// Reads two bytes for `start`, then for each frame its sender, its kind, a length of two bytes, and the payload.
+    pub fn parse(bytes: &[u8]) -> Self {
+        let Some((start, mut rest)) = bytes.split_first_chunk() else { return Self::default() };
+        let mut frames = Vec::new();
+        while frames.len() < FRAMES_MAX
+            && let Some((&[sender, kind, high, low], after_header)) = rest.split_first_chunk()
+        {
+            let len = usize::from(u16::from_be_bytes([high, low])).min(after_header.len());
+            let (payload, after_payload) = after_header.split_at(len);
+            frames.push(Frame { from: Peer::from_byte(sender), kind, payload: payload.to_vec() });
+            rest = after_payload;
+        }
+        Self { start: u16::from_be_bytes(*start), frames }
+    }
+
+    /// The bytes that [`Self::parse`] reads.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = self.start.to_be_bytes().to_vec();
+        for Frame { from, kind, payload } in &self.frames {
+            let len = u16::try_from(payload.len()).unwrap_or(u16::MAX);
+            bytes.extend([*from as u8, *kind]);
+            bytes.extend(len.to_be_bytes());
+            bytes.extend(&payload[..len.into()]);
+        }
+        bytes
+    }
+}
+
+impl Frame {
+    /// A frame with a valid encoding of a value.
+    pub fn new(from: Peer, kind: u8, value: &impl Serialize) -> Self {
+        Self { from, kind, payload: codec::encode(value) }
+    }
+
+    /// Decodes the payload as a node does. Nodes forward and store what they accept, so it must survive being encoded again.
+    pub fn decode<T: Debug + DeserializeOwned + PartialEq + Serialize>(&self, bytes_max: usize) -> Option<T> {
+        let value: T = codec::decode(&self.payload, bytes_max).ok()?;
+        let decoded_again: T =
+            codec::decode(&codec::encode(&value), usize::MAX).expect("an accepted value decodes again");
+        assert_eq!(value, decoded_again);
+        Some(value)
+    }
+}
+
+/// Adds inputs to the corpus of a target. They are made at each start, so that they follow changes of the protocol.
+pub fn write_seeds(target: &str, seeds: &[Input]) {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
+    fs::create_dir_all(&corpus).expect("the corpus is writable");
+    for bytes in seeds.iter().map(Input::to_bytes) {
+        fs::write(corpus.join(Hash::of(&bytes).to_hex()), bytes).expect("the corpus is writable");
+    }
+}

@@ -1,0 +1,229 @@
+//! A closed swarm of real cores whose messages arrive at once. It provides the states that are attacked, and valid messages as seeds.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use ed25519_dalek::SigningKey;
+use swarm_protocol::admission::{Code, Invitation, Role, Secret};
+use swarm_protocol::{
+    Batch, Config, Effects, Event, Node, NodeId, NodeName, NodeRecord, Notice, PROTOCOL, Table, Time, Write,
+};
+
+/// The wall clock of all nodes.
+pub const NOW_UNIX_MS: u64 = 1_800_000_000_000;
+/// The secret of an invitation for volunteers that is still valid.
+pub const INVITATION_SECRET: Secret = Secret::from_random(0x5ec2e7);
+/// Memory for jobs, as on a small machine.
+const JOBS_BYTES_MAX: usize = 16 << 20;
+
+/// Deriving a public key takes longer than most inputs.
+static KEYS: LazyLock<[SigningKey; Peer::ALL.len()]> =
+    LazyLock::new(|| Peer::ALL.map(|peer| SigningKey::from_bytes(&[peer as u8 + 1; 32])));
+
+/// The machines of the scenario.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Peer {
+    /// The first machine of the swarm, which is attacked.
+    Target,
+    /// Another trusted machine.
+    Trusted,
+    /// A volunteer.
+    Volunteer,
+    /// Was trusted, and has been removed.
+    Removed,
+    /// Was never a member.
+    Stranger,
+}
+
+impl Peer {
+    /// All of them.
+    pub const ALL: [Self; 5] = [Self::Target, Self::Trusted, Self::Volunteer, Self::Removed, Self::Stranger];
+
+    /// The peer that a byte of an input stands for. Never the target: no other machine has its key.
+    pub fn from_byte(byte: u8) -> Self {
+        let others = &Self::ALL[1..];
+        others[usize::from(byte.wrapping_sub(1)) % others.len()]
+    }
+
+    /// The peer with this id.
+    pub fn from_id(id: NodeId) -> Option<Self> {
+        Self::ALL.into_iter().find(|peer| peer.id() == id)
+    }
+
+    /// Its key.
+    pub fn key(self) -> &'static SigningKey {
+        &KEYS[self as usize]
+    }
+
+    /// Its id.
+    pub fn id(self) -> NodeId {
+        NodeId::from_bytes(self.key().verifying_key().to_bytes())
+    }
+}
+
+/// A core with its disk.
+pub struct Core {
+    /// The core.
+    pub node: Node,
+    peer: Peer,
+    disk: BTreeMap<(Table, Vec<u8>), Vec<u8>>,
+}
+
+impl Core {
+    /// Starts a core on a copy of this one's disk. Whatever peers have sent, the records must be readable.
+    pub fn restarted(&self) -> Self {
+        Self::start(self.peer, None, self.disk.clone())
+    }
+
+    /// Handles an event, and writes the records of its effects.
+    pub fn handle(&mut self, now: Time, event: Event) -> Effects {
+        let effects = self.node.handle(now, event);
+        self.persist(&effects);
+        effects
+    }
+
+    fn start(peer: Peer, code: Option<Code>, disk: BTreeMap<(Table, Vec<u8>), Vec<u8>>) -> Self {
+        let record = NodeRecord {
+            node: peer.id(),
+            incarnation: 0,
+            sequence: 0,
+            name: NodeName::from_id(peer.id()),
+            addresses: vec!["/ip4/192.0.2.7/tcp/7919".into()],
+            slots: 2,
+            slots_free: 2,
+            memory_bytes: 1 << 30,
+            labels: BTreeMap::from([("zone".into(), "a".into())]),
+            arch: "x86_64".into(),
+            version: "0.1.0".into(),
+            speaks: PROTOCOL,
+            draining: false,
+            is_apart: false,
+        };
+        let config = Config {
+            record,
+            key: peer.key().clone(),
+            seed: peer as u64,
+            joins: peer != Peer::Target,
+            open: false,
+            code,
+            facts_bytes_max: usize::MAX,
+            jobs_bytes_max: JOBS_BYTES_MAX,
+            bug: None,
+        };
+        let records = disk.iter().map(|((table, key), value)| (*table, key.clone(), value.clone()));
+        let (node, effects) = Node::start(config, Time::ZERO, records).expect("a node can read its own records");
+        let mut core = Self { node, peer, disk };
+        core.persist(&effects);
+        core
+    }
+
+    fn persist(&mut self, effects: &Effects) {
+        for Write { table, key, value } in effects.note.iter().chain(&effects.persist).cloned() {
+            match value {
+                Some(value) => self.disk.insert((table, key), value),
+                None => self.disk.remove(&(table, key)),
+            };
+        }
+    }
+}
+
+/// The cores of the members, and all that happened to them.
+pub struct Swarm {
+    /// The members.
+    pub cores: BTreeMap<Peer, Core>,
+    /// Every event since the last restart, with its receiver and its time.
+    pub history: Vec<(Peer, Time, Event)>,
+    /// The tasks that were started, and have not been ended.
+    pub batches: Vec<(Peer, Batch)>,
+    now: Time,
+}
+
+impl Swarm {
+    /// A swarm in which each [`Peer`] has its role, and [`INVITATION_SECRET`] is valid.
+    pub fn closed() -> Self {
+        let cores = BTreeMap::from([(Peer::Target, Core::start(Peer::Target, None, BTreeMap::new()))]);
+        let mut swarm = Self { cores, history: Vec::new(), batches: Vec::new(), now: Time::ZERO };
+        swarm.join(Peer::Trusted, Role::Trusted);
+        swarm.join(Peer::Volunteer, Role::Volunteer);
+        swarm.join(Peer::Removed, Role::Trusted);
+        swarm.tell(Peer::Target, Event::Remove { token: 0, node: Peer::Removed.id(), with_invited: false });
+        swarm.pass(Duration::from_secs(1));
+        swarm.invite(INVITATION_SECRET, Role::Volunteer);
+        swarm
+    }
+
+    /// Starts the members again and links them, so that the history leads from their disks to any later state.
+    pub fn restarted(&self) -> Self {
+        let members = [Peer::Target, Peer::Trusted, Peer::Volunteer];
+        let cores = members.map(|peer| (peer, self.cores[&peer].restarted())).into();
+        let mut swarm = Self { cores, history: Vec::new(), batches: Vec::new(), now: Time::ZERO };
+        for (at, peer) in members.into_iter().enumerate() {
+            members[..at].iter().for_each(|other| swarm.link(peer, *other));
+        }
+        swarm
+    }
+
+    /// Gives an event to a member, and delivers all that follows from it.
+    pub fn tell(&mut self, peer: Peer, event: Event) {
+        self.deliver([(peer, event)].into());
+    }
+
+    /// Lets time pass.
+    pub fn pass(&mut self, time: Duration) {
+        let until = self.now + time;
+        loop {
+            let deadlines = self.cores.iter().filter_map(|(peer, core)| Some((core.node.next_deadline()?.0, *peer)));
+            let Some((due, peer)) = deadlines.min().filter(|(due, _)| *due <= until) else { break };
+            self.now = self.now.max(due);
+            self.tell(peer, Event::Tick);
+        }
+        self.now = until;
+    }
+
+    fn deliver(&mut self, mut queue: VecDeque<(Peer, Event)>) {
+        while let Some((peer, event)) = queue.pop_front() {
+            let Some(core) = self.cores.get_mut(&peer) else { continue };
+            self.history.push((peer, self.now, event.clone()));
+            let effects = core.handle(self.now, event);
+            let from = peer.id();
+            for (to, message) in effects.ask.into_iter().chain(effects.send) {
+                queue.extend(Peer::from_id(to).map(|to| (to, Event::Received { from, message })));
+            }
+            for gossip in effects.gossip {
+                let others = self.cores.keys().filter(|other| **other != peer);
+                queue.extend(others.map(|other| (*other, Event::Gossip { from, gossip: gossip.clone() })));
+            }
+            queue.extend(
+                effects.fetch.iter().map(|fetch| (peer, Event::Fetched { fetch: fetch.number, complete: true })),
+            );
+            self.batches.extend(effects.start.into_iter().map(|batch| (peer, batch)));
+        }
+    }
+
+    fn link(&mut self, one: Peer, other: Peer) {
+        self.deliver([(one, Event::LinkUp(other.id())), (other, Event::LinkUp(one.id()))].into());
+    }
+
+    fn invite(&mut self, secret: Secret, role: Role) {
+        let invitation = Invitation { secret: secret.hash(), role, uses_left: 1, ends_unix_ms: u64::MAX };
+        self.tell(Peer::Target, Event::Invite { token: 0, invitation, now_unix_ms: NOW_UNIX_MS });
+    }
+
+    fn join(&mut self, peer: Peer, role: Role) {
+        let secret = Secret::from_random(peer as u64);
+        self.invite(secret, role);
+        let newcomer = Core::start(peer, Some(Code::new(Peer::Target.id(), secret)), BTreeMap::new());
+        let greeting = newcomer.node.admission().greeting(Peer::Target.id());
+        let greeted = Event::Greeted { token: 0, peer: peer.id(), greeting, appeal: None, now_unix_ms: NOW_UNIX_MS };
+        let target = self.cores.get_mut(&Peer::Target).expect("it is the first member");
+        let pass = target.handle(self.now, greeted).notify.into_iter().find_map(|notice| match notice {
+            Notice::Greeted { result, .. } => result.ok()?.pass,
+            _ => None,
+        });
+        self.cores.insert(peer, newcomer);
+        self.tell(peer, Event::Joined(pass.expect("the invitation is valid")));
+        self.link(Peer::Target, peer);
+        self.pass(Duration::from_secs(6));
+    }
+}
