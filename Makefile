@@ -3,6 +3,7 @@
 # make test   everything that CI checks
 # make fix    formats
 # make fuzz   fuzzes the wire decoder and the handshake, each for FUZZ_SECONDS; needs cargo-fuzz
+# make deny   checks the dependencies for advisories, licences and duplicates; needs cargo-deny
 # make dist   the packages of a release for this kind of machine, in dist/; BIN=FILE packs an existing program
 
 CARGO ?= cargo
@@ -19,7 +20,7 @@ FUZZ_SECONDS ?= 600
 # Skipped without a browser, with a message.
 DASHBOARD = ! command -v node >/dev/null && echo "dashboard: skipped: there is no Node.js" || node node/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
 
-.PHONY: setup build demo test test-others ui fix fuzz dist
+.PHONY: setup build demo test test-others ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -57,6 +58,9 @@ fuzz:
 	    RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --sanitizer none --debug-assertions --codegen-units 16 $$target -- \
 	        -max_total_time=$(FUZZ_SECONDS) -max_len=16384 -len_control=0 -timeout=20 -print_final_stats=1; \
 	done
+
+deny:
+	$(CARGO) deny --locked check $(DENY_FLAGS)
 
 dist:
 	packaging/dist $(BIN)
