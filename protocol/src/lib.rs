@@ -34,7 +34,7 @@ pub use types::{
     InvalidNodeName, InvalidPath, InvalidProcessText, InvalidSecretName, InvalidSpec, Item, JOB_SPEC_BYTES_MAX, JobId,
     JobOptions, JobSource, JobSpec, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX, LeaseId,
     Limits, MORE, NETWORK_LABEL, NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX, NodeId, NodeName, NodeRecord, NotGrown,
-    OUTPUTS_MAX, Outcome, OutputFile, OutputPath, OutputSpec, PRIORITIES, PROTOCOL, ParseIdError,
+    OUTPUTS_MAX, Outcome, OutputFile, OutputPath, OutputSpec, PRIORITIES, PROTOCOL, ParseIdError, Producer,
     RELATIVE_PATH_BYTES_MAX, RESOURCE_LABEL, Range, RelativePath, Resources, Retry, RetryOn, SECRET_LABEL, SECRETS_MAX,
     SHARD_TASKS, SOURCE_TEXT_BYTES_MAX, STAGE_TASKS_MAX, STAGES_MAX, SameNeed, SecretName, ShardId, SharedRecord,
     SignedJob, StageOptions, StageSpec, Stdin, Strategy, Table, Test, Time, Took, TopClaim, TreeFile, Unmet,

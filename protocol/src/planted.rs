@@ -65,6 +65,10 @@ named! {
     IgnoresRemovals = "ignores-removals",
     /// Whatever a volunteer sends is believed.
     BelievesVolunteers = "believes-volunteers",
+    /// Volunteers are granted tasks of jobs that do not allow them.
+    IgnoresOptIn = "ignores-opt-in",
+    /// A volunteer is granted any pending task that it claims to run already.
+    ResumesAnyTask = "resumes-any-task",
     /// Volunteers are custodians.
     TrustsEveryRole = "trusts-every-role",
     /// Nodes take part in jobs that need a later version than theirs.

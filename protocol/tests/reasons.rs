@@ -160,6 +160,7 @@ impl Story {
     fn reasons(&self) -> Vec<Reason> {
         let asked = to_ask(JOB, &self.spec, &self.status, self.target, &self.jobs);
         reasons(&Evidence {
+            volunteers: &[],
             id: JOB,
             spec: &self.spec,
             status: &self.status,

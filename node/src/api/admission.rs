@@ -55,8 +55,7 @@ async fn remove(
     if !admission.roster().is_closed() {
         return Err(open("a machine that is removed would come back with a new key"));
     }
-    let (node, name) =
-        the_one(&wanted, &machines(handle)).or_else(|why| the_one(&wanted, &gone(handle)).map_err(|_| why))?;
+    let (node, name) = present_or_removed(handle, &wanted)?;
     if node == handle.node() {
         let message = format!("{name} is the machine that received this request; remove it from another one");
         return Err(Failure::new(Code::Usage, message).hint("swarm drain   # lets it leave in order"));
@@ -102,6 +101,11 @@ fn open(consequence: &str) -> Failure {
 
 pub(super) fn listed(roster: &Roster) -> impl Iterator<Item = (NodeId, &Standing)> {
     roster.nodes().filter(|(_, standing)| standing.role.is_some())
+}
+
+/// The id and name of the machine that a user means: one of the swarm, or else one that was removed.
+pub(super) fn present_or_removed(handle: &Handle, wanted: &str) -> Answer<(NodeId, String)> {
+    the_one(wanted, &machines(handle)).or_else(|why| the_one(wanted, &gone(handle)).map_err(|_| why))
 }
 
 /// The machines of the swarm, including those that were not seen for a long time.

@@ -17,6 +17,7 @@ use swarm_protocol::{
     JOB_SPEC_BYTES_MAX, JobId, JobSource, JobSpec, JobStatus, JobSummary, MemberState, Range, Refusal, codec,
 };
 
+use super::admission::present_or_removed;
 use super::caller::Caller;
 use super::failures::failure;
 use super::ids::{LAST, NO_JOB, is_id_of, resolve};
@@ -161,6 +162,8 @@ struct RetryQuery {
     failed: bool,
     /// Like `failed`, and also all tasks of this stage.
     task: Option<String>,
+    /// Like `failed`, and also the tasks whose results this node produced: its name, or its id. It may have been removed.
+    produced_by: Option<String>,
 }
 
 /// A body is the new spec, whose blobs are on this node already.
@@ -181,10 +184,14 @@ async fn retry(
     }
     let (old_job, old, _) = find(&api.handle, &id).await?;
     let old_id = short_id(&old.name, old_job);
-    let what = match query.task {
-        Some(task) => Again::Stage(task),
-        None if query.failed => Again::Rest,
-        None => Again::All,
+    let what = match (query.task, query.produced_by) {
+        (Some(_), Some(_)) => {
+            return Err(Failure::new(Code::Usage, "name either a task or a node to run again, not both"));
+        }
+        (Some(task), None) => Again::Stage(task),
+        (None, Some(node)) => Again::ProducedBy(present_or_removed(&api.handle, &node)?.0),
+        (None, None) if query.failed => Again::Rest,
+        (None, None) => Again::All,
     };
     let (job, spec) = api.handle.retry(old_job, spec, &what).await.map_err(|error| retry_failure(error, &old_id))?;
     let skipped = spec.stages.iter().flat_map(|stage| &stage.options.skip).map(|range| u64::from(range.count));
@@ -198,6 +205,7 @@ fn retry_failure(error: RetryError, id: &str) -> Failure {
     match error {
         RetryError::Command(error) => failure(error),
         RetryError::NoStage(_) => Failure::new(Code::NotFound, text).hint(format!("swarm show {id}")),
+        RetryError::NoProducers => Failure::new(Code::Usage, text).hint(format!("swarm retry {id}")),
         RetryError::StillRuns => Failure::new(Code::Usage, text).hint(format!("swarm wait {id}")),
         RetryError::NothingFailed => Failure::new(Code::Usage, text)
             .hint(format!("swarm retry {id}   # runs all of it; only one task: swarm retry {id}/TASK")),

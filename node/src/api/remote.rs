@@ -107,6 +107,7 @@ impl Remote {
             Again::All => String::new(),
             Again::Rest => "?failed=true".into(),
             Again::Stage(name) => format!("?task={}", segment(name)),
+            Again::ProducedBy(node) => format!("?produced_by={}", node.to_hex()),
         };
         let path = format!("/v1/jobs/{}/retry{what}", segment(id));
         self.document(Method::POST, &path, CBOR, spec.map(codec::encode).unwrap_or_default()).await

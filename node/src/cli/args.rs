@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
-use swarm_protocol::{Hash, NodeName, SecretName};
+use swarm_protocol::{Hash, NodeId, NodeName, SecretName};
 
 use super::complete::complete_jobs;
 use super::output::Format;
@@ -311,6 +311,10 @@ pub(super) struct Retry {
     /// Run only tasks that did not succeed or whose item differs in FILE, and tasks that need them; the others keep their results
     #[arg(long)]
     pub(super) failed: bool,
+    /// Like --failed, and also run the tasks whose results this node produced, for a job that allows volunteers; NODE is its id, as
+    /// `swarm show JOB --tasks -o json` prints it
+    #[arg(long, value_name = "NODE", value_parser = |text: &str| NodeId::from_hex(text))]
+    pub(super) produced_by: Option<NodeId>,
     /// Wait until it is finished; exits with 3 when it failed
     #[arg(long)]
     pub(super) wait: bool,
@@ -559,6 +563,9 @@ pub(super) struct Run {
     /// (repeatable)
     #[arg(long = "secret", value_name = "NAME")]
     pub(super) secrets: Vec<SecretName>,
+    /// Let volunteers run tasks, too; they can read the inputs and falsify results
+    #[arg(long, conflicts_with = "local")]
+    pub(super) volunteers: bool,
     /// Run the program once on each machine
     #[arg(long, conflicts_with = "local")]
     pub(super) on_all: bool,

@@ -77,7 +77,7 @@ fn item(stage: &StageItem, run: &TaskRun, task: u32) -> TaskItem {
     let ending = [Some(ending), run.cut.as_deref()].into_iter().flatten().collect::<Vec<_>>().join("; ");
     let task = task_name(stage, task);
     let took = run.took.as_ref();
-    let node = took.map(|took| &took.node).or(run.failed_on.as_ref()).cloned();
+    let node = run.producer.as_ref().or(took.map(|took| &took.node)).or(run.failed_on.as_ref()).cloned();
     let (run_ms, memory_bytes) = (took.map(|took| took.run_ms), took.map(|took| took.memory_bytes));
     TaskItem { task, ending, attempts: run.attempts, node, run_ms, memory_bytes }
 }

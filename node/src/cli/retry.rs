@@ -13,13 +13,20 @@ use crate::handle::retry::Again;
 pub(super) async fn retry(client: &Remote, global: &Global, args: &args::Retry) -> Result<(), Failure> {
     let target = Target::parse(&args.id)?;
     let what = match target.whole_stage() {
+        Some(_) if args.produced_by.is_some() => {
+            let failure = Failure::new(Code::Usage, "--produced-by is for a whole job, not for one of its tasks");
+            return Err(failure.hint(format!("swarm retry {} --produced-by NODE", target.job)));
+        }
         Some(stage) => Again::Stage(stage.into()),
         None if !target.is_whole() => {
             let message = format!("`{}` is one task of an array, and cannot run again alone", args.id);
             return Err(Failure::new(Code::Usage, message).hint(format!("swarm retry {} --failed", target.job)));
         }
-        None if args.failed => Again::Rest,
-        None => Again::All,
+        None => match args.produced_by {
+            Some(node) => Again::ProducedBy(node),
+            None if args.failed => Again::Rest,
+            None => Again::All,
+        },
     };
     let plan = match &args.file {
         Some(file) => Some(load(file, None, args.set.clone(), Names::of(global, false)?)?),

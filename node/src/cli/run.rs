@@ -168,7 +168,9 @@ fn job_file(args: &args::Run) -> Result<String, Failure> {
         Some(_) => format!("script = {}", quoted(&args.module)),
         None => format!("wasm = {}", quoted(&module(&args.module))),
     };
-    let mut lines = vec![format!("name = {}", quoted(&name(&args.module))), format!("[task.{TASK}]"), module];
+    let mut lines = vec![format!("name = {}", quoted(&name(&args.module)))];
+    lines.extend(args.volunteers.then(|| "volunteers = true".to_owned()));
+    lines.extend([format!("[task.{TASK}]"), module]);
     lines.push(format!("args = {}", list(&args.args)));
     lines.extend(args.stdin.as_deref().map(|file| format!("stdin = {{ file = {} }}", path(file))));
     lines.extend(args.range.as_ref().map(|range| format!("array = {}", quoted(range))));

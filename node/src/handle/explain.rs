@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use swarm_protocol::admission::Role;
 use swarm_protocol::reasons::{Cause, Evidence, Reason, Target, last_line, not_asked, reasons, to_ask};
 use swarm_protocol::wait_reports::{JobReport, ShardReport};
 use swarm_protocol::{Answer, Content, Hash, JobId, JobSpec, JobStatus, Query, Range, ShardId};
@@ -44,6 +45,9 @@ impl Handle {
         let shards = join_all(asked.iter().map(|(shard, tasks)| self.shard_reports(*shard, *tasks))).await;
         let shards: Vec<ShardReport> = shards.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
         let members = self.members();
+        let admission = self.admission();
+        let nodes = members.iter().map(|member| member.record.node);
+        let volunteers: Vec<_> = nodes.filter(|node| admission.role(*node) == Some(Role::Volunteer)).collect();
         let (spec_now, status_now) = (&spec, &status);
         let evidence = Evidence {
             id,
@@ -54,6 +58,7 @@ impl Handle {
             asked: &asked,
             shards: &shards,
             members: &members,
+            volunteers: &volunteers,
         };
         let mut reasons = reasons(&evidence);
         join_all(reasons.iter_mut().map(|reason| self.find_words(reason))).await;

@@ -26,6 +26,8 @@ pub enum Again {
     Rest,
     /// These, all tasks of this stage, and those that need them.
     Stage(String),
+    /// Like [`Self::Rest`], and also the tasks whose results this node produced.
+    ProducedBy(NodeId),
 }
 
 /// The results that a stage can keep.
@@ -45,6 +47,9 @@ pub enum RetryError {
     /// There are no such tasks.
     #[error("the job has no task `{0}`")]
     NoStage(String),
+    /// The producers of its results are not recorded.
+    #[error("the job does not allow volunteers, so the nodes that produced its results are not recorded")]
+    NoProducers,
     /// It is not over.
     #[error("the job still runs")]
     StillRuns,
@@ -75,8 +80,8 @@ impl Handle {
                 return Err(RetryError::NoStage(stage.clone()));
             }
             Again::All => Ok(()),
-            Again::Rest => self.take_over(job, &old, &status, &mut new, None).await,
-            Again::Stage(stage) => self.take_over(job, &old, &status, &mut new, Some(stage)).await,
+            Again::ProducedBy(_) if !old.options.volunteers => return Err(RetryError::NoProducers),
+            partly => self.take_over(job, &old, &status, &mut new, partly).await,
         };
         match taken_over {
             // A job that is retried each night for new items succeeds in a night without any.
@@ -92,11 +97,15 @@ impl Handle {
         old: &JobSpec,
         status: &JobStatus,
         new: &mut JobSpec,
-        but: Option<&String>,
+        what: &Again,
     ) -> Result<(), RetryError> {
         let mut done = BTreeMap::new();
-        for (position, stage) in (0..).zip(&new.stages).filter(|(_, stage)| Some(&stage.name) != but) {
+        let runs_again = |stage: &StageSpec| matches!(what, Again::Stage(name) if *name == stage.name);
+        for (position, stage) in (0..).zip(&new.stages).filter(|(_, stage)| !runs_again(stage)) {
             let mut usable = self.usable(job, old, status, stage).await?;
+            if let Again::ProducedBy(node) = what {
+                usable.results.retain(|run| producer_of(run) != Some(*node));
+            }
             if new.stages != old.stages {
                 usable.results.retain(|run| !is_cut(run)); // another task may read it now
             }
@@ -190,6 +199,12 @@ impl Handle {
 /// Whether two stages declare the same outputs.
 fn leave_the_same(old: &StageSpec, new: &StageSpec) -> bool {
     old.outputs.iter().map(|output| &output.path).eq(new.outputs.iter().map(|output| &output.path))
+}
+
+/// The node that produced the result of tasks that succeeded, if that is recorded.
+fn producer_of(run: &Span) -> Option<NodeId> {
+    let Some(End::Done(results)) = &run.state.end else { return None };
+    results.outcome().producer.as_ref().map(|producer| producer.node)
 }
 
 /// Whether the output of a task was cut.

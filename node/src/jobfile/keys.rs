@@ -209,6 +209,8 @@ pub(super) static JOB: LazyLock<Keys<Job>> = LazyLock::new(|| {
         max_failures: failures() => it.failures,
         /// The most tasks that run at once in the whole swarm.
         max_parallel: integer(1..=u32::MAX.into()).then(Some) => it.options.parallel_max,
+        /// Whether volunteers may run its tasks. They can then read the job, its inputs and its results, and falsify results.
+        volunteers: boolean() => it.options.volunteers,
         /// How long results and logs are kept after the end; default 30 days, or a day where memory for jobs is short.
         keep: duration(KEEP) => it.options.keep_ms,
         /// Values chosen when submitting: `swarm submit job.toml --set size=8192`.

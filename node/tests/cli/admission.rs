@@ -23,23 +23,23 @@ use crate::support::{DEADLINE, Dir, Node, eventually};
 /// On loopback, so that it does not meet another swarm of this machine.
 const START: [&str; 5] = ["start", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "1"];
 
-fn start(dir: &Dir, words: &[&str]) -> Node {
+pub(crate) fn start(dir: &Dir, words: &[&str]) -> Node {
     Node::greeted(dir.swarm(&[&START[..], words].concat()), dir)
 }
 
 /// The first line with this beginning.
-fn line_of(said: &mpsc::Receiver<String>, begins: &str) -> String {
+pub(crate) fn line_of(said: &mpsc::Receiver<String>, begins: &str) -> String {
     let mut lines = std::iter::from_fn(|| said.recv_timeout(DEADLINE).ok());
     lines.find(|line| line.starts_with(begins)).expect("it says what to type")
 }
 
-fn invite(dir: &Dir, words: &[&str]) -> String {
+pub(crate) fn invite(dir: &Dir, words: &[&str]) -> String {
     let invited = dir.swarm(&[&["invite", "-o", "id"], words].concat()).finish();
     assert_eq!(invited.code, 0, "{invited:?}");
     invited.stdout.trim().to_owned()
 }
 
-fn alive(dir: &Dir) -> Value {
+pub(crate) fn alive(dir: &Dir) -> Value {
     dir.swarm(&["status", "-o", "json"]).finish().json()["alive"].clone()
 }
 

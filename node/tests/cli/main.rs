@@ -22,3 +22,4 @@ mod secrets;
 mod starts;
 mod support;
 mod untrusted_text;
+mod volunteers;

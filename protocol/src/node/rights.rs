@@ -2,6 +2,7 @@
 //!
 //! Always true:
 //! - a volunteer changes only tasks that it was granted, whatever it sends;
+//! - a volunteer reads only jobs that allow volunteers;
 //! - a volunteer stores nothing for the swarm, whichever node asks it to;
 //! - an unknown node has no rights.
 //!
@@ -9,7 +10,7 @@
 
 use super::Node;
 use crate::admission::Role;
-use crate::{Answer, Event, Gossip, Message, NodeId, Notice, PlantedBug, Refusal};
+use crate::{Answer, Event, Gossip, Message, NodeId, Notice, PlantedBug, Query, Refusal};
 
 impl Node {
     /// Whether the sender may send this message, and this node may act on it.
@@ -40,6 +41,10 @@ impl Node {
             // The arbiter checks that the sender holds the lease.
             Message::Report { .. } | Message::Release { .. } | Message::Resume { .. } => true,
             Message::JobPull(job) => self.shards.workers().any(|it| it == (*job, from)),
+            // A task may take the outputs of an earlier stage as its inputs.
+            Message::Query { query: Query::Shard { shard, .. }, .. } => {
+                self.jobs.get(shard.job).is_some_and(|job| job.spec.options.volunteers)
+            }
             Message::Roster(_) => false,
             _ => self.cx.has_bug(PlantedBug::BelievesVolunteers),
         }

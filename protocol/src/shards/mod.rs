@@ -69,6 +69,11 @@ impl Shard {
         &self.spec.stages[usize::from(self.id.stage)] // looked up when the shard was made
     }
 
+    /// Whether volunteers may run its tasks.
+    pub(crate) fn allows_volunteers(&self) -> bool {
+        self.spec.allows_volunteers(self.stage())
+    }
+
     /// Ended tasks.
     pub(crate) const fn counts(&self) -> Counts {
         self.facts.counts()

@@ -190,9 +190,14 @@ impl Context {
         alive.map(|member| &*member.record).chain([&self.membership.me])
     }
 
-    /// The records of the nodes that may be given tasks.
-    pub(crate) fn workers(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.living_records().filter(|it| !it.draining)
+    /// Whether the signed roster lets a node run tasks that do, or do not, allow volunteers.
+    pub(crate) fn is_eligible(&self, node: NodeId, allows_volunteers: bool) -> bool {
+        allows_volunteers || self.is_trusted(node) || self.has_bug(PlantedBug::IgnoresOptIn)
+    }
+
+    /// The records of the nodes that may be granted tasks that do, or do not, allow volunteers.
+    pub(crate) fn workers(&self, allows_volunteers: bool) -> impl Iterator<Item = &NodeRecord> {
+        self.living_records().filter(move |it| !it.draining && self.is_eligible(it.node, allows_volunteers))
     }
 
     /// The custodians of a shard as this node sees them, the first arbiter first.

@@ -59,10 +59,11 @@ impl Context {
         version <= self.membership.me.speaks || self.has_bug(PlantedBug::IgnoresVersions)
     }
 
-    /// Refuses a job that some living member would get wrong.
+    /// Refuses a job that some living trusted node would get wrong. An outdated volunteer is kept out instead: it could otherwise block
+    /// every submission.
     pub(crate) fn check_speakers(&self, version: u16) -> Result<(), Refusal> {
         let is_old = |it: &&NodeRecord| it.speaks < version && !self.has_bug(PlantedBug::IgnoresVersions);
-        let Some(old) = self.living_records().find(is_old) else { return Ok(()) };
+        let Some(old) = self.living_records().filter(|it| self.is_trusted(it.node)).find(is_old) else { return Ok(()) };
         Err(Refusal::Outdated { name: old.name.to_string(), version: old.version.clone() })
     }
 

@@ -11,7 +11,7 @@ use core::fmt;
 use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeRecord, RESOURCE_LABEL, StageSpec};
+use crate::{JobSpec, NodeRecord, RESOURCE_LABEL, StageSpec};
 
 /// Conditions of one stage: each is evaluated for every grant.
 pub const CONDITIONS_MAX: usize = 64;
@@ -253,11 +253,16 @@ pub(crate) struct Needs {
     /// In order of preference.
     pub(crate) resources: Vec<Resources>,
     pub(crate) place: Where,
+    pub(crate) allows_volunteers: bool,
 }
 
 impl Needs {
-    pub(crate) fn of(stage: &StageSpec) -> Self {
-        Self { resources: stage.resources().collect(), place: stage.options.place.clone() }
+    pub(crate) fn of(spec: &JobSpec, stage: &StageSpec) -> Self {
+        Self {
+            resources: stage.resources().collect(),
+            place: stage.options.place.clone(),
+            allows_volunteers: spec.allows_volunteers(stage),
+        }
     }
 
     /// Whether this node can run such tasks at all.

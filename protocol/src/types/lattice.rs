@@ -152,7 +152,8 @@ impl Results {
 
     /// Whether runs differed that must not: those of a module.
     pub fn is_disputed(&self) -> bool {
-        self.0.len() > 1 && self.outcome().attempt.is_none()
+        let recorded = self.outcome();
+        recorded.attempt.is_none() && self.0[1..].iter().any(|(other, _)| !other.has_same_result(recorded))
     }
 
     /// Notes that `node` holds the blobs of all these outcomes.

@@ -46,7 +46,7 @@ pub use self::options::{
     ApiClient, BadLabel, JobOptions, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX,
     PRIORITIES, SameNeed, StageOptions, check_label,
 };
-pub use self::outcome::{Content, Ending, INLINE_BYTES_MAX, Outcome, OutputFile, Took};
+pub use self::outcome::{Content, Ending, INLINE_BYTES_MAX, Outcome, OutputFile, Producer, Took};
 pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputPath, OutputSpec, check_output, check_outputs};
 pub use self::process_text::{Argument, EnvName, EnvValue, InvalidProcessText};
 pub use self::record::{BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NodeRecord, SharedRecord};

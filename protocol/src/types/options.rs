@@ -40,6 +40,9 @@ pub struct JobOptions {
     /// A blob with the CBOR encoding of a list of stages and segments: the results of skipped tasks, from the job that this one
     /// repeats.
     pub earlier: Option<Hash>,
+    /// Whether volunteers may run its tasks, and so read its spec, inputs and results.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub volunteers: bool,
     /// Its origin, if it grew from another job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grown: Option<Grown>,
@@ -67,6 +70,7 @@ impl Default for JobOptions {
             keep_ms: KEEP_MS_DEFAULT,
             params: BTreeMap::new(),
             earlier: None,
+            volunteers: false,
             grown: None,
             client: None,
         }

@@ -158,8 +158,17 @@ pub struct Took {
     pub memory_bytes: u64,
 }
 
-/// How an attempt ended, and its output. Two attempts of a module have equal outcomes, so for these it contains nothing that
-/// differs between them (node, duration, fuel).
+/// The node that reported an outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Producer {
+    /// Its id.
+    pub node: NodeId,
+    /// Whether it was a volunteer at that time.
+    pub is_volunteer: bool,
+}
+
+/// How an attempt ended, and its output. Two attempts of a module have the [same result](Self::has_same_result), so for these it
+/// contains no duration or fuel.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Outcome {
     /// Of a command that succeeded, the attempt: two attempts may differ, and the latest counts. Set by the arbiter. First here,
@@ -180,6 +189,10 @@ pub struct Outcome {
     /// What a command used. Boxed, since a node may keep millions of outcomes of modules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took: Option<Box<Took>>,
+    /// Which node reported it, if its job allows volunteers. Set by the arbiter. Last here, so that it does not decide which of two
+    /// different results counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub producer: Option<Box<Producer>>,
 }
 
 impl Outcome {
@@ -193,7 +206,13 @@ impl Outcome {
             outputs: Vec::new(),
             cut: [false; 2],
             took: None,
+            producer: None,
         }
+    }
+
+    /// Whether the two are equal, apart from the nodes that produced them.
+    pub fn has_same_result(&self, other: &Self) -> bool {
+        *self == Self { producer: self.producer.clone(), ..other.clone() }
     }
 
     /// Estimated encoded size, in bytes: messages are cut by this.
@@ -208,7 +227,8 @@ impl Outcome {
         };
         let outputs: usize = self.outputs.iter().map(|file| file.path.len() + 80).sum();
         let took = if self.took.is_some() { 64 } else { 0 };
-        64 + reason + inline(&self.stdout) + inline(&self.stderr) + outputs + took
+        let producer = if self.producer.is_some() { 64 } else { 0 };
+        64 + reason + inline(&self.stdout) + inline(&self.stderr) + outputs + took + producer
     }
 
     /// Every blob that it names.

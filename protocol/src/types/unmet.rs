@@ -20,6 +20,8 @@ const VALUES_NAMED_MAX: usize = 4;
 pub enum Unmet {
     /// There is no node.
     Nodes,
+    /// Only these volunteers could run it, and the job does not allow volunteers.
+    OptIn { volunteers: Vec<String> },
     /// No node offers this command.
     Command { command: String, nodes: Vec<String> },
     /// No node lets commands into its network.
@@ -68,6 +70,13 @@ pub struct ValueCount {
 }
 
 impl StageSpec {
+    /// Why none of the `eligible` nodes can run its tasks. `excluded` are the volunteers that may not run them.
+    pub fn unmet_without(&self, eligible: &[&NodeRecord], excluded: &[&NodeRecord]) -> Unmet {
+        let suitable = excluded.iter().filter(|node| self.fits(node));
+        let volunteers: Vec<_> = suitable.map(|node| node.name_among(eligible.iter().copied())).collect();
+        if volunteers.is_empty() { self.unmet(eligible) } else { Unmet::OptIn { volunteers } }
+    }
+
     /// Why none of these nodes can run its tasks. Only to be called when that is so.
     pub fn unmet(&self, nodes: &[&NodeRecord]) -> Unmet {
         let mut all = self.lacking(nodes);
@@ -147,6 +156,11 @@ impl fmt::Display for Unmet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nodes => f.write_str("no node is alive"),
+            Self::OptIn { volunteers } => write!(
+                f,
+                "only volunteers could run it ({}), and the job does not allow them (`volunteers = true`, or --volunteers)",
+                first_names(volunteers)
+            ),
             Self::Command { command, nodes } => {
                 write!(
                     f,
@@ -202,10 +216,15 @@ impl ValueCount {
 /// `anna, ben lack`.
 fn who_lacks(nodes: &[String]) -> String {
     let lack = if nodes.len() == 1 { "lacks" } else { "lack" };
+    format!("{} {lack}", first_names(nodes))
+}
+
+/// `anna, ben, carl, dora and 2 others`.
+fn first_names(nodes: &[String]) -> String {
     let named = nodes.iter().take(VALUES_NAMED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     let others = nodes.len().saturating_sub(VALUES_NAMED_MAX);
     let others = if others > 0 { format!(" and {others} others") } else { String::new() };
-    format!("{named}{others} {lack}")
+    format!("{named}{others}")
 }
 
 /// `1 node`, `2 nodes`.

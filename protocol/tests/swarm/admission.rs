@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::few::{Few, finish, id, is_over, key, run, spec, status, stored, submit};
+use crate::few::{Few, finish, id, is_over, key, run, spec, status, stored, submit, submit_as};
 use swarm_protocol::admission::{Greeting, Invitation, Role, Roster, Secret, Shown};
 use swarm_protocol::lattice::{End, Results, Span, TaskState};
 use swarm_protocol::message::Wants;
@@ -169,7 +169,7 @@ pub(crate) fn answer<T>(few: &Few, number: u8, pick: fn(&Notice) -> Option<T>) -
 fn a_volunteer_runs_tasks_and_keeps_nothing() {
     let mut few = closed(3);
     invite(&mut few, 3, Role::Volunteer);
-    let job = submit(&mut few, 0);
+    let job = submit_as(&mut few, 0, |spec| spec.options.volunteers = true);
     few.pass(Duration::from_millis(200));
     let batches = few.cores[&id(3)].batches.len();
     finish(&mut few, 0, job);

@@ -3,18 +3,188 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::admission::{closed, invite};
-use crate::few::{Few, id, key, spec, status, stored, submit, submit_as};
+use crate::admission::{answer, closed, invite};
+use crate::few::{Few, end_all, finish, id, key, results, spec, status, stored, submit, submit_as};
 use swarm_protocol::admission::Role;
-use swarm_protocol::lattice::Counts;
-use swarm_protocol::{Ending, Epoch, Event, JobId, LeaseId, Message, Outcome, ShardId, SignedJob, Table};
+use swarm_protocol::lattice::{Counts, End};
+use swarm_protocol::{
+    Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, JobId, JobSpec, JobState, LeaseId,
+    Message, NodeId, Notice, Outcome, PROTOCOL, Producer, Query, Range, ShardId, SignedJob, Table, Test,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Trusted nodes from 0 on, and node 3 as a volunteer.
+fn with_volunteer(trusted: u8) -> Few {
+    let mut few = closed(trusted);
+    invite(&mut few, 3, Role::Volunteer);
+    few
+}
+
+fn opt_in(spec: &mut JobSpec) {
+    spec.options.volunteers = true;
+}
+
+/// The volunteer claims to run the first 64 tasks of a stage already.
+fn claim_to_run(few: &mut Few, job: JobId, stage: u16) {
+    let lease = LeaseId { shard: ShardId { job, stage, number: 0 }, epoch: Epoch::default(), number: 1 };
+    let message = Message::Resume { lease, tasks: vec![Range { first: 0, count: 64 }] };
+    few.tell(id(0), Event::Received { from: id(3), message });
+}
+
+/// The tasks of a stage that were last granted to a node.
+fn granted(few: &Few, number: u8, job: JobId, stage: u16) -> Vec<Range> {
+    let grant = few.cores[&id(number)].granted.get(&ShardId { job, stage, number: 0 });
+    grant.map(|(_, tasks)| tasks.clone()).unwrap_or_default()
+}
+
+fn printing(text: &str) -> Outcome {
+    Outcome { stdout: Content::Inline(text.into()), ..Outcome::bare(Ending::Exited(0)) }
+}
+
+fn end(few: &mut Few, number: u8, batch: &Batch, outcome: &Outcome) {
+    let outcomes = batch.tasks.iter().map(|(range, _)| (*range, outcome.clone())).collect();
+    few.tell(id(number), Event::Ended { lease: batch.lease, outcomes, busy: SECOND });
+}
+
+fn take_batches(few: &mut Few, number: u8) -> Vec<Batch> {
+    std::mem::take(&mut few.cores.get_mut(&id(number)).unwrap().batches)
+}
+
+/// The recorded outcomes of the tasks of the first shard that succeeded.
+fn outcomes(few: &mut Few, job: JobId) -> Vec<Outcome> {
+    let ends = results(few, 0, job).into_iter().filter_map(|span| span.state.end);
+    ends.filter_map(|end| if let End::Done(results) = end { Some(results.outcome().clone()) } else { None }).collect()
+}
+
+#[test]
+fn a_job_that_does_not_opt_in_never_reaches_a_volunteer() {
+    let mut few = with_volunteer(1);
+    let job = submit(&mut few, 0);
+    few.pass(SECOND);
+    claim_to_run(&mut few, job, 0);
+    for message in [Message::Want { slots: 100, rates: vec![], batch_ms: 1000 }, Message::JobPull(job)] {
+        few.tell(id(0), Event::Received { from: id(3), message });
+    }
+    finish(&mut few, 0, job);
+    assert!(few.cores[&id(3)].granted.is_empty());
+    assert_eq!(stored(&few, 3, Table::Jobs), 0);
+}
+
+#[test]
+fn a_volunteer_reads_results_only_of_jobs_that_opt_in() {
+    let mut few = with_volunteer(1);
+    let jobs = [submit(&mut few, 0), submit_as(&mut few, 0, opt_in)];
+    finish(&mut few, 0, jobs[0]);
+    let is_answered = jobs.map(|job| {
+        let query = Query::Shard { shard: ShardId { job, stage: 0, number: 0 }, first: 0 };
+        few.tell(id(3), Event::Ask { token: 1, query });
+        few.pass(3 * SECOND);
+        answer(&few, 3, |notice| match notice {
+            Notice::Answered { answer, .. } => Some(*answer != Answer::Unknown),
+            _ => None,
+        })
+    });
+    assert_eq!(is_answered, [Some(false), Some(true)]);
+}
+
+#[test]
+fn a_volunteer_resumes_no_task_that_it_could_not_be_granted() {
+    let elsewhere: fn(&mut JobSpec) = |spec| {
+        let test = Test::Compares(Comparison::Equal, id(0).to_hex());
+        spec.stages[1].options.place.require.push(Condition { attribute: Attribute::Node, test });
+    };
+    let not_ready: fn(&mut JobSpec) = |spec| spec.stages[1].needs = vec![0];
+    let limited: fn(&mut JobSpec) = |spec| spec.options.parallel_max = Some(2);
+    for (case, restrict) in [elsewhere, not_ready, limited].into_iter().enumerate() {
+        let mut few = with_volunteer(1);
+        let job = submit_as(&mut few, 0, |spec| {
+            opt_in(spec);
+            spec.stages.push(spec.stages[0].clone());
+            restrict(spec);
+        });
+        few.pass(SECOND);
+        claim_to_run(&mut few, job, 1);
+        assert_eq!(granted(&few, 3, job, 1), [], "case {case}");
+    }
+}
+
+#[test]
+fn a_trusted_node_that_returns_with_a_task_takes_it_from_a_volunteer() {
+    let mut few = with_volunteer(1);
+    let job = submit_as(&mut few, 0, opt_in);
+    few.pass(SECOND);
+    let (volunteers, tasks) = (take_batches(&mut few, 3).remove(0), granted(&few, 3, job, 0));
+    invite(&mut few, 1, Role::Trusted);
+    let lease = LeaseId { number: 1, ..volunteers.lease };
+    for arbiter in [0, 1] {
+        let message = Message::Resume { lease, tasks: tasks.clone() };
+        few.tell(id(arbiter), Event::Received { from: id(1 - arbiter), message });
+    }
+    end(&mut few, 3, &volunteers, &printing("of the volunteer"));
+    assert_eq!(outcomes(&mut few, job), []);
+}
+
+#[test]
+fn a_volunteer_never_races_a_trusted_node_for_a_straggler() {
+    // Whichever of them is the slow one.
+    for slow in [0, 3] {
+        let mut few = with_volunteer(1);
+        let job = submit_as(&mut few, 0, |spec| {
+            opt_in(spec);
+            (spec.stages[0].count, spec.stages[0].run_ms_max) = (20, 600_000);
+        });
+        few.pass(SECOND);
+        let (straggler, fast) = (take_batches(&mut few, slow).remove(0), 3 - slow);
+        let mut second_runs = Vec::new();
+        for _ in 0..400 {
+            few.pass(Duration::from_millis(50));
+            for batch in take_batches(&mut few, fast) {
+                match batch.tasks == straggler.tasks {
+                    true => second_runs.push(batch),
+                    false => end(&mut few, fast, &batch, &printing("")),
+                }
+            }
+        }
+        assert_eq!(second_runs.len(), usize::from(fast == 0), "only a trusted node gets a second run");
+        if let Some(trusted) = second_runs.pop() {
+            end(&mut few, 3, &straggler, &Outcome::bare(Ending::Exited(1)));
+            end(&mut few, 0, &trusted, &printing(""));
+            assert_eq!(status(&mut few, 0, job).unwrap().state(), JobState::Done);
+        }
+    }
+}
+
+#[test]
+fn each_result_names_the_node_that_produced_it_whatever_that_claims() {
+    let mut few = with_volunteer(1);
+    let job = submit_as(&mut few, 0, |spec| {
+        opt_in(spec);
+        spec.stages[0].count = 64;
+    });
+    let forged = Some(Box::new(Producer { node: id(0), is_volunteer: false }));
+    end_all(&mut few, |node| Outcome { producer: forged.clone(), ..printing(&node.to_hex()) });
+    let mut producers = BTreeSet::<(NodeId, bool)>::new();
+    for outcome in outcomes(&mut few, job) {
+        let producer = outcome.producer.unwrap();
+        assert_eq!(outcome.stdout, Content::Inline(producer.node.to_hex().into()));
+        producers.insert((producer.node, producer.is_volunteer));
+    }
+    assert_eq!(producers, BTreeSet::from([(id(0), false), (id(3), true)]));
+}
+
+#[test]
+fn a_volunteer_that_claims_an_old_version_blocks_no_submission() {
+    let mut few = closed(1);
+    few.speaks = PROTOCOL - 1;
+    invite(&mut few, 3, Role::Volunteer);
+    let job = submit_as(&mut few, 0, |spec| spec.version = PROTOCOL);
+    finish(&mut few, 0, job);
+}
+
 #[test]
 fn a_volunteer_stores_nothing_whoever_asks_it_to() {
-    let mut few = closed(3);
-    invite(&mut few, 3, Role::Volunteer);
+    let mut few = with_volunteer(3);
     let signed = SignedJob::sign(&spec(0), &key(0)).unwrap();
     let shard = ShardId { job: signed.id(), stage: 0, number: 0 };
     let epoch = Epoch { counter: 9, tie: 9 };
@@ -54,22 +224,23 @@ fn run_without_volunteer(few: &mut Few, job: JobId, says: impl Fn(&mut Few)) {
 
 #[test]
 fn a_volunteer_that_never_ends_its_tasks_loses_them() {
-    let mut few = closed(1);
-    invite(&mut few, 3, Role::Volunteer);
+    let mut few = with_volunteer(1);
     // A single lost attempt would fail the job.
-    let job = submit_as(&mut few, 0, |spec| spec.stages[0].retry.lost_max = 0);
+    let job = submit_as(&mut few, 0, |spec| {
+        spec.options.volunteers = true;
+        spec.stages[0].retry.lost_max = 0;
+    });
     run_without_volunteer(&mut few, job, |_| {});
     let before: BTreeSet<_> = held(&few).into_iter().collect();
-    submit_as(&mut few, 0, |spec| spec.nonce = 1);
+    submit_as(&mut few, 0, |spec| (spec.nonce, spec.options.volunteers) = (1, true));
     few.pass(SECOND);
     assert_eq!(held(&few).into_iter().collect::<BTreeSet<_>>(), before, "it gets no others for a while");
 }
 
 #[test]
 fn a_volunteer_that_asks_for_its_lease_anew_gains_no_time() {
-    let mut few = closed(3);
-    invite(&mut few, 3, Role::Volunteer);
-    let job = submit(&mut few, 0);
+    let mut few = with_volunteer(3);
+    let job = submit_as(&mut few, 0, opt_in);
     run_without_volunteer(&mut few, job, |few| {
         for (lease, tasks) in few.cores[&id(3)].granted.clone().into_values() {
             for to in 0..3 {

@@ -89,6 +89,7 @@ impl Swarm {
         }
         let members = self.members_of(asked);
         reasons(&Evidence {
+            volunteers: &[],
             id: self.job,
             spec: &self.spec,
             status: &status,

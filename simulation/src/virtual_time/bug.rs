@@ -85,6 +85,8 @@ impl Bug {
         matches!(
             bug,
             It::BelievesVolunteers
+                | It::IgnoresOptIn
+                | It::ResumesAnyTask
                 | It::TrustsEveryRole
                 | It::IgnoresRemovals
                 | It::KeepsRosterNews

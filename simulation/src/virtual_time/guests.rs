@@ -50,6 +50,7 @@ const LIE_EVERY: u64 = 3;
 
 /// How a run of a task goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "nearly every run has the large variant")]
 pub(crate) enum Fate {
     /// It ends by itself.
     Ends(Outcome),

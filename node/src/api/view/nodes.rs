@@ -51,6 +51,11 @@ pub(crate) struct NodeItem {
 }
 
 impl NodeItem {
+    /// Whether the roster lists it as a volunteer.
+    pub(crate) fn is_volunteer(&self) -> bool {
+        self.role.as_deref() == Some(Role::Volunteer.name())
+    }
+
     /// The item of a member, at `now`.
     pub(crate) fn of(member: &MemberView, roster: &Roster, now: Time) -> Self {
         let record = &member.record;

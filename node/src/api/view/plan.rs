@@ -66,7 +66,7 @@ impl Planned {
     /// Plans a job on those of these nodes that are alive.
     pub(crate) fn of(plan: &Plan, nodes: Option<&[NodeItem]>) -> Self {
         let is_up = |node: &&NodeItem| matches!(node.state.as_str(), "alive" | "suspect");
-        let nodes = nodes.map(|nodes| nodes.iter().filter(is_up).map(record).collect::<Vec<_>>());
+        let nodes = nodes.map(|nodes| nodes.iter().filter(is_up).collect::<Vec<_>>());
         Self {
             name: plan.spec.name.clone(),
             tasks: plan.spec.tasks(),
@@ -78,10 +78,13 @@ impl Planned {
 }
 
 impl PlannedStage {
-    fn of(plan: &Plan, stage: &StageSpec, nodes: Option<&[NodeRecord]>) -> Self {
+    fn of(plan: &Plan, stage: &StageSpec, nodes: Option<&[&NodeItem]>) -> Self {
         let module = plan.blobs.iter().find(|blob| blob.hash == stage.wasm);
-        let fitting: Vec<_> = nodes.into_iter().flatten().filter(|node| stage.fits(node)).collect();
-        let never = nodes.filter(|_| fitting.is_empty());
+        let (placement, never) = match nodes.map(|nodes| place(&plan.spec, stage, nodes)) {
+            Some(Ok(placement)) => (placement, None),
+            Some(Err(why)) => (Vec::new(), Some(shown(&why))),
+            None => (Vec::new(), None),
+        };
         Self {
             name: stage.name.clone(),
             tasks: stage.count,
@@ -89,10 +92,27 @@ impl PlannedStage {
             module: (!stage.runs_command() && !stage.options.grows).then(|| stage.wasm.to_hex()),
             command: stage.options.command.clone(),
             module_bytes: module.filter(|_| !stage.runs_command()).map(|blob| blob.len),
-            placement: placement(stage, &fitting),
-            never: never.map(|nodes| shown(&stage.unmet(&nodes.iter().collect::<Vec<_>>()).to_string())),
+            placement,
+            never,
         }
     }
+}
+
+/// Where the tasks of a stage would run among these nodes, or why none of them can run any.
+fn place(spec: &JobSpec, stage: &StageSpec, nodes: &[&NodeItem]) -> Result<Vec<Place>, String> {
+    let records: Vec<NodeRecord> = nodes.iter().copied().map(record).collect();
+    let (mut eligible, mut excluded) = (Vec::new(), Vec::new());
+    for (node, record) in nodes.iter().zip(&records) {
+        match spec.allows_volunteers(stage) || !node.is_volunteer() {
+            true => eligible.push(record),
+            false => excluded.push(record),
+        }
+    }
+    let fitting: Vec<_> = eligible.iter().copied().filter(|node| stage.fits(node)).collect();
+    if fitting.is_empty() {
+        return Err(stage.unmet_without(&eligible, &excluded).to_string());
+    }
+    Ok(placement(stage, &fitting))
 }
 
 /// `tile of the same x finished`

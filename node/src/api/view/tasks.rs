@@ -44,6 +44,12 @@ pub(crate) struct TaskRun {
     /// What the recorded attempt used, if it ran a command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took: Option<TookItem>,
+    /// The node that produced the result, if the job allows volunteers: 64 hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub producer: Option<String>,
+    /// Whether that node was a volunteer, so that the result is not trustworthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub by_volunteer: bool,
 }
 
 /// What an attempt used of its node.
@@ -112,6 +118,8 @@ impl TaskRun {
             holders: results.holders().map(|node| node.to_hex()).collect(),
             disputed: results.is_disputed(),
             took: outcome.took.as_deref().copied().map(took),
+            producer: outcome.producer.as_ref().map(|producer| producer.node.to_hex()),
+            by_volunteer: outcome.producer.as_ref().is_some_and(|producer| producer.is_volunteer),
             ..line
         }
     }

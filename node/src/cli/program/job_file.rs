@@ -34,7 +34,8 @@ impl Program {
             false => vec![format!("[task.main]\n{task}")],
         };
         let name = line("name", Some(quoted(&run::name(args.module.split_whitespace().next().unwrap_or_default()))));
-        Ok([name, line("max_parallel", args.jobs.map(|jobs| jobs.to_string())), tasks.concat()].concat())
+        let volunteers = line("volunteers", args.volunteers.then(|| "true".to_owned()));
+        Ok([name, line("max_parallel", args.jobs.map(|jobs| jobs.to_string())), volunteers, tasks.concat()].concat())
     }
 
     fn command(&self) -> Vec<String> {

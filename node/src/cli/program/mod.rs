@@ -67,7 +67,8 @@ struct Program {
 pub(super) async fn run(global: &Global, args: &args::Run) -> Result<(), Failure> {
     let mut program = Program::read(args)?;
     if args.on_all {
-        let nodes = Remote::new(&data_dir(global)?).nodes().await?.items;
+        let mut nodes = Remote::new(&data_dir(global)?).nodes().await?.items;
+        nodes.retain(|node| args.volunteers || !node.is_volunteer());
         program.machines = Machine::all_alive(&nodes)?;
     }
     let job_file = program.job_file(args)?;

@@ -359,7 +359,7 @@ impl Stage {
         };
         let [stdout, stderr] = printed;
         let (stdout, stderr) = (self.content(stdout, "")?, self.content(stderr, &note)?);
-        Ok(Outcome { attempt: None, ending, stdout, stderr, outputs, cut: told.map(|told| told.is_cut), took: None })
+        Ok(Outcome { stdout, stderr, outputs, cut: told.map(|told| told.is_cut), ..Outcome::bare(ending) })
     }
 
     /// Whether another stage reads what its tasks print.

@@ -37,6 +37,8 @@ pub struct Evidence<'a> {
     pub shards: &'a [ShardReport],
     /// The swarm, as seen here.
     pub members: &'a [MemberView],
+    /// The members that are volunteers.
+    pub volunteers: &'a [NodeId],
 }
 
 impl Evidence<'_> {
@@ -98,9 +100,19 @@ impl Evidence<'_> {
         self.members.iter().filter(|member| member.state == MemberState::Alive).map(|member| &*member.record)
     }
 
+    /// Whether the role of a node lets it run tasks of a stage.
+    pub(super) fn is_eligible(&self, stage: &StageSpec, record: &NodeRecord) -> bool {
+        self.spec.allows_volunteers(stage) || !self.volunteers.contains(&record.node)
+    }
+
+    pub(super) fn can_run(&self, stage: &StageSpec, record: &NodeRecord) -> bool {
+        self.is_eligible(stage, record) && stage.fits(record)
+    }
+
     pub(super) fn custodians_of(&self, shard: ShardId) -> Vec<NodeLabel> {
         let keeps = |member: &&MemberView| matches!(member.state, MemberState::Alive | MemberState::Suspect);
-        let view = View::of_records(self.members.iter().filter(keeps).map(|member| &*member.record));
+        let records = self.members.iter().filter(keeps).map(|member| &*member.record);
+        let view = View::of_records(records.filter(|record| !self.volunteers.contains(&record.node)));
         view.custodians(Key::of_shard(shard)).into_iter().map(|node| self.named(node)).collect()
     }
 }

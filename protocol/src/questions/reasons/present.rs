@@ -95,7 +95,7 @@ impl Evidence<'_> {
             let module = stage.options.command.is_none().then(|| "module".to_owned());
             return Cause::BlobsMissing { files: own.map(|input| input.path.clone()).chain(module).collect() };
         }
-        let suitable: Vec<&NodeRecord> = self.living().filter(|node| stage.fits(node)).collect();
+        let suitable: Vec<&NodeRecord> = self.living().filter(|node| self.can_run(stage, node)).collect();
         if suitable.is_empty() {
             return self.why_nobody(stage);
         }
@@ -129,13 +129,15 @@ impl Evidence<'_> {
     }
 
     fn why_nobody(&self, stage: &StageSpec) -> Cause {
-        let gone =
-            self.members.iter().filter(|member| member.state != MemberState::Alive && stage.fits(&member.record));
+        let gone = self
+            .members
+            .iter()
+            .filter(|member| member.state != MemberState::Alive && self.can_run(stage, &member.record));
         let gone = gone.map(|member| NodeGone { node: self.named(member.record.node), state: member.state });
         let nodes: Vec<_> = gone.take(NODES_NAMED_MAX).collect();
         if nodes.is_empty() {
-            let living: Vec<&NodeRecord> = self.living().collect();
-            return Cause::NoNode { unmet: stage.unmet(&living) };
+            let (eligible, excluded): (Vec<_>, Vec<_>) = self.living().partition(|node| self.is_eligible(stage, node));
+            return Cause::NoNode { unmet: stage.unmet_without(&eligible, &excluded) };
         }
         Cause::NodesGone { nodes }
     }

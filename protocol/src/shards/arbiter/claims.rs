@@ -3,7 +3,7 @@
 //! Always true:
 //! - one arbiter grants tasks of a higher priority first; then those of the submitter, and of the job, with the fewest tasks
 //!   leased here; then those that arrived here first;
-//! - a worker is granted no task that its record rules out.
+//! - a worker is granted no task that its role or its record rules out.
 //!
 //! Across arbiters the order is approximate: workers choose among the arbiters that have tasks.
 //!
@@ -20,7 +20,7 @@ use crate::jobs::Jobs;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::Needs;
-use crate::{JobId, NodeId, NodeRecord, ShardId, StageSpec, Strategy, TopClaim};
+use crate::{JobId, NodeId, NodeRecord, ShardId, Strategy, TopClaim};
 
 /// Tasks are reserved for preferred nodes until none of these has taken one for this long.
 const PREFERRED_FIRST: Duration = Duration::from_secs(1);
@@ -37,7 +37,8 @@ impl Shards {
             let mut changed = self.granting.queue.set_leased(id, submitter, leased);
             changed |= self.granting.queue.set_pending(id, pending, || {
                 let job = job.expect("only tasks of a job that is known can be granted");
-                let needs = job.spec.stages.get(usize::from(id.stage)).map(Needs::of).unwrap_or_default();
+                let stage = job.spec.stages.get(usize::from(id.stage));
+                let needs = stage.map(|stage| Needs::of(&job.spec, stage)).unwrap_or_default();
                 let priority = Reverse(job.spec.options.priority);
                 (ClaimGroup { priority, submitter, needs: Arc::new(needs) }, job.arrival)
             });
@@ -112,7 +113,7 @@ impl Shards {
     /// Whether a worker may have tasks of this group at all.
     pub(super) fn may_claim(&self, cx: &Context, worker: NodeId, group: &ClaimGroup) -> bool {
         let fits = cx.record_of(worker).is_some_and(|record| group.needs.fit(record));
-        fits && !self.granting.resting.contains_key(&worker)
+        fits && cx.is_eligible(worker, group.needs.allows_volunteers) && !self.granting.resting.contains_key(&worker)
     }
 
     /// How many tasks of a shard a worker may have that asks for `count` slots' worth, of a kind that it may claim.
@@ -138,8 +139,8 @@ impl Shards {
 
     /// Whether a living node may have tasks of a shard, and has not found out lately that it cannot begin them.
     pub(super) fn has_untried(&self, cx: &Context, id: ShardId) -> bool {
-        let Some(stage) = self.stage_of(id) else { return false };
-        cx.workers().any(|it| stage.fits(it) && !self.has_rejected(id, it.node))
+        let Some(shard) = self.shard(id) else { return false };
+        cx.workers(shard.allows_volunteers()).any(|it| shard.stage().fits(it) && !self.has_rejected(id, it.node))
     }
 
     /// Whether tasks are reserved because a preferred node is likely to take them soon.
@@ -147,7 +148,9 @@ impl Shards {
         let since = shard.arbiter.as_deref().and_then(|arbiter| arbiter.preferred_at.or(arbiter.able_since));
         // A shard that has just become able to run has no history yet.
         since.is_none_or(|since| cx.now.since(since) < PREFERRED_FIRST)
-            && cx.workers().any(|it| shard.stage().fits(it) && self.is_preferred(cx, shard, it))
+            && cx
+                .workers(shard.allows_volunteers())
+                .any(|it| shard.stage().fits(it) && self.is_preferred(cx, shard, it))
     }
 
     /// Whether no other node suits the tasks better.
@@ -159,7 +162,7 @@ impl Shards {
                 Strategy::Spread => self.spread_quota(cx, shard, record) > 0,
                 Strategy::Pack => {
                     let mine = (self.room_on(record), record.node);
-                    let mut others = self.competing_nodes(cx, shard.stage(), record);
+                    let mut others = self.competing_nodes(cx, shard, record);
                     !others.any(|other| (self.room_on(other), other.node) < mine)
                 }
             }
@@ -168,7 +171,7 @@ impl Shards {
     /// How many tasks of a shard a node may take until it has one more than the node with the fewest.
     fn spread_quota(&self, cx: &Context, shard: &Shard, record: &NodeRecord) -> u32 {
         let leased_to = |node| shard.arbiter.as_deref().map_or(0, |arbiter| arbiter.count_leased(Some(node)));
-        let fewest = self.competing_nodes(cx, shard.stage(), record).map(|other| leased_to(other.node)).min();
+        let fewest = self.competing_nodes(cx, shard, record).map(|other| leased_to(other.node)).min();
         fewest.map_or(u32::MAX, |fewest| (fewest + 1).saturating_sub(leased_to(record.node)))
     }
 
@@ -176,12 +179,13 @@ impl Shards {
     fn competing_nodes<'a>(
         &'a self,
         cx: &'a Context,
-        stage: &'a StageSpec,
+        shard: &'a Shard,
         record: &'a NodeRecord,
     ) -> impl Iterator<Item = &'a NodeRecord> {
+        let stage = shard.stage();
         let has_room = |it: &NodeRecord| stage.resources_on(it).is_some_and(|taken| taken.slots <= self.room_on(it));
         let place = &stage.options.place;
-        let others = cx.workers().filter(move |it| it.node != record.node);
+        let others = cx.workers(shard.allows_volunteers()).filter(move |it| it.node != record.node);
         others.filter(move |it| place.allows(it) && place.prefers(it) && has_room(it))
     }
 

@@ -10,9 +10,9 @@ use super::records::Acks;
 use super::{Arbiter, other_custodians};
 use crate::jobs::Jobs;
 use crate::lattice::{End, Segment, ShardState, Span, TaskState};
-use crate::shards::Shards;
+use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
-use crate::{Ending, JobId, LeaseId, Message, NodeRecord, Range, ShardId, StageSpec, time_in_words};
+use crate::{Ending, JobId, LeaseId, Message, NodeRecord, Range, ShardId, time_in_words};
 
 /// Length of the text that says why no node took a task: some lines of a terminal.
 const WHY_CHARS_MAX: usize = 300;
@@ -58,9 +58,9 @@ impl Shards {
         let waited = cx.now.since(*arbiter.waiting_since.get_or_insert(cx.now));
         if waited >= Duration::from_millis(queue_ms_max) {
             let late = arbiter.pending.clone();
-            let Some(stage) = self.stage_of(id) else { return };
+            let Some(shard) = self.shard(id) else { return };
             let limit = time_in_words(queue_ms_max);
-            let why = format!("no node took it within timeout.queue = \"{limit}\": {}", why_untaken(cx, stage));
+            let why = format!("no node took it within timeout.queue = \"{limit}\": {}", why_untaken(cx, shard));
             let failed = TaskState::given_up(Ending::Rejected(why));
             self.record(cx, jobs, id, failed.of_all(late.ranges()), Acks::new());
         }
@@ -117,11 +117,13 @@ impl Arbiter {
     }
 }
 
-/// Why no node took tasks of this stage, judged by the present members.
-fn why_untaken(cx: &Context, stage: &StageSpec) -> String {
-    let nodes: Vec<&NodeRecord> = cx.living_records().collect();
+/// Why no node took tasks of this shard, judged by the present members.
+fn why_untaken(cx: &Context, shard: &Shard) -> String {
+    let stage = shard.stage();
+    let is_eligible = |record: &&NodeRecord| cx.is_eligible(record.node, shard.allows_volunteers());
+    let (nodes, excluded): (Vec<_>, Vec<_>) = cx.living_records().partition(is_eligible);
     let why = match nodes.iter().filter(|node| stage.fits(node)).count() {
-        0 => stage.unmet(&nodes).to_string(),
+        0 => stage.unmet_without(&nodes, &excluded).to_string(),
         1 => "the one node that could run it had no room".to_owned(),
         able => format!("none of the {able} nodes that could run it had room"),
     };

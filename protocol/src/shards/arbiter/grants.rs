@@ -10,7 +10,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use super::claim_queue::ClaimQueue;
-use super::leases::time_at_volunteers;
+use super::volunteers::time_at_volunteers;
 use super::{Arbiter, Phase};
 use crate::jobs::Jobs;
 use crate::lattice::Budget;
@@ -179,7 +179,8 @@ impl Shards {
         let Some(arbiter) = self.arbiter_mut(id) else { return picked };
         arbiter.avoid.retain(|_, (_, until)| *until > cx.now);
         picked.ranges().for_each(|range| arbiter.pending.remove(range));
-        if picked.is_empty() { arbiter.take_second_grants(worker, count) } else { picked }
+        // A volunteer's second run would race a run that may be trusted.
+        if picked.is_empty() && cx.is_trusted(worker) { arbiter.take_second_grants(worker, count) } else { picked }
     }
 
     /// The next tasks that wait. One that ends with the next lost node is picked alone, and not for a node that runs another one.
@@ -206,7 +207,7 @@ impl Shards {
         self.active.iter().filter_map(|id| self.shard(*id)).any(runs_one)
     }
 
-    /// `continues` is the lease that the worker had before, and until when that could last.
+    /// Creates a lease, unless the worker's role rules it out. Every lease is created here. `continues` is the lease that the worker had before, and until when that could last.
     pub(super) fn send_grant(
         &mut self,
         cx: &mut Context,
@@ -216,8 +217,12 @@ impl Shards {
         continues: Option<(LeaseId, Option<Time>)>,
     ) {
         let Some(shard) = self.shard_mut(id) else { return };
+        let is_unchecked = continues.is_some() && cx.has_bug(PlantedBug::ResumesAnyTask);
+        if !cx.is_eligible(worker, shard.allows_volunteers()) && !is_unchecked {
+            shard.arbiter.iter_mut().for_each(|arbiter| arbiter.free(&tasks));
+            return;
+        }
         let until = continues.and_then(|(_, until)| until);
-        // The swarm's own nodes are trusted to run their tasks.
         let until = until.or_else(|| (!cx.is_trusted(worker)).then(|| cx.now + time_at_volunteers(shard.stage())));
         let with_attempts = attempts_of(shard, &tasks);
         let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };

@@ -1,11 +1,9 @@
 //! Leases: how long they last, and how they are returned, continued under another arbiter, or lost.
 //!
-//! Always true:
-//! - a lease that is not renewed ends; its tasks are charged a lost attempt and may be granted again. The charge is taken back when the
-//!   worker returns with the tasks;
-//! - a volunteer, whose reports are not trusted, keeps no task for ever.
+//! Always true: a lease that is not renewed ends; its tasks are charged a lost attempt and may be granted again. The charge is taken back
+//! when the worker returns with the tasks.
 //!
-//! Elsewhere: the side of the worker is `worker`; a second lease of one task is `stragglers`.
+//! Elsewhere: the side of the worker is `worker`; a second lease of one task is `stragglers`; leases of untrusted nodes are `volunteers`.
 
 use core::time::Duration;
 
@@ -18,7 +16,7 @@ use crate::planted::PlantedBug;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::TaskSet;
-use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, StageSpec, Time};
+use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, Time};
 
 /// How long a lease lasts without renewal: five heartbeats. Only a worker that is frozen or out of reach gets that far: the connection of
 /// a dead one closes.
@@ -29,13 +27,6 @@ const LEASE_TTL_UNLINKED: Duration = Duration::from_millis(250);
 /// A task that crashes its nodes does so within this time. After a longer one, the node was probably just switched off, like a closed
 /// laptop.
 const DEADLY_WITHIN: Duration = Duration::from_secs(600);
-/// How long a volunteer may keep a lease, as a multiple of `timeout.run`: enough to fetch its files, and to end its first tasks. Then others
-/// get the rest.
-const VOLUNTEER_RUNS: u32 = 3;
-/// An upper limit, since a command may run for a year, and a volunteer's reports are not trusted for so long.
-const VOLUNTEER_RUN_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How long a volunteer that kept tasks for longer gets no others, as a multiple of that time, so that it delays little.
-const VOLUNTEER_REST: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -46,7 +37,7 @@ pub(super) struct Lease {
     pub(super) since: Time,
     expires: Time,
     /// For a volunteer: when its tasks go to others, whatever it reports.
-    until: Option<Time>,
+    pub(super) until: Option<Time>,
 }
 
 impl Lease {
@@ -54,11 +45,6 @@ impl Lease {
     pub(super) fn ending_when_lost(&self, now: Time) -> Ending {
         if now.since(self.since) < DEADLY_WITHIN { Ending::Lost } else { Ending::Unreached }
     }
-}
-
-/// How long a volunteer may keep a lease on tasks of this stage.
-pub(super) fn time_at_volunteers(stage: &StageSpec) -> Duration {
-    Duration::from_millis(stage.run_ms_max).min(VOLUNTEER_RUN_MAX) * VOLUNTEER_RUNS
 }
 
 impl Arbiter {
@@ -71,8 +57,16 @@ impl Arbiter {
         self.last_lease
     }
 
+    /// Ends a lease if `worker` holds it here, and returns it. Its tasks are pending again.
+    pub(super) fn end_lease_of(&mut self, worker: NodeId, id: LeaseId) -> Option<Lease> {
+        self.leases.get(&id.number).filter(|lease| lease.worker == worker && id.epoch == self.epoch)?;
+        let lease = self.leases.remove(&id.number)?;
+        self.free(&lease.tasks);
+        Some(lease)
+    }
+
     /// Ends the lease of these tasks. They are pending again, unless another node runs them, too.
-    fn free(&mut self, tasks: &TaskSet) {
+    pub(super) fn free(&mut self, tasks: &TaskSet) {
         self.pending.extend(tasks.ranges());
         tasks.ranges().for_each(|range| self.second_grants.offered.remove(range));
         if self.has_two_runs() {
@@ -131,26 +125,20 @@ impl Shards {
         if arbiter.is_preparing() {
             return; // the worker asks again
         }
-        if self.granting.resting.contains_key(&from) {
-            return cx.send(from, Message::Fenced(old));
+        if !cx.is_trusted(from) && !cx.has_bug(PlantedBug::ResumesAnyTask) {
+            return self.on_volunteer_resume(cx, jobs, from, old, &tasks);
         }
         self.take_back_charges(cx, jobs, from, old, &tasks);
         let Some(arbiter) = self.arbiter_mut(old.shard) else { return };
-        let is_held = |lease: &Lease| lease.worker == from && old.epoch == arbiter.epoch;
-        let mut until = None;
-        if arbiter.leases.get(&old.number).is_some_and(is_held)
-            && let Some(lease) = arbiter.leases.remove(&old.number)
-        {
-            until = lease.until;
-            arbiter.free(&lease.tasks);
-        }
+        arbiter.end_lease_of(from, old);
+        arbiter.recall_from_volunteers(cx, old.shard, &tasks);
         // A task that already runs need not wait for other stages, even if this arbiter has not heard of their end.
         for range in &tasks {
             let running = arbiter.blocked.extract_if(range.indexes(), |_, _| true);
             arbiter.pending.extend(running.map(|(task, _)| Range::one(task)));
         }
         let continued = arbiter.pending.take(&tasks);
-        self.send_grant(cx, old.shard, from, continued, Some((old, until)));
+        self.send_grant(cx, old.shard, from, continued, Some((old, None)));
         self.granting.grants_changed = true;
     }
 
@@ -191,23 +179,6 @@ impl Shards {
             let facts = self.facts_from(cx, LeaseOutcomes { from: lease.worker, lease: lease_id, outcomes });
             self.record(cx, jobs, id, facts, Acks::new());
         }
-        self.take_from_volunteers(cx, id);
-    }
-
-    /// Volunteers that have kept tasks for too long: others may run these, and nothing is charged.
-    fn take_from_volunteers(&mut self, cx: &mut Context, id: ShardId) {
-        let Some(shard) = self.shard_mut(id) else { return };
-        let rest = time_at_volunteers(shard.stage()) * VOLUNTEER_REST;
-        let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
-        let epoch = arbiter.epoch;
-        let is_late = |_: &u64, lease: &mut Lease| lease.until.is_some_and(|until| cx.now >= until);
-        let late: Vec<_> = arbiter.leases.extract_if(.., is_late).collect();
-        late.iter().for_each(|(_, lease)| arbiter.free(&lease.tasks));
-        for (number, Lease { worker, tasks, .. }) in late {
-            let lease = LeaseId { shard: id, epoch, number };
-            cx.send(worker, Message::Recall { lease, tasks: tasks.ranges().collect() });
-            self.granting.resting.insert(worker, cx.now + rest);
-            self.granting.grants_changed = true;
-        }
+        self.end_overdue_volunteer_leases(cx, id);
     }
 }

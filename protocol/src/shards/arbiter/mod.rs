@@ -24,6 +24,7 @@ mod records;
 mod reports;
 mod stragglers;
 mod takeover;
+mod volunteers;
 mod waits;
 
 use core::time::Duration;

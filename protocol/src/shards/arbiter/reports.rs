@@ -17,7 +17,7 @@ use crate::shards::custody::Then;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::TaskSet;
-use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, Retry, ShardId, StageSpec, Took};
+use crate::{Ending, LeaseId, Message, NodeId, Outcome, Producer, Range, Retry, ShardId, StageSpec, Took};
 
 /// How long a task is kept from the node on which it failed, while others may take it.
 const AVOID_NODE: Duration = Duration::from_secs(2);
@@ -33,7 +33,15 @@ impl Shards {
             return self.record_reports(cx, jobs, id.shard, vec![report]);
         }
         let runs_command = self.stage_of(id.shard).is_some_and(StageSpec::runs_command);
+        let records_producer = self.shard(id.shard).is_some_and(|shard| shard.spec.options.volunteers);
+        let producer = records_producer.then(|| Box::new(Producer { node: from, is_volunteer: !cx.is_trusted(from) }));
         let Some(arbiter) = self.arbiter_of(id) else { return cx.send(from, Message::Fenced(id)) };
+        if arbiter.has_two_runs() && !cx.is_trusted(from) {
+            // Where a trusted node runs a task too, only its outcome counts.
+            let trusted = arbiter.leased().into_iter().filter(|(_, worker)| cx.is_trusted(*worker));
+            let contested: Vec<_> = trusted.map(|(tasks, _)| tasks).collect();
+            arbiter.recall_from_volunteers(cx, id.shard, &contested);
+        }
         let Some(lease) = arbiter.leases.get_mut(&id.number).filter(|lease| lease.worker == from) else {
             // The rest of the lease may have been reported, and wait for its blobs or its record.
             let waits = arbiter.is_recording(id) || arbiter.gathered.leases().any(|(_, lease)| lease == id);
@@ -48,6 +56,7 @@ impl Shards {
             }
             outcome.took =
                 outcome.took.filter(|_| runs_command).map(|took| Box::new(Took { node: Some(from), ..*took }));
+            outcome.producer.clone_from(&producer);
             let accepted = lease.tasks.take(&[range]);
             report.outcomes.extend(accepted.ranges().map(|range| (range, outcome.clone())));
         }

@@ -81,7 +81,8 @@ impl Shards {
         let queue = &self.granting.queue;
         let mine = queue.rank_of(id)?;
         // Tasks that no node can run delay no other tasks.
-        let can_run = |group: &&ClaimGroup| cx.living_records().any(|record| group.needs.fit(record));
+        let can_run =
+            |group: &&ClaimGroup| cx.workers(group.needs.allows_volunteers).any(|record| group.needs.fit(record));
         let mut others = queue.order(queue.groups().map(|(group, _)| group).filter(can_run));
         let (other, _) = others.find(|(other, _)| other.job != id.job)?;
         let (job, first) = (other.job, queue.rank_of(other).filter(|first| *first <= mine)?);

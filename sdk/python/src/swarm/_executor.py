@@ -30,7 +30,8 @@ class Executor(futures.Executor):
             dask.config.set({"dataframe.shuffle.method": "tasks"})
         at_most = {"max_parallel": max_workers} if max_workers else {}
         self._chunksize, self._options = chunksize, {"name": "calls", **at_most, **options}
-        self._max_workers = max_workers or 8 * slots()  # Dask has this many concurrent calls
+        # Dask has this many concurrent calls.
+        self._max_workers = max_workers or 8 * slots(bool(options.get("volunteers")))
         self._lock, self._jobs = threading.Lock(), threading.Semaphore(JOBS_MAX)
         self._waiting: list[tuple[futures.Future[Any], Pickled]] = []
         self._are_all = threading.Event()

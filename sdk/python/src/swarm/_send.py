@@ -24,7 +24,7 @@ TASKS_PER_SLOT = 32
 # A shorter function is sent with its calls, so that a Python process that has run others can take them.
 FUNCTION_BYTES_MAX = 16 * 1024
 # Keys of a job file outside of its tasks.
-OF_JOB = {"description", "keep", "max_failures", "max_parallel", "namespace", "priority"}
+OF_JOB = {"description", "keep", "max_failures", "max_parallel", "namespace", "priority", "volunteers"}
 BEGIN = "import swarm_task; swarm_task.main()"
 
 
@@ -34,6 +34,9 @@ def map(function: Callable[..., T], *arguments: Iterable[Any], chunksize: int = 
     A task makes `chunksize` calls. The options are `memory`, such as "4GiB", `packages`, the names of modules that are
     needed besides those that are found, and the keys of a job file and its tasks. With
     `secrets=["HF_TOKEN"]`, calls run only on nodes that have this secret, and find it in `os.environ`.
+
+    Only trusted machines make the calls, unless `volunteers=True`. Results are pickles, so that option lets every volunteer of
+    the swarm run any code in this process, as your user.
     """
     calls = [pickled((args, {}), "arguments") for args in zip(*arguments, strict=False)]
     name = getattr(function, "__name__", type(function).__name__)
@@ -51,7 +54,7 @@ def then(function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
 def send(function: Pickled, calls: list[Pickled], chunksize: int, options: dict[str, Any]) -> Job[Any]:
     if not calls:
         return Job("", 0, 1)
-    size = chunksize or -(-len(calls) // (TASKS_PER_SLOT * slots()))
+    size = chunksize or -(-len(calls) // (TASKS_PER_SLOT * slots(bool(options.get("volunteers")))))
     modules = function.modules.union(options.get("packages", ()), *(call.modules for call in calls))
     labels = {"calls": str(len(calls)), "calls_per_task": str(size)}
     job = job_file({**options, "packages": _packages.files_of(modules)}, labels)
@@ -79,9 +82,11 @@ def form_of(function: Pickled, calls: list[Pickled], size: int, more: bool) -> t
     return form, not with_calls
 
 
-def slots() -> int:
+def slots(volunteers: bool = False) -> int:
+    """The slots of the machines that may make calls, at least 1."""
     nodes = json.loads(_node.ask("GET", "/v1/nodes"))["items"]
-    return max(1, sum(node["slots"] for node in nodes if node["state"] == "alive"))
+    eligible = [node for node in nodes if volunteers or node.get("role") != "volunteer"]
+    return max(1, sum(node["slots"] for node in eligible if node["state"] == "alive"))
 
 
 def job_file(options: dict[str, Any], labels: dict[str, str]) -> dict[str, Any]:

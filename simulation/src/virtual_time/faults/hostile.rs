@@ -22,7 +22,8 @@ use swarm_protocol::message::{FRAME_BYTES_MAX, Grant, Heartbeat, ShardPromise, S
 use swarm_protocol::modules::{ModuleFact, ModuleVersion, SignedModule};
 use swarm_protocol::{
     Answer, Content, Ending, Epoch, Gossip, Hash, JobId, JobSpec, JobStatus, LeaseId, Message, NODE_NAME_BYTES_MAX,
-    NodeId, NodeRecord, Outcome, Query, Range, ShardId, SharedRecord, SignedJob, StageSpec, StopCause, TopClaim, codec,
+    NodeId, NodeRecord, Outcome, Query, Range, STAGE_TASKS_MAX, ShardId, SharedRecord, SignedJob, StageSpec, StopCause,
+    TopClaim, codec,
 };
 
 use crate::virtual_time::clients::{StagePlan, spec_of};
@@ -404,6 +405,12 @@ impl Liar {
         })
     }
 
+    /// A claim to run all tasks of a shard already.
+    fn false_resume(&mut self) -> Message {
+        let lease = LeaseId { shard: self.shard(), epoch: self.epoch(), number: self.number() };
+        Message::Resume { lease, tasks: vec![Range { first: 0, count: STAGE_TASKS_MAX }] }
+    }
+
     fn gossip(&mut self) -> Gossip {
         match self.rng.u32(0..6) {
             0 => Gossip::Alive(self.record()),
@@ -471,6 +478,10 @@ impl World {
             let mut lies: Vec<_> = (0..liar.rng.usize(1..6)).filter_map(|_| liar.message(&key)).collect();
             if liar.rng.u32(0..20) == 0 {
                 lies.extend(self.false_roster(node).map(Message::Roster));
+            }
+            // Only in closed swarms, where it may be a volunteer that asks for tasks which are not meant for it.
+            if self.scenario.closed && liar.rng.u32(0..4) == 0 {
+                lies.push(liar.false_resume());
             }
             let gossip = (liar.rng.u32(0..4) == 0).then(|| liar.gossip());
             for message in lies {

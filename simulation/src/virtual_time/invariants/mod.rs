@@ -33,6 +33,7 @@ mod stops_have_a_cause;
 mod tale;
 mod told_never_changes;
 mod told_results_stay;
+mod volunteers_need_opt_in;
 
 use swarm_protocol::Time;
 
@@ -116,6 +117,7 @@ impl Auditor {
         auditor.invariants.push(Box::new(roles_are_kept::Judge::default()));
         auditor.invariants.push(Box::new(rosters_converge::Judge));
         auditor.invariants.push(Box::new(rosters_list_the_invited::Judge));
+        auditor.invariants.push(Box::new(volunteers_need_opt_in::Judge::default()));
         auditor
     }
 

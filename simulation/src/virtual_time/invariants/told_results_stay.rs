@@ -23,7 +23,11 @@ impl Judge {
                 self.told.insert(task, (node, results.outcome().clone()));
                 Ok(())
             }
-            (End::Done(results), Some((_, told))) if results.outcome() == told || results.is_disputed() => Ok(()),
+            (End::Done(results), Some((_, told)))
+                if results.outcome().has_same_result(told) || results.is_disputed() =>
+            {
+                Ok(())
+            }
             (End::Cancelled, _) if self.ran.get(&task).is_some_and(|nodes| nodes.is_subset(&self.removed)) => Ok(()),
             (end, Some((first, told))) if settled => {
                 Err(format!("{task:?}: {first:?} told {told:?}, and in the end {node:?} tells {end:?}"))

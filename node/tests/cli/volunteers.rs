@@ -1,0 +1,85 @@
+//! Volunteers: real nodes that get only the jobs that opt in.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::admission::{alive, invite, start};
+use crate::support::{Dir, Finished, Node, eventually};
+
+/// A trusted node, and a volunteer with one slot.
+struct Pair {
+    owner: Dir,
+    volunteer: Dir,
+    owner_node: Node,
+    volunteer_node: Node,
+}
+
+impl Pair {
+    fn start(owner_slots: &str, volunteer_flags: &[&str]) -> Self {
+        let (owner, volunteer) = (Dir::closed(), Dir::closed());
+        let owner_node = Node::start_with(&owner, &["--name", "anna", "--slots", owner_slots]);
+        let invitation = invite(&owner, &["--volunteer"]);
+        let volunteer_node = start(&volunteer, &[&["--bootstrap", &invitation], volunteer_flags].concat());
+        eventually("the volunteer has joined", || alive(&owner) == 2 && alive(&volunteer) == 2);
+        Self { owner, volunteer, owner_node, volunteer_node }
+    }
+
+    fn submit(&self, job_file: &str) -> Finished {
+        self.owner.swarm(&["submit", "--wait", "-"]).stdin(job_file).finish()
+    }
+
+    /// The node that each task of the last job ran on.
+    fn producers(&self) -> Vec<Value> {
+        let shown = self.owner.swarm(&["show", "@last", "--tasks", "-o", "json"]).finish().json();
+        let tasks = shown["outcomes"].as_array().unwrap_or_else(|| panic!("{shown}"));
+        tasks.iter().map(|task| task["node"].clone()).collect()
+    }
+
+    /// Whether any file in the volunteer's data directory contains this text.
+    fn volunteer_stores(&self, text: &str) -> bool {
+        let files = walkdir::WalkDir::new(self.volunteer.data()).into_iter().flatten();
+        let mut contents =
+            files.filter(|entry| entry.file_type().is_file()).filter_map(|file| fs::read(file.path()).ok());
+        contents.any(|bytes| bytes.windows(text.len()).any(|part| part == text.as_bytes()))
+    }
+}
+
+#[test]
+fn no_input_or_variable_reaches_a_volunteer_unless_the_job_opts_in() {
+    let pair = Pair::start("1", &["--label", "role=trusted"]);
+    pair.owner.write("letter.txt", "a private letter");
+    let job = "name = \"letters\"\n[task.read]\nwasm = \"spin.wasm\"\narray = \"0..6\"\n\
+               env.PASSWORD = \"a private password\"\ninputs.letter = { file = \"letter.txt\" }\n";
+    let private = pair.submit(job);
+    assert_eq!(private.code, 0, "{private:?}");
+    assert!(!pair.volunteer_stores("a private letter") && !pair.volunteer_stores("a private password"));
+
+    let only_there = format!("{job}where.require = [\"label.role = trusted\"]\ntimeout.queue = \"1s\"\n");
+    let unplaced = pair.submit(&only_there);
+    assert!(unplaced.code == 3 && unplaced.stderr.contains("only volunteers could run it"), "{unplaced:?}");
+    let planned = pair.owner.swarm(&["plan", "-"]).stdin(&only_there).finish();
+    assert!(planned.code != 0 && planned.stderr.contains("`volunteers = true`"), "{planned:?}");
+
+    let shared = pair.submit(&format!("volunteers = true\n{job}where.require = [\"label.role = trusted\"]\n"));
+    assert_eq!(shared.code, 0, "{shared:?}");
+    assert!(pair.volunteer_stores("a private letter") && pair.volunteer_stores("a private password"));
+}
+
+#[test]
+fn the_results_of_one_volunteer_are_found_and_computed_again() {
+    let pair = Pair::start("1", &["--label", "kind=stranger"]);
+    let job = "name = \"mixed\"\nvolunteers = true\n\
+               [task.a-first]\nwasm = \"hello.wasm\"\nwhere.require = [\"label.kind != stranger\"]\n\
+               [task.b-second]\nwasm = \"strict.wasm\"\nstdin = { from = \"a-first\" }\nwhere.require = [\"label.kind = stranger\"]\n";
+    let done = pair.submit(job);
+    assert_eq!(done.code, 0, "a volunteer reads the outputs of an earlier stage: {done:?}");
+    let (owner, volunteer) = (pair.owner_node.id.as_str(), pair.volunteer_node.id.as_str());
+    assert_eq!(pair.producers(), [owner, volunteer]);
+
+    assert_eq!(pair.owner.swarm(&["remove", volunteer]).finish().code, 0);
+    pair.owner.write("anywhere.toml", &job.replace("kind = stranger", "kind != stranger"));
+    let again = pair.owner.swarm(&["retry", "@last", "anywhere.toml", "--produced-by", volunteer, "--wait"]).finish();
+    assert!(again.code == 0 && again.stderr.contains("the results of 1 task are kept"), "{again:?}");
+    assert_eq!(pair.producers(), [owner, owner]);
+}

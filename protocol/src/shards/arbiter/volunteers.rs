@@ -1,0 +1,101 @@
+//! Leases of volunteers, whose claims and reports are not trusted.
+//!
+//! Always true:
+//! - a volunteer resumes only tasks that it could also have been granted;
+//! - its run never displaces that of a trusted node;
+//! - it keeps no task for ever.
+//!
+//! Elsewhere: every lease is created, and checked against the job's opt-in, in `grants`.
+
+use core::time::Duration;
+
+use super::Arbiter;
+use super::leases::Lease;
+use crate::jobs::Jobs;
+use crate::shards::{Shard, Shards};
+use crate::swarm::Context;
+use crate::types::TaskSet;
+use crate::{LeaseId, Message, NodeId, Range, ShardId, StageSpec};
+
+/// How long a volunteer may keep a lease, as a multiple of `timeout.run`: enough to fetch its files, and to finish its first tasks. Then
+/// others get the rest.
+const VOLUNTEER_RUNS: u32 = 3;
+/// An upper limit, since a command may run for a year, and a volunteer's reports are not trusted for so long.
+const VOLUNTEER_RUN_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long a volunteer that kept tasks for longer gets no others, as a multiple of that time, so that it delays little.
+const VOLUNTEER_REST: u32 = 10;
+
+/// How long a volunteer may keep a lease on tasks of this stage.
+pub(super) fn time_at_volunteers(stage: &StageSpec) -> Duration {
+    Duration::from_millis(stage.run_ms_max).min(VOLUNTEER_RUN_MAX) * VOLUNTEER_RUNS
+}
+
+impl Shards {
+    /// A volunteer claims to run these tasks under an earlier lease. Anyone can claim that, so it is treated as a request for work.
+    pub(super) fn on_volunteer_resume(
+        &mut self,
+        cx: &mut Context,
+        jobs: &Jobs,
+        from: NodeId,
+        old: LeaseId,
+        tasks: &[Range],
+    ) {
+        let fits = |shard: &Shard| cx.record_of(from).is_some_and(|record| shard.stage().fits(record));
+        let may_run = |shard: &Shard| cx.is_eligible(from, shard.allows_volunteers()) && fits(shard);
+        if !self.shard(old.shard).is_some_and(may_run) || self.granting.resting.contains_key(&from) {
+            return cx.send(from, Message::Fenced(old));
+        }
+        // After a takeover, trusted nodes resume their leases first. The volunteer asks again.
+        if self.grantable(cx, jobs, old.shard).is_none() {
+            return;
+        }
+        self.take_back_charges(cx, jobs, from, old, tasks);
+        let Some(arbiter) = self.arbiter_mut(old.shard) else { return };
+        let (claimed, until) = match arbiter.end_lease_of(from, old) {
+            Some(lease) => (lease.tasks.common(tasks).ranges().collect(), lease.until),
+            // A new lease could exceed `max_parallel`.
+            None if jobs.is_limited(old.shard.job) => (Vec::new(), None),
+            None => (tasks.to_vec(), None),
+        };
+        let continued = arbiter.pending.take(&claimed);
+        self.send_grant(cx, old.shard, from, continued, Some((old, until)));
+        self.granting.grants_changed = true;
+    }
+
+    /// Recalls tasks that volunteers have kept for too long: others may run them, and nothing is charged.
+    pub(super) fn end_overdue_volunteer_leases(&mut self, cx: &mut Context, id: ShardId) {
+        let Some(shard) = self.shard_mut(id) else { return };
+        let rest = time_at_volunteers(shard.stage()) * VOLUNTEER_REST;
+        let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
+        let epoch = arbiter.epoch;
+        let is_late = |_: &u64, lease: &mut Lease| lease.until.is_some_and(|until| cx.now >= until);
+        let late: Vec<_> = arbiter.leases.extract_if(.., is_late).collect();
+        late.iter().for_each(|(_, lease)| arbiter.free(&lease.tasks));
+        for (number, Lease { worker, tasks, .. }) in late {
+            let lease = LeaseId { shard: id, epoch, number };
+            cx.send(worker, Message::Recall { lease, tasks: tasks.ranges().collect() });
+            self.granting.resting.insert(worker, cx.now + rest);
+            self.granting.grants_changed = true;
+        }
+    }
+}
+
+impl Arbiter {
+    /// Takes these tasks from the volunteers that run them, because a trusted node runs them too.
+    pub(super) fn recall_from_volunteers(&mut self, cx: &mut Context, shard: ShardId, tasks: &[Range]) {
+        let mut freed = TaskSet::default();
+        for (&number, lease) in &mut self.leases {
+            if cx.is_trusted(lease.worker) {
+                continue;
+            }
+            let recalled: Vec<_> = lease.tasks.take(tasks).ranges().collect();
+            if !recalled.is_empty() {
+                freed.extend(recalled.iter().copied());
+                let id = LeaseId { shard, epoch: self.epoch, number };
+                cx.send(lease.worker, Message::Recall { lease: id, tasks: recalled });
+            }
+        }
+        self.leases.retain(|_, lease| !lease.tasks.is_empty());
+        self.free(&freed);
+    }
+}
