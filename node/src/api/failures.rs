@@ -18,6 +18,7 @@ pub(super) fn failure(error: CommandError) -> Failure {
         CommandError::Core(error) => return core_failure(error),
         CommandError::Blob(error) => return blob_failure(error),
         CommandError::Invalid(_) | CommandError::BlobList(_) | CommandError::Module(_) => (Code::Invalid, ""),
+        CommandError::Placement(_) => (Code::Invalid, "swarm nodes"),
         CommandError::Fetch(Unfetched::Disk { .. }) => (Code::Failed, ROOM_HINT),
         CommandError::Fetch(_) => (Code::NotFound, "swarm nodes"),
         CommandError::Random(_) | CommandError::File { .. } => (Code::Failed, ""),

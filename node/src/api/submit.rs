@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use super::blobs::keep;
 use super::caller::Caller;
 use super::failures::failure;
-use super::nodes::items;
+use super::nodes::{items, with_missing};
 use super::routes::Routes;
 use super::server::{Answer, Api};
 use super::view::{Planned, Submitted, parse_hash};
@@ -97,7 +97,7 @@ async fn submit(
 }
 
 fn planned(handle: &Handle, plan: &Plan) -> Planned {
-    Planned::of(plan, Some(&items(handle, |_| true)))
+    Planned::of(plan, Some(&with_missing(handle, items(handle, |_| true))))
 }
 
 fn key(headers: &HeaderMap) -> Answer<Option<SubmissionKey>> {

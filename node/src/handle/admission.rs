@@ -2,11 +2,12 @@
 //!
 //! Elsewhere: `swarm_protocol::admission` decides what follows from it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_protocol::admission::{Admission, Code, Invitation, Role, Secret};
-use swarm_protocol::{Event, Notice, Refusal, Told};
+use swarm_protocol::{Event, KnownNode, Notice, Refusal, Told};
 
 use crate::common::unix_ms;
 use crate::core::commands::CoreError;
@@ -30,6 +31,20 @@ impl Handle {
             Role::Trusted => Ok(()),
             Role::Volunteer => Err(CoreError::from(Refusal::Volunteer).into()),
         }
+    }
+
+    /// The nodes that a placement constraint may name: all members, and machines of the roster that have not been seen since the start.
+    pub(crate) fn known_nodes(&self) -> Vec<KnownNode> {
+        let admission = self.admission();
+        let mut names = BTreeMap::new();
+        for (id, standing) in admission.roster().nodes() {
+            names.insert(id, standing.name.to_string());
+        }
+        for member in self.members() {
+            names.insert(member.record.node, member.record.name.to_string());
+        }
+        let known = |(id, name)| Some(KnownNode { id, name, is_volunteer: admission.role(id)? == Role::Volunteer });
+        names.into_iter().filter_map(known).collect()
     }
 
     /// Waits until this node is in the swarm that it was invited to.

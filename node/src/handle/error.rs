@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use swarm_protocol::VerifyError;
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::modules::ModuleError;
+use swarm_protocol::{ResolveNodeError, VerifyError};
 use swarm_store::BlobError;
 
 use crate::blobs::Unfetched;
@@ -20,6 +20,9 @@ pub enum CommandError {
     /// The job itself is not acceptable.
     #[error(transparent)]
     Invalid(#[from] VerifyError),
+    /// A placement constraint names no node, or several.
+    #[error(transparent)]
+    Placement(#[from] ResolveNodeError),
     /// The fact about a module is not acceptable.
     #[error(transparent)]
     Module(#[from] ModuleError),

@@ -71,13 +71,18 @@ impl Handle {
         Ok(job)
     }
 
-    /// Sets what only this node can know: submitter, time, nonce, version, and how many tasks a shard has.
+    /// Sets what only this node can know: submitter, time, nonce, version, the ids of the nodes that the job names, and how many tasks a shard
+    /// has.
     async fn sign_and_submit(&self, mut spec: JobSpec, key: Option<SubmissionKey>) -> Result<JobId, CommandError> {
         let alive = self.members.borrow().iter().filter(|member| member.state == MemberState::Alive).count();
         spec.options.grown = None; // only the swarm makes such jobs
         (spec.version, spec.submitter) = (spec.speaks(), self.node());
         (spec.submitted_unix_ms, spec.nonce) = (unix_ms(), fastrand::u64(..));
-        spec.stages.iter_mut().for_each(|stage| stage.shard_tasks = StageSpec::shard_tasks_for(stage.count, alive));
+        let nodes = self.known_nodes();
+        for stage in &mut spec.stages {
+            stage.shard_tasks = StageSpec::shard_tasks_for(stage.count, alive);
+            stage.options.place.resolve_nodes(&nodes)?;
+        }
         if !self.fetcher.holds(&WantedBlobs::JobBlobs(spec.blobs)) {
             self.bring_blobs(spec.blobs).await?;
         }

@@ -83,3 +83,27 @@ fn the_results_of_one_volunteer_are_found_and_computed_again() {
     assert!(again.code == 0 && again.stderr.contains("the results of 1 task are kept"), "{again:?}");
     assert_eq!(pair.producers(), [owner, owner]);
 }
+
+#[test]
+fn a_volunteer_gets_no_task_by_taking_the_name_or_id_of_another_node() {
+    let (owner, volunteer) = (Dir::closed(), Dir::closed());
+    let anna = start(&owner, &["--name", "anna"]);
+    let invitation = invite(&owner, &["--volunteer"]);
+    for name in [&anna.id[..], &anna.id[..8], "anna"] {
+        let posing = start(&volunteer, &["--bootstrap", &invitation, "--name", name]);
+        eventually("the volunteer is known by that name", || {
+            let nodes = owner.swarm(&["nodes", "-o", "json"]).finish().json();
+            nodes["items"].as_array().unwrap().iter().any(|node| node["id"] == *posing.id && node["name"] == name)
+        });
+        let job = format!(
+            "name = \"mine\"\nvolunteers = true\n[task.t]\nwasm = \"spin.wasm\"\narray = \"0..3\"\nwhere.require = [\"node = {name}\"]\n"
+        );
+        let done = owner.swarm(&["submit", "--wait", "-"]).stdin(&job).finish();
+        assert_eq!(done.code, 0, "{done:?}");
+        let tasks = owner.swarm(&["show", "@last", "--tasks", "-o", "json"]).finish().stdout;
+        assert!(tasks.contains(&anna.id) && !tasks.contains(&posing.id), "{name}: {tasks}");
+    }
+    let mistyped = "name = \"mine\"\n[task.t]\nwasm = \"hello.wasm\"\nwhere.require = [\"node != anne\"]\n";
+    let refused = owner.swarm(&["submit", "-"]).stdin(mistyped).finish();
+    assert!(refused.code != 0 && refused.stderr.contains("no node of the swarm has that name"), "{refused:?}");
+}

@@ -11,7 +11,7 @@ use core::fmt;
 use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 
-use crate::{JobSpec, NodeRecord, RESOURCE_LABEL, StageSpec};
+use crate::{JobSpec, NodeId, NodeRecord, RESOURCE_LABEL, StageSpec};
 
 /// Conditions of one stage: each is evaluated for every grant.
 pub const CONDITIONS_MAX: usize = 64;
@@ -66,7 +66,7 @@ pub enum Attribute {
     Slots,
     /// `--label K=V`.
     Label(String),
-    /// Its id (any prefix counts as equal) or name.
+    /// Its whole id, never the name that it gives itself: see [`Where::resolve_nodes`].
     Node,
     /// The program's version.
     Version,
@@ -151,7 +151,7 @@ impl Condition {
         self.holds_of(&self.attribute.said(node))
     }
 
-    /// Whether no value of this condition meets the other one. A node has two names, so it may meet both.
+    /// Whether no value of this condition meets the other one. Before they are resolved, two references may mean the same node.
     fn excludes(&self, other: &Self) -> bool {
         let values = match (&self.test, &other.test) {
             (Test::In(values), _) => values.as_slice(),
@@ -186,7 +186,7 @@ impl Condition {
 }
 
 impl Attribute {
-    /// The values of this attribute on a node: its id and name are two values.
+    /// The values of this attribute on a node: one, or none.
     pub(crate) fn said(&self, node: &NodeRecord) -> Vec<String> {
         match self {
             Self::Arch => vec![node.arch.clone()],
@@ -195,7 +195,7 @@ impl Attribute {
             Self::Label(key) => {
                 node.labels.get(key).cloned().or_else(|| self.command_version(node)).into_iter().collect()
             }
-            Self::Node => vec![node.node.to_hex(), node.name.to_string()],
+            Self::Node => vec![node.node.to_hex()],
             Self::Version => vec![node.version.clone()],
         }
     }
@@ -204,6 +204,7 @@ impl Attribute {
     pub(crate) fn shown(&self, value: &str) -> String {
         match (self, value.parse()) {
             (Self::Memory, Ok(bytes)) => size(bytes),
+            (Self::Node, _) if NodeId::from_hex(value).is_ok() => format!("{value:.12}"),
             _ => value.to_owned(),
         }
     }
@@ -215,7 +216,6 @@ impl Attribute {
             text.split(['.', '-', '+']).map(|part| (number(part).unwrap_or(-1.0), part.to_owned())).collect::<Vec<_>>()
         };
         match self {
-            Self::Node if value.len() >= 6 && said.starts_with(value) => Ordering::Equal,
             _ if self.command().is_some() => parts(said).partial_cmp(&parts(value)).unwrap_or(Ordering::Equal),
             Self::Version => parts(said).partial_cmp(&parts(value)).unwrap_or(Ordering::Equal),
             Self::Memory | Self::Slots | Self::Label(_) => match (number(said), number(value)) {
@@ -339,7 +339,6 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::NodeId;
 
     fn node() -> NodeRecord {
         NodeRecord {
@@ -377,7 +376,8 @@ mod tests {
         assert!(compares(Attribute::Version, Greater, "0.9.7") && compares(Attribute::Version, Less, "0.10.3"));
         assert!(compares(Attribute::Arch, Equal, "x86_64") && compares(Attribute::Arch, NotEqual, "aarch64"));
         assert!(compares(Attribute::Label("rack".into()), Greater, "9"));
-        assert!(compares(Attribute::Node, Equal, "anna") && compares(Attribute::Node, Equal, "ababab"));
+        assert!(compares(Attribute::Node, Equal, &"ab".repeat(32)));
+        assert!(!compares(Attribute::Node, Equal, "anna") && !compares(Attribute::Node, Equal, "ababab"));
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub mod limits;
 pub mod modules;
 mod named;
 mod node_name;
+mod node_references;
 mod node_set;
 mod options;
 mod outcome;
@@ -41,6 +42,7 @@ pub use self::ids::{Epoch, Hash, JobId, LeaseId, NodeId, ParseIdError, Range, Sh
 pub use self::in_words::{size_in_words, time_in_words};
 pub(crate) use self::named::named;
 pub use self::node_name::{InvalidNodeName, NODE_NAME_BYTES_MAX, NodeName};
+pub use self::node_references::{KnownNode, ResolveNodeError};
 pub(crate) use self::node_set::NodeSet;
 pub use self::options::{
     ApiClient, BadLabel, JobOptions, KEEP_MS_DEFAULT, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX,

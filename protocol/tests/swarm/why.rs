@@ -192,7 +192,7 @@ fn what_failed_is_told_when_all_is_over() {
 fn more_tasks_than_slots_wait_for_busy_nodes() {
     let mut many = array("many", 20);
     many.options.place.require =
-        vec![Condition { attribute: Attribute::Node, test: Test::In(vec!["n1".into(), "n2".into()]) }];
+        vec![Condition { attribute: Attribute::Node, test: Test::In(vec![id(1).to_hex(), id(2).to_hex()]) }];
     let reasons = Swarm::with(spec(vec![many])).reasons();
     assert_eq!(causes(&reasons), ["Busy", "Running"], "{reasons:#?}");
     assert_eq!(reasons[0].tasks + reasons[1].tasks, 20);

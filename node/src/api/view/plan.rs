@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_protocol::{JobSpec, NodeId, NodeName, NodeRecord, StageSpec};
+use swarm_protocol::{JobSpec, KnownNode, NodeId, NodeName, NodeRecord, StageSpec};
 
 use super::NodeItem;
 use crate::common::words::shown;
@@ -65,12 +65,10 @@ pub(crate) struct Place {
 impl Planned {
     /// Plans a job on those of these nodes that are alive.
     pub(crate) fn of(plan: &Plan, nodes: Option<&[NodeItem]>) -> Self {
-        let is_up = |node: &&NodeItem| matches!(node.state.as_str(), "alive" | "suspect");
-        let nodes = nodes.map(|nodes| nodes.iter().filter(is_up).collect::<Vec<_>>());
         Self {
             name: plan.spec.name.clone(),
             tasks: plan.spec.tasks(),
-            stages: plan.spec.stages.iter().map(|stage| PlannedStage::of(plan, stage, nodes.as_deref())).collect(),
+            stages: plan.spec.stages.iter().map(|stage| PlannedStage::of(plan, stage, nodes)).collect(),
             blobs: plan.blobs.len(),
             blobs_bytes: plan.blobs.iter().map(|blob| blob.len).sum(),
         }
@@ -78,7 +76,7 @@ impl Planned {
 }
 
 impl PlannedStage {
-    fn of(plan: &Plan, stage: &StageSpec, nodes: Option<&[&NodeItem]>) -> Self {
+    fn of(plan: &Plan, stage: &StageSpec, nodes: Option<&[NodeItem]>) -> Self {
         let module = plan.blobs.iter().find(|blob| blob.hash == stage.wasm);
         let (placement, never) = match nodes.map(|nodes| place(&plan.spec, stage, nodes)) {
             Some(Ok(placement)) => (placement, None),
@@ -99,7 +97,22 @@ impl PlannedStage {
 }
 
 /// Where the tasks of a stage would run among these nodes, or why none of them can run any.
-fn place(spec: &JobSpec, stage: &StageSpec, nodes: &[&NodeItem]) -> Result<Vec<Place>, String> {
+fn place(spec: &JobSpec, stage: &StageSpec, nodes: &[NodeItem]) -> Result<Vec<Place>, String> {
+    let known = |node: &NodeItem| {
+        Some(KnownNode {
+            id: NodeId::from_hex(&node.id).ok()?,
+            name: node.name.clone(),
+            is_volunteer: node.is_volunteer(),
+        })
+    };
+    let mut resolved = stage.clone();
+    resolved
+        .options
+        .place
+        .resolve_nodes(&nodes.iter().filter_map(known).collect::<Vec<_>>())
+        .map_err(|error| error.to_string())?;
+    let stage = &resolved;
+    let nodes: Vec<_> = nodes.iter().filter(|node| matches!(node.state.as_str(), "alive" | "suspect")).collect();
     let records: Vec<NodeRecord> = nodes.iter().copied().map(record).collect();
     let (mut eligible, mut excluded) = (Vec::new(), Vec::new());
     for (node, record) in nodes.iter().zip(&records) {

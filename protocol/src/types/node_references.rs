@@ -1,0 +1,128 @@
+//! Resolves the nodes that placement constraints name into ids, once, when a job is submitted.
+//!
+//! Always true: a volunteer chooses its own name and can search for a key with any short prefix, so a reference means a volunteer only if
+//! it matches no trusted node.
+//!
+//! Elsewhere: `demands` evaluates constraints, by whole ids only.
+
+use crate::{Attribute, Comparison, NodeId, Test, Where};
+
+/// The fewest hexadecimal digits that count as the prefix of an id.
+const ID_DIGITS_MIN: usize = 6;
+
+/// A node that a placement constraint may name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownNode {
+    /// Its id.
+    pub id: NodeId,
+    /// The name that it gave itself.
+    pub name: String,
+    /// Whether the signed roster lists it as a volunteer.
+    pub is_volunteer: bool,
+}
+
+/// Why a constraint on `node` cannot be resolved.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResolveNodeError {
+    /// No node has this name or id prefix.
+    #[error("`where` names the node `{0}`, and no node of the swarm has that name or id")]
+    Unknown(String),
+    /// Several ids have this prefix, or several volunteers this name.
+    #[error("`where` names the node `{0}`, which matches several nodes; use the whole id")]
+    Ambiguous(String),
+    /// Nodes have no order.
+    #[error("`where` compares `node` by `{0}`; use `=`, `!=`, `in` or `not in`")]
+    Ordered(Comparison),
+}
+
+impl Where {
+    /// Replaces each name and id prefix in the constraints on `node` by whole ids. A name that several trusted nodes share means all of
+    /// them. A whole id is kept, even if that node is not known yet.
+    ///
+    /// # Errors
+    ///
+    /// If a reference matches no node or is ambiguous, or if `node` is compared by order.
+    pub fn resolve_nodes(&mut self, nodes: &[KnownNode]) -> Result<(), ResolveNodeError> {
+        let conditions = self.require.iter_mut().chain(&mut self.prefer).chain(&mut self.avoid);
+        for condition in conditions.filter(|condition| condition.attribute == Attribute::Node) {
+            condition.test = match &condition.test {
+                Test::Exists => Test::Exists,
+                Test::In(references) => Test::In(resolve_all(references, nodes)?),
+                Test::NotIn(references) => Test::NotIn(resolve_all(references, nodes)?),
+                Test::Compares(Comparison::Equal, reference) => Test::In(resolve(reference, nodes)?),
+                Test::Compares(Comparison::NotEqual, reference) => Test::NotIn(resolve(reference, nodes)?),
+                Test::Compares(comparison, _) => return Err(ResolveNodeError::Ordered(*comparison)),
+            };
+        }
+        Ok(())
+    }
+}
+
+fn resolve_all(references: &[String], nodes: &[KnownNode]) -> Result<Vec<String>, ResolveNodeError> {
+    let mut ids = Vec::new();
+    for reference in references {
+        ids.extend(resolve(reference, nodes)?);
+    }
+    Ok(ids)
+}
+
+/// The ids that a reference means, in hexadecimal digits.
+fn resolve(reference: &str, nodes: &[KnownNode]) -> Result<Vec<String>, ResolveNodeError> {
+    if let Ok(id) = NodeId::from_hex(reference) {
+        return Ok(vec![id.to_hex()]);
+    }
+    for is_volunteer in [false, true] {
+        let candidates = || nodes.iter().filter(|node| node.is_volunteer == is_volunteer);
+        let is_prefix = |id: &String| reference.len() >= ID_DIGITS_MIN && id.starts_with(reference);
+        let by_id: Vec<_> = candidates().map(|node| node.id.to_hex()).filter(is_prefix).collect();
+        let by_name: Vec<_> = candidates().filter(|node| node.name == reference).map(|node| node.id.to_hex()).collect();
+        match (by_id.len(), by_name.len()) {
+            (0, 0) => {}
+            (1, _) => return Ok(by_id),
+            (0, count) if count == 1 || !is_volunteer => return Ok(by_name),
+            _ => return Err(ResolveNodeError::Ambiguous(reference.to_owned())),
+        }
+    }
+    Err(ResolveNodeError::Unknown(reference.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(byte: u8, name: &str, is_volunteer: bool) -> KnownNode {
+        KnownNode { id: NodeId::from_bytes([byte; 32]), name: name.into(), is_volunteer }
+    }
+
+    fn ids(bytes: &[u8]) -> Result<Vec<String>, ResolveNodeError> {
+        Ok(bytes.iter().map(|byte| NodeId::from_bytes([*byte; 32]).to_hex()).collect())
+    }
+
+    #[test]
+    fn a_volunteer_cannot_pose_as_a_trusted_node() {
+        let anna = node(0xaa, "anna", false);
+        let whole_id = anna.id.to_hex();
+        // The last one has searched for a key that begins with the name of a trusted node.
+        let posing = [node(1, "anna", true), node(2, "aaaaaa", true), node(3, &whole_id, true), node(0xbe, "x", true)];
+        let nodes = [&posing[..], &[anna, node(4, "bebebe", false)]].concat();
+        for reference in ["anna", "aaaaaa", &whole_id] {
+            assert_eq!(resolve(reference, &nodes), ids(&[0xaa]), "{reference}");
+        }
+        assert_eq!(resolve("bebebe", &nodes), ids(&[4]));
+    }
+
+    #[test]
+    fn only_trusted_nodes_may_share_a_name() {
+        let nodes = [
+            node(1, "pi", false),
+            node(2, "pi", false),
+            node(3, "lab", true),
+            node(4, "lab", true),
+            node(5, "eve", true),
+        ];
+        assert_eq!(resolve("pi", &nodes), ids(&[1, 2]));
+        assert_eq!(resolve("eve", &nodes), ids(&[5]));
+        assert_eq!(resolve("lab", &nodes), Err(ResolveNodeError::Ambiguous("lab".into())));
+        assert_eq!(resolve("0101", &nodes), Err(ResolveNodeError::Unknown("0101".into())));
+    }
+}
