@@ -43,6 +43,8 @@ pub struct Config {
     pub open: bool,
     /// The invitation with which it was started.
     pub code: Option<Code>,
+    /// Whether this node offers the native commands of its record also as a volunteer: only if its owner allowed them explicitly.
+    pub volunteers_commands: bool,
     /// Limit of facts about tasks in memory, in bytes as encoded. Beyond it, facts of finished shards are only on the disk.
     pub facts_bytes_max: usize,
     /// Memory for jobs, in bytes. Jobs beyond it are refused.
@@ -98,6 +100,7 @@ impl Node {
             next_heartbeat: now,
         };
         node.cx.set_bug(config.bug);
+        node.cx.volunteers_commands = config.volunteers_commands;
         node.cx.admission.speaks = node.cx.record().speaks;
         // An answer to the previous process must not match a question of this one.
         node.questions.last = node.cx.rng.u64(..NUMBERS_MAX);

@@ -372,8 +372,8 @@ pub(super) struct Start {
     /// A further name under which browsers and scripts reach the node, such as that of a proxy (repeatable)
     #[arg(long, value_name = "NAME", env = "SWARM_HTTP_HOST", value_delimiter = ',')]
     pub(super) http_host: Vec<String>,
-    /// Tasks to run at once [default: the number of processors]
-    #[arg(long, value_name = "N", env = "SWARM_SLOTS", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    /// Tasks to run at once; 0 for a machine that only submits jobs and stores replicas [default: the number of processors]
+    #[arg(long, value_name = "N", env = "SWARM_SLOTS", value_parser = clap::value_parser!(u32).range(0..=4096))]
     pub(super) slots: Option<u32>,
     /// Memory for all tasks together, such as 4GiB [default: half of what the machine has]
     #[arg(long, value_name = "SIZE", env = "SWARM_MEMORY", value_parser = memory)]
@@ -387,9 +387,10 @@ pub(super) struct Start {
     /// Disk space for compiled modules; the least recently used are removed first [default: 1GiB]
     #[arg(long, value_name = "SIZE", env = "SWARM_CODE_CACHE", value_parser = size)]
     pub(super) code_cache: Option<u64>,
-    /// A program of this machine that tasks may run in a sandbox, by its name or as /opt/sim/bin/sim (repeatable); `any` allows all below
-    /// /usr and those that a job sends; `none` allows none [default: those below /usr, in a closed swarm, for jobs of your own machines]
-    #[arg(long, value_name = "NAME", env = "SWARM_ALLOW_COMMANDS", value_delimiter = ',')]
+    /// Let tasks run native commands in a sandbox; `none` forbids it, and a path such as /opt/sim/bin/sim adds a program outside of /usr
+    /// (repeatable) [default: on for a trusted node of a closed swarm, off for a volunteer and in an open swarm]
+    #[arg(long, value_name = "none|PATH", env = "SWARM_ALLOW_COMMANDS", value_delimiter = ',', num_args = 0..=1,
+        default_missing_value = "any")]
     pub(super) allow_commands: Vec<AllowedCommand>,
     /// Let these programs use this machine's network, if their task asks for it
     #[arg(long, env = "SWARM_ALLOW_NETWORK", value_parser = clap::builder::BoolishValueParser::new())]

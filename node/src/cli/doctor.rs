@@ -151,7 +151,7 @@ fn commands(options: &RuntimeOptions) -> Check {
         Ok(()) => {
             return Check::ok(
                 NAME,
-                "tasks may run them in a sandbox: those below /usr in a closed swarm, and those that --allow-commands names",
+                "tasks may run them in a sandbox: on a trusted node of a closed swarm, or with --allow-commands",
             );
         }
         // Without --allow-commands this is no problem.

@@ -99,7 +99,7 @@ impl Embedded {
         let dir = dir.map_err(|error| failed(&error))?;
         let command = |stage: &StageSpec| match stage.options.root {
             Some(_) => Some(AllowedCommand::Any),
-            None => stage.options.command.clone().map(AllowedCommand::of_shell),
+            None => stage.options.command.as_deref().map(AllowedCommand::of_shell),
         };
         let commands = job.stages.iter().filter_map(command).collect();
         let allow_network = job.stages.iter().any(|stage| stage.options.network);

@@ -26,6 +26,7 @@ use crate::handle::leaving::{DrainAsked, Leaving};
 use crate::network::{ASIDE_NAME, Identity, IdentityError, NetworkError, Rates, TurnedAway};
 use crate::runtime::home::{self, Home};
 use crate::runtime::{Runtime, RuntimeOptions, StartError};
+use crate::work::AllowedCommand;
 
 /// How long handing over may take when no task runs and nothing is pinned: a few round trips to each custodian, which gets blobs only once
 /// it has been linked for ten seconds.
@@ -78,12 +79,14 @@ fn leave_swarm(data: &Path) -> Result<(), Failure> {
 
 async fn run(output: Format, options: RuntimeOptions, leave: bool, signals: &mut Signals) -> Result<Ended, Failure> {
     let is_invited = options.invitation.is_some();
+    let allows_commands = AllowedCommand::switch(&options.commands) == Some(true);
     let mut runtime = tokio::select! {
         started = successor::start(options) => started.map_err(|error| not_started(&error))?,
         () = signals.next() => return Ok(Ended::Left),
     };
     let (node, turned_away) = (runtime.handle().clone(), runtime.turned_away());
     let secrets_refused = runtime.secrets_refused();
+    let notice = tokio::spawn(tell_if_volunteer(node.clone(), allows_commands));
     let ended = tokio::select! {
         refusal = secrets_refused => Err(not_started(&refusal.into())),
         away = turned_away => match away.why {
@@ -92,6 +95,7 @@ async fn run(output: Format, options: RuntimeOptions, leave: bool, signals: &mut
         },
         ended = serve(output, &mut runtime, is_invited, signals) => ended,
     };
+    notice.abort();
     runtime.shutdown().await;
     ended
 }
@@ -303,6 +307,21 @@ fn tell_entry(node: &Handle) {
         node.let_in().await;
         stderr_line!("in the swarm now");
     });
+}
+
+/// Prints what the swarm may run on this machine, as soon as it is known to be a volunteer.
+async fn tell_if_volunteer(node: Handle, allows_commands: bool) {
+    node.let_in().await;
+    if !node.admission().is_volunteering() {
+        return;
+    }
+    let what_and_how = match allows_commands {
+        true => {
+            "WebAssembly modules and sandboxed native commands on it; to forbid commands, start it without --allow-commands"
+        }
+        false => "WebAssembly modules on it, and no native commands; to allow them, start it with --allow-commands",
+    };
+    stderr_line!("this machine is a volunteer: the swarm may run {what_and_how}");
 }
 
 /// Prints how to add a machine if the node is alone in a closed swarm. A journal gets no invitation, since other users read it.

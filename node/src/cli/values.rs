@@ -97,11 +97,11 @@ pub(super) fn resource(text: &str) -> Result<(String, u32), String> {
 pub(super) fn node_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = label(text)?;
     let flag = match key.strip_prefix(COMMAND_LABEL) {
-        Some(command) => format!("--allow-commands {command}"),
-        None if key == NETWORK_LABEL => "--allow-network".into(),
-        None if key.starts_with(RESOURCE_LABEL) => "--resource".into(),
-        None if key.starts_with(FOLDER_LABEL) => "--allow-folder".into(),
-        None if key.starts_with(SECRET_LABEL) => "--secret".into(),
+        Some(_) => "--allow-commands",
+        None if key == NETWORK_LABEL => "--allow-network",
+        None if key.starts_with(RESOURCE_LABEL) => "--resource",
+        None if key.starts_with(FOLDER_LABEL) => "--allow-folder",
+        None if key.starts_with(SECRET_LABEL) => "--secret",
         None => return Ok((key, value)),
     };
     Err(format!("`{key}` is set by the flag {flag}"))

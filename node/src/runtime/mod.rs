@@ -48,7 +48,7 @@ use crate::core::storage::{ReadError, Storage, hear_of_failure, watch_blobs};
 use crate::driver::{self, Driver, Inbox, NodeState};
 use crate::handle::{Handle, Submissions};
 use crate::network::{Door, Network, NetworkConfig, PinsAsked, TurnedAway};
-use crate::work::{NodeSecrets, OfferedCommands, Things, Work, WorkOptions};
+use crate::work::{AllowedCommand, NodeSecrets, OfferedCommands, Things, Work, WorkOptions};
 use disk::{CACHE_DIR, Disk, RECORDS_DIR, SCRATCH_DIR};
 pub use error::StartError;
 use home::Home;
@@ -178,6 +178,7 @@ impl Parts {
             joins,
             open: options.open,
             code: options.invitation,
+            volunteers_commands: AllowedCommand::switch(&options.commands) == Some(true),
             facts_bytes_max: FACTS_BYTES_MAX,
             // A fifth of the machine's memory.
             jobs_bytes_max: usize::try_from(memory_bytes() / 5).unwrap_or(usize::MAX),

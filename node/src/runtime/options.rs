@@ -48,7 +48,7 @@ pub struct RuntimeOptions {
     pub open: bool,
     /// Whether to look for nodes on the local network (mDNS).
     pub lan: bool,
-    /// Tasks to run at once.
+    /// Tasks to run at once; 0 for a node that only submits jobs and stores replicas.
     pub slots: usize,
     /// Memory to offer to all tasks together, and to the compiler, in bytes.
     pub memory_bytes: u64,
@@ -65,7 +65,7 @@ pub struct RuntimeOptions {
     /// The command line of a worker, the process in which tasks run. The program must call [`work_if_asked`](crate::work_if_asked) first;
     /// by default, it is this one.
     pub worker: Vec<OsString>,
-    /// The programs of this machine that tasks may run, each in a sandbox.
+    /// Whether tasks may run native commands, each in a sandbox. If empty, they may on a trusted node of a closed swarm.
     pub commands: Vec<AllowedCommand>,
     /// Whether those programs may use this machine's network if their task asks for it.
     pub allow_network: bool,

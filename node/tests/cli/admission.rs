@@ -283,3 +283,18 @@ fn two_thousand_strangers_keep_nobody_out() {
     (0..15).for_each(|_| hundred_more());
     assert_eq!(alive(&dirs[0]), 2);
 }
+
+#[test]
+fn a_node_without_slots_submits_jobs_and_runs_none() {
+    let dirs = [Dir::closed(), Dir::closed()];
+    let _laptop = Node::start_with(&dirs[0], &["--slots", "0"]);
+    let job = "name = \"elsewhere\"\n[task.t]\nwasm = \"hello.wasm\"\narray = \"0..20\"\n";
+    let submitted = dirs[0].swarm(&["submit", "-"]).stdin(job).finish();
+    assert_eq!(submitted.code, 0, "{submitted:?}");
+    eventually("the job says why it waits", || {
+        dirs[0].swarm(&["explain", "@last"]).finish().stdout.contains("every node has --slots 0")
+    });
+    let _server = start(&dirs[1], &["--bootstrap", &invite(&dirs[0], &[])]);
+    assert_eq!(dirs[0].swarm(&["wait", "@last"]).finish().code, 0);
+    assert_eq!(dirs[0].swarm(&["logs", "@last"]).finish().stdout.lines().count(), 20);
+}

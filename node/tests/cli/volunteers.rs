@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::admission::{alive, invite, start};
+use crate::admission::{alive, invite, line_of, start};
 use crate::support::{Dir, Finished, Node, eventually};
 
 /// A trusted node, and a volunteer with one slot.
@@ -106,4 +106,25 @@ fn a_volunteer_gets_no_task_by_taking_the_name_or_id_of_another_node() {
     let mistyped = "name = \"mine\"\n[task.t]\nwasm = \"hello.wasm\"\nwhere.require = [\"node != anne\"]\n";
     let refused = owner.swarm(&["submit", "-"]).stdin(mistyped).finish();
     assert!(refused.code != 0 && refused.stderr.contains("no node of the swarm has that name"), "{refused:?}");
+}
+
+#[test]
+fn a_volunteer_says_what_may_run_on_it_and_runs_commands_only_if_allowed() {
+    let job = "name = \"native\"\nvolunteers = true\n[task.t]\ncommand = [\"echo\", \"hi\"]\n";
+    let notice =
+        |pair: &Pair| line_of(pair.volunteer_node.running.stderr.as_ref().unwrap(), "this machine is a volunteer");
+    let plan = |pair: &Pair| pair.owner.swarm(&["plan", "-"]).stdin(job).finish();
+
+    let by_default = Pair::start("0", &[]);
+    assert!(notice(&by_default).contains("no native commands; to allow them, start it with --allow-commands"));
+    eventually("no node offers the command", || plan(&by_default).stderr.contains("can never run"));
+    let module = by_default.owner.swarm(&["run", "--volunteers", "echo.wasm", "--", "hi"]).finish();
+    assert_eq!((module.code, module.stdout.trim()), (0, "hi"), "{module:?}");
+
+    let allowing = Pair::start("0", &["--allow-commands"]);
+    assert!(notice(&allowing).contains("sandboxed native commands"));
+    if allowing.volunteer.swarm(&["doctor"]).finish().stdout.contains("may run them in a sandbox") {
+        let command = allowing.owner.swarm(&["run", "--volunteers", "echo", "hi"]).finish();
+        assert_eq!((command.code, command.stdout.trim()), (0, "hi"), "{command:?}");
+    }
 }

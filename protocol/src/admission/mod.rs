@@ -194,6 +194,12 @@ impl Admission {
         }
     }
 
+    /// Whether this node is a volunteer, or joined as one: the swarm can change the roster, but not what this node's owner agreed to.
+    pub fn is_volunteering(&self) -> bool {
+        let invited_as = self.pass.as_ref().and_then(|pass| pass.statement.role);
+        [invited_as, self.role(self.me)].contains(&Some(Role::Volunteer))
+    }
+
     /// Whether a node has any role.
     pub(crate) fn is_admitted(&self, node: NodeId) -> bool {
         self.role(node).is_some()
@@ -327,7 +333,10 @@ impl Admission {
     pub(crate) fn join(&mut self, pass: Pass) {
         let (me, is_new) = (self.me, self.pass.as_ref() != Some(&pass));
         let may_move = pass.swarm == self.roster.swarm() || !self.is_settled();
-        if is_new && may_move && self.is_inviter(pass.by) && pass.role_of(me).is_some() {
+        // Otherwise the inviter of a volunteer could turn on native commands there by sending another pass.
+        let is_promotion =
+            self.pass.as_ref().is_some_and(|old| old.by == pass.by && old.statement.role < pass.statement.role);
+        if is_new && may_move && !is_promotion && self.is_inviter(pass.by) && pass.role_of(me).is_some() {
             self.enter(&pass, me);
             self.write(Write::put(Table::Roster, PASS_KEY, codec::encode(&pass)));
             self.pass = Some(pass);

@@ -170,6 +170,17 @@ fn a_volunteer_does_not_make_itself_the_first_machine_of_a_node_without_its_reco
 }
 
 #[test]
+fn an_inviter_cannot_end_the_protection_of_its_volunteer() {
+    let mut first = closed(1);
+    let code = invite(&mut first, Role::Volunteer, 1);
+    let mut volunteer = enter(&mut first, closed(2), code).unwrap();
+    first.say(volunteer.me, Statement { round: 1, ..Statement::admits(Role::Trusted) });
+    volunteer.learn(first.roster());
+    volunteer.join(first.pass_for(volunteer.me).unwrap());
+    assert!(volunteer.is_volunteering() && !first.is_volunteering());
+}
+
+#[test]
 fn nobody_says_anything_in_the_name_of_another() {
     let mut first = closed(1);
     let [mut other, thief] = with(&mut first, [2, 3]);

@@ -42,6 +42,8 @@ pub(crate) struct Context {
     /// Which nodes may enter.
     pub(crate) admission: Admission,
     pub(super) rosters: Rosters,
+    /// See [`Config::volunteers_commands`](crate::Config).
+    pub(crate) volunteers_commands: bool,
     /// Times before the next heartbeat at which some part needs a tick.
     wakes: BTreeMap<Time, &'static str>,
     /// The next such moment of each part that has only one at a time.
@@ -70,6 +72,7 @@ impl Context {
             inbox: VecDeque::new(),
             admission,
             rosters: Rosters::new(now),
+            volunteers_commands: false,
             membership: Membership::new(me, now),
             wakes: BTreeMap::new(),
             alarms: BTreeMap::new(),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use super::context::{COMPARE_EVERY, Context};
 use crate::admission::{Greeting, Invitation, Role, Roster};
 use crate::planted::PlantedBug;
-use crate::{Hash, Message, NodeId, NodeRecord, Notice, Refusal, Time, Told};
+use crate::{COMMAND_LABEL, Hash, Message, NodeId, NodeRecord, Notice, Refusal, Time, Told};
 
 /// How long a user waits at most for linked nodes to confirm a change.
 const TELL_MAX: Duration = Duration::from_secs(3);
@@ -50,6 +50,11 @@ impl Context {
     /// Whether a node is trusted according to the signed roster.
     pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
         self.admission.role(node) == Some(Role::Trusted)
+    }
+
+    /// Whether this node runs no native commands because it is a volunteer. It learns that only when it has joined.
+    pub(crate) fn withholds_commands(&self) -> bool {
+        !self.volunteers_commands && self.admission.is_volunteering()
     }
 
     // ---- nodes with older programs
@@ -158,6 +163,10 @@ impl Context {
         let strangers = self.membership.members.keys().copied().filter(|node| !self.is_admitted(*node));
         for node in strangers.collect::<Vec<_>>() {
             self.membership.expel(node, self.now);
+        }
+        let is_command = |label: &String| label.starts_with(COMMAND_LABEL);
+        if self.withholds_commands() && self.record().labels.keys().any(is_command) {
+            self.change_me(|me| me.labels.retain(|label, _| !is_command(label)));
         }
         let admission = &self.admission;
         self.membership.candidates.retain(|node, _| admission.is_admitted(*node));

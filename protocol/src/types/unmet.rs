@@ -20,6 +20,8 @@ const VALUES_NAMED_MAX: usize = 4;
 pub enum Unmet {
     /// There is no node.
     Nodes,
+    /// No node runs tasks at all.
+    Slots,
     /// Only these volunteers could run it, and the job does not allow volunteers.
     OptIn { volunteers: Vec<String> },
     /// No node offers this command.
@@ -79,6 +81,11 @@ impl StageSpec {
 
     /// Why none of these nodes can run its tasks. Only to be called when that is so.
     pub fn unmet(&self, nodes: &[&NodeRecord]) -> Unmet {
+        let with_slots: Vec<_> = nodes.iter().copied().filter(|node| node.slots > 0).collect();
+        if with_slots.is_empty() && !nodes.is_empty() {
+            return Unmet::Slots;
+        }
+        let nodes = with_slots.as_slice();
         let mut all = self.lacking(nodes);
         match all.len() {
             0 => {
@@ -156,6 +163,7 @@ impl fmt::Display for Unmet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nodes => f.write_str("no node is alive"),
+            Self::Slots => f.write_str("every node has --slots 0, and runs no tasks"),
             Self::OptIn { volunteers } => write!(
                 f,
                 "only volunteers could run it ({}), and the job does not allow them (`volunteers = true`, or --volunteers)",

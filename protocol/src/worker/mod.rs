@@ -22,7 +22,9 @@ use crate::planted::PlantedBug;
 use crate::shards::{SHARED_BATCH_MS, Shards, batch_ms};
 use crate::swarm::Context;
 use crate::types::{TaskSet, most_urgent};
-use crate::{Batch, Ending, Gossip, JobId, LeaseId, Message, NodeId, Notice, Outcome, Range, ShardId, Time, TopClaim};
+use crate::{
+    Batch, Ending, Gossip, JobId, LeaseId, Message, NodeId, Notice, Outcome, Range, ShardId, StageSpec, Time, TopClaim,
+};
 
 pub(crate) use self::notes::RUNNING_KEY;
 pub(crate) use self::seek::on_seek;
@@ -241,7 +243,7 @@ impl Worker {
         // Holds no more than one task for each slot and one batch.
         let batch = Duration::from_millis(batch_ms(cx, jobs).into());
         let at = self.next_request_at(cx.record().slots, batch, now);
-        let Some(at) = at.filter(|_| !cx.record().draining) else { return };
+        let Some(at) = at.filter(|_| !cx.record().draining && cx.record().slots > 0) else { return };
         if at > now {
             return cx.set_alarm("want", Some(at));
         }
@@ -313,7 +315,12 @@ impl Worker {
         // If two arbiters answered for one slot, the task would wait here while another node is idle.
         let slots = cx.record().slots;
         let would_wait_long = self.busy(slots) >= slots && self.prefetch_estimate().is_none();
-        if cx.record().draining || jobs.is_stopped(cx, job) || would_wait_long {
+        let stage = jobs.get(job).and_then(|job| job.spec.stage_of(grant.lease.shard));
+        if slots == 0 || (stage.is_some_and(StageSpec::runs_command) && cx.withholds_commands()) {
+            // This node's record rules such tasks out, so the arbiter has an old one or ignores it.
+            self.give_back(cx, from, &grant);
+            self.wants_changed = false;
+        } else if cx.record().draining || jobs.is_stopped(cx, job) || would_wait_long {
             jobs.tell_stop(cx, from, job);
             self.give_back(cx, from, &grant);
         } else if jobs.get(job).is_some() {

@@ -59,6 +59,7 @@ impl Lone {
             joins: false,
             open: true,
             code: None,
+            volunteers_commands: false,
             facts_bytes_max: 0,
             jobs_bytes_max: JOBS_BYTES_MAX,
             bug: None,

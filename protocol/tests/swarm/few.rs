@@ -100,6 +100,7 @@ impl Few {
             joins: number > 0,
             open: self.open,
             code: None,
+            volunteers_commands: false,
             facts_bytes_max,
             jobs_bytes_max: usize::MAX,
             bug: None,

@@ -250,3 +250,16 @@ fn a_volunteer_that_asks_for_its_lease_anew_gains_no_time() {
         }
     });
 }
+
+#[test]
+fn a_volunteer_starts_no_native_command_unless_its_owner_allows_it() {
+    let mut few = with_volunteer(1);
+    let job = submit_as(&mut few, 0, |spec| {
+        opt_in(spec);
+        spec.stages[0].options.command = Some("sh".into());
+    });
+    few.pass(SECOND);
+    assert_ne!(granted(&few, 3, job, 0), [], "this spec has no placement constraint");
+    assert!(take_batches(&mut few, 3).is_empty());
+    finish(&mut few, 0, job);
+}

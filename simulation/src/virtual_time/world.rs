@@ -352,6 +352,7 @@ impl World {
             joins: node > 0,
             open: !self.scenario.closed,
             code,
+            volunteers_commands: true,
             facts_bytes_max: FACTS_BYTES_MAX[node % FACTS_BYTES_MAX.len()],
             jobs_bytes_max: usize::MAX,
             bug: self.scenario.bug.and_then(Bug::of_core),

@@ -13,16 +13,14 @@ use swarm_protocol::{ANY_COMMAND, BadCommand, check_command};
 /// The value that allows no program.
 const NOTHING: &str = "none";
 
-/// A program of this machine that tasks may run.
+/// A value of `--allow-commands`. Native commands are on or off as a whole: a program that is allowed can start any other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllowedCommand {
-    /// Every program that is installed below `/usr`.
+    /// Commands are on: every program that is installed below `/usr`, and those that a job brings.
     Any,
-    /// None.
+    /// Commands are off, whatever the other values say.
     Nothing,
-    /// One program below `/usr`, by its name.
-    Installed(String),
-    /// A program elsewhere, such as in a virtual environment, by its path `FOLDER/bin/NAME`. It can read all of `FOLDER`.
+    /// Commands are on, with a program elsewhere, such as in a virtual environment, by its path `FOLDER/bin/NAME`. It can read all of `FOLDER`.
     At(PathBuf),
 }
 
@@ -39,11 +37,16 @@ pub enum NotAllowable {
 
 impl AllowedCommand {
     /// The program that a shell here would start by this name, such as the Python of the active virtual environment.
-    pub(crate) fn of_shell(name: String) -> Self {
+    pub(crate) fn of_shell(name: &str) -> Self {
         let path = env::var_os("PATH").unwrap_or_default();
-        let found = env::split_paths(&path).map(|place| place.join(&name)).find(|program| program.is_file());
+        let found = env::split_paths(&path).map(|place| place.join(name)).find(|program| program.is_file());
         let elsewhere = found.filter(|program| !program.starts_with("/usr"));
-        elsewhere.and_then(|program| program.to_str()?.parse().ok()).unwrap_or(Self::Installed(name))
+        elsewhere.and_then(|program| program.to_str()?.parse().ok()).unwrap_or(Self::Any)
+    }
+
+    /// Whether these values turn commands on or off; `None` if there is none, so that the default applies.
+    pub(crate) fn switch(values: &[Self]) -> Option<bool> {
+        (!values.is_empty()).then(|| !values.contains(&Self::Nothing))
     }
 
     /// Its name in job files.
@@ -51,7 +54,6 @@ impl AllowedCommand {
         match self {
             Self::Any => ANY_COMMAND,
             Self::Nothing => NOTHING,
-            Self::Installed(name) => name,
             Self::At(path) => path.file_name().and_then(|name| name.to_str()).unwrap_or_default(),
         }
     }
@@ -67,11 +69,7 @@ impl FromStr for AllowedCommand {
         }
         if !text.starts_with('/') {
             check_command(text)?;
-            return Ok(match text {
-                ANY_COMMAND => Self::Any,
-                NOTHING => Self::Nothing,
-                name => Self::Installed(name.into()),
-            });
+            return Ok(if text == NOTHING { Self::Nothing } else { Self::Any });
         }
         let at = Self::At(text.into());
         check_command(at.name())?;
@@ -113,10 +111,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_allowed_by_its_name_or_its_path() {
+    fn any_name_turns_commands_on_and_a_path_adds_a_program() {
         let read = |text: &str| text.parse::<AllowedCommand>().map(|allowed| allowed.name().to_owned());
         assert_eq!("any".parse(), Ok(AllowedCommand::Any));
-        assert_eq!(read("ffmpeg"), Ok("ffmpeg".into()));
+        assert_eq!("ffmpeg".parse(), Ok(AllowedCommand::Any));
         assert_eq!(read("/home/anna/ml/bin/python3"), Ok("python3".into()));
         for refused in ["", "../sh", "-rf", "a b", "/bin/sh", "/home/anna/run.sh", "/opt/x/bin/"] {
             assert!(read(refused).is_err(), "{refused}");

@@ -1,6 +1,6 @@
 //! Commands: programs of this machine that tasks may run, each attempt in a sandbox of its own.
 //!
-//! Always true: only programs that the machine's owner allows run, and only in a sandbox.
+//! Always true: programs run only if commands are on, and only in a sandbox.
 //!
 //! `allowed` reads the owner's setting, `sandbox` calls bubblewrap, `processes` controls the processes of a sandbox, `attempt` runs one
 //! command to its end, `resident` a persistent worker, `suspension` holds that between tasks,
@@ -70,9 +70,10 @@ const VERSION_MAX: Duration = Duration::from_secs(5);
 /// The commands that this node offers.
 #[derive(Debug, Default)]
 pub(crate) struct OfferedCommands {
+    /// `None` if commands are off.
     sandbox: Option<Arc<Sandbox>>,
+    /// Programs outside of `/usr`, by name.
     programs: BTreeMap<String, Program>,
-    pub(super) any: bool,
     /// Whether a command may use this machine's network if its task asks for it.
     pub(super) network: bool,
     /// Folders that a command sees if its task asks for them.
@@ -108,7 +109,7 @@ pub(super) struct Offered {
 impl OfferedCommands {
     /// Finds the allowed programs, and asks each for its version. Logs those that cannot be offered.
     pub(crate) fn find(allowed: &[AllowedCommand], network: bool, data: &Path) -> Self {
-        if allowed.iter().all(|command| *command == AllowedCommand::Nothing) {
+        if AllowedCommand::switch(allowed) != Some(true) {
             if network {
                 tracing::warn!("--allow-network is for commands, and none are allowed");
             }
@@ -133,16 +134,19 @@ impl OfferedCommands {
                 Err(why) => tracing::warn!("`{command}` is allowed, but not offered: {why}"),
             }
         }
-        let any = allowed.contains(&AllowedCommand::Any);
-        Self { sandbox: Some(sandbox), programs, any, network, folders: Vec::new() }
+        Self { sandbox: Some(sandbox), programs, network, folders: Vec::new() }
     }
 
-    /// What a node offers. In a closed swarm the jobs of its own machines run all that is installed, unless its owner allows `none`.
-    /// Jobs in an open swarm, which everybody may join, run only what the owner names.
-    pub(crate) fn of(named: &[AllowedCommand], closed: bool, network: bool, data: &Path) -> Self {
-        let mut allowed = named.to_vec();
-        allowed.extend((closed && !named.contains(&AllowedCommand::Nothing)).then_some(AllowedCommand::Any));
-        Self::find(&allowed, network, data)
+    /// What a node offers. By default commands are on in a closed swarm, and off in an open one, which everybody may join. The core
+    /// withdraws them from a volunteer that has only the default.
+    pub(crate) fn of(allowed: &[AllowedCommand], closed: bool, network: bool, data: &Path) -> Self {
+        let allowed = if allowed.is_empty() && closed { &[AllowedCommand::Any] } else { allowed };
+        Self::find(allowed, network, data)
+    }
+
+    /// Whether commands are on, and can run here.
+    pub(super) const fn are_on(&self) -> bool {
+        self.sandbox.is_some()
     }
 
     /// Shares folders of this machine with commands, except those that contain the node's own files.
@@ -174,7 +178,7 @@ impl OfferedCommands {
 
     /// The labels by which other nodes know them.
     pub(crate) fn labels(&self) -> impl Iterator<Item = (String, String)> + '_ {
-        let any = self.any.then(|| (AllowedCommand::Any.to_string(), String::new()));
+        let any = self.are_on().then(|| (AllowedCommand::Any.to_string(), String::new()));
         let known = self.programs.iter().map(|(name, program)| (name.clone(), program.version.clone()));
         let commands = known.chain(any).map(|(name, version)| (format!("{COMMAND_LABEL}{name}"), version));
         let folders = self.folders.iter().map(AllowedFolder::label);
@@ -183,8 +187,7 @@ impl OfferedCommands {
 
     /// The program of this name, if it is offered, with the machine's network or none.
     pub(super) fn get(&self, name: &str, network: bool) -> Option<Offered> {
-        let any = || self.any.then(|| Program::installed(name)).flatten();
-        let program = self.programs.get(name).cloned().or_else(any)?;
+        let program = self.programs.get(name).cloned().or_else(|| Program::installed(name))?;
         Some(Offered::new(self.sandbox.as_ref()?, program, network))
     }
 
@@ -193,9 +196,9 @@ impl OfferedCommands {
         Some(Offered::new(self.sandbox.as_ref()?, Program::installed("sh")?, false))
     }
 
-    /// The shell, on a node that runs every program, to make a sandbox inside its own.
+    /// The shell, to make a sandbox inside its own.
     pub(super) fn shell(&self) -> Option<Offered> {
-        let shell = self.any.then(|| self.get("sh", false)).flatten()?;
+        let shell = self.get("sh", false)?;
         Some(Offered { nests: true, ..shell })
     }
 }
@@ -204,10 +207,6 @@ impl Program {
     fn find(command: &AllowedCommand, data: &Path) -> Result<Option<Self>, String> {
         match command {
             AllowedCommand::Any | AllowedCommand::Nothing => Ok(None),
-            AllowedCommand::Installed(name) => {
-                let missing = || format!("it is in none of {}", INSTALLED.join(", "));
-                Self::installed(name).ok_or_else(missing).map(Some)
-            }
             AllowedCommand::At(path) => {
                 if !path.is_file() {
                     return Err("there is no such file".into());

@@ -190,7 +190,12 @@ async fn a_program_beside_the_nodes_own_files_is_not_offered_whatever_its_path()
     std::fs::write(real.join("bin/tool"), "#!/bin/sh\n").unwrap();
     symlink(&real, &link).unwrap();
     let allowed: AllowedCommand = link.join("bin/tool").to_str().unwrap().parse().unwrap();
-    let offered = |data| OfferedCommands::find(std::slice::from_ref(&allowed), false, data).labels().count();
+    let offered = |data| {
+        OfferedCommands::find(std::slice::from_ref(&allowed), false, data)
+            .labels()
+            .filter(|(label, _)| label == "command.tool")
+            .count()
+    };
     assert_eq!((offered(&real.join("data")), offered("/nowhere".as_ref())), (0, 1));
 }
 
@@ -619,19 +624,23 @@ async fn nothing_of_a_command_is_left_on_the_disk() {
 async fn what_is_not_offered_is_not_run() {
     let mut node = TestNode::offering(OfferedCommands::default());
     let outcome = run(&mut node, shell("true")).await;
-    let reason = "this node does not offer the command `bash` (swarm start --allow-commands bash)";
+    let reason = "this node runs no native commands (swarm start --allow-commands)";
     assert_eq!(outcome.ending, Ending::Rejected(reason.into()));
 }
 
 #[tokio::test]
-async fn offered_commands_are_labels_with_their_versions() {
+async fn commands_are_on_by_default_only_in_a_closed_swarm() {
     if node().is_none() {
         return;
     }
-    let allowed = ["bash", "no-such-program", "/nowhere/bin/x"].map(|name| name.parse().unwrap());
-    let labels: Vec<_> = OfferedCommands::find(&allowed, false, "/data".as_ref()).labels().collect();
-    let [(label, version)] = &labels[..] else { panic!("{labels:?}") };
-    assert!(label == "command.bash" && version.starts_with(|c: char| c.is_ascii_digit()), "{version}");
+    let are_on = |values: &[&str], closed| {
+        let allowed: Vec<_> = values.iter().map(|value| value.parse().unwrap()).collect();
+        let labels: Vec<_> = OfferedCommands::of(&allowed, closed, false, "/data".as_ref()).labels().collect();
+        labels == [("command.any".to_owned(), String::new())]
+    };
+    assert!(are_on(&[], true) && !are_on(&[], false));
+    assert!(are_on(&["bash"], false) && are_on(&["/nowhere/bin/x"], false));
+    assert!(!are_on(&["none"], true) && !are_on(&["bash", "none"], true));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_executor::{Finished, Input, Task};
-use swarm_protocol::{ANY_COMMAND, Ending, EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Where};
+use swarm_protocol::{Ending, EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Where};
 
 use super::fetching::Wanted;
 use super::running::{Files, Unstarted};
@@ -47,7 +47,7 @@ impl Stages {
         let folders = folders.collect::<Result<_, _>>()?;
         let unpacked = match options.unpack {
             Some(archive) => {
-                let shell = self.commands.own_shell().ok_or_else(|| Unready::Command(name.to_owned()))?;
+                let shell = self.commands.own_shell().ok_or(Unready::CommandsOff)?;
                 Some(self.root((archive, false), &shell, from).await?)
             }
             None => None,
@@ -58,7 +58,7 @@ impl Stages {
                 None => Err(self.lacks(name).await),
             };
         };
-        let shell = self.commands.shell().ok_or_else(|| Unready::Command(ANY_COMMAND.to_owned()))?;
+        let shell = self.commands.shell().ok_or(Unready::CommandsOff)?;
         let root = self.root((archive, true), &shell, from).await?;
         Ok(shell.within(root, &name.parse()?, options.network).with(folders, unpacked))
     }
@@ -78,10 +78,10 @@ impl Stages {
         place.get_or_try_init(unpack).await.map(Arc::clone)
     }
 
-    /// The error if a task's program is missing here. A node that allows every program also updates its labels.
+    /// The error if a task's program is missing here. The node also updates its labels.
     async fn lacks(&self, name: &str) -> Unready {
-        if !self.commands.any {
-            return Unready::Command(name.to_owned());
+        if !self.commands.are_on() {
+            return Unready::CommandsOff;
         }
         self.missing.lock().insert(name.to_owned());
         (self.sources.tell)(Event::Looked { command: name.to_owned(), version: None }).await;
@@ -100,7 +100,7 @@ impl Stages {
     /// Checks the versions of programs that a stage's conditions name, and announces them.
     pub(super) async fn check_versions(&self, place: &Where) -> Result<(), Unready> {
         for condition in &place.require {
-            let Some(command) = condition.command_compared().filter(|_| self.commands.any) else { continue };
+            let Some(command) = condition.command_compared().filter(|_| self.commands.are_on()) else { continue };
             let Some(offered) = self.commands.get(command, false) else { return Err(self.lacks(command).await) };
             let version = blocking(move || offered.version()).await;
             (self.sources.tell)(Event::Looked { command: command.to_owned(), version: Some(version.clone()) }).await;

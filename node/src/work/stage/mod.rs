@@ -74,8 +74,8 @@ pub(super) enum Unready {
     Unfetched(String),
     #[error("{0}")]
     Module(String),
-    #[error("this node does not offer the command `{0}` (swarm start --allow-commands {0})")]
-    Command(String),
+    #[error("this node runs no native commands (swarm start --allow-commands)")]
+    CommandsOff,
     #[error("`{0}` is not installed")]
     NotInstalled(String),
     #[error("`{command}` is of version {version}")]

@@ -99,6 +99,7 @@ impl Alone {
             joins: false,
             open: true,
             code: None,
+            volunteers_commands: false,
             facts_bytes_max: usize::MAX,
             jobs_bytes_max: usize::MAX,
             bug: None,

@@ -238,6 +238,7 @@ impl World {
             joins: code.is_some(),
             open: false,
             code,
+            volunteers_commands: false,
             facts_bytes_max: usize::MAX,
             jobs_bytes_max: usize::MAX,
             bug: None,
