@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admission::{Admission, Entry, Greeting, Invitation, NoEntry, Pass, Roster};
+use crate::admission::{Admission, Entry, Greeting, Invitation, NoEntry, Pass, Roster, RosterChangeError};
 use crate::lattice::{End, Segment, Span};
 use crate::modules::SignedModule;
 use crate::{
@@ -121,14 +121,16 @@ pub enum Event {
         /// This node's clock: milliseconds since 1970.
         now_unix_ms: u64,
     },
-    /// A user removes a node. Answered by [`Notice::RosterTold`].
+    /// A user revokes all invitations that this node accepts. Answered by [`Notice::Done`].
+    RevokeInvitations { token: u64 },
+    /// A user removes a node. Answered by [`Notice::RosterTold`], or by [`Notice::Done`] if that fails.
     Remove {
         token: u64,
         node: NodeId,
         /// Whether to remove also the nodes that it let in, directly or through others.
         with_invited: bool,
     },
-    /// A user takes a removed node back. Answered by [`Notice::RosterTold`].
+    /// A user takes a removed node back. Answered like [`Event::Remove`].
     TakeBack { token: u64, node: NodeId },
     /// A user closes an open swarm: the nodes that are known now stay, others need an invitation. Answered by
     /// [`Notice::RosterTold`].
@@ -340,6 +342,9 @@ pub enum Refusal {
         "machine `{name}` has version {version} of this program, and the job needs a later one on all machines: upgrade it first"
     )]
     Outdated { name: String, version: String },
+    /// A removal, or its undoing, had no effect.
+    #[error(transparent)]
+    Roster(#[from] RosterChangeError),
     /// This node is a volunteer.
     #[error("this machine is a volunteer; run this command on a trusted machine of the swarm")]
     Volunteer,

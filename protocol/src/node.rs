@@ -205,6 +205,7 @@ impl Node {
             }
             Event::Joined(pass) => self.cx.admission.join(pass),
             Event::Invite { token, invitation, now_unix_ms } => self.cx.on_invite(token, invitation, now_unix_ms),
+            Event::RevokeInvitations { token } => self.cx.on_revoke_invitations(token),
             Event::Remove { token, node, with_invited } => self.cx.on_remove(token, node, with_invited),
             Event::TakeBack { token, node } => self.cx.on_take_back(token, node),
             Event::Close { token } => self.cx.on_close(token),

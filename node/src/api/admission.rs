@@ -6,14 +6,14 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use swarm_protocol::admission::{Roster, Standing};
+use swarm_protocol::admission::{Role, Roster, Standing};
 use swarm_protocol::{Event, NodeId, Told};
 
 use super::failures::failure;
 use super::nodes::{items, the_one, with_missing};
 use super::routes::Routes;
 use super::server::{Answer, Api};
-use super::view::{Closed, Invite, Invited, NodeItem, Removed};
+use super::view::{Closed, Invite, Invited, NodeItem, Removed, Revoked};
 use crate::common::words::short_digits;
 use crate::common::{rfc3339, unix_ms};
 use crate::handle::Handle;
@@ -22,6 +22,7 @@ use swarm_sdk::client::{Code, Failure};
 pub(super) fn routes() -> Routes {
     Routes::default()
         .post("/v1/invitations", "Invite machines", invite)
+        .post("/v1/invitations/revoke", "Revoke all open invitations, on every trusted machine", revoke)
         .post("/v1/nodes/{id}/remove", "Remove a machine from the swarm", remove)
         .post("/v1/nodes/{id}/return", "Take a removed machine back", take_back)
         .post("/v1/close", "Close the swarm: from now on, a new machine needs an invitation", close)
@@ -34,6 +35,13 @@ async fn invite(State(api): State<Api>, Json(wanted): Json<Invite>) -> Answer<Js
     let Invite { role, uses, lasts_ms } = wanted;
     let bootstrap = api.handle.invite(role.into(), uses, Duration::from_millis(lasts_ms)).await.map_err(failure)?;
     Ok(Json(Invited { bootstrap, role, uses, ends: rfc3339(unix_ms().saturating_add(lasts_ms)) }))
+}
+
+/// Answers when every trusted machine has revoked its invitations, or failed to answer in time.
+async fn revoke(State(api): State<Api>) -> Answer<Json<Revoked>> {
+    let Told { known_by, unknown_to } = api.handle.revoke_invitations().await.map_err(failure)?;
+    let unreached = unknown_to.iter().map(|node| name_of(&api.handle, *node)).collect();
+    Ok(Json(Revoked { machines: known_by.len(), unreached }))
 }
 
 /// The query of `/v1/nodes/{id}/remove`.
@@ -62,8 +70,11 @@ async fn remove(
     }
     let had_let_in = admission.roster().let_in_by(node).into_iter().map(|node| name_of(handle, node)).collect();
     let told = handle.change_roster(|token| Event::Remove { token, node, with_invited }).await.map_err(failure)?;
-    let confirm_on = admission.roster().to_confirm(handle.node(), node).map(|first| name_of(handle, first));
-    Ok(Json(Removed { had_let_in, confirm_on, ..removed(handle, node, name, &told) }))
+    let was_volunteer = admission.role(node) == Some(Role::Volunteer);
+    // A volunteer cannot remove any node in turn.
+    let first = admission.roster().to_confirm(handle.node(), node).filter(|_| !was_volunteer);
+    let confirm_on = first.map(|first| name_of(handle, first));
+    Ok(Json(Removed { had_let_in, confirm_on, was_volunteer, ..removed(handle, node, name, &told) }))
 }
 
 /// Answers when every running machine has confirmed the return, or failed to answer in time.
@@ -83,6 +94,7 @@ fn removed(handle: &Handle, node: NodeId, name: String, told: &Told) -> Removed 
         unknown_to,
         had_let_in: Vec::new(),
         confirm_on: None,
+        was_volunteer: false,
     }
 }
 

@@ -19,8 +19,8 @@ use swarm_sdk::client::{BlobReader, Client, Code, Failure, Items, segment};
 use super::blobs::{BLOBS_MAX, SEVERAL_CONTENT_BYTES_MAX};
 use super::view::{
     BlobItem, BlobNames, BlobStat, Closed, Collected, Drained, EventItem, Explanation, Invite, Invited, JobDetail,
-    JobItem, List, ModuleItem, NewToken, NodeItem, NodeStatus, PublishModule, Removed, RunningTask, Stored, Submitted,
-    TaskNews, TaskRun, TokenItem, TokenRequest, parse_hash,
+    JobItem, List, ModuleItem, NewToken, NodeItem, NodeStatus, PublishModule, Removed, Revoked, RunningTask, Stored,
+    Submitted, TaskNews, TaskRun, TokenItem, TokenRequest, parse_hash,
 };
 use crate::handle::retry::Again;
 
@@ -84,6 +84,11 @@ impl Remote {
     /// `POST /v1/invitations`.
     pub(crate) async fn invite(&self, wanted: &Invite) -> Result<Invited, Failure> {
         self.ask("/v1/invitations", wanted).await
+    }
+
+    /// `POST /v1/invitations/revoke`.
+    pub(crate) async fn revoke_invitations(&self) -> Result<Revoked, Failure> {
+        self.document(Method::POST, "/v1/invitations/revoke", "", ()).await
     }
 
     /// `POST /v1/modules`.

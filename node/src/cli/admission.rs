@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use super::args::{self, Global};
 use super::output::{Format, one, shown};
-use crate::api::view::{CLOSED, Closed, INVITATION, Invite, NodeRole, REMOVED, Removed};
-use crate::api::{Failure, Remote};
+use crate::api::view::{CLOSED, Closed, INVITATION, Invite, NodeRole, REMOVED, REVOKED, Removed};
+use crate::api::{Code, Failure, Remote};
 use crate::common::words;
 
 /// `swarm invite`.
 pub(super) async fn invite(client: &Remote, global: &Global, args: &args::Invite) -> Result<(), Failure> {
+    if args.revoke {
+        return revoke(client, global).await;
+    }
     let role = if args.volunteer { NodeRole::Volunteer } else { NodeRole::Trusted };
     let lasts_ms = u64::try_from(args.lasts.as_millis()).unwrap_or(u64::MAX);
     let invited = client.invite(&Invite { role, uses: args.uses, lasts_ms }).await?;
@@ -18,6 +21,21 @@ pub(super) async fn invite(client: &Remote, global: &Global, args: &args::Invite
     }
     let bootstrap = &invited.bootstrap;
     one(global.output, INVITATION, &invited, bootstrap, || format!("{}\n", line(bootstrap)))
+}
+
+/// `swarm invite --revoke`.
+async fn revoke(client: &Remote, global: &Global) -> Result<(), Failure> {
+    let revoked = client.revoke_invitations().await?;
+    stderr_line!("all invitations are revoked on {}", words::count(revoked.machines as u64, "machine"));
+    if global.output != Format::Id {
+        one(global.output, REVOKED, &revoked, "", String::new)?;
+    }
+    if revoked.unreached.is_empty() {
+        return Ok(());
+    }
+    let names = shown(&words::first_few(&revoked.unreached));
+    let message = format!("invitations stay valid on the machines that do not answer: {names}");
+    Err(Failure::new(Code::Unreachable, message).hint("swarm invite --revoke   # again, when they are back"))
 }
 
 /// What is typed on the new machine.
@@ -50,6 +68,11 @@ pub(super) async fn remove(client: &Remote, global: &Global, args: &args::Remove
         let names = shown(&words::first_few(had_let_in));
         let now = if args.with_invited { "out, too" } else { "still in the swarm; remove what you do not know" };
         stderr_line!("what it had let in is {now}: {names}");
+    }
+    if removed.was_volunteer {
+        stderr_line!(
+            "this is no ban: its invitation stays valid, so it can join again with a new key; to prevent that: swarm invite --revoke"
+        );
     }
     if let Some(first) = confirm_on {
         let (first, name) = (shown(first), shown(name));

@@ -276,6 +276,9 @@ pub(super) struct Invite {
     /// Invite volunteers: they run tasks of jobs that opt in, and cannot submit or list jobs
     #[arg(long, alias = "helper")]
     pub(super) volunteer: bool,
+    /// Revoke all open invitations of the swarm instead; machines that have joined stay
+    #[arg(long, conflicts_with_all = ["uses", "lasts", "volunteer"])]
+    pub(super) revoke: bool,
 }
 
 // `swarm remove`.

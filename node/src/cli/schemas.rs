@@ -19,7 +19,7 @@ use super::submit::{SUBMITTED, VALIDITY, Validity};
 use super::{VERSION, Version, args};
 use crate::api::view::{
     self, BlobItem, BlobStat, Closed, Collected, Drained, EventItem, Explanation, Invited, JobItem, List, ModuleItem,
-    NewToken, NodeItem, NodeStatus, Planned, Removed, Stored, Submitted, TokenItem,
+    NewToken, NodeItem, NodeStatus, Planned, Removed, Revoked, Stored, Submitted, TokenItem,
 };
 use crate::api::{Code, Failure};
 use crate::jobfile;
@@ -31,7 +31,7 @@ pub(super) const JOB_FILE: &str = "job";
 type Make = fn(&str) -> Schema;
 
 /// Every document.
-const DOCUMENTS: [(&str, Make); 29] = [
+const DOCUMENTS: [(&str, Make); 30] = [
     (view::BLOB, list::<BlobStat>),
     (view::BLOBS, list::<BlobItem>),
     (CHECKS, list::<Check>),
@@ -52,6 +52,7 @@ const DOCUMENTS: [(&str, Make); 29] = [
     (view::NODES, list::<NodeItem>),
     (view::PLAN, one::<Planned>),
     (view::REMOVED, one::<Removed>),
+    (view::REVOKED, one::<Revoked>),
     (RUNTIMES, list::<RuntimeItem>),
     (view::STATUS, one::<NodeStatus>),
     (view::STORED, list::<Stored>),

@@ -6,13 +6,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use swarm_protocol::admission::{Admission, Code, Invitation, Role, Secret};
 use swarm_protocol::{Event, KnownNode, Notice, Refusal, Told};
+use tokio::time::timeout;
 
 use crate::common::unix_ms;
 use crate::core::commands::CoreError;
 use crate::handle::{CommandError, Handle};
 use crate::network::{random, relay_of, to_sockets};
+
+/// How long another node may take to confirm that it has revoked its invitations.
+const REVOKE_WAIT: Duration = Duration::from_secs(5);
 
 impl Handle {
     /// Which nodes may be in the swarm, as far as this one knows.
@@ -60,7 +65,7 @@ impl Handle {
         let secret = Secret::from_random(u64::from_ne_bytes(random().map_err(CommandError::Random)?));
         let lasts_ms = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX);
         let ends_unix_ms = unix_ms().saturating_add(lasts_ms);
-        let invitation = Invitation { secret: secret.hash(), role, uses_left: uses, ends_unix_ms };
+        let invitation = Invitation { secret: secret.hash(), role, uses_left: uses, ends_unix_ms, sponsor: None };
         if let Some((relay, at)) = relay_of(&self.addresses())
             && self.network.invite_at(relay, &invitation).await.is_ok()
         {
@@ -69,6 +74,24 @@ impl Handle {
         self.commands.order(|token| Event::Invite { token, invitation, now_unix_ms: unix_ms() }).await?;
         let (code, addresses) = (Code::new(self.node(), secret), to_sockets(&self.addresses()).join(","));
         Ok(if addresses.is_empty() { code.to_string() } else { format!("{code}@{addresses}") })
+    }
+
+    /// Revokes the invitations on every trusted node, since each stores only those that it accepts itself. Returns which nodes did so.
+    pub(crate) async fn revoke_invitations(&self) -> Result<Told, CommandError> {
+        self.commands.order(|token| Event::RevokeInvitations { token }).await?;
+        let others = self.known_nodes().into_iter().filter(|node| !node.is_volunteer && node.id != self.node());
+        let revoke = async |node: KnownNode| {
+            let answer = timeout(REVOKE_WAIT, self.network.revoke_invitations_at(node.id)).await;
+            (node.id, matches!(answer, Ok(Ok(()))))
+        };
+        let mut told = Told { known_by: vec![self.node()], unknown_to: Vec::new() };
+        for (node, has_revoked) in join_all(others.map(revoke)).await {
+            match has_revoked {
+                true => told.known_by.push(node),
+                false => told.unknown_to.push(node),
+            }
+        }
+        Ok(told)
     }
 
     /// Removes a node from the swarm, takes one back, or closes the swarm; returns which nodes know it.

@@ -93,6 +93,11 @@ impl Door {
         self.core.order(|token| Event::Invite { token, invitation, now_unix_ms: unix_ms() }).await
     }
 
+    /// Revokes all invitations that this node accepts.
+    pub(crate) async fn revoke_invitations(&self) -> Result<(), CoreError> {
+        self.core.order(|token| Event::RevokeInvitations { token }).await
+    }
+
     /// Exchanges greetings with a peer. An error if one of the two refuses the other.
     pub(super) async fn greet<S>(&self, stream: &mut S, peer: &PeerId, dials: bool) -> io::Result<()>
     where

@@ -405,6 +405,14 @@ impl Network {
         }
     }
 
+    /// Asks a peer to revoke all invitations that it accepts.
+    pub(crate) async fn revoke_invitations_at(&self, peer: NodeId) -> Result<(), FetchError> {
+        match self.ask(peer, &Question::RevokeInvitations).await? {
+            Reply::Revoked => Ok(()),
+            _ => Err(FetchError::NotFound),
+        }
+    }
+
     async fn ask(&self, node: NodeId, question: &Question) -> Result<Reply, FetchError> {
         let (stream, _in_use) = self.open(node).await?;
         questions::ask(stream, question).await

@@ -55,6 +55,8 @@ pub(super) enum Question {
     Twin { begins: bool },
     /// A request to admit nodes that show this invitation, from a node that they cannot reach.
     Invite(Invitation),
+    /// A request to revoke all invitations that the node accepts.
+    RevokeInvitations,
 }
 
 /// A part of an answer.
@@ -69,6 +71,8 @@ pub(super) enum Reply {
     Blob(Option<ByteBuf>),
     /// The invitation is valid there from now on.
     Invited,
+    /// No invitation is valid there any more.
+    Revoked,
     /// The answer takes longer.
     Wait,
     /// The question is of a later version, or the asking node has no right to an answer.
@@ -159,10 +163,13 @@ impl Answers {
             Some(Ok(Question::Pins { blobs, keep })) if self.door.keeps_with(&peer_of(peer)) => {
                 Reply::Pins(self.pins(&mut stream, peer, blobs, keep).await?)
             }
-            Some(Ok(Question::Invite(invitation))) if is_trusted => match self.door.invite(invitation).await {
-                Ok(()) => Reply::Invited,
-                Err(_) => Reply::Unknown,
-            },
+            Some(Ok(Question::Invite(invitation))) if is_trusted => {
+                let invited = self.door.invite(Invitation { sponsor: Some(peer), ..invitation }).await;
+                invited.map_or(Reply::Unknown, |()| Reply::Invited)
+            }
+            Some(Ok(Question::RevokeInvitations)) if is_trusted => {
+                self.door.revoke_invitations().await.map_or(Reply::Unknown, |()| Reply::Revoked)
+            }
             Some(Ok(Question::Blob(hash))) => return serve(&mut stream, peer, hash, &self.uploads).await,
             Some(Ok(Question::Blobs(hashes))) => return serve_several(&mut stream, peer, hashes, &self.uploads).await,
             Some(Ok(Question::Twin { begins })) => {

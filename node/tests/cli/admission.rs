@@ -298,3 +298,49 @@ fn a_node_without_slots_submits_jobs_and_runs_none() {
     assert_eq!(dirs[0].swarm(&["wait", "@last"]).finish().code, 0);
     assert_eq!(dirs[0].swarm(&["logs", "@last"]).finish().stdout.lines().count(), 20);
 }
+
+#[test]
+fn a_removed_machine_does_not_return_by_an_invitation_whose_inviter_was_offline() {
+    let [first, inviter, laptop, thief] = [(); 4].map(|()| Dir::closed());
+    let first_node = start(&first, &[]);
+    let inviter_node = start(&inviter, &["--bootstrap", &invite(&first, &[])]);
+    let code = invite(&inviter, &["--uses", "50"]).split('@').next().unwrap().to_owned();
+    let at = |node: &Node| format!("{code}@127.0.0.1:{}", port(node));
+    let laptop_node = start(&laptop, &["--name", "laptop", "--bootstrap", &at(&inviter_node)]);
+    eventually("three machines are a swarm", || alive(&first) == 3);
+    drop((inviter_node, laptop_node));
+    assert_eq!(first.swarm(&["remove", "laptop"]).finish().code, 0);
+    drop(first_node);
+
+    let inviter_node = start(&inviter, &[]);
+    let thief_node = start(&thief, &["--bootstrap", &at(&inviter_node)]);
+    eventually("the inviter admits the new key", || alive(&inviter) == 2);
+    let first_node = start(&first, &["--bootstrap", &inviter_node.listen[0]]);
+    eventually("the new key is out everywhere", || {
+        [&first, &inviter].iter().all(|dir| {
+            let nodes = dir.swarm(&["nodes", "-o", "json"]).finish().stdout;
+            alive(dir) == 2 && nodes.contains(&first_node.id) && !nodes.contains(&thief_node.id)
+        })
+    });
+}
+
+#[test]
+fn removing_a_volunteer_is_no_ban_until_its_invitation_is_revoked() {
+    let [anna, ben, volunteer, again, too_late] = [(); 5].map(|()| Dir::closed());
+    let _anna = start(&anna, &[]);
+    let ben_node = start(&ben, &["--name", "ben", "--bootstrap", &invite(&anna, &[])]);
+    let public = invite(&ben, &["--volunteer", "--uses", "50"]);
+    let _volunteer = start(&volunteer, &["--name", "eve", "--bootstrap", &public]);
+    eventually("the volunteer has joined", || alive(&anna) == 3);
+    let removed = anna.swarm(&["remove", "eve"]).finish();
+    assert!(removed.code == 0 && removed.stderr.contains("swarm invite --revoke"), "{removed:?}");
+    let _again = start(&again, &["--bootstrap", &public]);
+    eventually("it is back with a new key", || alive(&anna) == 3);
+
+    let revoked = anna.swarm(&["invite", "--revoke"]).finish();
+    assert_eq!(revoked.code, 0, "{revoked:?}");
+    assert!(refused(&too_late, &public).contains("the invitation has ended"));
+    drop(ben_node);
+    let incomplete = anna.swarm(&["invite", "--revoke"]).finish();
+    assert!(incomplete.code == 6 && incomplete.stderr.contains("do not answer: ben"), "{incomplete:?}");
+}

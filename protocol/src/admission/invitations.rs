@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{NoEntry, Role, Secret};
-use crate::Hash;
+use crate::{Hash, NodeId};
 
 /// Invitations that one node may have at the same time.
 pub const INVITATIONS_MAX: usize = 256;
@@ -21,6 +21,9 @@ pub struct Invitation {
     pub uses_left: u32,
     /// When it ends: milliseconds since 1970 by the inviter's clock.
     pub ends_unix_ms: u64,
+    /// The node that asked the inviter to accept it, and so knows its secret; `None` if the inviter made it itself.
+    #[serde(default)]
+    pub sponsor: Option<NodeId>,
 }
 
 /// By the hashes of their secrets.
@@ -28,8 +31,9 @@ pub struct Invitation {
 pub(super) struct Invitations(BTreeMap<Hash, Invitation>);
 
 impl Invitations {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Revokes all invitations; returns whether there were any.
+    pub(super) fn clear(&mut self) -> bool {
+        !core::mem::take(&mut self.0).is_empty()
     }
 
     /// The invitation with this secret, if it can be used now.

@@ -54,7 +54,7 @@ use self::invitations::Invitations;
 pub use self::invitations::{INVITATIONS_MAX, Invitation};
 pub use self::roster::{Role, Roster, STATEMENTS_MAX, Standing};
 pub use self::secrets::SecretsRefused;
-pub use self::statement::{Statement, SwarmId};
+pub use self::statement::{InvitationUse, Statement, SwarmId};
 
 /// Keys in [`Table::Roster`]. All others are two node ids: the one that says something, and the one that it is about.
 const SWARM_KEY: &[u8] = b"swarm";
@@ -62,6 +62,8 @@ const PASS_KEY: &[u8] = b"pass";
 const INVITATIONS_KEY: &[u8] = b"invitations";
 /// Statements that one removal adds.
 const REMOVALS_MAX: usize = STATEMENTS_MAX / 4;
+/// Separates the ids of invitations from every other use of the key.
+const INVITATION_ID_CONTEXT: &str = "swarm invitation id 1";
 /// Size limit of a record read back from the store.
 const RECORD_BYTES_MAX: usize = 1024 * 1024;
 
@@ -106,6 +108,21 @@ fn decode_if_role_is_known<T: DeserializeOwned>(value: &[u8]) -> Result<Option<T
         Err(DecodeError::Unknown(_)) => Ok(None),
         decoded => decoded.map(Some),
     }
+}
+
+/// Why a user's change of the roster has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RosterChangeError {
+    /// The node is still a member.
+    #[error(
+        "the machine is still in the swarm: this machine has made {STATEMENTS_MAX} statements, or has been removed itself; run the command on another one"
+    )]
+    NotRemoved,
+    /// The node is still removed.
+    #[error(
+        "the removal cannot be undone while the machine that signed it is in the swarm; remove that one first, or let this one join with a new data directory"
+    )]
+    NotUndone,
 }
 
 /// A peer that may enter.
@@ -299,8 +316,8 @@ impl Admission {
         }
         match &greeting.shows {
             Shown::Code(secret) if entry.is_new => {
-                let round = self.next_round(peer);
-                self.say(peer, Statement { round, ..Statement::admits(entry.role) });
+                let invitation = Some(self.next_use(self.invitations.find(*secret, now_unix_ms)?));
+                self.say(peer, Statement { invitation, ..Statement::admits(entry.role) });
                 entry.pass = self.pass_for(peer);
                 self.invitations.use_once(*secret);
                 self.store_invitations();
@@ -308,7 +325,20 @@ impl Admission {
             Shown::Pass(pass) if entry.is_new => self.enter(pass, peer),
             _ => {}
         }
-        Ok(entry)
+        // Its pass may come from an invitation that a removal has revoked.
+        if self.roster.is_removed(peer) { Err(NoEntry::Removed) } else { Ok(entry) }
+    }
+
+    /// The next use of an invitation that this node accepts.
+    fn next_use(&self, invitation: &Invitation) -> InvitationUse {
+        // Keyed, because every member reads the id and the secret has only 60 bits.
+        let key = blake3::derive_key(INVITATION_ID_CONTEXT, self.key.as_bytes());
+        let hash = blake3::keyed_hash(&key, invitation.secret.as_bytes());
+        let id = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        let earlier = self.roster.said_by(self.me).filter_map(|(_, statement)| statement.invitation);
+        let last = earlier.filter(|it| it.id == id).map(|it| it.number).max().unwrap_or(0);
+        let sponsor = invitation.sponsor.map(|node| (node, self.roster.get(node).map_or(0, |it| it.round)));
+        InvitationUse { id, number: last.saturating_add(1), sponsor }
     }
 
     /// Sets the protocol that jobs here need. Older nodes are kept out until they are upgraded.
@@ -361,6 +391,13 @@ impl Admission {
         Ok(())
     }
 
+    /// Revokes all invitations that this node accepts.
+    pub(crate) fn revoke_invitations(&mut self) {
+        if self.invitations.clear() {
+            self.store_invitations();
+        }
+    }
+
     /// Removes a node, and with `with_invited` also those that it let in. Its statements about others no longer count, so this node repeats
     /// them, except removals of this node or of its inviters.
     pub fn remove(&mut self, node: NodeId, with_invited: bool) {
@@ -370,17 +407,26 @@ impl Admission {
         let of_others = self.roster.statements().filter(|(by, _, it)| !is_gone(by) && it.role.is_some());
         let let_in_by_others: BTreeSet<NodeId> = of_others.map(|(_, about, _)| about).collect();
         let (first, rest): (Vec<_>, Vec<_>) = with.iter().partition(|gone| let_in_by_others.contains(gone));
-        let removals = |gone: Vec<NodeId>| gone.into_iter().map(|gone| (gone, self.removal_of(gone)));
+        let removals = |gone: Vec<NodeId>| gone.into_iter().map(|gone| (gone, self.removal_of(gone, &is_gone)));
         let mut all: Vec<_> = removals([vec![node], first].concat()).collect();
         for (other, statement) in self.roster.said_by(node).filter(|(other, _)| *other != self.me && !is_gone(other)) {
             match self.roster.get(other).map(|it| it.role.is_some()) {
                 Some(false) if statement.removes && !my_way.contains(&other) => {
-                    all.push((other, self.removal_of(other)))
+                    all.push((other, self.removal_of(other, &is_gone)))
                 }
                 Some(true) if !statement.removes && self.roster.statement(self.me, other).is_none() => {
-                    all.push((other, Statement { first: false, ..statement.clone() }));
+                    all.push((other, self.repetition_of(other, statement, &is_gone)));
                 }
                 _ => {}
+            }
+        }
+        for (other, standing) in self.roster.nodes().filter(|(other, _)| *other != self.me && !is_gone(other)) {
+            let is_sponsored = standing.sponsor() == Some(node) && standing.role.is_some();
+            let admission = self.roster.statement(standing.invited_by, other);
+            if let Some(admission) =
+                admission.filter(|_| is_sponsored && self.roster.statement(self.me, other).is_none())
+            {
+                all.push((other, self.repetition_of(other, admission, &is_gone)));
             }
         }
         all.extend(removals(rest));
@@ -389,11 +435,38 @@ impl Admission {
         self.say_all(all);
     }
 
-    fn removal_of(&self, node: NodeId) -> Statement {
-        let round = self.roster.about(node).map(|it| it.round).max().unwrap_or(0);
+    /// The removal of a node. `is_gone` selects the nodes that lose their place at the same time.
+    fn removal_of(&self, node: NodeId, is_gone: &dyn Fn(&NodeId) -> bool) -> Statement {
+        let round = self.round_among_members(node, is_gone);
         // Its former role, so that it can be taken back when no other statement about it is left.
         let known = self.roster.statement(self.me, node).cloned().or_else(|| self.was(node)).unwrap_or_default();
-        Statement { removes: true, round, ..known }
+        // Removing a volunteer is no ban: invitations for volunteers may be public.
+        let invitation = self.last_known_use(node, is_gone).filter(|_| known.role == Some(Role::Trusted));
+        Statement { removes: true, round, invitation, ..known }
+    }
+
+    /// The admission of a node by another one, as a statement of this node.
+    fn repetition_of(&self, node: NodeId, admission: &Statement, is_gone: &dyn Fn(&NodeId) -> bool) -> Statement {
+        let round = admission.round.min(self.round_among_members(node, is_gone).saturating_add(1));
+        Statement { first: false, round, invitation: None, ..admission.clone() }
+    }
+
+    /// The last use of the invitation by which a node came, among those that admitted a present member.
+    fn last_known_use(&self, node: NodeId, is_gone: &dyn Fn(&NodeId) -> bool) -> Option<InvitationUse> {
+        let by_members = self.roster.about(node).filter(|(by, _)| self.roster.is_trusted(*by) && !is_gone(by));
+        let (inviter, own_use) =
+            by_members.filter_map(|(by, it)| Some((by, it.invitation?))).min_by_key(|(_, it)| it.number)?;
+        let members = self.roster.nodes().filter(|(_, it)| it.role.is_some() && it.invited_by == inviter);
+        let uses = members.filter_map(|(_, it)| it.invitation).filter(|it| it.id == own_use.id);
+        let number = uses.map(|it| it.number).fold(own_use.number, u32::max);
+        Some(InvitationUse { number, sponsor: None, ..own_use })
+    }
+
+    /// The latest round in which this node or a trusted member said something about a node. A thief may have chosen the last possible
+    /// round, so statements that no longer count are ignored.
+    fn round_among_members(&self, node: NodeId, is_gone: &dyn Fn(&NodeId) -> bool) -> u32 {
+        let counts = |by: &NodeId| *by == self.me || (*by != node && self.roster.is_trusted(*by) && !is_gone(by));
+        self.roster.about(node).filter(|(by, _)| counts(by)).map(|(_, it)| it.round).max().unwrap_or(0)
     }
 
     /// The present or former role of a node, in a statement as if this node had let it in.
@@ -403,17 +476,24 @@ impl Admission {
         Some(Statement { name: standing.name.clone(), ..Statement::admits(role) })
     }
 
-    /// Takes back the removal of a node.
-    pub(crate) fn take_back(&mut self, node: NodeId) {
-        if let Some(was) = self.was(node).filter(|_| self.roster.is_removed(node)) {
-            self.say(node, Statement { round: self.next_round(node), ..was });
+    /// Takes back the removal of a node. Changes nothing if it fails.
+    pub(crate) fn take_back(&mut self, node: NodeId) -> Result<(), RosterChangeError> {
+        if !self.roster.is_removed(node) {
+            return Ok(());
         }
-    }
-
-    /// The round in which a node can be let in, whatever was said of it before.
-    fn next_round(&self, node: NodeId) -> u32 {
-        let removals = self.roster.about(node).filter(|it| it.removes);
-        removals.map(|it| it.round.saturating_add(1)).max().unwrap_or(0)
+        let was = self.was(node).ok_or(RosterChangeError::NotUndone)?;
+        // The earliest round that works, so that later ones remain. Of two nodes that removed each other, neither is a member.
+        let among_all = self.roster.about(node).map(|(_, it)| it.round).max().unwrap_or(0);
+        for latest in [self.round_among_members(node, &|_| false), among_all] {
+            let Some(round) = latest.checked_add(1) else { continue };
+            let mut trial = self.clone();
+            trial.say(node, Statement { round, ..was.clone() });
+            if trial.roster.get(node).is_some_and(|it| it.role.is_some()) {
+                *self = trial;
+                return Ok(());
+            }
+        }
+        Err(RosterChangeError::NotUndone)
     }
 
     /// Notes the name of a node that this one let in.
@@ -502,11 +582,11 @@ impl Admission {
             self.news.get_or_insert_default().append(&mut news);
             self.writes.get_or_insert_default().append(&mut writes);
         }
-        // A removed machine knows the invitation by which it came, which may let in more.
-        let is_newly_removed = |(node, _)| self.roster.is_removed(node) && !before.is_removed(node);
-        if !self.invitations.is_empty() && self.roster.nodes().any(is_newly_removed) {
-            self.invitations = Invitations::default();
-            self.store_invitations();
+        // A trusted machine may know any invitation. A volunteer knows only one for volunteers, which stays valid.
+        let is_newly_removed = |node: &NodeId| self.roster.is_removed(*node) && !before.is_removed(*node);
+        let was_volunteer = |node: NodeId| self.was(node).is_some_and(|it| it.role == Some(Role::Volunteer));
+        if self.roster.nodes().map(|(node, _)| node).filter(is_newly_removed).any(|node| !was_volunteer(node)) {
+            self.revoke_invitations();
         }
     }
 

@@ -5,13 +5,14 @@
 //! - a machine is in it if another one that is in it says so: a chain of statements that begins at the first machine;
 //! - statements of a removed machine do not count: its remover repeats those that are right;
 //! - of machines that remove each other, the one nearest to the first machine by invitations stays, and of two at one distance neither;
-//! - with its removal, all statements of a machine end, and so do those of the machines that it invited.
+//! - with its removal, all statements of a machine end, and so do those of the machines that it invited;
+//! - an invitation that a removed machine knows admits no node that its remover did not know, even at an inviter that was offline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Statement, SwarmId};
+use super::{InvitationUse, Statement, SwarmId};
 use crate::{Hash, NodeId, PlantedBug, codec};
 
 /// Statements of one machine and of those that it has invited, directly or not, so that a stolen one cannot fill the roster. The first
@@ -50,10 +51,21 @@ pub struct Standing {
     pub invited_by: NodeId,
     /// Its name when it came, for machines that are off; may be empty.
     pub name: String,
+    /// The round of its admission.
+    pub(super) round: u32,
+    /// The invitation by which it came, if any.
+    pub(super) invitation: Option<InvitationUse>,
     /// Invitations between the first machine and this one.
     distance: u32,
     /// The machine next to the first one through which it was invited; the limit is counted for that one.
     branch: NodeId,
+}
+
+impl Standing {
+    /// The node that made its invitation, if its inviter only relayed that.
+    pub(super) fn sponsor(&self) -> Option<NodeId> {
+        Some(self.invitation?.sponsor?.0)
+    }
 }
 
 /// The statements of a swarm's machines about each other.
@@ -73,6 +85,9 @@ pub struct Roster {
 type Removals = BTreeMap<NodeId, BTreeMap<NodeId, bool>>;
 /// Removals that are stated: the distance of the removing node from the first machine, its id, and the removed node.
 type Said = BTreeSet<(u32, NodeId, NodeId)>;
+
+/// Admissions that a removal has revoked: the inviter, and the node that it admitted.
+type RevokedAdmissions = BTreeSet<(NodeId, NodeId)>;
 
 /// Ignores `first`: if a swarm was closed on several machines at once, nodes differ on which was the first.
 impl PartialEq for Roster {
@@ -125,6 +140,11 @@ impl Roster {
         self.get(node).is_some_and(|standing| standing.role.is_none())
     }
 
+    /// Whether a node is listed as trusted.
+    pub(super) fn is_trusted(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|standing| standing.role == Some(Role::Trusted))
+    }
+
     /// Every listed node, removed ones included.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Standing)> {
         self.standings.iter().map(|(node, standing)| (*node, standing))
@@ -135,10 +155,22 @@ impl Roster {
         self.nodes().all(|(node, standing)| node == me || standing.role.is_none())
     }
 
-    /// Nodes that this one let in, directly or by others, and that were not removed.
+    /// Nodes that this one let in or sponsored, directly or by others, and that were not removed.
     pub fn let_in_by(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let came_by = |other: &NodeId| *other != node && self.way_to(*other).any(|by| by == node);
-        self.nodes().filter(|(_, it)| it.role.is_some()).map(|(other, _)| other).filter(came_by).collect()
+        let mut found = BTreeSet::from([node]);
+        loop {
+            let came_by_found = |(other, standing): &(NodeId, &Standing)| {
+                let inviter = self.way_to(*other).nth(1);
+                !found.contains(other) && inviter.into_iter().chain(standing.sponsor()).any(|by| found.contains(&by))
+            };
+            let more: Vec<_> = self.nodes().filter(came_by_found).map(|(other, _)| other).collect();
+            if more.is_empty() {
+                break;
+            }
+            found.extend(more);
+        }
+        found.retain(|other| *other != node && !self.is_removed(*other));
+        found
     }
 
     /// The machine on which the removal of `node` by `by` has to be repeated, so that `node` cannot remove `by` in turn: the first one.
@@ -158,9 +190,9 @@ impl Roster {
         self.said.get(&by)?.get(&about)
     }
 
-    /// Everything that was said of a node.
-    pub(super) fn about(&self, node: NodeId) -> impl Iterator<Item = &Statement> {
-        self.said.values().filter_map(move |said| said.get(&node))
+    /// Everything that was said of a node, and by which nodes.
+    pub(super) fn about(&self, node: NodeId) -> impl Iterator<Item = (NodeId, &Statement)> {
+        self.said.iter().filter_map(move |(by, said)| Some((*by, said.get(&node)?)))
     }
 
     /// The nodes that a node has statements about.
@@ -266,10 +298,12 @@ impl Roster {
     /// Lets removals count in turn: first those by nodes whose place is in no doubt, then that where the node in doubt is nearest to the
     /// first machine.
     fn judge(&self, bug: Option<PlantedBug>) -> BTreeMap<NodeId, Standing> {
-        let mut counts = Removals::new();
+        let (mut counts, mut revoked) = (Removals::new(), RevokedAdmissions::new());
         loop {
-            let (standings, mut open) = self.walk(&counts, bug);
+            let (standings, mut open) = self.walk(&counts, &revoked, bug);
+            let implied = self.implied_removals(&standings, &open);
             open.retain(|(_, by, node)| counts.get(node).is_none_or(|known| !known.contains_key(by)));
+            open.extend(&implied);
             let doubts = Doubts::of(&standings, &open);
             let open: BTreeSet<_> = open.into_iter().map(|it| (doubts.about(it.1, it.2), it)).collect();
             let Some((least, first)) = open.first().copied() else { return standings };
@@ -280,16 +314,65 @@ impl Roster {
                     (*by, *node) == (first.1, first.2) || (*doubt, *node) == (Some((distance, first.2)), doubted)
                 }
             };
-            for (_, (_, by, node)) in open.iter().filter(|it| counts_now(it)) {
+            for (_, removal @ (_, by, node)) in open.iter().filter(|it| counts_now(it)) {
+                if implied.contains(removal) {
+                    revoked.insert((standings[node].invited_by, *node));
+                    continue;
+                }
                 let came_by_it = way(&standings, *by).any(|it| it == *node);
                 counts.entry(*node).or_default().insert(*by, came_by_it);
             }
         }
     }
 
+    /// The removals that follow from the stated ones: of members that came by an invitation which a removed node knows, and of which its
+    /// remover did not know. They may be the removed machine with a new key.
+    fn implied_removals(&self, standings: &BTreeMap<NodeId, Standing>, stated: &Said) -> Said {
+        let mut implied = Said::new();
+        if stated.is_empty() {
+            return implied;
+        }
+        let (mut by_invitation, mut by_sponsor) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        for (node, standing) in standings {
+            let Some(InvitationUse { id, number, sponsor }) = standing.invitation else { continue };
+            by_invitation.entry(id).or_default().push((*node, number));
+            if let Some((sponsor, round)) = sponsor {
+                by_sponsor.entry(sponsor).or_default().push((*node, round));
+            }
+        }
+        for &(distance, by, removed) in stated {
+            let Some(removal) = self.statement(by, removed) else { continue };
+            let mut suspects = Vec::new();
+            if let Some(last_known) = removal.invitation {
+                let uses = by_invitation.get(&last_known.id).into_iter().flatten();
+                suspects.extend(uses.filter(|(_, number)| *number > last_known.number).map(|(node, _)| *node));
+            }
+            // A node that was taken back sponsors others in a later round.
+            let sponsored = by_sponsor.get(&removed).into_iter().flatten();
+            suspects.extend(sponsored.filter(|(_, round)| *round <= removal.round).map(|(node, _)| *node));
+            let mut visited = BTreeSet::new();
+            while let Some(node) = suspects.pop() {
+                let is_vouched_for = node == by || self.statement(by, node).is_some();
+                if is_vouched_for || !visited.insert(node) {
+                    continue;
+                }
+                suspects.extend(by_sponsor.get(&node).into_iter().flatten().map(|(node, _)| *node));
+                if standings[&node].role.is_some() {
+                    implied.insert((distance, by, node));
+                }
+            }
+        }
+        implied
+    }
+
     /// Goes from the first machine along the statements that count while these removals do. Returns the nodes that it meets, and the
     /// removals by them.
-    fn walk(&self, removals: &Removals, bug: Option<PlantedBug>) -> (BTreeMap<NodeId, Standing>, Said) {
+    fn walk(
+        &self,
+        removals: &Removals,
+        revoked: &RevokedAdmissions,
+        bug: Option<PlantedBug>,
+    ) -> (BTreeMap<NodeId, Standing>, Said) {
         let (mut standings, mut open) = (BTreeMap::<NodeId, Standing>::new(), BTreeSet::new());
         let mut next = BTreeSet::from([(0, Some(Role::Trusted), self.first, self.first)]);
         while let Some((distance, role, by, node)) = next.pop_first() {
@@ -299,14 +382,16 @@ impl Roster {
             let round = statement.filter(|_| by != node).map_or(0, |it| it.round);
             let removed_by = removals.get(&node).into_iter().flat_map(BTreeMap::keys);
             let mut removed_by = removed_by.filter_map(|by| self.statement(*by, node));
-            let role = role.filter(|_| removed_by.all(|it| it.round < round));
+            let role = role.filter(|_| removed_by.all(|it| it.round < round) && !revoked.contains(&(by, node)));
             if standings.get(&node).is_some_and(|known| known.role.is_some() || role.is_none()) {
                 continue;
             }
             let invited_by = if distance == 0 { node } else { by };
             let branch = standings.get(&by).filter(|_| distance > 1).map_or(node, |it| it.branch);
             let name = statement.map(|it| it.name.clone()).unwrap_or_default();
-            standings.insert(node, Standing { role, invited_by, name, distance, branch });
+            // The first machines came by no invitation, whatever they say.
+            let invitation = statement.filter(|_| distance > 0).and_then(|it| it.invitation);
+            standings.insert(node, Standing { role, invited_by, name, round, invitation, distance, branch });
             let counts = role == Some(Role::Trusted) || bug == Some(PlantedBug::BelievesTheRemoved);
             for (about, it) in self.said.get(&node).filter(|_| counts).into_iter().flatten() {
                 if it.role.is_some() {

@@ -1,6 +1,6 @@
 //! Which nodes may hold secrets. Whoever can submit a job can make a task print a secret, so all of them must be the owner's machines.
 
-use super::{Admission, Role};
+use super::Admission;
 
 /// Why a node may not give secrets to tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,10 +19,6 @@ impl Admission {
         if !self.roster.is_closed() {
             return Err(SecretsRefused::OpenSwarm);
         }
-        match self.role(self.me) {
-            // A removed node runs no tasks of the swarm.
-            Some(Role::Trusted) | None => Ok(()),
-            Some(Role::Volunteer) => Err(SecretsRefused::Volunteer),
-        }
+        if self.is_volunteering() { Err(SecretsRefused::Volunteer) } else { Ok(()) }
     }
 }

@@ -25,6 +25,19 @@ impl SwarmId {
     }
 }
 
+/// One use of an invitation. Other nodes may know an invitation's secret, and lose that privilege with their removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InvitationUse {
+    /// Identifies the invitation, without revealing anything about its secret.
+    pub id: u64,
+    /// Counts the nodes that it has admitted, from 1.
+    pub number: u32,
+    /// The node that asked the inviter to accept the invitation, as a machine behind a router asks its relay, and the round of that
+    /// node's own admission.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sponsor: Option<(NodeId, u32)>,
+}
+
 /// What one machine says of another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statement {
@@ -38,6 +51,10 @@ pub struct Statement {
     pub first: bool,
     /// Its name, for when it is off; may be empty.
     pub name: String,
+    /// In an admission, the invitation that the other machine used. In the removal of a trusted machine, the last use of that
+    /// invitation which the remover knew: later uses admit no node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<InvitationUse>,
     /// Ed25519 over the swarm, the node that it is about, and the rest, after [`SIGNING_CONTEXT`].
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
@@ -46,7 +63,15 @@ pub struct Statement {
 impl Statement {
     /// States that a node has this role.
     pub const fn admits(role: Role) -> Self {
-        Self { role: Some(role), removes: false, round: 0, first: false, name: String::new(), signature: Vec::new() }
+        Self {
+            role: Some(role),
+            removes: false,
+            round: 0,
+            first: false,
+            name: String::new(),
+            invitation: None,
+            signature: Vec::new(),
+        }
     }
 
     /// Signs it, about a node.
@@ -63,11 +88,17 @@ impl Statement {
     }
 
     fn signed_bytes(&self, swarm: SwarmId, about: NodeId) -> Vec<u8> {
-        codec::encode(&(swarm, about, self.role, self.removes, self.round, self.first, &self.name))
+        let fields = (swarm, about, self.role, self.removes, self.round, self.first, &self.name);
+        match self.invitation {
+            None => codec::encode(&fields),
+            Some(invitation) => codec::encode(&(fields, invitation)),
+        }
     }
 
-    /// Of two statements of one node about another, the greater counts: the later round, then a removal, then the lesser role.
+    /// Of two statements of one node about another, the greater counts: the later round, then a removal, then the lesser role, then
+    /// the removal that revokes more uses of an invitation.
     pub(super) fn rank(&self) -> impl Ord + '_ {
-        (self.round, self.removes, Reverse(self.role), &self.name, &self.signature)
+        let uses = self.invitation.map_or(u32::MAX, |invitation| invitation.number);
+        (self.round, self.removes, Reverse(self.role), Reverse(uses), &self.name, &self.signature)
     }
 }

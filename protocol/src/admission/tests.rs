@@ -23,7 +23,7 @@ fn closed(byte: u8) -> Admission {
 
 fn invite(inviter: &mut Admission, role: Role, uses_left: u32) -> Code {
     let secret = Secret::from_random(0x0123_4567_89AB_CDEF ^ u64::from(uses_left));
-    let invitation = Invitation { secret: secret.hash(), role, uses_left, ends_unix_ms: NOW + HOUR };
+    let invitation = Invitation { secret: secret.hash(), role, uses_left, ends_unix_ms: NOW + HOUR, sponsor: None };
     inviter.invite(invitation, NOW).unwrap();
     Code::new(inviter.me, secret)
 }
@@ -211,7 +211,7 @@ fn what_a_removed_node_says_does_not_count() {
     // Whatever it says in later rounds, or had said before that it takes back now.
     for _ in 0..2 {
         thief.remove(node(5), false);
-        thief.take_back(node(5));
+        thief.take_back(node(5)).unwrap();
     }
     meet(&mut [&mut off, &mut thief]);
     meet(&mut [&mut first, &mut off, &mut ben]);
@@ -252,7 +252,7 @@ fn a_removed_node_does_not_come_back_by_removing_its_remover() {
         thief.remove(ben.me, false);
         meet(&mut [&mut first, &mut ben, &mut thief]);
         assert_eq!(sees(&first, bytes), [false, false]);
-        first.take_back(ben.me);
+        first.take_back(ben.me).unwrap();
         thief.remove(node(1), false);
         first.learn(thief.roster());
         assert_eq!((sees(&first, [1]), sees(&first, bytes)), ([true], [true, false]));
@@ -289,12 +289,12 @@ fn what_a_removed_node_takes_back_stays_as_it_was() {
     let code = invite(&mut first, Role::Trusted, 9);
     first.remove(node(3), true);
     assert_eq!(enter(&mut first, closed(9), code).unwrap_err(), NoEntry::UnknownCode, "it may know the invitation");
-    thief.take_back(node(4));
+    thief.take_back(node(4)).unwrap();
     meet(&mut [&mut off, &mut thief]);
     assert_eq!(sees(&off, [3, 4]), [true, true]);
     meet(&mut [&mut first, &mut off]);
     assert_eq!(sees(&off, [1, 2, 3, 4]), [true, true, false, false]);
-    off.take_back(node(4));
+    off.take_back(node(4)).unwrap();
     meet(&mut [&mut first, &mut off]);
     assert_eq!(sees(&first, [1, 2, 3, 4]), [true, true, false, true], "its user may still want it");
 }
@@ -341,11 +341,111 @@ fn a_removal_is_taken_back_by_any_node() {
         assert_eq!(first.judge(node(2), &greeting, NOW), Err(NoEntry::Removed));
     }
     meet(&mut [&mut first, &mut carl]);
-    carl.take_back(node(2));
+    carl.take_back(node(2)).unwrap();
     meet(&mut [&mut first, &mut ben, &mut carl]);
     assert!([&first, &ben, &carl].iter().all(|it| sees(it, [1, 2, 3]) == [true; 3]));
     ben.remove(node(2), false);
     assert_eq!(sees(&ben, [2]), [false], "it can be removed again");
+}
+
+#[test]
+fn a_shared_invitation_admits_no_node_after_a_removal_that_its_inviter_missed() {
+    let mut first = closed(1);
+    let [mut inviter] = with(&mut first, [2]);
+    let code = invite(&mut inviter, Role::Trusted, 50);
+    let [_laptop, _sibling] = [3, 4].map(|byte| enter(&mut inviter, closed(byte), code).unwrap());
+    meet(&mut [&mut first, &mut inviter]);
+    first.remove(node(3), false);
+    let mut thief = enter(&mut inviter, closed(5), code).unwrap();
+    assert_eq!(first.admit(thief.me, &thief.greeting(first.me), NOW), Err(NoEntry::Removed), "without its inviter");
+    // The new key does all that a trusted node can.
+    let [_accomplice] = with(&mut thief, [6]);
+    thief.remove(node(1), false);
+    thief.remove(node(2), false);
+    thief.say(node(3), Statement { round: 7, ..Statement::admits(Role::Trusted) });
+    meet(&mut [&mut first, &mut inviter, &mut thief]);
+    for it in [&first, &inviter] {
+        assert_eq!(sees(it, [1, 2, 3, 4, 5, 6]), [true, true, false, true, false, false]);
+    }
+    first.remove(node(3), false);
+    assert_eq!(sees(&first, [5]), [false], "a repeated removal does not vouch for it");
+    inviter.take_back(node(5)).unwrap();
+    assert_eq!(sees(&inviter, [5]), [true], "it may have been an honest machine");
+}
+
+/// An invitation that `sponsor` asks `relay` to accept.
+fn sponsor(relay: &mut Admission, sponsor: u8, secret: u64) -> Code {
+    let secret = Secret::from_random(secret);
+    let (role, sponsor) = (Role::Trusted, Some(node(sponsor)));
+    relay
+        .invite(Invitation { secret: secret.hash(), role, uses_left: 1, ends_unix_ms: NOW + HOUR, sponsor }, NOW)
+        .unwrap();
+    Code::new(relay.me, secret)
+}
+
+#[test]
+fn a_removed_node_gets_no_new_key_admitted_by_a_relay_that_missed_the_removal() {
+    let mut first = closed(1);
+    let [mut relay, _thief] = with(&mut first, [2, 3]);
+    meet(&mut [&mut first, &mut relay]);
+    let sponsored = |relay: &mut Admission, by, byte: u8| {
+        let code = sponsor(relay, by, byte.into());
+        enter(relay, closed(byte), code).unwrap();
+    };
+    sponsored(&mut relay, 3, 4);
+    meet(&mut [&mut first, &mut relay]);
+    assert_eq!(first.roster().let_in_by(node(3)), BTreeSet::from([node(4)]));
+    first.remove(node(3), false);
+    sponsored(&mut relay, 3, 5);
+    sponsored(&mut relay, 5, 6);
+    meet(&mut [&mut first, &mut relay]);
+    assert_eq!(sees(&relay, [3, 4, 5, 6]), [false, true, false, false]);
+    relay.take_back(node(3)).unwrap();
+    sponsored(&mut relay, 3, 7);
+    assert_eq!(sees(&relay, [3, 5, 7]), [true, false, true]);
+}
+
+#[test]
+fn removing_a_volunteer_revokes_no_invitation() {
+    let mut first = closed(1);
+    let code = invite(&mut first, Role::Volunteer, 50);
+    enter(&mut first, closed(2), code).unwrap();
+    first.remove(node(2), false);
+    enter(&mut first, closed(3), code).unwrap();
+    assert_eq!(sees(&first, [2, 3]), [false, true]);
+    first.revoke_invitations();
+    assert_eq!(enter(&mut first, closed(4), code).unwrap_err(), NoEntry::UnknownCode);
+}
+
+#[test]
+fn a_removal_in_the_last_round_is_undone_once_its_signer_is_removed() {
+    for round in [u32::MAX, u32::MAX - 1] {
+        let mut first = closed(1);
+        let [_ben, mut thief] = with(&mut first, [2, 3]);
+        thief.say(node(2), Statement { removes: true, round, ..Statement::default() });
+        first.learn(thief.roster());
+        if round == u32::MAX {
+            assert_eq!(first.take_back(node(2)), Err(RosterChangeError::NotUndone));
+        }
+        first.remove(node(3), false);
+        for _ in 0..3 {
+            assert_eq!(sees(&first, [2]), [false]);
+            first.take_back(node(2)).unwrap();
+            assert_eq!(sees(&first, [2]), [true]);
+            first.remove(node(2), false);
+        }
+    }
+}
+
+#[test]
+fn an_admission_in_the_last_round_is_not_repeated_in_that_round() {
+    let mut first = closed(1);
+    let [mut thief] = with(&mut first, [2]);
+    thief.say(node(3), Statement { round: u32::MAX, ..Statement::admits(Role::Trusted) });
+    first.learn(thief.roster());
+    first.remove(node(2), false);
+    first.remove(node(3), false);
+    assert_eq!(first.take_back(node(3)), Ok(()));
 }
 
 #[test]
@@ -377,7 +477,7 @@ fn the_first_machine_does_not_take_itself_back() {
     first.say(node(1), Statement { round: 9, ..Statement::admits(Role::Trusted) });
     meet(&mut [&mut first, &mut ben, &mut carl]);
     assert_eq!([sees(&ben, [1, 2, 3]), sees(&carl, [1, 2, 3])], [[false, true, true]; 2]);
-    carl.take_back(node(1));
+    carl.take_back(node(1)).unwrap();
     meet(&mut [&mut ben, &mut carl]);
     assert_eq!(sees(&ben, [1, 2, 3]), [true; 3]);
 }
@@ -470,7 +570,13 @@ fn what_is_written_restores_the_same() {
     let mut first = Admission::new(key(1), None);
     first.begin(false);
     let secret = Secret::from_random(5);
-    let invitation = Invitation { secret: secret.hash(), role: Role::Trusted, uses_left: 2, ends_unix_ms: NOW + HOUR };
+    let invitation = Invitation {
+        secret: secret.hash(),
+        role: Role::Trusted,
+        uses_left: 2,
+        ends_unix_ms: NOW + HOUR,
+        sponsor: None,
+    };
     first.invite(invitation, NOW).unwrap();
     first.list_first(node(1), "pi1");
     first.admit(node(2), &shows(Shown::Code(secret)), NOW).unwrap();
@@ -500,7 +606,10 @@ fn greetings_are_short_and_garbage_is_none() {
     let pass = first.admit(node(2), &shows(Shown::Code(code.secret())), NOW).unwrap().pass.unwrap();
     first.name(node(2), &"x".repeat(100));
     let named = first.judge(node(2), &shows(Shown::Code(code.secret())), NOW).unwrap().pass;
-    for shown in [Shown::Nothing, Shown::Code(Secret::from_random(u64::MAX)), Shown::Pass(pass)] {
+    let invitation = Some(InvitationUse { id: u64::MAX, number: u32::MAX, sponsor: Some((node(3), u32::MAX)) });
+    let longest = named.clone().unwrap();
+    let longest = Pass { statement: Statement { invitation, round: u32::MAX, ..longest.statement.clone() }, ..longest };
+    for shown in [Shown::Pass(longest), Shown::Nothing, Shown::Code(Secret::from_random(u64::MAX)), Shown::Pass(pass)] {
         let greeting = Greeting { speaks: PROTOCOL, swarm: Some(SwarmId(u64::MAX)), shows: shown };
         let bytes = codec::encode(&greeting);
         assert!(bytes.len() <= GREETING_BYTES_MAX);

@@ -61,7 +61,9 @@ impl Node {
     pub(super) fn refuse_user(&self, event: &Event) -> Option<Notice> {
         let token = match *event {
             Event::Submit { token, .. } | Event::Cancel { token, .. } => token,
-            Event::PublishModule { token, .. } | Event::Invite { token, .. } => token,
+            Event::PublishModule { token, .. } | Event::Invite { token, .. } | Event::RevokeInvitations { token } => {
+                token
+            }
             Event::Remove { token, .. } | Event::TakeBack { token, .. } | Event::Close { token } => token,
             _ => return None,
         };

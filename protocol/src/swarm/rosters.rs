@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::context::{COMPARE_EVERY, Context};
-use crate::admission::{Greeting, Invitation, Role, Roster};
+use crate::admission::{Greeting, Invitation, Role, Roster, RosterChangeError};
 use crate::planted::PlantedBug;
 use crate::{COMMAND_LABEL, Hash, Message, NodeId, NodeRecord, Notice, Refusal, Time, Told};
 
@@ -104,13 +104,27 @@ impl Context {
     pub(crate) fn on_remove(&mut self, token: u64, node: NodeId, with_invited: bool) {
         if !self.has_bug(PlantedBug::IgnoresRemovals) {
             self.admission.remove(node, with_invited);
+            if node != self.me() && self.admission.roster().get(node).is_some_and(|it| it.role.is_some()) {
+                return self.refuse_change(token, RosterChangeError::NotRemoved);
+            }
         }
         self.tell_roster(token);
     }
 
     pub(crate) fn on_take_back(&mut self, token: u64, node: NodeId) {
-        self.admission.take_back(node);
-        self.tell_roster(token);
+        match self.admission.take_back(node) {
+            Ok(()) => self.tell_roster(token),
+            Err(error) => self.refuse_change(token, error),
+        }
+    }
+
+    pub(crate) fn on_revoke_invitations(&mut self, token: u64) {
+        self.admission.revoke_invitations();
+        self.out.notify.push(Notice::Done { token, result: Ok(()) });
+    }
+
+    fn refuse_change(&mut self, token: u64, error: RosterChangeError) {
+        self.out.notify.push(Notice::Done { token, result: Err(error.into()) });
     }
 
     /// Lists every known member, also those that are off, and closes the swarm.

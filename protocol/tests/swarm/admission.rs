@@ -53,7 +53,7 @@ pub(crate) fn closed(count: u8) -> Few {
 /// A node invites another one, which greets it.
 fn admit(few: &mut Few, by: u8, number: u8, role: Role) {
     let secret = Secret::from_random(number.into());
-    let invitation = Invitation { secret: secret.hash(), role, uses_left: 1, ends_unix_ms: u64::MAX };
+    let invitation = Invitation { secret: secret.hash(), role, uses_left: 1, ends_unix_ms: u64::MAX, sponsor: None };
     few.tell(id(by), Event::Invite { token: 1, invitation, now_unix_ms: NOW_UNIX_MS });
     let greeting = Greeting { speaks: swarm_protocol::PROTOCOL, swarm: None, shows: Shown::Code(secret) };
     few.tell(id(by), Event::Greeted { token: 2, peer: id(number), greeting, appeal: None, now_unix_ms: NOW_UNIX_MS });

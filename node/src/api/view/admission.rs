@@ -8,6 +8,8 @@ use swarm_protocol::admission::Role;
 pub(crate) const INVITATION: &str = "swarm.invitation/1";
 /// Schema of [`Removed`].
 pub(crate) const REMOVED: &str = "swarm.removed/1";
+/// Schema of [`Revoked`].
+pub(crate) const REVOKED: &str = "swarm.revoked/1";
 /// Schema of [`Closed`].
 pub(crate) const CLOSED: &str = "swarm.closed/1";
 
@@ -81,6 +83,18 @@ pub(crate) struct Removed {
     /// few invitations away from the first, could in turn remove the machine that removed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_on: Option<String>,
+    /// Whether it was a volunteer. Its invitation stays valid then, so it may come back with a new key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_volunteer: bool,
+}
+
+/// Where the open invitations were revoked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Revoked {
+    /// How many machines revoked theirs.
+    pub machines: usize,
+    /// Names of the trusted machines that did not answer. Their invitations stay valid.
+    pub unreached: Vec<String>,
 }
 
 /// A swarm that was closed.

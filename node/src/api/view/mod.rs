@@ -17,7 +17,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::Hash;
 
-pub(crate) use self::admission::{CLOSED, Closed, INVITATION, Invite, Invited, NodeRole, REMOVED, Removed};
+pub(crate) use self::admission::{
+    CLOSED, Closed, INVITATION, Invite, Invited, NodeRole, REMOVED, REVOKED, Removed, Revoked,
+};
 pub(crate) use self::blobs::{BLOB, BLOBS, BlobItem, BlobNames, BlobStat, COLLECTED, STORED, Stored, VERIFIED};
 pub(crate) use self::explanation::{EXPLANATION, Explanation, ReasonItem};
 pub(crate) use self::jobs::{JOB, JOBS, JobDetail, JobItem, StageItem, Submitted};

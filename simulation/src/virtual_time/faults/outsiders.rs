@@ -79,31 +79,44 @@ impl Outsider {
     }
 }
 
-fn secret(scenario: &Scenario, role: Role) -> Secret {
-    Secret::from_random(dice::mix(scenario.seed ^ role as u64))
+/// The invitations of a run. The stolen machine has one of its own, since its removal revokes that one for good.
+#[derive(Clone, Copy)]
+enum Invitee {
+    Trusted,
+    Volunteer,
+    Stolen,
+}
+
+impl Invitee {
+    fn secret(self, scenario: &Scenario) -> Secret {
+        Secret::from_random(dice::mix(scenario.seed ^ self as u64))
+    }
 }
 
 /// What the inviter's user does at each start.
 pub(crate) fn invitations(scenario: &Scenario, node: usize) -> Vec<Event> {
-    let invite = |role| {
-        let secret = secret(scenario, role).hash();
-        let invitation = Invitation { secret, role, uses_left: u32::MAX, ends_unix_ms: u64::MAX };
+    let invite = |(invitee, role): (Invitee, Role)| {
+        let secret = invitee.secret(scenario).hash();
+        let invitation = Invitation { secret, role, uses_left: u32::MAX, ends_unix_ms: u64::MAX, sponsor: None };
         Event::Invite { token: 0, invitation, now_unix_ms: 0 }
     };
     let invites = scenario.closed && node == INVITER;
-    [Role::Trusted, Role::Volunteer].into_iter().filter(|_| invites).map(invite).collect()
+    let all =
+        [(Invitee::Trusted, Role::Trusted), (Invitee::Volunteer, Role::Volunteer), (Invitee::Stolen, Role::Trusted)];
+    all.into_iter().filter(|_| invites).map(invite).collect()
 }
 
 impl World {
     /// The invitation with which a node is started.
     pub(crate) fn code_of(&self, node: usize) -> Option<Code> {
-        let role = match self.outsider.as_ref().filter(|it| it.node == node).map(|it| it.kind) {
+        let invitee = match self.outsider.as_ref().filter(|it| it.node == node).map(|it| it.kind) {
             Some(Kind::Stranger) => return None,
-            Some(Kind::Volunteer) => Role::Volunteer,
-            Some(Kind::Traveller | Kind::Stolen { .. }) | None => Role::Trusted,
+            Some(Kind::Volunteer) => Invitee::Volunteer,
+            Some(Kind::Stolen { .. }) => Invitee::Stolen,
+            Some(Kind::Traveller) | None => Invitee::Trusted,
         };
         let invited = self.scenario.closed && node != INVITER;
-        invited.then(|| Code::new(self.machines[INVITER].id, secret(&self.scenario, role)))
+        invited.then(|| Code::new(self.machines[INVITER].id, invitee.secret(&self.scenario)))
     }
 
     /// Whether the machine has no place in the swarm.

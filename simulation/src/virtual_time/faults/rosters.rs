@@ -42,7 +42,8 @@ pub(super) fn traveller(machine: &Machine, start: impl Fn(&SigningKey, Option<Co
     let begin = |config| Node::start(config, Time::ZERO, []).expect("there are no records");
     let (mut host, _) = begin(start(&friend, None));
     let (mut newcomer, effects) = begin(start(&machine.key, Some(Code::new(id, secret))));
-    let invitation = Invitation { secret: secret.hash(), role: Role::Trusted, uses_left: 1, ends_unix_ms: u64::MAX };
+    let invitation =
+        Invitation { secret: secret.hash(), role: Role::Trusted, uses_left: 1, ends_unix_ms: u64::MAX, sponsor: None };
     host.handle(Time::ZERO, Event::Invite { token: 0, invitation, now_unix_ms: 0 });
     let greeting = Greeting { speaks: swarm_protocol::PROTOCOL, swarm: None, shows: Shown::Code(secret) };
     let greeted =
