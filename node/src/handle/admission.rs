@@ -67,6 +67,7 @@ impl Handle {
         let ends_unix_ms = unix_ms().saturating_add(lasts_ms);
         let invitation = Invitation { secret: secret.hash(), role, uses_left: uses, ends_unix_ms, sponsor: None };
         if let Some((relay, at)) = relay_of(&self.addresses())
+            && self.admission().role(relay) == Some(Role::Trusted)
             && self.network.invite_at(relay, &invitation).await.is_ok()
         {
             return Ok(format!("{}@{at}", Code::new(relay, secret)));

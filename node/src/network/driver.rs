@@ -284,7 +284,9 @@ impl Driver {
                 self.on_dial_failed(connection, peer, &error);
             }
         }
-        if let Some((relay, address)) = self.places.wanted(now, self.dialled.values().flatten())
+        // A relay accepts this node's invitations in its own name, so a volunteer must not be one.
+        let trusted = self.dialled.values().flatten().filter(|(peer, _)| self.door.is_trusted(peer));
+        if let Some((relay, address)) = self.places.wanted(now, trusted)
             && let Ok(listener) = self.swarm.listen_on(address)
         {
             self.places.on_asked(listener, relay);

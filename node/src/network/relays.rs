@@ -1,4 +1,4 @@
-//! Relays: a publicly reachable member carries links between members that cannot reach each other, such as those in two homes.
+//! Relays: a publicly reachable trusted node carries links between members that cannot reach each other, such as those in two homes.
 //!
 //! Always true: a relay sees only encrypted bytes, since greetings and keys are exchanged through it as on any other connection.
 //!

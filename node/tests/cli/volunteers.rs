@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 
 use crate::admission::{alive, invite, line_of, start};
-use crate::support::{Dir, Finished, Node, eventually};
+use crate::support::{DEADLINE, Dir, Finished, Node, eventually};
 
 /// A trusted node, and a volunteer with one slot.
 struct Pair {
@@ -127,4 +127,30 @@ fn a_volunteer_says_what_may_run_on_it_and_runs_commands_only_if_allowed() {
         let command = allowing.owner.swarm(&["run", "--volunteers", "echo", "hi"]).finish();
         assert_eq!((command.code, command.stdout.trim()), (0, "hi"), "{command:?}");
     }
+}
+
+#[test]
+fn a_volunteer_never_becomes_a_relay_or_appears_in_an_invitation() {
+    // Documentation addresses count as public. They exist only in this network namespace, which leads nowhere.
+    let [relay_ip, volunteer_ip] = ["203.0.113.1", "203.0.113.2"];
+    let [relay, volunteer, home] = [(); 3].map(|()| Dir::closed());
+    let setup = format!("ip link set lo up && ip addr add {relay_ip} dev lo && ip addr add {volunteer_ip} dev lo");
+    let namespace =
+        relay.shell(&format!("PATH=$PATH:/usr/sbin exec unshare -rn sh -c '{setup} && echo ready && exec cat'"));
+    if namespace.stdout.as_ref().unwrap().recv_timeout(DEADLINE).is_err() {
+        assert!(std::env::var_os("CI").is_none(), "no network namespace: {:?}", namespace.finish());
+        return println!("skipped: this machine has no network namespaces");
+    }
+    let start_at = |dir: &Dir, ip: &str, flags: &str| {
+        let enter = format!("nsenter --target {} --user --net --preserve-credentials", namespace.child.id());
+        Node::greeted(dir.shell(&format!("exec {enter} swarm start --slots 1 --listen {ip}:0 {flags}")), dir)
+    };
+    let relay_node = start_at(&relay, relay_ip, "");
+    let _volunteer = start_at(&volunteer, volunteer_ip, &format!("--bootstrap {}", invite(&relay, &["--volunteer"])));
+    let _home = start_at(&home, "127.0.0.1", &format!("--bootstrap {}", invite(&relay, &[])));
+    eventually("three machines are a swarm", || alive(&home) == 3);
+    eventually("the trusted relay accepts invitations", || invite(&home, &[]).contains(relay_ip));
+    drop(relay_node);
+    eventually("no relay is left", || !home.swarm(&["status", "-o", "json"]).finish().stdout.contains("p2p-circuit"));
+    assert!(!invite(&home, &[]).contains(volunteer_ip));
 }
