@@ -6,6 +6,7 @@
 //!
 //! Always true: a file gets its name only when all its bytes were checked; an existing file with the same bytes is left alone, and any
 //! other is replaced only on request. An interrupted `get` continues where it stopped. A lost output is named, and the others are fetched.
+//! A file from a volunteer is never executable, hidden or a replacement, and among the user's own files it is never in a subdirectory.
 //!
 //! Elsewhere: `folder` ensures that nothing is written outside DEST.
 
@@ -87,7 +88,7 @@ fn none_matches(args: &args::Get) -> Failure {
 async fn print_one(client: &Remote, args: &args::Get, job: &JobDetail, target: &Target) -> Result<(), Failure> {
     let files = list(client, job, target, &args.include).await?;
     match &files[..] {
-        [file] => show(client, file.hash, &file.holders).await,
+        [file] => show(client, file.hash, &file.source.holders).await,
         [] if !args.include.is_empty() => Err(none_matches(args)),
         files => {
             let message =
@@ -183,17 +184,36 @@ struct Wanted {
     hash: Hash,
     len: u64,
     is_executable: bool,
-    holders: Arc<[String]>,
+    source: Arc<Source>,
+}
+
+/// Where the outputs of a task come from.
+#[derive(Debug, Default)]
+struct Source {
+    /// The nodes that store them.
+    holders: Vec<String>,
+    /// Whether a volunteer produced them, and so chose their names.
+    is_volunteer: bool,
+}
+
+impl Source {
+    fn of(run: &TaskRun) -> Arc<Self> {
+        Arc::new(Self { holders: run.holders.clone(), is_volunteer: run.by_volunteer })
+    }
 }
 
 impl Wanted {
-    fn of(folder: &str, output: &Output, holders: Arc<[String]>) -> Result<Self, Failure> {
+    fn of(folder: &str, output: &Output, source: Arc<Source>) -> Result<Self, Failure> {
         let hash = parse_hash(&output.hash)?;
         let path: OutputPath = output.path.parse().map_err(|why| {
             Failure::new(Code::Integrity, format!("an output is named `{}`, which {why}", output.path.escape_debug()))
         })?;
         let path = if folder.is_empty() { path.to_string() } else { format!("{folder}/{}", &*path) };
-        Ok(Self { path, hash, len: output.len_bytes, is_executable: output.executable, holders })
+        Ok(Self { path, hash, len: output.len_bytes, is_executable: output.executable, source })
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.path.split('/').any(|component| component.starts_with('.'))
     }
 }
 
@@ -227,11 +247,11 @@ async fn add(
         if tasks.start >= selection.tasks.end {
             break;
         }
-        let holders: Arc<[String]> = run.holders.clone().into();
+        let source = Source::of(&run);
         for (task, output) in tasks.flat_map(|task| run.outputs.iter().map(move |output| (task, output))) {
             let number = stage.first_index.saturating_add(task);
             let folder = output_folder(&stage.name, stage.array, stage.outputs.iter().map(String::as_str), number);
-            let file = Wanted::of(&folder, output, Arc::clone(&holders))?;
+            let file = Wanted::of(&folder, output, Arc::clone(&source))?;
             if include.is_empty() || include.iter().any(|pattern| fits(pattern, &file.path)) {
                 files.push(file);
             }
@@ -267,34 +287,84 @@ impl Destination {
     }
 
     async fn fill(&self, client: &Remote, job: &JobDetail, target: &Target) -> Result<Got, Failure> {
-        self.fetch(client, list(client, job, target, &self.include).await?).await
+        let files = list(client, job, target, &self.include).await?;
+        let mut lost = Lost::default();
+        let items = self.fetch(client, files, &mut lost).await?;
+        Ok(Got { items, lost })
     }
 
-    /// Fetches the outputs of one task into the directory itself.
-    pub(super) async fn put(&self, client: &Remote, run: &TaskRun) -> Result<(), Failure> {
-        let holders: Arc<[String]> = run.holders.clone().into();
-        let files = run.outputs.iter().map(|output| Wanted::of("", output, Arc::clone(&holders)));
-        self.fetch(client, files.collect::<Result<_, _>>()?).await?.lost.verdict()
+    /// Fetches the outputs of one task into the directory itself, among the user's own files, and lists those of a volunteer.
+    /// Outputs that are lost or rejected are noted in `lost`.
+    pub(super) async fn put(&self, client: &Remote, run: &TaskRun, lost: &mut Lost) -> Result<(), Failure> {
+        let source = Source::of(run);
+        let mut files = Vec::new();
+        for output in &run.outputs {
+            let file = Wanted::of("", output, Arc::clone(&source))?;
+            if source.is_volunteer && file.path.contains('/') {
+                lost.reject(&self.full_path(&file.path), "in another directory than the item of its task");
+            } else {
+                files.push(file);
+            }
+        }
+        let items = self.fetch(client, files, lost).await?;
+        for item in items.iter().filter(|item| source.is_volunteer && item.fetched) {
+            stderr_line!("from a volunteer: {}", words::shown(&self.full_path(&item.path)));
+        }
+        Ok(())
     }
 
     /// Fetches all of them, several at once. Fetches nothing if the name of one is taken.
-    async fn fetch(&self, client: &Remote, files: Vec<Wanted>) -> Result<Got, Failure> {
+    async fn fetch(&self, client: &Remote, files: Vec<Wanted>, lost: &mut Lost) -> Result<Vec<GotItem>, Failure> {
+        let files = self.without_unsafe_files(files, lost).await?;
         if !self.replace {
             files.iter().try_for_each(|file| self.place(file).check_room())?;
         }
         let transfer = &Transfer::new(files.len(), files.iter().map(|file| file.len).sum());
         let fetches = files.iter().map(|file| async move { (file, self.fetch_one(client, file, transfer).await) });
         let mut fetched = stream::iter(fetches).buffer_unordered(FILES_AT_ONCE);
-        let mut got = Got::default();
+        let mut items = Vec::new();
         while let Some((file, fetched)) = fetched.next().await {
-            if let Some(fetched) = got.lost.unless_lost(&file.path, fetched)? {
+            if let Some(fetched) = lost.unless_lost(&file.path, fetched)? {
                 let (path, hash) = (file.path.clone(), file.hash.to_hex());
-                got.items.push(GotItem { path, hash, len_bytes: file.len, fetched });
+                items.push(GotItem { path, hash, len_bytes: file.len, fetched });
             }
         }
         // They arrived in any order.
-        got.items.sort_by(|one, other| one.path.cmp(&other.path));
-        Ok(got)
+        items.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(items)
+    }
+
+    /// Rejects the files with which a volunteer could get code run on this machine, or destroy data.
+    async fn without_unsafe_files(&self, files: Vec<Wanted>, lost: &mut Lost) -> Result<Vec<Wanted>, Failure> {
+        let mut accepted = Vec::with_capacity(files.len());
+        for file in files {
+            let objection = match file.source.is_volunteer {
+                false => None,
+                true if file.is_hidden() => Some("hidden"),
+                true if file.is_executable => Some("executable"),
+                true => self.is_taken(&file).await?.then_some("named like an existing file"),
+            };
+            match objection {
+                Some(reason) => lost.reject(&self.full_path(&file.path), reason),
+                None => accepted.push(file),
+            }
+        }
+        Ok(accepted)
+    }
+
+    /// Whether something with other contents has the file's name.
+    async fn is_taken(&self, file: &Wanted) -> Result<bool, Failure> {
+        let place = self.place(file);
+        match blocking(move || place.is_there(false)).await {
+            Err(taken) if taken.code == Code::Usage => Ok(true),
+            other => other.map(|_| false),
+        }
+    }
+
+    /// A path below the directory, as the user would type it.
+    fn full_path(&self, path: &str) -> String {
+        let full = self.folder.path().join(path);
+        full.strip_prefix(".").unwrap_or(&full).display().to_string()
     }
 
     fn place(&self, file: &Wanted) -> Place {
@@ -303,7 +373,8 @@ impl Destination {
 
     /// False when the file is there already.
     async fn fetch_one(&self, client: &Remote, file: &Wanted, transfer: &Transfer) -> Result<bool, Failure> {
-        let (place, is_executable, replace) = (self.place(file), file.is_executable, self.replace);
+        let (place, is_executable) = (self.place(file), file.is_executable);
+        let replace = self.replace && !file.source.is_volunteer;
         let known = place.clone();
         if blocking(move || known.is_there(replace)).await? {
             transfer.skip(file.len);
@@ -330,7 +401,7 @@ async fn transfer_one(client: &Remote, file: &Wanted, place: &Place, transfer: &
     let (part, hasher) = blocking(move || begun.begin()).await?;
     let have = hasher.count();
     transfer.skip(have);
-    let mut reader = client.blob_from(file.hash, &file.holders, hasher, have).await?;
+    let mut reader = client.blob_from(file.hash, &file.source.holders, hasher, have).await?;
     let mut part = tokio::fs::File::from_std(part);
     while let Some(piece) = reader.next().await? {
         part.write_all(&piece).await.map_err(|error| place.unwritable(&error))?;

@@ -1,4 +1,4 @@
-//! Lost outputs: a command names them, and goes on with the others.
+//! Lost and rejected outputs: a command names them, and goes on with the others.
 
 use super::output::shown;
 use crate::api::{Code, Failure};
@@ -10,6 +10,8 @@ pub(super) struct Lost {
     names: Vec<String>,
     /// The exit code of the first.
     code: Option<Code>,
+    /// Outputs of volunteers that were not written.
+    rejected: Vec<String>,
 }
 
 impl Lost {
@@ -29,12 +31,27 @@ impl Lost {
         }
     }
 
-    /// An error that names what was lost, if anything was.
+    /// Prints and notes that an output of a volunteer is not written. `reason` completes the phrase "it is".
+    pub(super) fn reject(&mut self, name: &str, reason: &str) {
+        stderr_line!("{}: not written: it comes from a volunteer, and it is {reason}", shown(name));
+        self.rejected.push(name.to_owned());
+    }
+
+    /// An error that names what was lost or rejected, if anything was.
     pub(super) fn verdict(&self) -> Result<(), Failure> {
-        let Some(code) = self.code else { return Ok(()) };
+        let Some(code) = self.code else { return self.verdict_on_rejected() };
         let names = shown(&words::first_few(&self.names));
         let message = format!("everything else is there; these are lost: {names}");
         Err(Failure::new(code, message).hint("swarm nodes   # a node that comes back may have it"))
+    }
+
+    fn verdict_on_rejected(&self) -> Result<(), Failure> {
+        if self.rejected.is_empty() {
+            return Ok(());
+        }
+        let names = shown(&words::first_few(&self.rejected));
+        let message = format!("these outputs of volunteers were not written: {names}");
+        Err(Failure::new(Code::NotAllowed, message).hint("swarm get @last - --include NAME   # prints one of them"))
     }
 }
 

@@ -7,6 +7,7 @@ use swarm_executor::Inspection;
 use super::args::{self, Global};
 use super::get::{self, Destination};
 use super::logs::{Choice, Printer};
+use super::lost::Lost;
 use super::modules::read;
 use super::node::Node;
 use super::program;
@@ -156,10 +157,11 @@ async fn fetch(client: &Remote, job: &JobDetail, replace: bool) -> Result<(), Fa
     }
     let here = Destination::open(Path::new("."), replace)?;
     let mut runs = client.tasks(&job.item.job, None, 0).await?;
+    let mut lost = Lost::default();
     while let Some(run) = runs.next().await? {
-        here.put(client, &run).await?;
+        here.put(client, &run, &mut lost).await?;
     }
-    Ok(())
+    lost.verdict()
 }
 
 /// The equivalent job file.

@@ -123,7 +123,7 @@ fn a_volunteer_says_what_may_run_on_it_and_runs_commands_only_if_allowed() {
 
     let allowing = Pair::start("0", &["--allow-commands"]);
     assert!(notice(&allowing).contains("sandboxed native commands"));
-    if allowing.volunteer.swarm(&["doctor"]).finish().stdout.contains("may run them in a sandbox") {
+    if allowing.owner.runs_commands() {
         let command = allowing.owner.swarm(&["run", "--volunteers", "echo", "hi"]).finish();
         assert_eq!((command.code, command.stdout.trim()), (0, "hi"), "{command:?}");
     }
@@ -153,4 +153,44 @@ fn a_volunteer_never_becomes_a_relay_or_appears_in_an_invitation() {
     drop(relay_node);
     eventually("no relay is left", || !home.swarm(&["status", "-o", "json"]).finish().stdout.contains("p2p-circuit"));
     assert!(!invite(&home, &[]).contains(volunteer_ip));
+}
+
+#[test]
+fn a_volunteer_creates_only_plain_new_files_beside_the_item_of_its_task() {
+    let pair = Pair::start("0", &["--allow-commands"]);
+    if !pair.owner.runs_commands() {
+        return;
+    }
+    fs::create_dir(pair.owner.path("photos")).unwrap();
+    pair.owner.write("photos/a.txt", "the original");
+    pair.owner.write("notes.txt", "my notes");
+    let script = "echo small > $0.thumb; echo changed > $0; echo changed > notes.txt; echo 'import os' > top.pth; \
+                  mkdir -p photos/lib venv; echo 'import os' > photos/lib/x.pth; echo 'import os' > venv/x.pth; \
+                  echo id > photos/ls; chmod +x photos/ls; echo id > photos/.envrc";
+    let line = ["run", "--volunteers", "--force", "sh", "-c", script, "{}", ":::", "photos/a.txt"];
+    let ran = pair.owner.swarm(&line).finish();
+    assert_eq!(ran.code, 4, "{ran:?}");
+    assert!(ran.stderr.contains("from a volunteer: photos/a.txt.thumb"), "{ran:?}");
+    let read = |path: &str| fs::read_to_string(pair.owner.path(path)).ok();
+    assert_eq!(read("photos/a.txt.thumb").as_deref(), Some("small\n"));
+    assert_eq!(read("photos/a.txt").as_deref(), Some("the original"));
+    assert_eq!(read("notes.txt").as_deref(), Some("my notes"));
+    for rejected in ["top.pth", "photos/lib/x.pth", "venv/x.pth", "photos/ls", "photos/.envrc"] {
+        assert!(read(rejected).is_none() && ran.stderr.contains(rejected), "{rejected}: {ran:?}");
+    }
+}
+
+#[test]
+fn no_output_of_a_volunteer_is_fetched_as_an_executable_or_hidden_file() {
+    let pair = Pair::start("0", &["--allow-commands"]);
+    if !pair.owner.runs_commands() {
+        return;
+    }
+    let job = "name = \"files\"\nvolunteers = true\n[task.t]\noutputs = [\"plain\", \"tool\", \".envrc\"]\n\
+               command = [\"sh\", \"-c\", \"cd /out; echo > plain; echo > tool; chmod +x tool; echo > .envrc\"]\n";
+    assert_eq!(pair.submit(job).code, 0);
+    let got = pair.owner.swarm(&["get", "@last", "here"]).finish();
+    assert!(got.code == 4 && got.stderr.contains("it is executable") && got.stderr.contains("it is hidden"), "{got:?}");
+    let names = fs::read_dir(pair.owner.path("here/t")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.collect::<Vec<_>>(), ["plain"]);
 }

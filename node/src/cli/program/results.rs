@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::super::get::{self, Destination};
 use super::super::logs::{Choice, Printer};
+use super::super::lost::Lost;
 use super::super::node::Node;
 use super::super::wait::{Meanwhile, until_over, verdict};
 use super::Program;
@@ -38,9 +39,10 @@ impl Program {
     }
 
     /// Puts the files of each task where the program would have written them here. Items that have not changed since they were sent are
-    /// replaced.
+    /// replaced, but never by the output of a volunteer.
     async fn bring_back(&self, client: &Remote, job: &JobDetail, replace: bool) -> Result<(), Failure> {
         let mut runs = client.tasks(&job.item.job, None, 0).await?;
+        let mut lost = Lost::default();
         while let Some(run) = runs.next().await? {
             for task in run.first..run.first.saturating_add(if run.outputs.is_empty() { 0 } else { run.count }) {
                 let mut places = BTreeMap::<(PathBuf, bool), Vec<Output>>::new();
@@ -49,6 +51,10 @@ impl Program {
                     // The names come from the program, or from a hostile node: none may be a dotfile, such as a shell's settings.
                     if path.split('/').any(|part| part.starts_with('.')) {
                         stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
+                        continue;
+                    }
+                    if run.by_volunteer && !self.is_beside_item(task, &folder) {
+                        lost.reject(&output.path, "in another directory than the item of its task");
                         continue;
                     }
                     let replace = replace || self.sent.is_unchanged(&folder.join(path));
@@ -61,11 +67,23 @@ impl Program {
                         None => Destination::open(&folder, replace)?,
                     };
                     let run = TaskRun { outputs, ..run.clone() };
-                    destination.put(client, &run).await?;
+                    destination.put(client, &run, &mut lost).await?;
                 }
             }
         }
-        Ok(())
+        lost.verdict()
+    }
+
+    /// Whether `directory` contains one of the task's items. If no item is a local file, only the working directory does.
+    fn is_beside_item(&self, task: u32, directory: &Path) -> bool {
+        let items = self.items.get(task as usize).into_iter().flatten();
+        let files = items.map(Path::new).filter(|item| item.exists());
+        let parents: Vec<&Path> = files.filter_map(Path::parent).collect();
+        let is_working_directory = directory == Path::new(".");
+        if parents.is_empty() {
+            return is_working_directory;
+        }
+        parents.contains(&directory) || is_working_directory && parents.contains(&Path::new(""))
     }
 
     /// The folder that an output belongs to (that of an item, or this one), and its path there.
