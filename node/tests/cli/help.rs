@@ -1,6 +1,7 @@
 //! The command's own documents are correct: the examples of its help, completions, manual and schema.
 
 use std::fs;
+use std::path::Path;
 
 use crate::support::{Dir, Node, eventually};
 
@@ -110,4 +111,22 @@ fn each_command_says_what_it_does() {
         let first = own.split_whitespace().take(2).collect::<Vec<_>>();
         assert!(name == "help" || does.split_whitespace().take(2).eq(first), "{name}: {own}");
     }
+}
+
+#[test]
+fn every_test_that_the_threat_model_names_exists() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let directories = ["node", "protocol", "store", "executor", "sdk/python/tests"];
+    let files = directories.iter().flat_map(|directory| walkdir::WalkDir::new(root.join(directory))).flatten();
+    let sources = files.filter(|file| file.path().extension().is_some_and(|ending| ending == "rs" || ending == "py"));
+    let code: String = sources.map(|file| fs::read_to_string(file.path()).unwrap()).collect();
+
+    let threat_model = fs::read_to_string(root.join("docs/security.md")).unwrap();
+    let is_test_name = |text: &&str| {
+        text.contains('_') && text.chars().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '_')
+    };
+    let names: Vec<&str> = threat_model.split('`').filter(is_test_name).collect();
+    let is_defined = |name: &str| code.contains(&format!("fn {name}(")) || code.contains(&format!("def {name}("));
+    let missing: Vec<_> = names.iter().filter(|name| !is_defined(name)).collect();
+    assert!(!names.is_empty() && missing.is_empty(), "{missing:?}");
 }
