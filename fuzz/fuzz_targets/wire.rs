@@ -143,7 +143,7 @@ fn run_jobs(swarm: &mut Swarm) {
     swarm.pass(HEARTBEAT);
 }
 
-/// Two stages, of which the first has two shards.
+/// Two stages, of which the first has two shards. One of the two jobs is open to volunteers.
 fn spec(submitter: Peer, parallel_max: Option<u32>) -> JobSpec {
     let map =
         StageSpec { name: "map".into(), count: 100, elements: Elements::Numbers { start: 0 }, ..StageSpec::default() };
@@ -159,7 +159,7 @@ fn spec(submitter: Peer, parallel_max: Option<u32>) -> JobSpec {
         blobs: Hash::of(b"list"),
         failures_max: Some(100),
         stages: vec![map, reduce],
-        options: JobOptions { parallel_max, ..JobOptions::default() },
+        options: JobOptions { parallel_max, volunteers: submitter == Peer::Trusted, ..JobOptions::default() },
     }
 }
 

@@ -107,6 +107,7 @@ impl Core {
             joins: peer != Peer::Target,
             open: false,
             code,
+            volunteers_commands: false,
             facts_bytes_max: usize::MAX,
             jobs_bytes_max: JOBS_BYTES_MAX,
             bug: None,
@@ -206,7 +207,8 @@ impl Swarm {
     }
 
     fn invite(&mut self, secret: Secret, role: Role) {
-        let invitation = Invitation { secret: secret.hash(), role, uses_left: 1, ends_unix_ms: u64::MAX };
+        let invitation =
+            Invitation { secret: secret.hash(), role, uses_left: 1, ends_unix_ms: u64::MAX, sponsor: None };
         self.tell(Peer::Target, Event::Invite { token: 0, invitation, now_unix_ms: NOW_UNIX_MS });
     }
 
