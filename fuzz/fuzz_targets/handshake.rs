@@ -61,7 +61,7 @@ impl Handshakes {
             GREETING => self.greet(sender, frame.decode(GREETING_BYTES_MAX)?),
             REPLY => {
                 if let Reply::Welcome(Some(pass)) = frame.decode(GREETING_BYTES_MAX)? {
-                    self.core.handle(Time::ZERO, Event::Joined(pass));
+                    self.core.handle(Time::ZERO, Event::Joined { from: sender.id(), pass });
                 }
             }
             APPEAL => self.appeal = frame.decode(APPEAL_BYTES_MAX)?,

@@ -224,7 +224,8 @@ impl Swarm {
             _ => None,
         });
         self.cores.insert(peer, newcomer);
-        self.tell(peer, Event::Joined(pass.expect("the invitation is valid")));
+        let pass = pass.expect("the invitation is valid");
+        self.tell(peer, Event::Joined { from: pass.by, pass });
         self.link(Peer::Target, peer);
         self.pass(Duration::from_secs(6));
     }

@@ -112,7 +112,12 @@ pub enum Event {
         now_unix_ms: u64,
     },
     /// The inviter of this node has let it in, and signed this pass.
-    Joined(Pass),
+    Joined {
+        /// The authenticated peer that sent the pass.
+        from: NodeId,
+        /// The pass, which counts only if that peer signed it.
+        pass: Pass,
+    },
     /// A user invites nodes. Answered by [`Notice::Done`].
     Invite {
         token: u64,

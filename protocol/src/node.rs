@@ -203,7 +203,7 @@ impl Node {
                 appeal.iter().for_each(|roster| self.cx.admission.learn(roster));
                 self.cx.on_greeted(token, peer, &greeting, now_unix_ms)
             }
-            Event::Joined(pass) => self.cx.admission.join(pass),
+            Event::Joined { from, pass } => self.cx.admission.join(from, pass),
             Event::Invite { token, invitation, now_unix_ms } => self.cx.on_invite(token, invitation, now_unix_ms),
             Event::RevokeInvitations { token } => self.cx.on_revoke_invitations(token),
             Event::Remove { token, node, with_invited } => self.cx.on_remove(token, node, with_invited),

@@ -111,7 +111,7 @@ impl Door {
         let greeting = codec::encode(&self.admission().greeting(peer));
         if dials {
             send(stream, &[&greeting]).await?;
-            self.take_reply(stream).await?;
+            self.take_reply(stream, peer).await?;
         }
         let theirs: Greeting = codec::decode(&receive(stream).await?, GREETING_BYTES_MAX).map_err(io::Error::other)?;
         let is_open = theirs.shows == Shown::Open;
@@ -125,7 +125,7 @@ impl Door {
             true => io::Error::other(Refused(NoEntry::Open)),
             false => io::Error::other(format!("this node does not let the peer in: {why:?}")),
         })?;
-        if dials { Ok(()) } else { self.take_reply(stream).await }
+        if dials { Ok(()) } else { self.take_reply(stream, peer).await }
     }
 
     /// Whether a peer may enter, and the pass that it gets if it was invited here.
@@ -154,7 +154,7 @@ impl Door {
         Ok(judged.map(|entry| entry.pass))
     }
 
-    async fn take_reply<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: &mut S) -> io::Result<()> {
+    async fn take_reply<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: &mut S, peer: NodeId) -> io::Result<()> {
         let mut reply = receive_reply(stream).await?;
         if matches!(reply, Reply::Refused(why) if why.is_by_removal()) {
             appeal(stream, self.admission().roster()).await?;
@@ -165,7 +165,7 @@ impl Door {
             Reply::Welcome(None) => Ok(()),
             Reply::Welcome(Some(pass)) => {
                 let swarm = pass.swarm;
-                self.core.tell(Event::Joined(pass)).await.map_err(io::Error::other)?;
+                self.core.tell(Event::Joined { from: peer, pass }).await.map_err(io::Error::other)?;
                 let mut admission = self.admission.clone();
                 let joined = admission.wait_for(|admission| admission.roster().swarm() == swarm).await;
                 joined.map(drop).map_err(io::Error::other)

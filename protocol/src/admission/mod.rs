@@ -4,6 +4,8 @@
 //! - in a closed swarm a node has a role only if the roster lists it;
 //! - a node signs its statements about others, and they count only while the node has a role itself;
 //! - rosters of different swarms are never joined;
+//! - no signature covers which machine is the first, so a closed node takes that only from its inviter itself or, if it has lost its
+//!   records, from a trusted node that it let in;
 //! - a node with an older protocol than the jobs here need has no role until it is upgraded;
 //! - nothing expires but invitations, by the clock of the node that made them, which alone remembers them.
 //!
@@ -265,10 +267,7 @@ impl Admission {
 
     /// Judges a peer by its greeting. `now_unix_ms` is this node's own clock.
     pub fn judge(&self, peer: NodeId, greeting: &Greeting, now_unix_ms: u64) -> Result<Entry, NoEntry> {
-        // A node that has lost its records knows its swarm by what it signed itself. Which machine was the first one is not signed, so it
-        // believes only a trusted node.
-        let is_by_me = |pass: &Pass| pass.by == self.me && pass.role_of(peer) == Some(Role::Trusted);
-        let has_forgotten = matches!(&greeting.shows, Shown::Pass(pass) if is_by_me(pass)) && !self.is_settled();
+        let has_forgotten = matches!(&greeting.shows, Shown::Pass(pass) if self.has_forgotten(peer, pass));
         let is_mine = |swarm: SwarmId| !self.roster.is_closed() || self.is_in(swarm) || has_forgotten;
         if !greeting.swarm.is_none_or(is_mine) {
             return Err(NoEntry::OtherSwarm);
@@ -289,14 +288,22 @@ impl Admission {
             Shown::Pass(pass) if !is_mine(pass.swarm) => return Err(NoEntry::OtherSwarm),
             Shown::Pass(pass) => {
                 let role = pass.role_of(peer).ok_or(NoEntry::Uninvited)?;
+                // The roster keeps the statement only if it lists the signer, which it may not while it is on its way.
+                let is_by_trusted = self.roster.is_trusted(pass.by) && self.is_admitted(pass.by);
                 match self.roster.is_removed(pass.by) {
                     true => return Err(NoEntry::RemovedInviter),
-                    false if self.role(pass.by) != Some(Role::Trusted) => return Err(NoEntry::UnknownInviter),
+                    false if !is_by_trusted && !has_forgotten => return Err(NoEntry::UnknownInviter),
                     false => (role, pass.by),
                 }
             }
         };
         if self.roster.has_room(inviter) { Ok(Entry { role, is_new: true, pass: None }) } else { Err(NoEntry::Full) }
+    }
+
+    /// Whether the pass of a peer shows that this node has lost its records: it knows its swarm by what it signed itself. Which machine
+    /// was the first one is not signed, so it believes only a trusted peer.
+    fn has_forgotten(&self, peer: NodeId, pass: &Pass) -> bool {
+        pass.by == self.me && !self.is_settled() && pass.role_of(peer) == Some(Role::Trusted)
     }
 
     /// The pass of a node that this one let in.
@@ -322,7 +329,10 @@ impl Admission {
                 self.invitations.use_once(*secret);
                 self.store_invitations();
             }
-            Shown::Pass(pass) if entry.is_new => self.enter(pass, peer),
+            Shown::Pass(pass) if entry.is_new && self.has_forgotten(peer, pass) => self.enter(pass, peer),
+            Shown::Pass(pass) if entry.is_new => {
+                self.change(|roster| roster.note(pass.by, peer, pass.statement.clone()))
+            }
             _ => {}
         }
         // Its pass may come from an invitation that a removal has revoked.
@@ -359,21 +369,27 @@ impl Admission {
         self.needs
     }
 
-    /// Takes the pass that the inviter of this node signed. If this node was alone, its own swarm ends.
-    pub(crate) fn join(&mut self, pass: Pass) {
+    /// Takes the pass that the inviter of this node signed and sent. If this node was alone, its own swarm ends.
+    pub(crate) fn join(&mut self, from: NodeId, pass: Pass) {
+        // Every member has the inviter's statement, and could wrap it in a pass that names another first machine.
+        let is_from_inviter = from == pass.by && self.is_inviter(from);
+        if !is_from_inviter || self.role_once_upgraded(from) != Some(Role::Trusted) {
+            return;
+        }
         let (me, is_new) = (self.me, self.pass.as_ref() != Some(&pass));
         let may_move = pass.swarm == self.roster.swarm() || !self.is_settled();
         // Otherwise the inviter of a volunteer could turn on native commands there by sending another pass.
         let is_promotion =
             self.pass.as_ref().is_some_and(|old| old.by == pass.by && old.statement.role < pass.statement.role);
-        if is_new && may_move && !is_promotion && self.is_inviter(pass.by) && pass.role_of(me).is_some() {
+        if is_new && may_move && !is_promotion && pass.role_of(me).is_some() {
             self.enter(&pass, me);
             self.write(Write::put(Table::Roster, PASS_KEY, codec::encode(&pass)));
             self.pass = Some(pass);
         }
     }
 
-    /// Notes what the pass of a node says, in its swarm.
+    /// Notes what the pass of a node says, in its swarm. This may replace the roster and its first machine, so the sender of the pass
+    /// must be trusted.
     fn enter(&mut self, pass: &Pass, node: NodeId) {
         self.change(|roster| {
             if pass.swarm != roster.swarm() || roster.get(pass.by).is_none() {

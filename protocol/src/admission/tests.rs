@@ -37,7 +37,7 @@ fn shows(shows: Shown) -> Greeting {
 fn enter(inviter: &mut Admission, mut newcomer: Admission, code: Code) -> Result<Admission, NoEntry> {
     newcomer.code = Some(code);
     let entry = inviter.admit(newcomer.me, &newcomer.greeting(inviter.me), NOW)?;
-    newcomer.join(entry.pass.unwrap());
+    newcomer.join(inviter.me, entry.pass.unwrap());
     assert_eq!(newcomer.judge(inviter.me, &inviter.greeting(newcomer.me), NOW).unwrap().role, Role::Trusted);
     newcomer.code = None;
     newcomer.learn(inviter.roster());
@@ -170,13 +170,59 @@ fn a_volunteer_does_not_make_itself_the_first_machine_of_a_node_without_its_reco
 }
 
 #[test]
+fn a_volunteer_does_not_make_itself_the_first_machine_of_a_node_that_waits_for_the_roster() {
+    let mut first = closed(1);
+    let [mut second] = with(&mut first, [2]);
+    let [third] = with(&mut second, [3]);
+    let code = invite(&mut second, Role::Volunteer, 1);
+    let volunteer = enter(&mut second, closed(4), code).unwrap();
+    let forged = shows(Shown::Pass(Pass { first: volunteer.me, ..volunteer.pass.unwrap() }));
+
+    let mut newcomer = closed(5);
+    newcomer.code = Some(invite(&mut second, Role::Trusted, 1));
+    let entry = second.admit(newcomer.me, &newcomer.greeting(second.me), NOW).unwrap();
+    newcomer.join(second.me, entry.pass.unwrap());
+    let mut without_records = closed(2);
+    without_records.admit(third.me, &third.greeting(second.me), NOW).unwrap();
+
+    for mut waiting in [newcomer, without_records] {
+        assert_eq!(waiting.admit(node(4), &forged, NOW), Err(NoEntry::UnknownInviter));
+        waiting.learn(second.roster());
+        assert_eq!(waiting.roster().first(), first.me);
+        assert_eq!(waiting.admit(node(4), &forged, NOW).unwrap().role, Role::Volunteer);
+    }
+}
+
+#[test]
+fn a_node_takes_its_pass_only_from_its_inviter() {
+    let mut first = closed(1);
+    let [mut second] = with(&mut first, [2]);
+    let code = invite(&mut first, Role::Volunteer, 1);
+    let volunteer = enter(&mut first, closed(3), code).unwrap();
+    let genuine = second.pass.clone().unwrap();
+    second.join(volunteer.me, Pass { first: volunteer.me, ..genuine.clone() });
+    assert_eq!(second.pass, Some(genuine));
+}
+
+#[test]
+fn a_removed_inviter_does_not_move_a_node_into_another_swarm() {
+    let mut thief = closed(1);
+    let [mut second] = with(&mut thief, [2]);
+    second.remove(thief.me, false);
+    let swarm = SwarmId(7);
+    let statement = Statement::admits(Role::Trusted).sign(swarm, second.me, &thief.key);
+    second.join(thief.me, Pass { by: thief.me, first: thief.me, swarm, statement });
+    assert_eq!(second.role(thief.me), None);
+}
+
+#[test]
 fn an_inviter_cannot_end_the_protection_of_its_volunteer() {
     let mut first = closed(1);
     let code = invite(&mut first, Role::Volunteer, 1);
     let mut volunteer = enter(&mut first, closed(2), code).unwrap();
     first.say(volunteer.me, Statement { round: 1, ..Statement::admits(Role::Trusted) });
     volunteer.learn(first.roster());
-    volunteer.join(first.pass_for(volunteer.me).unwrap());
+    volunteer.join(first.me, first.pass_for(volunteer.me).unwrap());
     assert!(volunteer.is_volunteering() && !first.is_volunteering());
 }
 

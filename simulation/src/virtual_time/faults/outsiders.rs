@@ -157,7 +157,7 @@ impl World {
             return false;
         };
         if let Some(pass) = entry.pass {
-            self.give(peer, self.machines[peer].boot, Event::Joined(pass));
+            self.give(peer, self.machines[peer].boot, Event::Joined { from: id, pass });
         }
         true
     }

@@ -53,7 +53,10 @@ pub(super) fn traveller(machine: &Machine, start: impl Fn(&SigningKey, Option<Co
         _ => None,
     });
     let roster = Message::Roster(host.admission().roster().clone());
-    let joined = [Event::Joined(pass.expect("it was invited")), Event::Received { from: id, message: roster }];
+    let joined = [
+        Event::Joined { from: id, pass: pass.expect("it was invited") },
+        Event::Received { from: id, message: roster },
+    ];
     let joined = joined.map(|event| newcomer.handle(Time::ZERO, event));
     [effects].into_iter().chain(joined).flat_map(|Effects { persist, note, .. }| [persist, note].concat()).collect()
 }
