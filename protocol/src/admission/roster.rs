@@ -4,6 +4,7 @@
 //! - it only grows: two rosters are joined by their union, in any order;
 //! - a machine is in it if another one that is in it says so: a chain of statements that begins at the first machine;
 //! - statements of a removed machine do not count: its remover repeats those that are right;
+//! - statements of a machine that was never trusted are not kept, and those of a trusted one give way only to others of that kind;
 //! - of machines that remove each other, the one nearest to the first machine by invitations stays, and of two at one distance neither;
 //! - with its removal, all statements of a machine end, and so do those of the machines that it invited;
 //! - an invitation that a removed machine knows admits no node that its remover did not know, even at an inviter that was offline.
@@ -214,10 +215,11 @@ impl Roster {
         self.swarm = swarm;
     }
 
-    /// Whether one node may add a statement.
+    /// Whether one node may add a statement. Statements that do not count give way to it.
     pub(super) fn has_room(&self, by: NodeId) -> bool {
         let branch = self.get(by).map(|it| it.branch);
-        let of_branch = self.said.iter().filter(|(by, _)| self.get(**by).map(|it| it.branch) == branch);
+        let counting = self.said.iter().filter(|(by, _)| self.is_trusted(**by));
+        let of_branch = counting.filter(|(by, _)| self.get(**by).map(|it| it.branch) == branch);
         of_branch.map(|(_, said)| said.len()).sum::<usize>() < STATEMENTS_MAX
     }
 
@@ -278,11 +280,13 @@ impl Roster {
         }
     }
 
-    /// Statements of nodes nearer to the first machine come first, and those of removed ones last, so that a thief does not crowd out its
-    /// inviter.
+    /// Statements of nodes nearer to the first machine come first, and those of nodes that are no longer trusted last, so that a thief
+    /// does not crowd out its inviter.
     fn forget_surplus(&mut self, bug: Option<PlantedBug>) {
-        let in_order = |(by, it): (&NodeId, &Standing)| ((it.role.is_none(), it.distance, *by), it.branch);
-        let in_order: BTreeMap<_, _> = self.standings.iter().map(in_order).collect();
+        let ever_trusted = self.ever_trusted();
+        let signers = self.nodes().filter(|(by, _)| ever_trusted.contains(by));
+        let in_order: BTreeMap<_, _> =
+            signers.map(|(by, it)| ((!self.is_trusted(by), it.distance, by), it.branch)).collect();
         let (mut room, mut kept) = (BTreeMap::<NodeId, usize>::new(), BTreeMap::new());
         for ((.., by), branch) in in_order {
             let Some(said) = self.said.remove(&by) else { continue };
@@ -293,6 +297,21 @@ impl Roster {
             kept.extend((!said.is_empty()).then_some((by, said)));
         }
         self.said = kept;
+    }
+
+    /// The nodes that are trusted, or would be without removals and lesser roles: their statements may count again.
+    fn ever_trusted(&self) -> BTreeSet<NodeId> {
+        let mut found = BTreeSet::new();
+        let trusted = self.standings.keys().copied().filter(|node| self.is_trusted(*node));
+        let mut next: Vec<_> = trusted.chain([self.first]).collect();
+        while let Some(node) = next.pop() {
+            if found.insert(node) {
+                next.extend(
+                    self.said_by(node).filter(|(_, it)| it.role == Some(Role::Trusted)).map(|(about, _)| about),
+                );
+            }
+        }
+        found
     }
 
     /// Lets removals count in turn: first those by nodes whose place is in no doubt, then that where the node in doubt is nearest to the

@@ -50,6 +50,16 @@ fn with<const COUNT: usize>(inviter: &mut Admission, bytes: [u8; COUNT]) -> [Adm
     bytes.map(|byte| enter(inviter, closed(byte), code).unwrap())
 }
 
+/// The roster of a node, with as many statements of its own about invented nodes as a branch may have.
+fn flooded_by(signer: &Admission) -> Roster {
+    let mut flood = signer.roster().clone();
+    for number in 0..STATEMENTS_MAX as u64 {
+        let about = NodeId::from_bytes(*Hash::of(&number.to_le_bytes()).as_bytes());
+        flood.note(signer.me, about, Statement::default().sign(flood.swarm(), about, &signer.key));
+    }
+    flood
+}
+
 /// They tell each other all that they know.
 fn meet(nodes: &mut [&mut Admission]) {
     let rosters: Vec<_> = nodes.iter().map(|node| node.roster().clone()).collect();
@@ -213,6 +223,38 @@ fn a_removed_inviter_does_not_move_a_node_into_another_swarm() {
     let statement = Statement::admits(Role::Trusted).sign(swarm, second.me, &thief.key);
     second.join(thief.me, Pass { by: thief.me, first: thief.me, swarm, statement });
     assert_eq!(second.role(thief.me), None);
+}
+
+#[test]
+fn statements_of_a_volunteer_are_not_kept_and_displace_none() {
+    let mut first = closed(1);
+    let [mut second, _stolen] = with(&mut first, [2, 3]);
+    let [mut third] = with(&mut second, [4]);
+    let [mut fourth] = with(&mut third, [5]);
+    let code = invite(&mut second, Role::Volunteer, 1);
+    let volunteer = enter(&mut second, closed(6), code).unwrap();
+    meet(&mut [&mut first, &mut second, &mut third, &mut fourth]);
+    fourth.remove(node(3), false);
+    first.learn(fourth.roster());
+    let flood = flooded_by(&volunteer);
+    // As a removed key appeals: another one, and then its own.
+    for _ in 0..2 {
+        let before = first.roster().clone();
+        first.learn(&flood);
+        assert!(*first.roster() == before && first.roster().is_removed(node(3)));
+        first.remove(volunteer.me, false);
+    }
+}
+
+#[test]
+fn statements_of_a_removed_node_block_no_invitation() {
+    let mut first = closed(1);
+    let [mut second] = with(&mut first, [2]);
+    let [thief] = with(&mut second, [3]);
+    second.remove(thief.me, false);
+    second.learn(&flooded_by(&thief));
+    with(&mut second, [4]);
+    assert_eq!(sees(&second, [3, 4]), [false, true]);
 }
 
 #[test]
