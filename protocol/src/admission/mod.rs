@@ -426,11 +426,16 @@ impl Admission {
         let removals = |gone: Vec<NodeId>| gone.into_iter().map(|gone| (gone, self.removal_of(gone, &is_gone)));
         let mut all: Vec<_> = removals([vec![node], first].concat()).collect();
         for (other, statement) in self.roster.said_by(node).filter(|(other, _)| *other != self.me && !is_gone(other)) {
-            match self.roster.get(other).map(|it| it.role.is_some()) {
-                Some(false) if statement.removes && !my_way.contains(&other) => {
+            match self.roster.get(other).map(|it| it.role) {
+                Some(None) if statement.removes && !my_way.contains(&other) => {
                     all.push((other, self.removal_of(other, &is_gone)))
                 }
-                Some(true) if !statement.removes && self.roster.statement(self.me, other).is_none() => {
+                // A statement with another role is not in effect, and must not take effect by this node's signature.
+                Some(role @ Some(_))
+                    if role == statement.role
+                        && !statement.removes
+                        && self.roster.statement(self.me, other).is_none() =>
+                {
                     all.push((other, self.repetition_of(other, statement, &is_gone)));
                 }
                 _ => {}

@@ -258,6 +258,25 @@ fn statements_of_a_removed_node_block_no_invitation() {
 }
 
 #[test]
+fn a_removal_does_not_promote_a_volunteer() {
+    let mut first = closed(1);
+    let [mut second] = with(&mut first, [2]);
+    let [thief] = with(&mut second, [3]);
+    let code = invite(&mut second, Role::Volunteer, 2);
+    let [accomplice, volunteer] = [4, 5].map(|byte| enter(&mut second, closed(byte), code).unwrap());
+    second.remove(thief.me, false);
+    first.learn(second.roster());
+    for signer in [thief, accomplice] {
+        let mut appeal = first.roster().clone();
+        let promotion = Statement::admits(Role::Trusted).sign(appeal.swarm(), volunteer.me, &signer.key);
+        appeal.note(signer.me, volunteer.me, promotion);
+        first.learn(&appeal);
+        first.remove(signer.me, false);
+        assert_eq!(first.role(volunteer.me), Some(Role::Volunteer));
+    }
+}
+
+#[test]
 fn an_inviter_cannot_end_the_protection_of_its_volunteer() {
     let mut first = closed(1);
     let code = invite(&mut first, Role::Volunteer, 1);
