@@ -28,8 +28,12 @@ use crate::core::commands::{Commands, CoreError};
 
 /// A peer does not let this node in.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("{0}")]
-struct Refused(NoEntry);
+#[error("{why}")]
+pub(super) struct Refused {
+    /// The authenticated peer, which need not be the one that was dialled.
+    pub(super) by: NodeId,
+    pub(super) why: NoEntry,
+}
 
 /// Admits or refuses peers. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -122,7 +126,7 @@ impl Door {
             false => send(stream, &[&reply, &greeting]).await?,
         }
         judged.map_err(|why| match is_open {
-            true => io::Error::other(Refused(NoEntry::Open)),
+            true => io::Error::other(Refused { by: peer, why: NoEntry::Open }),
             false => io::Error::other(format!("this node does not let the peer in: {why:?}")),
         })?;
         if dials { Ok(()) } else { self.take_reply(stream, peer).await }
@@ -161,7 +165,7 @@ impl Door {
             reply = receive_reply(stream).await?;
         }
         match reply {
-            Reply::Refused(why) => Err(io::Error::other(Refused(why))),
+            Reply::Refused(why) => Err(io::Error::other(Refused { by: peer, why })),
             Reply::Welcome(None) => Ok(()),
             Reply::Welcome(Some(pass)) => {
                 let swarm = pass.swarm;
@@ -175,9 +179,9 @@ impl Door {
 }
 
 /// The peer that did not let this node in, if that is why a dial failed, and its reason.
-pub(super) fn refusal(error: &DialError) -> Option<(&Multiaddr, NoEntry)> {
+pub(super) fn refusal(error: &DialError) -> Option<(&Multiaddr, Refused)> {
     let DialError::Transport(tried) = error else { return None };
-    let refused = |error: &(dyn Error + 'static)| error.downcast_ref::<Refused>().map(|refused| refused.0);
+    let refused = |error: &(dyn Error + 'static)| error.downcast_ref::<Refused>().copied();
     tried.iter().find_map(|(address, error)| Some((address, transport::chain(error).find_map(refused)?)))
 }
 

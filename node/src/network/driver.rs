@@ -25,8 +25,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 use super::addresses::{self, node_of, peer_of};
 use super::behaviour::{Behaviour, BehaviourEvent, Names};
 use super::dialer::{self, Dialer};
-use super::door::{self, Door};
-use super::fate::{Fate, TurnedAway};
+use super::door::{self, Door, Refused};
+use super::fate::{Fate, Refuser, TurnedAway};
 use super::links::{Ended, Links, Transfer};
 use super::queries::Queries;
 use super::questions::Answers;
@@ -346,11 +346,12 @@ impl Driver {
 
     fn on_dial_failed(&mut self, connection: ConnectionId, peer: Option<PeerId>, error: &DialError) {
         let was_told = self.dialer.is_bootstrap(connection);
-        if let Some((address, why)) = door::refusal(error) {
+        if let Some((address, Refused { by, why })) = door::refusal(error) {
             let refusal = TurnedAway { address: address.to_string(), why };
             let admission = self.door.admission();
             let is_copy = admission.is_copy();
-            self.fate.on_refused(refusal, was_told || is_copy, is_copy || !admission.is_settled());
+            let refuser = Refuser::of(by, &admission, was_told);
+            self.fate.on_refused(refusal, refuser, was_told || is_copy, is_copy || !admission.is_settled());
         }
         self.dialer.on_failed(connection, error);
         // If the peer is being dialled already, that dial gives the answer.

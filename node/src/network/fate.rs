@@ -1,10 +1,13 @@
 //! Fate: whether this node is admitted to a swarm, and when to tell its user that it is not.
 //!
-//! Always true: a node that has met its swarm, or may meet it at another address, goes on despite a refusal.
+//! Always true:
+//! - a node that has met its swarm, or may meet it at another address, goes on despite a refusal;
+//! - only a trusted peer can stop a node that is in a swarm with others.
 //!
 //! Elsewhere: `door` handles greetings and refusals; `cli::start` prints the error.
 
-use swarm_protocol::admission::NoEntry;
+use swarm_protocol::NodeId;
+use swarm_protocol::admission::{Admission, NoEntry, Role};
 use tokio::sync::watch;
 
 /// A peer that refuses this node.
@@ -14,6 +17,28 @@ pub struct TurnedAway {
     pub address: String,
     /// Its reason.
     pub why: NoEntry,
+}
+
+/// What a refusing peer is to this node. Any peer can claim any reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Refuser {
+    /// A trusted node, or the inviter of this one.
+    Trusted,
+    /// An unknown node at an address that the user gave.
+    Named,
+    /// A volunteer, a removed node, or any other stranger.
+    Untrusted,
+}
+
+impl Refuser {
+    /// Classifies an authenticated peer. `was_told` says whether a user gave its address.
+    pub(super) fn of(peer: NodeId, admission: &Admission, was_told: bool) -> Self {
+        match admission.role(peer) {
+            Some(Role::Trusted) => Self::Trusted,
+            None if was_told && admission.roster().get(peer).is_none() => Self::Named,
+            _ => Self::Untrusted,
+        }
+    }
 }
 
 /// What is known so far.
@@ -39,7 +64,13 @@ impl Fate {
     }
 
     /// A peer refuses this node. `was_told` says whether a user named the peer, and `is_alone` that this node is in no swarm with others.
-    pub(super) fn on_refused(&mut self, refusal: TurnedAway, was_told: bool, is_alone: bool) {
+    pub(super) fn on_refused(&mut self, refusal: TurnedAway, refuser: Refuser, was_told: bool, is_alone: bool) {
+        let is_believed = match refuser {
+            Refuser::Trusted => true,
+            // A new node has no other source, and its user waits for the reason.
+            Refuser::Named => is_alone && !self.may_be_elsewhere,
+            Refuser::Untrusted => false,
+        };
         let is_final = match refusal.why {
             // The user named that swarm's node, and so wants to join it.
             NoEntry::OtherSwarm => was_told,
@@ -47,9 +78,10 @@ impl Fate {
             NoEntry::Uninvited | NoEntry::Open => is_alone && was_told && !self.may_be_elsewhere && !self.has_entered,
             _ => is_alone && !self.has_entered,
         };
-        if is_final {
+        let is_removal = is_believed && refusal.why == NoEntry::Removed;
+        if is_believed && is_final {
             self.turn_away.send_replace(Some(refusal));
-        } else if (was_told || refusal.why == NoEntry::Removed) && self.last.as_ref() != Some(&refusal) {
+        } else if (was_told || is_removal) && self.last.as_ref() != Some(&refusal) {
             tracing::warn!("the node at {} does not let this one in: {}", refusal.address, refusal.why);
             self.last = Some(refusal);
         }
@@ -58,14 +90,41 @@ impl Fate {
 
 #[cfg(test)]
 mod tests {
+    use swarm_protocol::admission::Statement;
+
     use super::*;
+    use crate::network::Identity;
 
     /// Whether a node gives up after such a refusal.
     fn gives_up(why: NoEntry, was_told: bool, is_alone: bool, prepare: impl FnOnce(&mut Fate)) -> bool {
         let (mut fate, turned_away) = Fate::new(false);
         prepare(&mut fate);
-        fate.on_refused(TurnedAway { address: String::new(), why }, was_told, is_alone);
+        fate.on_refused(TurnedAway { address: String::new(), why }, Refuser::Trusted, was_told, is_alone);
         turned_away.borrow().is_some()
+    }
+
+    /// Whether a node gives up after any refusal by such a peer at an address that its user gave.
+    fn can_be_stopped(refuser: Refuser, is_alone: bool) -> bool {
+        let (mut fate, turned_away) = Fate::new(false);
+        for why in [NoEntry::Removed, NoEntry::OtherSwarm, NoEntry::Uninvited, NoEntry::Used] {
+            fate.on_refused(TurnedAway { address: String::new(), why }, refuser, true, is_alone);
+        }
+        turned_away.borrow().is_some()
+    }
+
+    #[test]
+    fn no_refusal_by_a_volunteer_or_a_stranger_stops_a_member() {
+        let [me, trusted, volunteer, removed] = [1, 2, 3, 4].map(|seed| Identity::from_secret([seed; 32]));
+        let mut admission = Admission::new(me.signing_key().clone(), None);
+        admission.say(trusted.node(), Statement::admits(Role::Trusted));
+        admission.say(volunteer.node(), Statement::admits(Role::Volunteer));
+        admission.say(removed.node(), Statement { removes: true, ..Statement::admits(Role::Trusted) });
+        for is_alone in [false, true] {
+            let stops = |peer: &Identity| can_be_stopped(Refuser::of(peer.node(), &admission, true), is_alone);
+            assert_eq!([&trusted, &volunteer, &removed].map(stops), [true, false, false]);
+        }
+        assert!(!can_be_stopped(Refuser::Named, false));
+        assert!(can_be_stopped(Refuser::Named, true), "a new node is told why it cannot join");
     }
 
     #[test]
