@@ -7,6 +7,7 @@ use std::future::Future;
 
 use wasmtime::{AsContextMut as _, Caller, Linker};
 use wasmtime_wasi::p1::WasiP1Ctx;
+use wasmtime_wasi::p1::types::Filetype;
 use wasmtime_wasi::p1::wasi_snapshot_preview1::{self as wasi, WasiSnapshotPreview1 as _};
 use wasmtime_wasi::runtime::in_tokio;
 use wiggle::GuestMemory;
@@ -19,8 +20,8 @@ use crate::validate::WASI_MODULE;
 const LISTING_BYTES: u32 = 64 * 1024;
 /// The longest listing: half a million files with names of a hundred characters.
 const LISTING_BYTES_MAX: u32 = 64 * 1024 * 1024;
-/// Standard input, output and error come first; their output has its own limits.
-const STDIO_MAX: i32 = 2;
+/// The disk space that a new file or a write of one byte can take.
+const BLOCK_BYTES: u64 = 4096;
 
 /// The flag that creates a missing file.
 const OPEN_CREATES: i32 = 1;
@@ -51,11 +52,12 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     linker.func_wrap(WASI_MODULE, "fd_readdir", fd_readdir)?;
     linker.func_wrap(WASI_MODULE, "fd_filestat_set_times", fd_filestat_set_times)?;
     linker.func_wrap(WASI_MODULE, "path_filestat_set_times", path_filestat_set_times)?;
+    linker.func_wrap(WASI_MODULE, "fd_write", fd_write)?;
+    linker.func_wrap(WASI_MODULE, "fd_pwrite", fd_pwrite)?;
+    linker.func_wrap(WASI_MODULE, "fd_filestat_set_size", fd_filestat_set_size)?;
     wrap!(linker,
         fd_filestat_get(fd: i32, out: i32) then plain_stat(out);
         path_filestat_get(fd: i32, look: i32, path: i32, len: i32, out: i32) then plain_stat(out);
-        fd_write(fd: i32, iovs: i32, len: i32, out: i32) then count_written(fd, out);
-        fd_pwrite(fd: i32, iovs: i32, len: i32, at: i64, out: i32) then count_written(fd, out);
         path_open(fd: i32, look: i32, path: i32, len: i32, how: i32, rights: i64, inherited: i64, flags: i32, out: i32)
             then count_made(how & OPEN_CREATES != 0);
         path_create_directory(fd: i32, path: i32, len: i32) then count_made(true);
@@ -70,16 +72,49 @@ fn wait<T>(future: impl Future<Output = wasmtime::Result<T>>) -> wasmtime::Resul
     in_tokio(future)
 }
 
-/// Ends a guest that writes far more than its outputs may hold, before the disk is full.
-fn count_written(fd: i32, out: i32) -> impl FnOnce(&mut [u8], &mut Guest) -> Result<(), Halt> {
-    move |memory, guest| {
-        if fd <= STDIO_MAX {
-            return Ok(());
-        }
-        let written = slice(memory, out as u32, 4).and_then(|bytes| bytes.first_chunk().copied());
-        let written = u64::from(u32::from_le_bytes(written.unwrap_or_default()));
-        guest.file_bytes_left = guest.file_bytes_left.checked_sub(written).ok_or(Halt::WroteTooMuch)?;
-        guest.room.take(written)
+fn fd_write(caller: Caller<'_, Guest>, fd: i32, iovs: i32, len: i32, out: i32) -> wasmtime::Result<i32> {
+    count_written(caller, fd, Some(out), |wasi, memory| wait(wasi::fd_write(wasi, memory, fd, iovs, len, out)))
+}
+
+fn fd_pwrite(caller: Caller<'_, Guest>, fd: i32, iovs: i32, len: i32, at: i64, out: i32) -> wasmtime::Result<i32> {
+    count_written(caller, fd, Some(out), |wasi, memory| wait(wasi::fd_pwrite(wasi, memory, fd, iovs, len, at, out)))
+}
+
+fn fd_filestat_set_size(caller: Caller<'_, Guest>, fd: i32, size: i64) -> wasmtime::Result<i32> {
+    count_written(caller, fd, None, |wasi, memory| wait(wasi::fd_filestat_set_size(wasi, memory, fd, size)))
+}
+
+/// Runs a call that changes a file, and ends a guest that writes far more than its outputs may hold, before the disk is full. `out` is the
+/// address at which the call stores the number of written bytes.
+///
+/// Holes count as written, because one byte in a hole takes a whole block. Counting allocated blocks instead would make the ending depend
+/// on the file system.
+fn count_written(
+    mut caller: Caller<'_, Guest>,
+    fd: i32,
+    out: Option<i32>,
+    change: impl FnOnce(&mut WasiP1Ctx, &mut GuestMemory<'_>) -> wasmtime::Result<i32>,
+) -> wasmtime::Result<i32> {
+    let fuel = caller.as_context_mut().hostcall_fuel();
+    let (memory, guest) = memory(&mut caller)?;
+    guest.wasi.set_hostcall_fuel(fuel);
+    let size_before = file_size(&mut guest.wasi, fd);
+    let errno = change(&mut guest.wasi, &mut GuestMemory::Unshared(memory))?;
+    let Some(size_before) = size_before else { return Ok(errno) };
+    let written = out.filter(|_| errno == SUCCESS).and_then(|out| slice(memory, out as u32, 4)?.first_chunk().copied());
+    let written = u64::from(u32::from_le_bytes(written.unwrap_or_default()));
+    let growth = file_size(&mut guest.wasi, fd).unwrap_or(0).saturating_sub(size_before);
+    guest.file_bytes_left = guest.file_bytes_left.checked_sub(written.max(growth)).ok_or(Halt::WroteTooMuch)?;
+    guest.room.take(written.max(BLOCK_BYTES))?;
+    Ok(errno)
+}
+
+/// The size of the file behind a descriptor; `None` for a standard stream, which has its own limit. The descriptor's number says nothing,
+/// since a guest can renumber a file to 1 or 2.
+fn file_size(wasi: &mut WasiP1Ctx, fd: i32) -> Option<u64> {
+    match in_tokio(wasi.fd_filestat_get(&mut GuestMemory::Unshared(&mut []), fd.into())) {
+        Ok(stat) => (stat.filetype == Filetype::RegularFile).then_some(stat.size),
+        Err(_) => Some(0), // so that the written bytes still count
     }
 }
 
@@ -87,7 +122,7 @@ fn count_written(fd: i32, out: i32) -> impl FnOnce(&mut [u8], &mut Guest) -> Res
 fn count_made(is_new: bool) -> impl FnOnce(&mut [u8], &mut Guest) -> Result<(), Halt> {
     move |_, guest| {
         guest.files_left = guest.files_left.checked_sub(u32::from(is_new)).ok_or(Halt::MadeTooMany)?;
-        Ok(())
+        guest.room.take(u64::from(is_new) * BLOCK_BYTES)
     }
 }
 

@@ -1,5 +1,5 @@
 ;; Leaves in its first directory: `plain` (a file), `folder`, `link` (to `plain`), `ways` (a link to `.`), and `huge` (a
-;; file of 1 TiB with nothing in it). Exits with the error number of what failed.
+;; file of 3 MiB with nothing in it). Exits with the error number of what failed.
 (module
   (import "wasi_snapshot_preview1" "proc_exit" (func $proc_exit (param i32)))
   (import "wasi_snapshot_preview1" "path_open" (func $path_open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
@@ -20,5 +20,5 @@
     (call $expect_ok (call $mkdir (i32.const 3) (i32.const 69) (i32.const 6)))
     (call $expect_ok (call $symlink (i32.const 64) (i32.const 5) (i32.const 3) (i32.const 75) (i32.const 4)))
     (call $expect_ok (call $symlink (i32.const 83) (i32.const 1) (i32.const 3) (i32.const 79) (i32.const 4)))
-    (call $expect_ok (call $set_size (call $make (i32.const 84) (i32.const 4)) (i64.const 1099511627776))))
+    (call $expect_ok (call $set_size (call $make (i32.const 84) (i32.const 4)) (i64.const 3145728))))
 )

@@ -96,6 +96,54 @@ fn filling_the_disk_ends_the_guest() {
 }
 
 #[test]
+fn a_file_counts_against_the_disk_limit_under_the_number_of_a_standard_stream() {
+    let renumbers = "(drop (call $renumber (local.get $file) (i32.const 2))) (local.set $file (i32.const 2))";
+    let writes = "(i32.store (i32.const 4) (i32.const 4096))
+        (drop (call $write (local.get $file) (i32.const 0) (i32.const 1) (i32.const 8)))";
+    assert!(matches!(ending_after_2000_writes(renumbers, writes), Ending::OutputTooLarge(_)));
+    assert_eq!(ending_after_2000_writes("(local.set $file (i32.const 2))", writes), Ending::Exited(0));
+}
+
+#[test]
+fn holes_in_a_file_count_against_the_disk_limit() {
+    let writes_at = "(drop (call $pwrite (local.get $file) (i32.const 0) (i32.const 1) (local.get $at) (i32.const 8)))";
+    let writes = "(drop (call $write (local.get $file) (i32.const 0) (i32.const 1) (i32.const 8)))";
+    let seeks = format!("(drop (call $seek (local.get $file) (local.get $at) (i32.const 0) (i32.const 24))) {writes}");
+    let extends = "(drop (call $set_size (local.get $file) (i64.const 8192000)))";
+    for (setup, write) in [("", writes_at), ("", &seeks), (extends, writes_at)] {
+        assert!(matches!(ending_after_2000_writes(setup, write), Ending::OutputTooLarge(_)), "{setup} {write}");
+    }
+    assert_eq!(ending_after_2000_writes("", writes), Ending::Exited(0), "small writes are not rounded up");
+}
+
+/// Runs a guest that creates `$file`, runs `setup`, and repeats `write` with `$at` advancing by 4096. Address 0 has an `iovec` of one byte.
+fn ending_after_2000_writes(setup: &str, write: &str) -> Ending {
+    let text = format!(
+        r#"(module
+        (import "wasi_snapshot_preview1" "path_open" (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_renumber" (func $renumber (param i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_pwrite" (func $pwrite (param i32 i32 i32 i64 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_seek" (func $seek (param i32 i64 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_filestat_set_size" (func $set_size (param i32 i64) (result i32)))
+        (memory (export "memory") 1)
+        (data (i32.const 4) "\01")
+        (data (i32.const 64) "data")
+        (func (export "_start") (local $file i32) (local $at i64)
+            (if (call $open (i32.const 3) (i32.const 0) (i32.const 64) (i32.const 4)
+                (i32.const 1) (i64.const 64) (i64.const 0) (i32.const 0) (i32.const 16)) (then unreachable))
+            (local.set $file (i32.load (i32.const 16)))
+            {setup}
+            (loop $more
+                {write}
+                (local.set $at (i64.add (local.get $at) (i64.const 4096)))
+                (br_if $more (i64.lt_u (local.get $at) (i64.const 8192000))))))"#
+    );
+    let (module, out) = (prepare(&ENGINE, &wat::parse_str(text).unwrap()).unwrap(), tempfile::tempdir().unwrap());
+    Run { out_dir: Some(out.path()), ..Run::of("writes") }.run(&module).ending
+}
+
+#[test]
 fn a_guest_for_which_the_disk_has_no_room_is_lost_to_this_node() {
     let out = tempfile::tempdir().unwrap();
     let finished = Run { out_dir: Some(out.path()), reserve_bytes: u64::MAX, ..Run::of("fills_out") }.finish();

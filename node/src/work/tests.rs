@@ -213,7 +213,7 @@ async fn what_is_no_plain_file_is_refused_by_name() {
     }
     let stage = StageSpec { outputs: outputs(&["plain", "huge"]), ..node.stage("leaves_odd_things") };
     let outcomes = node.run(stage).await;
-    let huge = "all outputs with `huge` have 1024GiB (limits.outputs = \"1MiB\")";
+    let huge = "all outputs with `huge` have 3MiB (limits.outputs = \"1MiB\")";
     assert_eq!(outcomes[0].1.ending, Ending::OutputTooLarge(huge.into()));
 }
 
