@@ -3,23 +3,28 @@
 //! Always true:
 //! - nothing outside the folder is made, written or replaced, whatever names files have, wherever links in the folder lead,
 //!   and whatever else happens to it meanwhile;
+//! - no symbolic link in the folder is followed, even if it stays inside;
 //! - a file gets its name when it is complete; until then it is `.swarm-….part`, which the next try continues;
 //! - an existing file is replaced only on request.
 //!
 //! Elsewhere: the caller checks that the bytes are right.
 
+use std::ffi::OsStr;
 use std::fs::{File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use cap_std::ambient_authority;
-use cap_std::fs::{Dir, MetadataExt, OpenOptions};
+use cap_std::fs::{Dir, Metadata, MetadataExt};
 use rustix::fs::{Mode, OFlags};
 use swarm_protocol::Hash;
 
 use crate::api::{Code, Failure};
+
+/// The flags with which everything in the folder is opened.
+const NO_FOLLOW: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
 /// The folder, open. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -45,7 +50,7 @@ impl Folder {
         }
         let open = || {
             std::fs::create_dir_all(path)?;
-            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | NO_FOLLOW;
             Ok(Dir::from(rustix::fs::open(path, flags, Mode::empty())?))
         };
         let dir = open().map_err(|error: io::Error| unwritable(path, &error))?;
@@ -59,10 +64,10 @@ impl Folder {
 
     /// The place of a file with these bytes, by its path below the folder.
     pub(super) fn place(&self, path: &str, hash: Hash, len: u64) -> Place {
-        let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
         // Depends on name and content, so that two equal files of one folder can be written at once.
         let part = Hash::of(&[hash.as_bytes(), name.as_bytes()].concat()).to_hex();
-        let part = Path::new(folder).join(format!(".swarm-{}.part", &part[..16]));
+        let part = format!(".swarm-{}.part", &part[..16]);
         Place { folder: self.clone(), name: path.into(), part, hash, len }
     }
 }
@@ -72,8 +77,8 @@ impl Folder {
 pub(super) struct Place {
     folder: Folder,
     name: PathBuf,
-    /// Its name until it is complete.
-    part: PathBuf,
+    /// Its name until it is complete, in the same directory.
+    part: String,
     hash: Hash,
     len: u64,
 }
@@ -81,18 +86,19 @@ pub(super) struct Place {
 impl Place {
     /// Fails if the name is taken by something that cannot be this file.
     pub(super) fn check_room(&self) -> Result<(), Failure> {
-        match self.folder.dir.symlink_metadata(&self.name) {
-            Ok(there) if !there.is_file() || there.len() != self.len => Err(self.taken()),
+        match self.existing() {
+            Some(there) if !there.is_file() || there.len() != self.len => Err(self.taken()),
             _ => Ok(()),
         }
     }
 
     /// Whether the file exists with these bytes. Anything else of its name is an error unless `replace` is set.
     pub(super) fn is_there(&self, replace: bool) -> Result<bool, Failure> {
-        let there = self.folder.dir.symlink_metadata(&self.name).ok();
+        let there = self.existing();
         if there.as_ref().is_some_and(|there| there.is_file() && there.len() == self.len) {
             let mut hasher = blake3::Hasher::new();
-            let read = self.folder.dir.open(&self.name).and_then(|file| hasher.update_reader(file).map(drop));
+            let file = self.parent(Missing::Fail).and_then(|(dir, name)| open_in(&dir, name, OFlags::RDONLY));
+            let read = file.and_then(|file| hasher.update_reader(file).map(drop));
             read.map_err(|error| self.unwritable(&error))?;
             if hasher.finalize().as_bytes() == self.hash.as_bytes() {
                 return Ok(true);
@@ -103,12 +109,9 @@ impl Place {
 
     /// Begins to write the file, or continues an earlier try. Also returns a hasher, which has read the bytes that are there.
     pub(super) fn begin(&self) -> Result<(File, blake3::Hasher), Failure> {
-        let (dir, mut hasher) = (&self.folder.dir, blake3::Hasher::new());
-        let open = || {
-            dir.create_dir_all(self.part.parent().unwrap_or(Path::new("")))?;
-            dir.open_with(&self.part, OpenOptions::new().read(true).write(true).create(true))
-        };
-        let mut file = open().map_err(|error| self.unwritable(&error))?.into_std();
+        let mut hasher = blake3::Hasher::new();
+        let open = || open_in(&self.parent(Missing::Create)?.0, self.part.as_ref(), OFlags::RDWR | OFlags::CREATE);
+        let mut file = open().map_err(|error| self.unwritable(&error))?;
         // Some network file systems have no locks; then two processes would only do the same work.
         if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             let message = format!("`{}` is being written by another process", self.path().display());
@@ -126,7 +129,8 @@ impl Place {
 
     /// Renames a complete part to the file's name, with the permissions of a file that it replaces.
     pub(super) fn finish(&self, part: &File, is_executable: bool, replace: bool) -> Result<(), Failure> {
-        let (dir, old) = (&self.folder.dir, self.folder.dir.symlink_metadata(&self.name).ok());
+        let (dir, name) = self.parent(Missing::Fail).map_err(|error| self.unwritable(&error))?;
+        let old = dir.symlink_metadata(name).ok();
         if old.is_some() && !replace {
             return Err(self.taken());
         }
@@ -137,13 +141,13 @@ impl Place {
             part.set_permissions(Permissions::from_mode(rights & 0o777))?;
             part.sync_all()?;
             if replace {
-                return dir.rename(&self.part, dir, &self.name);
+                return dir.rename(&self.part, &dir, name);
             }
             // Unlike a rename, a hard link never replaces a file that was created a moment ago.
-            match dir.hard_link(&self.part, dir, &self.name) {
+            match dir.hard_link(&self.part, &dir, name) {
                 Ok(()) => dir.remove_file(&self.part),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
-                Err(_) => dir.rename(&self.part, dir, &self.name), // a file system without links
+                Err(_) => dir.rename(&self.part, &dir, name), // a file system without links
             }
         };
         finish().map_err(|error| match error.kind() {
@@ -154,7 +158,35 @@ impl Place {
 
     /// Deletes the part of an earlier try.
     pub(super) fn forget(&self) -> Result<(), Failure> {
-        self.folder.dir.remove_file(&self.part).map_err(|error| self.unwritable(&error))
+        let removed = self.parent(Missing::Fail).and_then(|(dir, _)| dir.remove_file(&self.part));
+        removed.map_err(|error| self.unwritable(&error))
+    }
+
+    /// The metadata of whatever has the file's name.
+    fn existing(&self) -> Option<Metadata> {
+        self.parent(Missing::Fail).and_then(|(dir, name)| dir.symlink_metadata(name)).ok()
+    }
+
+    /// Opens the file's directory, and returns it with the file's name. It opens one component at a time, because `cap_std` follows links
+    /// that stay inside the folder.
+    fn parent(&self, missing: Missing) -> io::Result<(Dir, &OsStr)> {
+        let mut names = self.name.components().filter(|it| *it != Component::CurDir).map(|component| match component {
+            Component::Normal(name) => Ok(name),
+            _ => Err(io::Error::other("the path leads outside of the directory")),
+        });
+        let file_name = names.next_back().ok_or(io::ErrorKind::InvalidFilename)??;
+        let mut dir = self.folder.dir.try_clone()?;
+        for name in names {
+            let name = name?;
+            if missing == Missing::Create
+                && let Err(error) = dir.create_dir(name)
+                && error.kind() != io::ErrorKind::AlreadyExists
+            {
+                return Err(error);
+            }
+            dir = Dir::from_std_file(open_in(&dir, name, OFlags::RDONLY | OFlags::DIRECTORY)?);
+        }
+        Ok((dir, file_name))
     }
 
     pub(super) fn unwritable(&self, error: &io::Error) -> Failure {
@@ -168,6 +200,24 @@ impl Place {
 
     fn path(&self) -> PathBuf {
         self.folder.path.join(&self.name)
+    }
+}
+
+/// What to do about a directory that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Missing {
+    Create,
+    Fail,
+}
+
+/// Opens an entry of a directory, unless it is a symbolic link.
+fn open_in(dir: &Dir, name: &OsStr, flags: OFlags) -> io::Result<File> {
+    match rustix::fs::openat(dir, name, flags | NO_FOLLOW, Mode::from_raw_mode(0o666)) {
+        Ok(file) => Ok(file.into()),
+        Err(_) if dir.symlink_metadata(name).is_ok_and(|it| it.is_symlink()) => {
+            Err(io::Error::other(format!("`{}` is a symbolic link", name.display())))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -223,6 +273,22 @@ mod tests {
         assert_eq!(fs::read(elsewhere.path().join("file")).unwrap(), b"precious");
         assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 1);
         assert!(fs::symlink_metadata(root.path().join("file")).unwrap().is_file(), "the link itself was replaced");
+    }
+
+    #[test]
+    fn nothing_is_written_through_links_that_stay_inside_the_folder() {
+        let root = tempfile::tempdir().unwrap();
+        let hooks = root.path().join(".git/hooks");
+        fs::create_dir_all(&hooks).unwrap();
+        fs::create_dir(root.path().join("task")).unwrap();
+        symlink("../.git/hooks", root.path().join("task/sub")).unwrap();
+        let folder = Folder::open(root.path()).unwrap();
+        symlink(".git/hooks/part", root.path().join(folder.place("x", Hash::of(b"x"), 1).part)).unwrap();
+        for name in ["task/sub/x", "task/sub/below/x", "x"] {
+            let failure = folder.put(name, b"x", true).unwrap_err();
+            assert!(format!("{failure:?}").contains("is a symbolic link"), "{failure:?}");
+        }
+        assert_eq!(fs::read_dir(hooks).unwrap().count(), 0);
     }
 
     #[test]
