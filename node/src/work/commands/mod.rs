@@ -5,7 +5,8 @@
 //! `allowed` reads the owner's setting, `sandbox` calls bubblewrap, `processes` controls the processes of a sandbox, `attempt` runs one
 //! command to its end, `resident` a persistent worker, `suspension` holds that between tasks,
 //! `settings` finds what it may see of `/etc`, `usage` measures its resources, `root`
-//! unpacks its `/`, `folders` are the shared ones of the machine, `group` limits its processes if the node is root.
+//! unpacks its `/`, `folders` are the shared ones of the machine, `group` limits its processes if the node is root, and `host_files`
+//! keeps it from changing files that root owns.
 //!
 //! Elsewhere: `swarm_protocol` decides which node is granted a command, from the node's labels.
 
@@ -14,6 +15,8 @@ mod attempt;
 mod folders;
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "there are no processes to limit"))]
 mod group;
+#[cfg(target_os = "linux")]
+mod host_files;
 #[cfg_attr(not(target_os = "linux"), path = "no_processes.rs")]
 mod processes;
 mod resident;

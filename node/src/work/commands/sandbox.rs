@@ -17,6 +17,8 @@ use rustix::process::geteuid;
 use swarm_protocol::{Argument, Ending, EnvName, EnvValue};
 
 use super::group::Group;
+#[cfg(target_os = "linux")]
+use super::host_files;
 use super::processes::Sandboxed;
 use super::{AllowedFolder, INSTALLED, Offered, Program, Root, settings};
 
@@ -258,6 +260,16 @@ impl Offered {
         show_folders(command, &self.folders);
         for device in devices {
             command.arg("--dev-bind").arg(device).arg(device);
+        }
+        #[cfg(target_os = "linux")]
+        if geteuid().is_root() {
+            host_files::protect_devices_and_executable(command, devices)?;
+            // A nested sandbox writes its `uid_map` below `/proc/self`, and CUDA the names of its threads.
+            if self.nests || !devices.is_empty() {
+                host_files::protect_proc_except_processes(command)?;
+            } else {
+                host_files::protect_proc(command);
+            }
         }
         command.args(["--size", &memory_bytes.max(1).to_string(), "--tmpfs", "/dev/shm"]);
         command.args(["--remount-ro", "/dev", "--remount-ro", "/", "--chdir", "/out"]);

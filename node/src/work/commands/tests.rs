@@ -7,18 +7,20 @@ use std::os::fd::AsRawFd as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::{SocketAddr, UnixListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use swarm_protocol::{
-    Content, Elements, Ending, Hash, Here, Input, InputSource, Limits, Outcome, OutputSpec, StageOptions, StageSpec,
-    Stdin,
+    Argument, Content, Elements, Ending, Hash, Here, Input, InputSource, Limits, Outcome, OutputSpec, StageOptions,
+    StageSpec, Stdin,
 };
 
 use super::group::Group;
-use super::{AllowedCommand, OfferedCommands, try_sandbox, version_in};
+use super::{
+    AllowedCommand, Attempt, Bounds, Folders, Offered, OfferedCommands, PRINTED, printed_files, try_sandbox, version_in,
+};
 use crate::work::Things;
 use crate::work::tests::{TestNode, failure};
 
@@ -330,6 +332,32 @@ async fn a_command_changes_no_setting_of_the_machine() {
     let outcome =
         run(&mut node, shell("! find /proc/sys/kernel /proc/sys/vm /proc/sys/fs -type f -writable | grep .")).await;
     assert_eq!(outcome.ending, Ending::Exited(0), "{outcome:?}");
+}
+
+#[test]
+fn a_command_changes_no_device_node_or_other_file_that_root_owns() {
+    if try_sandbox().is_err() {
+        return;
+    }
+    // Each file is given the mode that it has, so a failure does not harm the machine.
+    let script = r#"for file in /dev/null /dev/full /dev/tty /proc/self/fd/0 /proc/1/exe /proc/cpuinfo /proc/tty "$@"; do
+            chmod $(stat -Lc %a $file) $file 2>/dev/null && echo $file
+        done
+        echo > /dev/null && for device; do true > $device; done"#;
+    let plain = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref()).get("sh", false).unwrap();
+    let nesting = Offered { nests: true, ..plain.clone() };
+    // Any device that all users may open stands in for a GPU.
+    let gpu = ["/dev/net/tun", "/dev/fuse"].into_iter().find(|it| File::open(it).is_ok()).unwrap_or("/dev/zero");
+    for (offered, device) in [(&plain, None), (&nesting, None), (&plain, Some(gpu))] {
+        let dir = tempfile::tempdir().unwrap();
+        let (folders, printed) = (Folders::make(dir.path(), None, None).unwrap(), printed_files(dir.path()).unwrap());
+        let args: Vec<_> = ["-c", script, "sh"].into_iter().chain(device).map(Argument::from_static).collect();
+        let command = offered.command(&folders, &args, &[], device.map(Path::new).as_slice(), 1 << 20).unwrap();
+        let bounds = Bounds { run_max: Duration::from_secs(60), ..Bounds::small(&folders) };
+        let ending = Attempt::default().run(command, None, &printed, &bounds).unwrap().ending;
+        let [changed, errors] = PRINTED.map(|name| std::fs::read_to_string(dir.path().join(name)).unwrap());
+        assert_eq!((ending, changed.as_str()), (Ending::Exited(0), ""), "{device:?}: {errors}");
+    }
 }
 
 #[cfg(target_arch = "x86_64")]
