@@ -36,6 +36,7 @@ struct Abi {
     keyring: [u32; 3],
     socketcall: Option<u32>,
     socket: u32,
+    prctl: u32,
     /// `fcntl` and `fcntl64`.
     fcntl: &'static [u32],
     /// Calls whose second argument is a mode: `chmod`, `fchmod`, `creat` and `mknod`.
@@ -56,6 +57,7 @@ const ABIS: [Abi; 2] = [
         keyring: [248, 249, 250],
         socketcall: None,
         socket: 41,
+        prctl: 157,
         fcntl: &[72],
         mode_second: &[90, 91, 85, 133],
         mode_third: [268, FCHMODAT2, 259],
@@ -66,6 +68,7 @@ const ABIS: [Abi; 2] = [
         keyring: [286, 287, 288],
         socketcall: Some(102),
         socket: 359,
+        prctl: 172,
         fcntl: &[55, 221],
         mode_second: &[15, 94, 8, 14],
         mode_third: [306, FCHMODAT2, 297],
@@ -84,6 +87,7 @@ const ABIS: [Abi; 2] = [
         keyring: [217, 218, 219],
         socketcall: None,
         socket: 198,
+        prctl: 167,
         fcntl: &[25],
         mode_second: &[52],
         mode_third: [53, FCHMODAT2, 33],
@@ -94,6 +98,7 @@ const ABIS: [Abi; 2] = [
         keyring: [309, 310, 311],
         socketcall: Some(102),
         socket: 281,
+        prctl: 172,
         fcntl: &[55, 221],
         mode_second: &[15, 94, 8, 14],
         mode_third: [333, FCHMODAT2, 324],
@@ -102,7 +107,7 @@ const ABIS: [Abi; 2] = [
     },
 ];
 
-/// A system call that fails if all conditions hold.
+/// A system call that is skipped if all conditions hold, and fails unless `errno` is 0.
 struct Rule {
     call: u32,
     conditions: Vec<Condition>,
@@ -158,6 +163,10 @@ impl Abi {
         // With a file lease, a command could delay all others that open its inputs.
         let takes_lease = Condition::Equals(1, libc::F_SETLEASE.cast_unsigned());
         rules.extend(self.fcntl.iter().map(|call| Rule::deny(*call, &[takes_lease])));
+        // Only root can list the open files of a process that is not dumpable, and deleted ones count against the disk limit. The call
+        // reports success, because some programs exit if it fails.
+        let hides = vec![Condition::Equals(0, libc::PR_SET_DUMPABLE.cast_unsigned()), Condition::Equals(1, 0)];
+        rules.push(Rule { call: self.prctl, conditions: hides, errno: 0 });
         rules
     }
 

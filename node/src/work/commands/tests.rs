@@ -557,6 +557,33 @@ async fn what_a_command_writes_to_a_file_without_a_name_counts() {
     assert!(matches!(&outcome.ending, Ending::OutputTooLarge(what) if what.contains("limits.outputs")), "{outcome:?}");
 }
 
+/// Asserts that a Perl script exceeds its disk limit if it writes 50 MiB to the deleted file `$file`, with other code before and after.
+#[cfg(target_arch = "x86_64")]
+async fn assert_deleted_file_counts(node: &mut TestNode, before: &str, after: &str) {
+    let writes = r#"open my $file, "+>", "/tmp/x" or die; unlink "/tmp/x"; syswrite $file, "x" x (1 << 20) for 1..50"#;
+    let mut stage = shell(&format!("exec perl -e '{before}; {writes}; {after}; sleep 600'"));
+    (stage.limits.outputs_bytes_max, stage.run_ms_max) = (1 << 20, 20_000);
+    let outcome = run(node, stage).await;
+    assert!(matches!(&outcome.ending, Ending::OutputTooLarge(what) if what.contains("limits.outputs")), "{outcome:?}");
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_deleted_file_counts_though_its_process_asks_not_to_be_dumpable() {
+    let Some(mut node) = node() else { return };
+    // PR_SET_DUMPABLE, then PR_GET_DUMPABLE, since a node that runs as root would see the file anyway.
+    assert_deleted_file_counts(&mut node, "syscall(157, 4, 0) == 0 && syscall(157, 3) == 1 or die", "").await;
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_deleted_file_that_is_only_mapped_counts_on_a_root_node() {
+    let Some(mut node) = node().filter(|_| rustix::process::geteuid().is_root()) else { return };
+    // mmap(0x100000, 4096, PROT_NONE, MAP_SHARED, file, 0): an address that `maps` pads with zeros.
+    let maps = "syscall(9, 1 << 20, 4096, 0, 1, fileno $file, 0) > 0 or die; close $file";
+    assert_deleted_file_counts(&mut node, "", maps).await;
+}
+
 #[tokio::test]
 async fn a_command_ends_at_its_limits() {
     let Some(mut node) = node() else { return };

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, statat, statfs, statvfs};
 use swarm_protocol::{Ending, size_in_words};
@@ -20,6 +21,8 @@ const FILES_MAX: u64 = 100_000;
 const DEPTH_MAX: u64 = 100;
 /// Linux's number for file systems in memory, `TMPFS_MAGIC`.
 const IN_MEMORY: u64 = 0x0102_1994;
+/// The folders in which a command's files count against its disk limit, as it sees them.
+const WRITABLE_FOLDERS: [&str; 3] = ["/out/", "/tmp/", "/var/tmp/"];
 
 /// The ids of a sandbox's processes, the first one included, since the command may have taken it over.
 pub(super) fn processes(first: u32) -> Result<Vec<u32>, Ending> {
@@ -39,7 +42,7 @@ pub(super) fn processes(first: u32) -> Result<Vec<u32>, Ending> {
     Ok(found)
 }
 
-/// Bytes in files that no folder shows: deleted files that are still open, and shared memory.
+/// Bytes in files that no folder shows: deleted files that are still open or mapped, and shared memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Hidden {
     pub(super) memory: u64,
@@ -49,18 +52,38 @@ pub(super) struct Hidden {
 impl Hidden {
     pub(super) fn of(processes: &[u32]) -> Self {
         let (shared, mut hidden) = processes.first().and_then(|first| shared_memory(*first)).unwrap_or_default();
-        let files = processes.iter().filter_map(|process| fs::read_dir(format!("/proc/{process}/fd")).ok());
         let mut seen = BTreeSet::new();
-        for file in files.flatten().flatten().map(|file| file.path()) {
-            let Ok(about) = fs::metadata(&file) else { continue };
+        let mut count = |file: &Path| {
+            let Ok(about) = fs::metadata(file) else { return };
             if about.nlink() == 0 && about.dev() != shared && seen.insert((about.dev(), about.ino())) {
-                let in_memory = statfs(&file).is_ok_and(|system| u64::try_from(system.f_type) == Ok(IN_MEMORY));
+                let in_memory = statfs(file).is_ok_and(|system| u64::try_from(system.f_type) == Ok(IN_MEMORY));
                 let sum = if in_memory { &mut hidden.memory } else { &mut hidden.disk };
                 *sum += about.blocks().saturating_mul(512);
             }
+        };
+        for &process in processes {
+            let open_files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
+            open_files.for_each(|file| count(&file.path()));
+            mapped_deleted_files(process).unwrap_or_default().iter().for_each(|file| count(file));
         }
         hidden
     }
+}
+
+/// Links to the deleted files of its writable folders that a process has mapped. The kernel lets only root follow them. Files elsewhere are
+/// not the command's own: for example, a library that was upgraded meanwhile.
+fn mapped_deleted_files(process: u32) -> io::Result<Vec<PathBuf>> {
+    let maps = fs::read(format!("/proc/{process}/maps"))?;
+    // A line has the address range, permissions, offset, device, inode and path.
+    let link = |line: &str| {
+        let path = line.strip_suffix(" (deleted)")?.split_whitespace().nth(5)?;
+        WRITABLE_FOLDERS.iter().find(|folder| path.starts_with(**folder))?;
+        let (start, end) = line.split_once(' ')?.0.split_once('-')?;
+        // Unlike `maps`, `map_files` has no leading zeros.
+        let [start, end] = [start, end].map(|address| u64::from_str_radix(address, 16).ok());
+        Some(format!("/proc/{process}/map_files/{:x}-{:x}", start?, end?).into())
+    };
+    Ok(String::from_utf8_lossy(&maps).lines().filter_map(link).collect())
 }
 
 /// The device number of `/dev/shm`, and its content; nothing while the sandbox is still being made.
