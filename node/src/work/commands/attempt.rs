@@ -1,8 +1,9 @@
 //! One attempt of a command: from its start until all its processes are gone.
 //!
 //! Always true: it ends by itself, at one of its limits, or when it is stopped; if its output is too long, the beginning and the end are
-//! kept.
+//! kept. The thread that enforces the limits does not touch the command's pipes while it runs: see [`Attempt::supervise`].
 
+use std::convert::identity;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -12,6 +13,7 @@ use std::path::Path;
 use std::process::{ChildStdin, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -141,6 +143,8 @@ pub(in crate::work) struct Attempt {
     /// The processor time that its processes had used before, and how many processes the system had killed because memory ran out.
     cpu_ms_before: AtomicU64,
     killed_before: AtomicU64,
+    /// The free bytes of the disk when its processes were killed, and so before their deleted files were freed.
+    room_when_killed: AtomicU64,
 }
 
 impl Stop for Attempt {
@@ -196,7 +200,8 @@ impl Attempt {
             let mut sinks = Sink::of(processes.take_printed(), printed, bounds);
             self.begin(&processes);
             processes.begin();
-            let ended = self.attend(&processes, &[processes.maker_fd()], &mut sinks, bounds)?;
+            let keep = || keep_printed(&[processes.maker_fd()], &mut sinks, bounds);
+            let ended = self.supervise(&processes, Instant::now(), bounds, keep)?.and_then(identity).err();
             self.finish(&mut processes, sinks, ended, bounds)
         })
     }
@@ -206,6 +211,7 @@ impl Attempt {
         let cpu_ms = usage::processes(processes.first()).map_or(0, |all| usage::cpu_ms(&all));
         self.cpu_ms_before.store(cpu_ms, Ordering::Relaxed);
         self.killed_before.store(usage::killed_for_memory(), Ordering::Relaxed);
+        self.room_when_killed.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Notes the processor time that its processes have used.
@@ -223,7 +229,7 @@ impl Attempt {
         bounds: &Bounds<'_>,
     ) -> io::Result<Finished> {
         let killed_before = self.killed_before.load(Ordering::Relaxed);
-        let left = usage::room(&bounds.folders.outputs);
+        let left = usage::room(&bounds.folders.outputs).min(self.room_when_killed.load(Ordering::Relaxed));
         let status = processes.end()?;
         let kept = sinks.iter_mut().try_for_each(Sink::take_rest);
         let ending = match ended.or(kept.err().map(|_| Ending::Lost)) {
@@ -245,44 +251,80 @@ impl Attempt {
         Ok(Finished { ending, printed: sinks.map(|sink| sink.printed) })
     }
 
-    /// Keeps what it prints until one of these files is readable, or the command exceeds a limit; returns which.
-    pub(super) fn attend(
+    /// Runs `use_pipes` on another thread, and enforces the limits until that returns. If the command is stopped or exceeds a limit, it is
+    /// ended, and the result is its ending. Its time counts from `began`.
+    ///
+    /// A command can block any call on its pipes for as long as it lives, even a non-blocking one: it can open them from the other side
+    /// through `/proc/self/fd`, and hold their lock with `splice`.
+    pub(super) fn supervise<T: Send>(
         &self,
         processes: &Processes,
-        until: &[BorrowedFd<'_>],
-        sinks: &mut [Sink<'_>; 2],
+        began: Instant,
         bounds: &Bounds<'_>,
-    ) -> io::Result<Option<Ending>> {
-        let (began, mut looks, mut next) = (Instant::now(), 0, LOOK_EVERY.min(bounds.run_max));
-        // When it was asked to end, and why.
-        let mut late: Option<(Duration, Ending)> = None;
-        loop {
-            let open = sinks.iter().filter(|sink| sink.is_open).map(|sink| sink.from.as_fd());
-            let open: Vec<_> = open.chain(until.iter().copied()).collect();
-            wait_for(&open, Some(next.saturating_sub(began.elapsed())))?;
-            if sinks.iter_mut().try_for_each(Sink::take).is_err() {
-                return Ok(Some(usage::without_room(bounds.written_to(), 0, bounds.room)));
+        use_pipes: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<Result<T, Ending>> {
+        thread::scope(|scope| {
+            let (running, done) = channel();
+            let pipes = thread::Builder::new().name("command-pipes".into()).spawn_scoped(scope, move || {
+                let _dropped_on_return = running;
+                use_pipes()
+            })?;
+            let enforced = self.enforce_limits(processes, began, bounds, &done);
+            if enforced.is_err() {
+                self.room_when_killed.store(usage::room(&bounds.folders.outputs), Ordering::Relaxed);
+                processes.kill()?;
             }
-            let (ran, is_over) = (began.elapsed(), wait_for(until, Some(Duration::ZERO))?);
-            if is_over || late.as_ref().is_some_and(|(since, _)| ran >= *since + GRACE) {
-                return Ok(late.map(|(_, ending)| ending));
-            }
-            if late.is_none() && (ran >= bounds.run_max || self.is_stopped()) {
-                processes.ask_to_end();
-                late = Some((ran, Ending::TimedOut));
-            }
-            if ran >= next {
-                if let Err(ending) = bounds.look(self, processes, looks) {
-                    return Ok(Some(ending));
-                }
-                next = ran + LOOK_EVERY;
-                looks += 1;
-            }
-        }
+            let result = pipes.join().unwrap_or_else(|panic| resume_unwind(panic));
+            enforced.map_or_else(|ending| Ok(Err(ending)), |()| result.map(Ok))
+        })
     }
 
-    fn is_stopped(&self) -> bool {
+    /// Checks the limits until the sender of `done` is dropped. A command that is stopped or out of time first gets SIGTERM.
+    fn enforce_limits(
+        &self,
+        processes: &Processes,
+        began: Instant,
+        bounds: &Bounds<'_>,
+        done: &Receiver<()>,
+    ) -> Result<(), Ending> {
+        let (mut looks, mut delay, mut asked_to_end) = (0, LOOK_EVERY.min(bounds.run_max), None::<Instant>);
+        while done.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
+            delay = LOOK_EVERY;
+            match asked_to_end {
+                Some(since) if since.elapsed() >= GRACE => break,
+                None if began.elapsed() >= bounds.run_max || self.is_stopped() => {
+                    processes.ask_to_end();
+                    asked_to_end = Some(Instant::now());
+                }
+                _ => {}
+            }
+            bounds.look(self, processes, looks)?;
+            looks += 1;
+        }
+        if asked_to_end.is_some() { Err(Ending::TimedOut) } else { Ok(()) }
+    }
+
+    /// Whether it was cancelled.
+    pub(in crate::work) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Acquire)
+    }
+}
+
+/// Keeps what a command prints until one of these files is readable. Returns the command's ending if the disk has no room for that.
+pub(super) fn keep_printed(
+    until: &[BorrowedFd<'_>],
+    sinks: &mut [Sink<'_>; 2],
+    bounds: &Bounds<'_>,
+) -> io::Result<Result<(), Ending>> {
+    loop {
+        let open = sinks.iter().filter(|sink| sink.is_open).map(|sink| sink.from.as_fd());
+        wait_for(&open.chain(until.iter().copied()).collect::<Vec<_>>(), None)?;
+        if sinks.iter_mut().try_for_each(Sink::take).is_err() {
+            return Ok(Err(usage::without_room(bounds.written_to(), 0, bounds.room)));
+        }
+        if wait_for(until, Some(Duration::ZERO))? {
+            return Ok(Ok(()));
+        }
     }
 }
 
@@ -314,7 +356,7 @@ impl<'a> Sink<'a> {
         [sink(stdout, out), sink(stderr, err)]
     }
 
-    /// Reads what is there, without blocking.
+    /// Reads what is there. Only a malicious command makes this block.
     fn take(&mut self) -> io::Result<()> {
         if !self.is_open || !wait_for(&[self.from.as_fd()], Some(Duration::ZERO))? {
             return Ok(());

@@ -80,6 +80,10 @@ impl Processes {
         match self.never {}
     }
 
+    pub(super) fn kill(&self) -> io::Result<()> {
+        match self.never {}
+    }
+
     pub(super) fn end(&mut self) -> io::Result<ExitStatus> {
         match self.never {}
     }

@@ -27,6 +27,8 @@ use super::{THREADS_MAX, seccomp, usage};
 
 /// Attempts to stop all processes, which may start others meanwhile.
 const PAUSES_MAX: usize = 20;
+/// How long the first process may take to end, before the others are killed one by one.
+const KILL_OTHERS_AFTER: Duration = Duration::from_millis(100);
 /// The descriptor on which a program that stays reports the end of a task.
 const ANSWERS: i32 = 3;
 
@@ -217,12 +219,26 @@ impl Processes {
         self.gate = None;
     }
 
-    /// Ends all processes, and waits until they are gone. Returns how the command ended.
-    pub(super) fn end(&mut self) -> io::Result<ExitStatus> {
+    /// Kills all processes, and waits until they are gone.
+    pub(super) fn kill(&self) -> io::Result<()> {
         // Refused only when it has ended.
         let _over = pidfd_send_signal(&self.first_fd, Signal::KILL);
-        // Only a disk that does not answer can delay this, and then the slot stays busy.
-        while !wait_for(&[self.first_fd.as_fd()], None)? {}
+        let is_over = |time| wait_for(&[self.first_fd.as_fd()], Some(time));
+        // The kernel kills the others only after the first one has closed its files, and closing a pipe waits for a lock that they can hold.
+        // Beyond that, only a disk that does not answer can delay this, and then the slot stays busy.
+        while !is_over(KILL_OTHERS_AFTER)? {
+            let all = usage::process_tree(self.first(), THREADS_MAX as usize);
+            // Once it is over, its id may belong to another process.
+            if !is_over(Duration::ZERO)? {
+                signal(&all, Signal::KILL);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all processes, and waits until they are gone. Returns how the command ended.
+    pub(super) fn end(&mut self) -> io::Result<ExitStatus> {
+        self.kill()?;
         let status = self.maker.wait();
         // If this node is the first process of a container, it inherits the process.
         let _inherited_by_another = waitid(WaitId::PidFd(self.first_fd.as_fd()), WaitIdOptions::EXITED);

@@ -16,6 +16,7 @@
 //!
 //! The answer is a line on descriptor 3: the exit code of the task.
 
+use std::convert::identity;
 use std::fs::{self, File};
 use std::io::{self, PipeReader, Read as _, Write as _, pipe};
 use std::os::fd::AsFd as _;
@@ -24,13 +25,13 @@ use std::process::{ChildStdin, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::ioctl_fionread;
 use swarm_executor::{Finished, leave_abstract_sockets};
 use swarm_protocol::Ending;
 
-use super::attempt::{Attempt, Bounds, Sink};
+use super::attempt::{Attempt, Bounds, Sink, keep_printed};
 use super::processes::{Processes, Sandboxed, wait_for};
 use super::suspension::Suspension;
 use super::{Folders, Offered};
@@ -127,23 +128,35 @@ impl Resident {
         if let Some(suspension) = running.suspension.take() {
             suspension.end(&running.processes);
         }
-        let is_sent = writeln!(running.tasks, "/out/{folder}").is_ok();
         let [stdout, stderr] = running.printed.each_ref().map(File::try_clone);
         let mut sinks = Sink::of([stdout?, stderr?], printed, bounds);
-        let until = [running.processes.maker_fd(), running.answers.as_fd()];
-        let mut ended = attempt.attend(&running.processes, &until, &mut sinks, bounds)?;
-        let code = if ended.is_none() { running.answer()? } else { None };
-        if ended.is_none() && code.is_none() {
-            // Its answer pipe closes a moment before the process is gone.
-            let over = [running.processes.maker_fd()];
-            ended = attempt.attend(&running.processes, &over, &mut sinks, bounds)?;
-        }
-        if let Some(code) = code {
+        let Running { processes, tasks, answers, answered, .. } = &mut running;
+        let (processes, began, mut is_sent) = (&*processes, Instant::now(), false);
+        let exchange = || {
+            is_sent = writeln!(tasks, "/out/{folder}").is_ok();
+            if let Err(ending) = keep_printed(&[processes.maker_fd(), answers.as_fd()], &mut sinks, bounds)? {
+                return Ok(Err(ending));
+            }
+            match read_answer(answers)? {
+                Some(code) => Ok(Ok(Some(code))),
+                // Its answer pipe closes a moment before the process is gone.
+                None => Ok(keep_printed(&[processes.maker_fd()], &mut sinks, bounds)?.map(|()| None)),
+            }
+        };
+        let answer = attempt.supervise(processes, began, bounds, exchange)?.and_then(identity);
+        let mut ended = answer.clone().err();
+        if let Ok(Some(code)) = answer {
             // A short task is over before the first periodic check, and what it leaves adds up over the tasks.
-            let check_limits = || bounds.look(attempt, &running.processes, running.answered);
-            match Suspension::begin(&running.processes, check_limits) {
+            let suspension = Suspension::begin(processes, || bounds.look(attempt, processes, *answered));
+            let mut take_rest = || sinks.iter_mut().try_for_each(Sink::take_rest);
+            let suspension = match suspension {
+                Ok(Some(Suspension::Frozen)) => take_rest().map(|()| suspension)?,
+                // Without the freezer it can still run.
+                Ok(_) => attempt.supervise(processes, began, bounds, take_rest)?.and(suspension),
+                Err(_) => suspension,
+            };
+            match suspension {
                 Ok(suspension) => {
-                    sinks.iter_mut().try_for_each(Sink::take_rest)?;
                     let answered = running.answered.wrapping_add(1);
                     // One that cannot be suspended ends here, and the next task starts another.
                     self.running = suspension.is_some().then_some(Running { suspension, answered, ..running });
@@ -166,20 +179,18 @@ impl Resident {
     }
 }
 
-impl Running {
-    /// Its answer, an exit code; `None` if it has ended.
-    fn answer(&mut self) -> io::Result<Option<i32>> {
-        let mut line = Vec::new();
-        while wait_for(&[self.answers.as_fd()], Some(Duration::ZERO))? && line.len() < ANSWER_BYTES_MAX {
-            let mut byte = [0];
-            match self.answers.read(&mut byte)? {
-                0 => return Ok(None),
-                _ if byte == *b"\n" => break,
-                _ => line.extend(byte),
-            }
+/// Reads a program's answer, an exit code; `None` if it has ended.
+fn read_answer(answers: &mut PipeReader) -> io::Result<Option<i32>> {
+    let mut line = Vec::new();
+    while wait_for(&[answers.as_fd()], Some(Duration::ZERO))? && line.len() < ANSWER_BYTES_MAX {
+        let mut byte = [0];
+        match answers.read(&mut byte)? {
+            0 => return Ok(None),
+            _ if byte == *b"\n" => break,
+            _ => line.extend(byte),
         }
-        // An answer that is not a number counts as a failure.
-        let said = String::from_utf8_lossy(&line);
-        Ok((!line.is_empty()).then(|| said.trim().parse().unwrap_or(1)))
     }
+    // An answer that is not a number counts as a failure.
+    let said = String::from_utf8_lossy(&line);
+    Ok((!line.is_empty()).then(|| said.trim().parse().unwrap_or(1)))
 }

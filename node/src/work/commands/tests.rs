@@ -599,6 +599,34 @@ async fn a_command_ends_at_its_limits() {
     assert!(matches!(&outcome.ending, Ending::OutputTooLarge(what) if what.contains("limits.outputs")), "{outcome:?}");
 }
 
+/// Holds the lock of its standard output while that has data, by a `splice` from a silent socket. It uses a descriptor of its own, so the
+/// first process of the sandbox needs the lock to close the original one. Exits after a minute.
+#[cfg(target_arch = "x86_64")]
+const LOCKS_STDOUT: &str = r#"
+    alarm 60; socketpair my $silent, my $peer, 1, 1, 0; open my $out, ">", "/proc/self/fd/1" or die; close STDOUT;
+    syswrite $out, "x" x 500000; syscall(275, fileno $silent, 0, fileno $out, 0, 1, 0);
+"#;
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_command_that_locks_its_output_pipe_still_ends_at_its_limits() {
+    let Some(mut node) = node() else { return };
+    let script = format!("exec perl -e '$SIG{{TERM}} = q(IGNORE); {LOCKS_STDOUT}'");
+    let began = std::time::Instant::now();
+    assert_eq!(run(&mut node, StageSpec { run_ms_max: 1000, ..shell(&script) }).await.ending, Ending::TimedOut);
+    assert!(began.elapsed() < Duration::from_secs(50), "it ended by itself");
+}
+
+#[tokio::test]
+async fn a_persistent_worker_that_fills_its_input_pipe_still_ends_at_its_limits() {
+    let Some(mut node) = node() else { return };
+    let fills = r#"exec perl -MFcntl -e 'alarm 60; <STDIN>; sysopen my $in, "/proc/self/fd/0", O_WRONLY | O_NONBLOCK or die;
+        1 while syswrite $in, "x" x 4096; open my $answer, ">&=3"; syswrite $answer, "0\n"; sleep 60'"#;
+    let stage = StageSpec { run_ms_max: 3000, ..persistent(fills, 64) };
+    worker_id(&mut node, stage.clone()).await;
+    assert_eq!(run(&mut node, stage).await.ending, Ending::TimedOut);
+}
+
 #[tokio::test]
 async fn a_cancelled_command_leaves_no_process() {
     let Some(node) = node() else { return };

@@ -26,20 +26,26 @@ const WRITABLE_FOLDERS: [&str; 3] = ["/out/", "/tmp/", "/var/tmp/"];
 
 /// The ids of a sandbox's processes, the first one included, since the command may have taken it over.
 pub(super) fn processes(first: u32) -> Result<Vec<u32>, Ending> {
+    let found = process_tree(first, PROCESSES_MAX + 1);
+    if found.len() > PROCESSES_MAX + 1 {
+        return Err(Ending::Trapped(format!("it had more than {PROCESSES_MAX} processes at once")));
+    }
+    Ok(found)
+}
+
+/// The ids of a process and its descendants. The search stops when it has found more than `count_max`.
+pub(super) fn process_tree(first: u32, count_max: usize) -> Vec<u32> {
     let mut found = vec![first];
     let mut looked = 0;
-    while let Some(process) = found.get(looked) {
+    while let Some(process) = found.get(looked).filter(|_| found.len() <= count_max) {
         let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
         let children = threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok());
         let children: Vec<u32> =
             children.flat_map(|list| list.split(' ').filter_map(|it| it.parse().ok()).collect::<Vec<_>>()).collect();
         found.extend(children);
         looked += 1;
-        if found.len() > PROCESSES_MAX + 1 {
-            return Err(Ending::Trapped(format!("it had more than {PROCESSES_MAX} processes at once")));
-        }
     }
-    Ok(found)
+    found
 }
 
 /// Bytes in files that no folder shows: deleted files that are still open or mapped, and shared memory.
