@@ -96,7 +96,7 @@ impl<'a> Batch<'a> {
             // An answer beyond the tasks that were sent is ignored.
             let Some((task, files)) = self.sent.pop_front() else { return };
             let printed = worker.take_printed(finished.printed);
-            self.on_outcome(task, self.stage.outcome(finished, files, printed), busy);
+            self.on_outcome(task, self.stage.outcome(finished, files, printed, &|| false), busy);
         }
         self.since = Instant::now();
     }

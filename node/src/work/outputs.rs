@@ -6,7 +6,7 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -72,13 +72,15 @@ pub(super) fn make_folders(dir: &Path, declared: &[DeclaredOutput]) -> io::Resul
 
 /// Stores the declared outputs as blobs, in the order of their declaration, and notes what had to be left out. If one is missing, too large
 /// or not a file, returns how the task ends instead. All are checked before the first is stored. `here` has the inputs that were put into
-/// the directory, with their times: an unchanged one is not an output, unless it is declared by its own path.
+/// the directory, with their times: an unchanged one is not an output, unless it is declared by its own path. Storing ends
+/// early once `is_cancelled` holds: a task can leave a terabyte of sparse files in no time.
 pub(super) fn collect(
     dir: &Path,
     declared: &[DeclaredOutput],
     here: &BTreeMap<PathBuf, SystemTime>,
     bytes_max: u64,
     blobs: &Blobs,
+    is_cancelled: &dyn Fn() -> bool,
 ) -> Result<Result<(Vec<OutputFile>, String), Ending>, OutputError> {
     let dir = open_in(CWD, dir).map_err(|source| OutputError::Look { path: dir.display().to_string(), source })?;
     let (mut total, mut found, mut left_out) = (0u64, Vec::new(), Vec::new());
@@ -121,15 +123,30 @@ pub(super) fn collect(
     let keep = |(path, len): (String, u64)| match look(&dir, &path)? {
         Found::File(file, _) => {
             let is_executable = file.metadata().is_ok_and(|about| about.permissions().mode() & 0o100 != 0);
-            let (hash, len) = blobs.put_from(file.take(len), path.as_ref())?;
+            let (hash, len) = blobs.put_from(Cancellable { source: file.take(len), is_cancelled }, path.as_ref())?;
             let path = path.parse().expect("`keep_apart` has left out invalid paths");
             Ok(OutputFile { path, hash, len, is_executable })
         }
         _ => Err(OutputError::Look { path, source: io::ErrorKind::NotFound.into() }),
     };
-    let kept = found.into_iter().map(keep).collect::<Result<_, OutputError>>()?;
+    let kept = match found.into_iter().map(keep).collect::<Result<_, OutputError>>() {
+        Err(_) if is_cancelled() => return Ok(Err(Ending::Cancelled)),
+        kept => kept?,
+    };
     let note = if left_out.is_empty() { String::new() } else { format!("swarm: not kept: {}\n", named_few(left_out)) };
     Ok(Ok((kept, note)))
+}
+
+/// A reader that fails once its task is cancelled.
+struct Cancellable<'a> {
+    source: io::Take<File>,
+    is_cancelled: &'a dyn Fn() -> bool,
+}
+
+impl Read for Cancellable<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if (self.is_cancelled)() { Err(io::Error::other("the task was cancelled")) } else { self.source.read(buffer) }
+    }
 }
 
 /// Lists the files in a folder with their sizes; links and special files without one. Unchanged inputs are left out.
@@ -234,6 +251,7 @@ fn not_opened(error: &io::Error) -> Option<Found> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::os::unix::fs::symlink;
     use std::process::Command;
     use std::sync::mpsc::channel;
@@ -254,8 +272,19 @@ mod tests {
         fs::write(secrets.join("key"), "secret").unwrap();
         symlink(&secrets, &out).unwrap();
         let blobs = Blobs::open(&dir.path().join("blobs")).unwrap();
-        let kept = collect(&out, &[required("key")], &BTreeMap::new(), 100, &blobs);
+        let kept = collect(&out, &[required("key")], &BTreeMap::new(), 100, &blobs, &|| false);
         assert!(matches!(kept, Err(OutputError::Look { .. })), "{kept:?}");
+    }
+
+    #[test]
+    fn cancelling_a_task_ends_the_storing_of_its_outputs() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join("sparse")).unwrap().set_len(64 << 20).unwrap();
+        let blobs = Blobs::open(&dir.path().join("blobs")).unwrap();
+        let was_asked = Cell::new(false);
+        let after_first_read = || was_asked.replace(true);
+        let kept = collect(dir.path(), &[required("sparse")], &BTreeMap::new(), u64::MAX, &blobs, &after_first_read);
+        assert_eq!(kept.unwrap(), Err(Ending::Cancelled));
     }
 
     #[test]
@@ -264,7 +293,9 @@ mod tests {
         assert!(Command::new("mkfifo").arg(dir.path().join("a")).status().unwrap().success());
         let blobs = Blobs::open(&dir.path().join("blobs")).unwrap();
         let (done, ended) = channel();
-        thread::spawn(move || done.send(collect(dir.path(), &[required("a")], &BTreeMap::new(), 100, &blobs)));
+        thread::spawn(move || {
+            done.send(collect(dir.path(), &[required("a")], &BTreeMap::new(), 100, &blobs, &|| false))
+        });
         let kept =
             ended.recv_timeout(Duration::from_secs(20)).expect("it waits for the other end of the pipe").unwrap();
         assert_eq!(kept, Err(Ending::Trapped("declared output `a` is a device, pipe or socket, not a file".into())));

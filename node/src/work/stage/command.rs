@@ -182,7 +182,7 @@ impl Stage {
                 Some(resident) => self.ask(resident, (message, &mut files), attempt, folder, show),
             };
             let (finished, printed) = ran.map_err(|error| self.failed(&Unstarted::Command(error)))?;
-            Ok(self.outcome(finished, files, printed))
+            Ok(self.outcome(finished, files, printed, &|| attempt.0.is_stopped()))
         };
         let outcome = ran().unwrap_or_else(Outcome::bare);
         *share.worker.lock() = resident.filter(Resident::is_running);

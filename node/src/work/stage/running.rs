@@ -164,8 +164,15 @@ impl Stage {
     }
 
     /// The outcome of an ended task.
-    pub(in crate::work) fn outcome(&self, finished: Finished, files: Files, printed: [Part; 2]) -> Outcome {
-        self.try_outcome(finished, files, printed).unwrap_or_else(|error| Outcome::bare(self.failed(&error)))
+    pub(in crate::work) fn outcome(
+        &self,
+        finished: Finished,
+        files: Files,
+        printed: [Part; 2],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Outcome {
+        self.try_outcome(finished, files, printed, is_cancelled)
+            .unwrap_or_else(|error| Outcome::bare(self.failed(&error)))
     }
 
     /// How a task ends that could not be run. If this node's disk has failed, it is lost: the process is about to stop, and the task runs
@@ -315,6 +322,7 @@ impl Stage {
         Finished { mut ending, printed: told }: Finished,
         mut files: Files,
         printed: [Part; 2],
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome, Unstarted> {
         let spec = self.spec();
         if let Ending::Exited(code) = ending
@@ -343,7 +351,7 @@ impl Stage {
         let mut left = match files.out_dir.filter(|_| is_finished) {
             Some(dir) => {
                 let bytes_max = spec.limits.outputs_bytes_max;
-                outputs::collect(dir.path(), &files.outputs, &files.here, bytes_max, &self.blobs)?
+                outputs::collect(dir.path(), &files.outputs, &files.here, bytes_max, &self.blobs, is_cancelled)?
             }
             None => Ok(Default::default()),
         };
