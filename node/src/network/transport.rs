@@ -26,6 +26,7 @@ use libp2p::identity::Keypair;
 use libp2p::{Multiaddr, PeerId, Stream, Transport, noise, relay, tcp, yamux};
 use multistream_select::{Negotiated, dialer_select_proto, listener_select_proto};
 use socket2::{SockRef, TcpKeepalive};
+use swarm_protocol::admission::APPEAL_BYTES_MAX;
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::addresses::{ip, is_public, port};
@@ -38,8 +39,8 @@ const NOISE: &str = "/swarm/noise/1";
 const READ_BYTES: usize = 128 << 10;
 /// The same until the peer is admitted: more than any message of the handshake.
 const STRANGER_READ_BYTES: usize = 1 << 10;
-/// Bytes that a peer may send before it is admitted: several times the whole handshake.
-const STRANGER_BYTES_MAX: usize = 8 << 10;
+/// Bytes that a peer may send before it is admitted: the whole handshake, and an appeal against its removal.
+const STRANGER_BYTES_MAX: usize = (2 << 10) + APPEAL_BYTES_MAX;
 /// A connection whose peer is silent for this long is dead: there is no other sign if a machine loses power or changes its address.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 /// When an idle connection sends a keep-alive. Links are never idle for so long.

@@ -7,8 +7,9 @@ use crate::NodeId;
 
 /// Limit of an encoded [`Greeting`] or [`Reply`].
 pub const GREETING_BYTES_MAX: usize = 512;
-/// Limit of the roster with which a refused node answers: some 4,000 statements. A larger one is not sent.
-pub const APPEAL_BYTES_MAX: usize = 1024 * 1024;
+/// Limit of the part of its roster with which a refused node answers: some 25 statements. It is read from a peer that is not admitted, so
+/// it must fit in the few bytes of a handshake.
+pub const APPEAL_BYTES_MAX: usize = 6 * 1024;
 
 /// The first message of each end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@
 //! 1. Both ends of a new connection send [`Admission::greeting`], encoded by [`codec`](crate::codec), and read the other's.
 //! 2. Each judges the other's with [`Admission::judge`].
 //!    - `Err(no_entry)`: answer [`Reply::Refused`] and close. Its text tells users what to type. After
-//!      [`NoEntry::is_by_removal`] the refused node sends its roster: hand that to the core, too, which judges once more.
+//!      [`NoEntry::is_by_removal`] the refused node sends a [`Roster::appeal`]: hand that to the core, too, which judges once more.
 //!    - `Ok(entry)` with `entry.is_new`: hand the greeting to the core as [`Event::Greeted`](crate::Event::Greeted), and wait for
 //!      [`Notice::Greeted`](crate::Notice::Greeted), which comes once the roster is on the disk, and may still refuse: the last use
 //!      of an invitation may just have been taken.

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{InvitationUse, Statement, SwarmId};
+use super::{APPEAL_BYTES_MAX, InvitationUse, Statement, SwarmId};
 use crate::{Hash, NodeId, PlantedBug, codec};
 
 /// Statements of one machine and of those that it has invited, directly or not, so that a stolen one cannot fill the roster. The first
@@ -250,6 +250,36 @@ impl Roster {
             }
         }
         part
+    }
+
+    /// The part with which `me` answers a refusal for a removal, within [`APPEAL_BYTES_MAX`]. Statements that can void a removal come
+    /// first: those about `me` and its inviters, then removals of trusted nodes with what their removers repeated.
+    pub fn appeal(&self, me: NodeId) -> Self {
+        let about_my_way = self.way_to(me).flat_map(|node| self.about(node).map(move |(by, _)| (by, node)));
+        let removals = self.statements().filter(|(.., it)| it.removes && it.role != Some(Role::Volunteer));
+        let removals = removals.flat_map(|(by, removed, _)| {
+            let repeated = self.said_by(removed).map(|(about, _)| about);
+            [removed].into_iter().chain(repeated).map(move |about| (by, about))
+        });
+        let decisive = about_my_way.chain(removals).filter(|(by, _)| self.is_trusted(*by));
+        // The peer may not know the signer yet.
+        let admissions_of = |by| self.way_to(by).filter_map(|node| Some((self.get(node)?.invited_by, node)));
+        let decisive = decisive.flat_map(|(by, about)| admissions_of(by).chain([(by, about)]));
+
+        let mut wanted = BTreeSet::new();
+        let mut bytes = codec::encode(&self.only(&wanted)).len();
+        for (by, about) in decisive.chain(self.statements().map(|(by, about, _)| (by, about))) {
+            let Some(statement) = self.statement(by, about).filter(|_| !wanted.contains(&(by, about))) else {
+                continue;
+            };
+            // An upper bound: the roster names each signer only once.
+            bytes += codec::encode(&(by, [(about, statement)])).len();
+            if bytes > APPEAL_BYTES_MAX {
+                break;
+            }
+            wanted.insert((by, about));
+        }
+        self.only(&wanted)
     }
 
     /// Cuts it into parts of at most `max` statements.

@@ -438,6 +438,22 @@ fn a_machine_that_a_thief_has_deceived_hears_the_others_out() {
 }
 
 #[test]
+fn an_appeal_in_a_large_swarm_fits_in_a_handshake_and_voids_the_removal() {
+    let mut first = closed(1);
+    let [mut off, mut thief] = with(&mut first, [2, 3]);
+    thief.remove(node(1), false);
+    off.learn(thief.roster());
+    (10..110).for_each(|byte| first.say(node(byte), Statement::admits(Role::Trusted)));
+    first.remove(thief.me, false);
+    let [mut ben] = with(&mut first, [4]);
+    let [carl] = with(&mut ben, [5]);
+    let greeting = first.greeting(off.me);
+    assert_eq!(off.judge(first.me, &greeting, NOW), Err(NoEntry::Removed));
+    off.learn(&codec::decode(&codec::encode(&carl.roster().appeal(carl.me)), APPEAL_BYTES_MAX).unwrap());
+    assert_eq!(sees(&off, [1, 2, 3, 4, 5]), [true, true, false, true, true]);
+}
+
+#[test]
 fn a_removal_is_taken_back_by_any_node() {
     let mut first = closed(1);
     let [mut ben, mut carl] = with(&mut first, [2, 3]);

@@ -164,7 +164,7 @@ impl World {
 
     /// The roster with which a refused node answers.
     fn appeal_of(&mut self, node: usize) -> Option<Roster> {
-        self.false_roster(node).or_else(|| Some(self.core(node)?.admission().roster().clone()))
+        self.false_roster(node).or_else(|| Some(self.core(node)?.admission().roster().appeal(self.machines[node].id)))
     }
 
     /// The transport closes connections to peers that lost their place.
