@@ -161,7 +161,7 @@ impl Door {
     async fn take_reply<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: &mut S, peer: NodeId) -> io::Result<()> {
         let mut reply = receive_reply(stream).await?;
         if matches!(reply, Reply::Refused(why) if why.is_by_removal()) {
-            appeal(stream, &self.admission().roster().appeal(self.identity.node())).await?;
+            appeal(stream, &self.admission().appeal(peer)).await?;
             reply = receive_reply(stream).await?;
         }
         match reply {

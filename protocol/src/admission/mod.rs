@@ -17,7 +17,7 @@
 //! 1. Both ends of a new connection send [`Admission::greeting`], encoded by [`codec`](crate::codec), and read the other's.
 //! 2. Each judges the other's with [`Admission::judge`].
 //!    - `Err(no_entry)`: answer [`Reply::Refused`] and close. Its text tells users what to type. After
-//!      [`NoEntry::is_by_removal`] the refused node sends a [`Roster::appeal`]: hand that to the core, too, which judges once more.
+//!      [`NoEntry::is_by_removal`] the refused node sends an [`Admission::appeal`]: hand that to the core, too, which judges once more.
 //!    - `Ok(entry)` with `entry.is_new`: hand the greeting to the core as [`Event::Greeted`](crate::Event::Greeted), and wait for
 //!      [`Notice::Greeted`](crate::Notice::Greeted), which comes once the roster is on the disk, and may still refuse: the last use
 //!      of an invitation may just have been taken.
@@ -239,6 +239,14 @@ impl Admission {
             (None, None) => Shown::Nothing,
         };
         Greeting { speaks: self.speaks, swarm: self.is_settled().then_some(self.roster.swarm()), shows }
+    }
+
+    /// The answer to a peer that refuses this node because of a removal. A peer without a role gets no statement: any key can claim that.
+    pub fn appeal(&self, peer: NodeId) -> Roster {
+        match self.role_once_upgraded(peer) {
+            Some(_) => self.roster.appeal(self.me),
+            None => self.roster.only(&BTreeSet::new()),
+        }
     }
 
     fn is_in(&self, swarm: SwarmId) -> bool {

@@ -254,7 +254,7 @@ impl Roster {
 
     /// The part with which `me` answers a refusal for a removal, within [`APPEAL_BYTES_MAX`]. Statements that can void a removal come
     /// first: those about `me` and its inviters, then removals of trusted nodes with what their removers repeated.
-    pub fn appeal(&self, me: NodeId) -> Self {
+    pub(super) fn appeal(&self, me: NodeId) -> Self {
         let about_my_way = self.way_to(me).flat_map(|node| self.about(node).map(move |(by, _)| (by, node)));
         let removals = self.statements().filter(|(.., it)| it.removes && it.role != Some(Role::Volunteer));
         let removals = removals.flat_map(|(by, removed, _)| {

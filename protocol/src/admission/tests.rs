@@ -449,8 +449,16 @@ fn an_appeal_in_a_large_swarm_fits_in_a_handshake_and_voids_the_removal() {
     let [carl] = with(&mut ben, [5]);
     let greeting = first.greeting(off.me);
     assert_eq!(off.judge(first.me, &greeting, NOW), Err(NoEntry::Removed));
-    off.learn(&codec::decode(&codec::encode(&carl.roster().appeal(carl.me)), APPEAL_BYTES_MAX).unwrap());
+    off.learn(&codec::decode(&codec::encode(&carl.appeal(off.me)), APPEAL_BYTES_MAX).unwrap());
     assert_eq!(sees(&off, [1, 2, 3, 4, 5]), [true, true, false, true, true]);
+}
+
+#[test]
+fn a_stranger_gets_no_statement_by_claiming_a_removal() {
+    let mut first = closed(1);
+    let [second] = with(&mut first, [2]);
+    assert_eq!(&second.appeal(first.me), second.roster());
+    assert!(second.appeal(node(9)).is_empty());
 }
 
 #[test]

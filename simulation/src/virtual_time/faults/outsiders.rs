@@ -147,7 +147,7 @@ impl World {
         let appeals = judged.as_ref().is_err_and(|why| why.is_by_removal());
         if appeals || judged.as_ref().is_ok_and(|entry| entry.is_new) {
             self.census.count(if appeals { "appeal against a removal" } else { "peer listed" });
-            let appeal = if appeals { self.appeal_of(peer) } else { None };
+            let appeal = if appeals { self.appeal_of(peer, id) } else { None };
             let boot = self.machines[node].boot;
             self.give(node, boot, Event::Greeted { token: 0, peer: peer_id, greeting, appeal, now_unix_ms });
             return false;
@@ -163,8 +163,8 @@ impl World {
     }
 
     /// The roster with which a refused node answers.
-    fn appeal_of(&mut self, node: usize) -> Option<Roster> {
-        self.false_roster(node).or_else(|| Some(self.core(node)?.admission().roster().appeal(self.machines[node].id)))
+    fn appeal_of(&mut self, node: usize, refuser: NodeId) -> Option<Roster> {
+        self.false_roster(node).or_else(|| Some(self.core(node)?.admission().appeal(refuser)))
     }
 
     /// The transport closes connections to peers that lost their place.
