@@ -103,8 +103,9 @@ pub enum NoEntry {
     Outdated,
     /// The inviter has let in as many nodes as one may.
     #[error(
-        "the machine that made the invitation has let in {}, and lets in no more; invite on another one",
-        super::STATEMENTS_MAX
+        "the machine that made the invitation lets in no more ({} machines, or {} for volunteers); invite on another one",
+        super::STATEMENTS_MAX,
+        super::VOLUNTEER_STATEMENTS_MAX
     )]
     Full,
 }

@@ -64,6 +64,9 @@ const PASS_KEY: &[u8] = b"pass";
 const INVITATIONS_KEY: &[u8] = b"invitations";
 /// Statements that one removal adds.
 const REMOVALS_MAX: usize = STATEMENTS_MAX / 4;
+/// Statements of a branch from which it admits no more volunteers. Their invitations may be public, and the rest is kept for trusted
+/// machines and removals, which would otherwise push out earlier statements.
+const VOLUNTEER_STATEMENTS_MAX: usize = STATEMENTS_MAX / 2;
 /// Separates the ids of invitations from every other use of the key.
 const INVITATION_ID_CONTEXT: &str = "swarm invitation id 1";
 /// Size limit of a record read back from the store.
@@ -305,7 +308,14 @@ impl Admission {
                 }
             }
         };
-        if self.roster.has_room(inviter) { Ok(Entry { role, is_new: true, pass: None }) } else { Err(NoEntry::Full) }
+        // The statement in a pass was made already, within this limit.
+        let invites_volunteer = role == Role::Volunteer && matches!(greeting.shows, Shown::Code(_));
+        let max = if invites_volunteer { VOLUNTEER_STATEMENTS_MAX } else { STATEMENTS_MAX };
+        if self.roster.has_room(inviter, max) {
+            Ok(Entry { role, is_new: true, pass: None })
+        } else {
+            Err(NoEntry::Full)
+        }
     }
 
     /// Whether the pass of a peer shows that this node has lost its records: it knows its swarm by what it signed itself. Which machine

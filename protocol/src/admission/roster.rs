@@ -215,12 +215,12 @@ impl Roster {
         self.swarm = swarm;
     }
 
-    /// Whether one node may add a statement. Statements that do not count give way to it.
-    pub(super) fn has_room(&self, by: NodeId) -> bool {
+    /// Whether one node may add a statement if its branch may have `max`. Statements that do not count give way to it.
+    pub(super) fn has_room(&self, by: NodeId, max: usize) -> bool {
         let branch = self.get(by).map(|it| it.branch);
         let counting = self.said.iter().filter(|(by, _)| self.is_trusted(**by));
         let of_branch = counting.filter(|(by, _)| self.get(**by).map(|it| it.branch) == branch);
-        of_branch.map(|(_, said)| said.len()).sum::<usize>() < STATEMENTS_MAX
+        of_branch.map(|(_, said)| said.len()).sum::<usize>() < max
     }
 
     /// How many statements it has.

@@ -277,6 +277,22 @@ fn a_removal_does_not_promote_a_volunteer() {
 }
 
 #[test]
+fn volunteers_leave_room_for_trusted_machines_and_removals() {
+    let mut first = closed(1);
+    let [mut ben] = with(&mut first, [2]);
+    with(&mut ben, [3]);
+    first.learn(ben.roster());
+    let invented = |number: usize| NodeId::from_bytes(*Hash::of(&number.to_le_bytes()).as_bytes());
+    first.say_all((2..VOLUNTEER_STATEMENTS_MAX).map(|it| (invented(it), Statement::admits(Role::Volunteer))).collect());
+    let public = invite(&mut first, Role::Volunteer, u32::MAX);
+    let mut admit = |byte| first.admit(node(byte), &shows(Shown::Code(public.secret())), NOW).err();
+    assert_eq!([admit(4), admit(5)], [None, Some(NoEntry::Full)]);
+    with(&mut first, [6]);
+    first.remove(node(3), false);
+    assert_eq!(sees(&first, [2, 3, 4, 6]), [true, false, true, true]);
+}
+
+#[test]
 fn an_inviter_cannot_end_the_protection_of_its_volunteer() {
     let mut first = closed(1);
     let code = invite(&mut first, Role::Volunteer, 1);
