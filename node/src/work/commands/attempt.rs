@@ -263,7 +263,7 @@ impl Attempt {
         bounds: &Bounds<'_>,
         use_pipes: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<Result<T, Ending>> {
-        thread::scope(|scope| {
+        let supervised = thread::scope(|scope| {
             let (running, done) = channel();
             let pipes = thread::Builder::new().name("command-pipes".into()).spawn_scoped(scope, move || {
                 let _dropped_on_return = running;
@@ -276,7 +276,9 @@ impl Attempt {
             }
             let result = pipes.join().unwrap_or_else(|panic| resume_unwind(panic));
             enforced.map_or_else(|ending| Ok(Err(ending)), |()| result.map(Ok))
-        })
+        });
+        // The caller closes the pipes after an error, and that needs their locks too.
+        supervised.or_else(|error| processes.kill().and(Err(error)))
     }
 
     /// Checks the limits until the sender of `done` is dropped. A command that is stopped or out of time first gets SIGTERM.
