@@ -599,29 +599,53 @@ async fn a_command_ends_at_its_limits() {
     assert!(matches!(&outcome.ending, Ending::OutputTooLarge(what) if what.contains("limits.outputs")), "{outcome:?}");
 }
 
-/// Holds the lock of its standard output while that has data, by a `splice` from a silent socket. It uses a descriptor of its own, so the
-/// first process of the sandbox needs the lock to close the original one. Exits after a minute.
+/// A script that holds the lock of its standard output while that has data, by a `splice` from a silent socket, and then runs this Perl
+/// code. It uses a descriptor of its own, so the first process of the sandbox needs the lock to close the original one.
 #[cfg(target_arch = "x86_64")]
-const LOCKS_STDOUT: &str = r#"
-    alarm 60; socketpair my $silent, my $peer, 1, 1, 0; open my $out, ">", "/proc/self/fd/1" or die; close STDOUT;
-    syswrite $out, "x" x 500000; syscall(275, fileno $silent, 0, fileno $out, 0, 1, 0);
-"#;
+fn locking_stdout(then: &str) -> String {
+    // The pipe is enlarged (`F_SETPIPE_SZ`), so that only `splice` sleeps. The alarm cleans up after a test that has missed its deadline.
+    let locks = r#"
+        socketpair my $silent, my $peer, 1, 1, 0; open my $out, ">", "/proc/self/fd/1" or die; close STDOUT;
+        fcntl $out, 1031, 1 << 20; $SIG{TERM} = "IGNORE";
+        my $locker = fork // die; alarm 90;
+        unless ($locker) { syswrite $out, "x" x 900000; syscall(275, fileno $silent, 0, fileno $out, 0, 1, 0); die "splice: $!" }
+        while (1) { open my $stat, "<", "/proc/$locker/stat" or die; last if <$stat> =~ /\) S / }
+    "#;
+    format!("exec perl -e '{locks}; {then}; sleep 600'")
+}
 
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
 async fn a_command_that_locks_its_output_pipe_still_ends_at_its_limits() {
     let Some(mut node) = node() else { return };
-    let script = format!("exec perl -e '$SIG{{TERM}} = q(IGNORE); {LOCKS_STDOUT}'");
-    let began = std::time::Instant::now();
-    assert_eq!(run(&mut node, StageSpec { run_ms_max: 1000, ..shell(&script) }).await.ending, Ending::TimedOut);
-    assert!(began.elapsed() < Duration::from_secs(50), "it ended by itself");
+    let endless = StageSpec { run_ms_max: 1000, ..shell(&locking_stdout("")) };
+    assert_eq!(run(&mut node, endless).await.ending, Ending::TimedOut);
+    for stays in [false, true] {
+        let mut hog = persistent(&locking_stdout("vec(my $own, 64 << 20, 8) = 1"), 32);
+        (hog.options.stays, hog.run_ms_max) = (stays, 600_000);
+        assert_eq!(run(&mut node, hog).await.ending, Ending::OutOfMemory, "stays = {stays}");
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_command_that_locks_its_output_pipe_can_be_cancelled() {
+    let Some(node) = node() else { return };
+    let mark = format!("607.{}", std::process::id());
+    let stage = StageSpec { run_ms_max: 600_000, ..shell(&locking_stdout(&format!("exec qw(sleep {mark})"))) };
+    let batch = node.batch(vec![stage]);
+    node.work.run(batch.clone());
+    node.wait_until(|_| sleepers(&mark) == 1).await;
+    node.work.stop(batch.lease, &batch.tasks.iter().map(|(range, _)| *range).collect::<Vec<_>>());
+    node.wait_until(|work| work.slots_busy() == 0).await;
+    assert_eq!(sleepers(&mark), 0);
 }
 
 #[tokio::test]
 async fn a_persistent_worker_that_fills_its_input_pipe_still_ends_at_its_limits() {
     let Some(mut node) = node() else { return };
-    let fills = r#"exec perl -MFcntl -e 'alarm 60; <STDIN>; sysopen my $in, "/proc/self/fd/0", O_WRONLY | O_NONBLOCK or die;
-        1 while syswrite $in, "x" x 4096; open my $answer, ">&=3"; syswrite $answer, "0\n"; sleep 60'"#;
+    let fills = r#"exec perl -MFcntl -e 'alarm 90; <STDIN>; sysopen my $in, "/proc/self/fd/0", O_WRONLY | O_NONBLOCK or die;
+        1 while syswrite $in, "x" x 4096; open my $answer, ">&=3"; syswrite $answer, "0\n"; sleep 600'"#;
     let stage = StageSpec { run_ms_max: 3000, ..persistent(fills, 64) };
     worker_id(&mut node, stage.clone()).await;
     assert_eq!(run(&mut node, stage).await.ending, Ending::TimedOut);
