@@ -664,6 +664,21 @@ async fn a_cancelled_command_leaves_no_process() {
     node.wait_until(|work| work.slots_busy() == 0).await;
 }
 
+#[tokio::test]
+async fn a_command_that_is_cancelled_while_its_outputs_are_stored_keeps_no_slot() {
+    let Some(node) = node() else { return };
+    // Almost a terabyte of holes. Outputs are stored in the order of their declaration.
+    let mut stage = shell("echo first > first; truncate -s 1G $(seq -f %g.sparse 999)");
+    stage.outputs = ["first", "*.sparse"].map(OutputSpec::required).into();
+    stage.limits.outputs_bytes_max = 1 << 40;
+    let batch = node.batch(vec![stage]);
+    node.work.run(batch.clone());
+    node.wait_until(|_| node.blobs.contains(Hash::of(b"first\n"))).await;
+    node.work.stop(batch.lease, &batch.tasks.iter().map(|(range, _)| *range).collect::<Vec<_>>());
+    node.wait_until(|work| work.slots_busy() == 0).await;
+    assert!(!node.blobs.has_failed());
+}
+
 /// Takes over the first process of a sandbox, so that it no longer ends with what made it.
 #[cfg(target_arch = "x86_64")]
 const TAKE_OVER: &str = r#"
