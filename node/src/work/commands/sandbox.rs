@@ -23,7 +23,7 @@ use super::processes::Sandboxed;
 use super::{AllowedFolder, INSTALLED, Offered, Program, Root, settings};
 
 /// The options of every sandbox.
-const ALONE: [&str; 21] = [
+const ALONE: [&str; 22] = [
     "--unshare-all",
     "--unshare-user",
     "--uid",
@@ -35,6 +35,8 @@ const ALONE: [&str; 21] = [
     "--cap-drop",
     "ALL",
     "--die-with-parent",
+    // A signal to the command's own process group would otherwise reach bubblewrap outside the sandbox, which the node waits for.
+    "--new-session",
     "--ro-bind",
     "/usr",
     "/usr",

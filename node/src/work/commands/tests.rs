@@ -652,6 +652,13 @@ async fn a_persistent_worker_that_fills_its_input_pipe_still_ends_at_its_limits(
 }
 
 #[tokio::test]
+async fn a_command_that_stops_its_process_group_still_ends_at_its_limits() {
+    let Some(mut node) = node() else { return };
+    let stopped = StageSpec { run_ms_max: 1000, ..shell("kill -STOP 0") };
+    assert_eq!(run(&mut node, stopped).await.ending, Ending::TimedOut);
+}
+
+#[tokio::test]
 async fn a_cancelled_command_leaves_no_process() {
     let Some(node) = node() else { return };
     // A number that no other process has among its arguments.
