@@ -26,7 +26,9 @@ const GROUPS: &str = "/sys/fs/cgroup";
 const HIERARCHIES: [&str; 3] = ["pids", "memory", "unified"];
 /// What counts as user memory in `memory.stat`, by its names in both versions. The page cache does not: the system drops it when it needs
 /// room.
-const USER_MEMORY: [&str; 4] = ["anon", "rss", "shmem", "swap"];
+const USER_MEMORY: [&str; 3] = ["anon", "rss", "shmem"];
+/// The same memory by the kernel's reclaim lists. These lack locked pages, but include unmapped ones that a pipe still refers to.
+const ANONYMOUS_LISTS: [&str; 2] = ["active_anon", "inactive_anon"];
 /// How often to try to remove a group, whose last processes may still be ending.
 const TRIES: u32 = 100;
 
@@ -142,7 +144,8 @@ impl MemoryUsage {
         let field = |name| stat.get(name).copied().unwrap_or(0);
 
         // What one version lacks counts as zero.
-        let user = USER_MEMORY.map(field).iter().sum::<u64>() + number("memory.swap.current");
+        let resident = USER_MEMORY.map(field).iter().sum::<u64>().max(ANONYMOUS_LISTS.map(field).iter().sum());
+        let user = resident + field("swap") + number("memory.swap.current");
         let sockets = field("sock") + number("memory.kmem.tcp.usage_in_bytes");
         let kernel = stat.get("kernel").copied().unwrap_or_else(|| {
             // Before Linux 5.18 it is what remains. The page cache may change between the reads, so take the smaller total.

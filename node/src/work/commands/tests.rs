@@ -539,6 +539,22 @@ async fn memory_in_buffers_of_the_kernel_counts() {
     assert_eq!(endings, [Ending::OutOfMemory, Ending::OutOfMemory, Ending::OutOfMemory]);
 }
 
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn unmapped_memory_that_a_pipe_refers_to_counts() {
+    let Some(mut node) = node_with_cgroups() else { return };
+    // For each MiB: `F_SETPIPE_SZ`, which fails while other tests use up the user's quota, a populated `mmap`, `vmsplice` and `munmap`.
+    let pins = r#"my @kept; for (1..24) {
+        pipe my $reader, my $writer; push @kept, $reader, $writer;
+        select undef, undef, undef, 0.1 until fcntl $writer, 1031, 1 << 20;
+        my $address = syscall(9, 0, 1 << 20, 3, 0x8022, -1, 0); my $range = pack "QQ", $address, 1 << 20;
+        syscall(278, fileno $writer, $range, 1, 0) == 1 << 20 or die; syscall(11, $address, 1 << 20);
+    } sleep 600"#;
+    let mut stage = shell(&format!("exec perl -e '{pins}'"));
+    (stage.limits.memory_bytes_max, stage.run_ms_max) = (16 << 20, 30_000);
+    assert_eq!(run(&mut node, stage).await.ending, Ending::OutOfMemory);
+}
+
 #[tokio::test]
 async fn caches_of_the_kernel_do_not_count_as_memory() {
     let Some(mut node) = node_with_cgroups() else { return };
