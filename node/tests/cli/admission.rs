@@ -318,8 +318,11 @@ fn a_removed_machine_does_not_return_by_an_invitation_whose_inviter_was_offline(
     let first_node = start(&first, &["--bootstrap", &inviter_node.listen[0]]);
     eventually("the new key is out everywhere", || {
         [&first, &inviter].iter().all(|dir| {
-            let nodes = dir.swarm(&["nodes", "-o", "json"]).finish().stdout;
-            alive(dir) == 2 && nodes.contains(&first_node.id) && !nodes.contains(&thief_node.id)
+            let nodes = dir.swarm(&["nodes", "-o", "json"]).finish().json();
+            let is_trusted = |id: &str| {
+                nodes["items"].as_array().unwrap().iter().any(|it| it["id"] == id && it["role"] == "trusted")
+            };
+            alive(dir) == 2 && is_trusted(&first_node.id) && !is_trusted(&thief_node.id)
         })
     });
 }

@@ -170,7 +170,7 @@ fn every_document_is_of_the_schema_that_it_names() {
         }
         seen.insert(name);
     }
-    for line in [&["close"][..], &["invite", "--uses", "3"], &["remove", "ben"]] {
+    for line in [&["close"][..], &["invite", "--uses", "3"], &["invite", "--revoke"], &["remove", "ben"]] {
         let said = here.swarm(&[line, &["-o", "json"]].concat()).finish();
         assert_eq!(said.code, 0, "{line:?}: {said:?}");
         seen.insert(schemas.check(line, &said.json()));

@@ -58,9 +58,13 @@ fn nonsense_on_the_command_line_is_usage() {
     let refused = dir.swarm(&["start", "--bootstrap", "nonsense"]).finish();
     assert_eq!(refused.code, 2, "{refused:?}");
     assert!(refused.stderr.contains("nonsense") && refused.stderr.contains("swarm invite"), "{}", refused.stderr);
-    for line in
-        [&["submit"][..], &["fly"], &["wait", "x", "--timeout", "soon"], &["start", "--slots", "0"], &["ls", "-o", "x"]]
-    {
+    for line in [
+        &["submit"][..],
+        &["fly"],
+        &["wait", "x", "--timeout", "soon"],
+        &["start", "--slots", "many"],
+        &["ls", "-o", "x"],
+    ] {
         assert_eq!(dir.swarm(line).finish().code, 2, "{line:?}");
     }
 }
