@@ -412,9 +412,13 @@ async fn open(
 
 impl FetchContext {
     /// Nodes that may have a blob: Kademlia's providers, then linked members.
-    async fn nodes(&self, hash: Hash) -> Vec<NodeId> {
+    ///
+    /// Only trusted ones: a request reveals the hash, which is enough to fetch the blob. A volunteer is asked only if the caller or a
+    /// source names it, and then it knows the hash already.
+    pub(super) async fn nodes(&self, hash: Hash) -> Vec<NodeId> {
         let mut nodes = self.network.providers(hash).await;
         let mut linked = self.linked.borrow().clone();
+        linked.retain(|node| self.network.is_trusted(*node));
         fastrand::shuffle(&mut linked);
         linked.truncate(LINKED_TRIED_MAX);
         nodes.extend(linked);

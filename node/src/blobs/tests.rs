@@ -5,9 +5,9 @@ use std::num::NonZeroU64;
 use swarm_store::GROUP_BYTES;
 
 use super::*;
-use crate::network::Rates;
 use crate::network::tests::faulty::{Fault, Faulty};
 use crate::network::tests::{DEADLINE, Node, Started, TCP, scratch, until};
+use crate::network::{Identity, Rates};
 
 /// What one node may have on its way, unchecked, when it dies.
 const LOST_BYTES_MAX: u64 = 1 << 20;
@@ -234,6 +234,14 @@ async fn what_nobody_has_is_not_fetched() {
     let fetch = taker.fetcher.ensure(vec![hash], &nobody);
     let late = tokio::time::timeout(FETCH_DEADLINE * 2, fetch).await.unwrap();
     assert_eq!(late, Err(Unfetched::Nowhere { hash }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_search_for_a_blob_reveals_its_hash_to_no_volunteer() {
+    let [trusted, volunteer] = [2, 3].map(|seed| Identity::from_secret([seed; 32]).node());
+    let taker = Taker::new(Node::on(TCP).with_volunteers(vec![volunteer]), 1).await;
+    taker.linked.send_replace(vec![trusted, volunteer]);
+    assert_eq!(taker.fetcher.context.nodes(Hash::of(b"a private input")).await, [trusted]);
 }
 
 // ---- helpers

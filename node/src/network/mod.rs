@@ -203,6 +203,7 @@ struct Counters {
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     me: NodeId,
+    door: Door,
     commands: mpsc::Sender<Command>,
     outboxes: Outboxes,
     downloads: Arc<Limits>,
@@ -253,6 +254,7 @@ impl Network {
             commands,
             outboxes,
             downloads,
+            door: door.clone(),
             counters: counters.clone(),
             life: door.life().clone(),
             turned_away,
@@ -301,6 +303,11 @@ impl Network {
     /// This node.
     pub(crate) fn node(&self) -> NodeId {
         self.me
+    }
+
+    /// Whether the signed roster lists a node as trusted. In an open swarm every node is.
+    pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
+        self.door.is_trusted(&addresses::peer_of(node))
     }
 
     /// The port that it chose, when it has no configured address.

@@ -610,6 +610,10 @@ impl Node {
         Self { bootstrap, ..self }
     }
 
+    pub(crate) fn with_volunteers(self, volunteers: Vec<NodeId>) -> Self {
+        Self { volunteers, ..self }
+    }
+
     pub(crate) fn with_upload_rates(self, upload_rates: Rates) -> Self {
         Self { upload_rates, ..self }
     }
