@@ -18,7 +18,7 @@ use libp2p::{Multiaddr, PeerId, Stream, Swarm, TransportError, identify, mdns, p
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::message::GOSSIP_BYTES_MAX;
 use swarm_protocol::{Gossip, Hash, NodeId, Table, Write, codec};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -98,7 +98,6 @@ pub(super) struct Driver {
     pub(super) lan: bool,
     /// Records that help the next start.
     pub(super) hints: mpsc::Sender<Write>,
-    pub(super) questions: Arc<Semaphore>,
     /// Meetings of twins: their key, the connection that may be dead, and whether both answered.
     pub(super) meetings: JoinSet<(PeerId, ConnectionId, bool)>,
     /// Streams that wait for a connection to the peer.
@@ -513,7 +512,7 @@ impl Driver {
     fn serve(&mut self, peer: PeerId, stream: Stream) {
         let Some(node) = node_of(&peer) else { return };
         // Beyond the limit, the stream is dropped, and the peer sees it break.
-        if let Ok(permit) = self.questions.clone().try_acquire_owned() {
+        if let Some(permit) = self.answers.permit(node) {
             let (answers, transfer) = (self.answers.clone(), self.links.transfer(peer));
             tokio::spawn(async move {
                 answers.serve(stream, node).await;

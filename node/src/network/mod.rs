@@ -63,7 +63,7 @@ use swarm_protocol::admission::Invitation;
 use swarm_protocol::message::FRAME_BYTES_MAX;
 use swarm_protocol::{Gossip, Hash, Message, NodeId, Write, codec};
 use swarm_store::Blobs;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -93,7 +93,7 @@ use fate::Fate;
 use links::{Links, Outboxes};
 use metrics::Libp2pMetrics;
 use queries::Queries;
-use questions::{Answers, QUESTIONS_MAX, Question, Reply};
+use questions::{Answers, Question, Reply};
 use records::Records;
 use relays::Places;
 use twins::{Life, Processes};
@@ -260,8 +260,8 @@ impl Network {
             turned_away,
             port,
         };
-        let uploads = Arc::new(Uploads::new(config.blobs, config.upload_rates, counters.clone()));
-        let answers = Answers { door: door.clone(), uploads, board: config.board, pins: config.pins };
+        let uploads = Uploads::new(config.blobs, config.upload_rates, counters.clone());
+        let answers = Answers::new(door.clone(), uploads, config.board, config.pins);
         let driver = Driver {
             swarm,
             names,
@@ -277,7 +277,6 @@ impl Network {
             counters,
             lan: config.lan,
             hints,
-            questions: Arc::new(Semaphore::new(QUESTIONS_MAX)),
             meetings: JoinSet::new(),
             waiting: HashMap::new(),
             dialled: HashMap::new(),

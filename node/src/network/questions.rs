@@ -5,7 +5,8 @@
 //! Always true:
 //! - a node that does not know a question says so, and the asking node continues without an answer;
 //! - the asking node receives something every few seconds, or closes the stream;
-//! - a node answers only what the asking node's role allows.
+//! - a node answers only what the asking node's role allows;
+//! - volunteers have a pool of their own, so they cannot crowd out trusted nodes.
 //!
 //! Elsewhere: `blobs` continues the conversation about a blob; the `board` has the output of tasks; the `collector` knows the pins.
 
@@ -20,7 +21,7 @@ use serde_bytes::ByteBuf;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::codec::{self, DecodeError};
 use swarm_protocol::{Hash, NodeId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::addresses::peer_of;
@@ -32,8 +33,10 @@ use crate::common::runs::{RunItem, RunsQuestion};
 
 /// Blobs of one question about pins.
 pub(crate) const PINS_ASKED_MAX: usize = 256;
-/// Questions that are answered at once, blobs included; some wait half a second for news.
-pub(super) const QUESTIONS_MAX: usize = 384;
+/// Questions of trusted nodes that are answered at once, blobs included; some wait half a second for news.
+const QUESTIONS_MAX: usize = 384;
+/// The same for all volunteers together.
+pub(super) const VOLUNTEER_QUESTIONS_MAX: usize = 128;
 /// The longest question or part of an answer: a list of runs, with some 160 bytes each.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 const WAIT_EVERY: Duration = Duration::from_secs(1);
@@ -137,14 +140,36 @@ pub(super) async fn ask(mut stream: Stream, question: &Question) -> Result<Reply
 /// The state that answers need.
 #[derive(Clone)]
 pub(super) struct Answers {
-    pub(super) door: Door,
-    pub(super) uploads: Arc<Uploads>,
-    pub(super) board: Board,
+    door: Door,
+    for_trusted: Arc<AnswerPool>,
+    for_volunteers: Arc<AnswerPool>,
+    board: Board,
     /// Receives requests of leaving peers to take over their pins.
-    pub(super) pins: mpsc::Sender<PinsAsked>,
+    pins: mpsc::Sender<PinsAsked>,
+}
+
+/// The capacity for answering the peers of one role.
+struct AnswerPool {
+    permits: Arc<Semaphore>,
+    uploads: Uploads,
 }
 
 impl Answers {
+    pub(super) fn new(door: Door, uploads: Uploads, board: Board, pins: mpsc::Sender<PinsAsked>) -> Self {
+        let pool = |permits, uploads| Arc::new(AnswerPool { permits: Arc::new(Semaphore::new(permits)), uploads });
+        let for_volunteers = pool(VOLUNTEER_QUESTIONS_MAX, uploads.with_own_places());
+        Self { door, for_trusted: pool(QUESTIONS_MAX, uploads), for_volunteers, board, pins }
+    }
+
+    /// A permit to answer one question of this peer; `None` if the pool of its role is exhausted.
+    pub(super) fn permit(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.pool(peer).permits).try_acquire_owned().ok()
+    }
+
+    fn pool(&self, peer: NodeId) -> &AnswerPool {
+        if self.door.is_trusted(&peer_of(peer)) { &self.for_trusted } else { &self.for_volunteers }
+    }
+
     /// Answers a peer.
     pub(super) async fn serve(self, stream: Stream, peer: NodeId) {
         if let Err(error) = self.answer(stream, peer).await {
@@ -155,6 +180,7 @@ impl Answers {
 
     async fn answer(&self, mut stream: Stream, peer: NodeId) -> Result<(), FetchError> {
         let is_trusted = self.door.is_trusted(&peer_of(peer));
+        let uploads = &self.pool(peer).uploads;
         let reply = match hear(&mut stream).await? {
             Some(Ok(Question::News(question))) if is_trusted => {
                 Reply::News(self.board.news(&question).await.map(|news| news.map(ByteBuf::from)))
@@ -170,8 +196,8 @@ impl Answers {
             Some(Ok(Question::RevokeInvitations)) if is_trusted => {
                 self.door.revoke_invitations().await.map_or(Reply::Unknown, |()| Reply::Revoked)
             }
-            Some(Ok(Question::Blob(hash))) => return serve(&mut stream, peer, hash, &self.uploads).await,
-            Some(Ok(Question::Blobs(hashes))) => return serve_several(&mut stream, peer, hashes, &self.uploads).await,
+            Some(Ok(Question::Blob(hash))) => return serve(&mut stream, peer, hash, uploads).await,
+            Some(Ok(Question::Blobs(hashes))) => return serve_several(&mut stream, peer, hashes, uploads).await,
             Some(Ok(Question::Twin { begins })) => {
                 let meeting = transport::meet_twin(stream, begins, &self.door);
                 return timeout(twins::MEETING_MAX, meeting)

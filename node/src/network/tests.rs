@@ -524,6 +524,28 @@ async fn a_volunteer_has_no_part_in_the_map() {
 }
 
 #[tokio::test]
+async fn a_volunteer_that_never_finishes_its_questions_blocks_no_trusted_node() {
+    let volunteer = Identity::from_secret([3; 32]).node();
+    let mut hub = Node::on(TCP).with_volunteers(vec![volunteer]).start(1).await;
+    let anna = Node::on(TCP).knowing(&hub).start(2).await;
+    let bert = Node::on(TCP).knowing(&hub).start(3).await;
+    hub.links_to(&anna).await;
+    hub.links_to(&bert).await;
+    let hash = hub.blobs.put(b"an input").unwrap();
+
+    let mut unfinished = Vec::new();
+    while bert.network.find_blob(hub.id(), hash, false).await.is_ok() {
+        for _ in 0..questions::VOLUNTEER_QUESTIONS_MAX / 4 {
+            let Ok((mut stream, in_use)) = bert.network.open(hub.id()).await else { continue };
+            // The node drops the stream once the pool is exhausted.
+            let _dropped = futures::AsyncWriteExt::write_all(&mut stream, &100_u32.to_be_bytes()).await;
+            unfinished.push((stream, in_use));
+        }
+    }
+    assert!(anna.network.find_blob(hub.id(), hash, false).await.is_ok());
+}
+
+#[tokio::test]
 async fn what_a_user_mistyped_is_named_in_one_sentence() {
     let start = async |node: Node| node.try_start(1).await.map(|_| ()).unwrap_err().to_string();
     assert!(start(Node::on("127.0.0.1:4001")).await.starts_with("`127.0.0.1:4001` is not an address like"));

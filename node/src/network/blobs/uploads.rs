@@ -41,7 +41,7 @@ const UPLOADS_PER_BLOB_MAX: usize = SOURCES_MAX;
 /// Everything that uploads share.
 pub(in crate::network) struct Uploads {
     pub(super) blobs: Blobs,
-    pub(super) limits: Limits,
+    pub(super) limits: Arc<Limits>,
     /// The places of each [`Kind`].
     places: [Mutex<Shares<NodeId>>; 3],
     crowds: Mutex<Crowds>,
@@ -91,9 +91,17 @@ enum Request {
 
 impl Uploads {
     pub(in crate::network) fn new(blobs: Blobs, rates: Rates, counters: Arc<Counters>) -> Self {
+        Self::with_limits(blobs, Arc::new(Limits::new(rates)), counters)
+    }
+
+    /// Uploads of the same blobs within the same rate limits, which compete for none of these places.
+    pub(in crate::network) fn with_own_places(&self) -> Self {
+        Self::with_limits(self.blobs.clone(), Arc::clone(&self.limits), Arc::clone(&self.counters))
+    }
+
+    fn with_limits(blobs: Blobs, limits: Arc<Limits>, counters: Arc<Counters>) -> Self {
         let places = [UPLOADS_MAX, UPLOADS_MAX, UPLOADS_OF_SEVERAL_MAX].map(|places| Mutex::new(Shares::new(places)));
-        let (limits, crowds, giving) = (Limits::new(rates), Mutex::default(), Mutex::default());
-        Self { blobs, limits, places, crowds, giving, counters }
+        Self { blobs, limits, places, crowds: Mutex::default(), giving: Mutex::default(), counters }
     }
 
     /// A place for a conversation with this peer, unless the peer has its share already.
