@@ -1,6 +1,7 @@
 //! Whether most other nodes may go on without this one.
 //!
 //! Always true: a node that is cut off knows it before the others replace it, and until it has compared its data with theirs.
+//! Volunteers do not count: they cannot replace it.
 //!
 //! Elsewhere: what such a node leaves undone is `shards::arbiter::gathering` (decision 0080).
 
@@ -61,14 +62,17 @@ impl Context {
     }
 
     fn misses_most(&self) -> bool {
-        let Membership { members, links, away, sparse, .. } = &self.membership;
+        let Membership { members, links, away, sparse, keep_nothing, .. } = &self.membership;
         let others = self.count_others();
-        let hears_most = |missed: usize| others <= 2 * members.len().saturating_sub(missed) + 1;
+        let trusted = members.len() - keep_nothing.iter().filter(|node| members.contains_key(node)).count();
+        let hears_most = |missed: usize| others <= 2 * trusted.saturating_sub(missed) + 1;
         // Usually there are too few in doubt to look at them.
         if *sparse && hears_most(away.len() + links.len() + links.dials.len()) {
             return false;
         }
-        !hears_most(self.in_doubt().iter().filter(|node| !self.is_punctual(**node)).count())
+        !hears_most(
+            self.in_doubt().iter().filter(|node| !keep_nothing.contains(node) && !self.is_punctual(**node)).count(),
+        )
     }
 
     /// Members that this node may not hear. In a sparse swarm that is expected only of those against which something is known.
@@ -81,11 +85,13 @@ impl Context {
         known.filter(|node| members.contains_key(node)).collect()
     }
 
-    /// How many other nodes may live.
+    /// How many other trusted nodes may live.
     fn count_others(&self) -> usize {
-        let Membership { members, living, away, .. } = &self.membership;
+        let Membership { members, living, away, keep_nothing, .. } = &self.membership;
         let is_lost = |member: &&Member| member.state == MemberState::Down && self.now.since(member.since) < LOST_MAX;
-        let known = living.len() - 1 + away.iter().filter_map(|node| members.get(node)).filter(is_lost).count();
+        let living_volunteers = keep_nothing.iter().filter(|node| self.membership.lives(**node)).count();
+        let lost = away.difference(keep_nothing).filter_map(|node| members.get(node)).filter(is_lost).count();
+        let known = (living.len() - 1).saturating_sub(living_volunteers) + lost;
         let was_restarted = self.now.since(self.started) < LOST_MAX;
         if was_restarted { known.max(self.membership.others.before) } else { known }
     }

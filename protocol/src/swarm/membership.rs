@@ -150,7 +150,7 @@ pub(crate) struct Membership {
     /// Whether this node has left the swarm, with all its data handed over.
     pub(crate) has_left: bool,
     /// Volunteers, which keep nothing.
-    keep_nothing: BTreeSet<NodeId>,
+    pub(super) keep_nothing: BTreeSet<NodeId>,
     /// Last views of members that lost their place in the swarm.
     expelled: Vec<MemberView>,
 }

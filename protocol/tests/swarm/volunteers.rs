@@ -263,3 +263,15 @@ fn a_volunteer_starts_no_native_command_unless_its_owner_allows_it() {
     assert!(take_batches(&mut few, 3).is_empty());
     finish(&mut few, 0, job);
 }
+
+#[test]
+fn silent_volunteers_do_not_hold_back_the_results_of_commands() {
+    let mut few = with_volunteer(1);
+    invite(&mut few, 4, Role::Volunteer);
+    few.cut(3);
+    few.cut(4);
+    few.pass(3 * SECOND);
+    let job = submit_as(&mut few, 0, |spec| spec.stages[0].options.command = Some("hostname".into()));
+    end_all(&mut few, |_| printing("anna"));
+    assert_eq!(status(&mut few, 0, job).unwrap().state(), JobState::Succeeded);
+}
