@@ -342,7 +342,8 @@ impl Span {
     pub fn weight(&self) -> usize {
         let outcomes = self.state.results().into_iter().flat_map(|results| &results.0);
         let outcomes: usize = outcomes.map(|(outcome, holders)| outcome.weight() + holders.len() * 34).sum();
-        64 + self.state.failures.len() * 160 + outcomes
+        let failures: usize = self.state.failures.values().map(|failure| 160 + failure.ending.reason_len()).sum();
+        64 + failures + outcomes
     }
 }
 

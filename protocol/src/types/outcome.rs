@@ -63,8 +63,21 @@ impl Ending {
 
     /// Shortens a reason that is too long for a record.
     pub(crate) fn shorten(&mut self) {
+        self.shorten_to(REASON_BYTES_MAX);
+    }
+
+    /// Shortens its reason, if it has one, to at most this many bytes.
+    pub(crate) fn shorten_to(&mut self, bytes_max: usize) {
         if let Self::Trapped(text) | Self::OutputTooLarge(text) | Self::Rejected(text) = self {
-            text.truncate(text.floor_char_boundary(REASON_BYTES_MAX));
+            text.truncate(text.floor_char_boundary(bytes_max));
+        }
+    }
+
+    /// The length of its reason in bytes; 0 if it has none.
+    pub(crate) fn reason_len(&self) -> usize {
+        match self {
+            Self::Trapped(text) | Self::OutputTooLarge(text) | Self::Rejected(text) => text.len(),
+            _ => 0,
         }
     }
 
@@ -221,10 +234,7 @@ impl Outcome {
             Content::Inline(bytes) => bytes.len() + 16,
             Content::Blob { .. } => 64,
         };
-        let reason = match &self.ending {
-            Ending::Trapped(text) | Ending::OutputTooLarge(text) | Ending::Rejected(text) => text.len(),
-            _ => 0,
-        };
+        let reason = self.ending.reason_len();
         let outputs: usize = self.outputs.iter().map(|file| file.path.len() + 80).sum();
         let took = if self.took.is_some() { 64 } else { 0 };
         let producer = if self.producer.is_some() { 64 } else { 0 };

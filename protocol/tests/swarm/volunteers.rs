@@ -7,9 +7,11 @@ use crate::admission::{answer, closed, invite};
 use crate::few::{Few, end_all, finish, id, key, results, spec, status, stored, submit, submit_as};
 use swarm_protocol::admission::Role;
 use swarm_protocol::lattice::{Counts, End};
+use swarm_protocol::message::FRAME_BYTES_MAX;
 use swarm_protocol::{
-    Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, JobId, JobSpec, JobState, LeaseId,
-    Message, NodeId, Notice, Outcome, PROTOCOL, Producer, Query, Range, ShardId, SignedJob, Table, Test,
+    Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, Hash, JobId, JobSpec, JobState,
+    LeaseId, Message, NodeId, Notice, Outcome, OutputFile, OutputSpec, PROTOCOL, Producer, Query, Range, ShardId,
+    SignedJob, Table, Test,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -274,4 +276,60 @@ fn silent_volunteers_do_not_hold_back_the_results_of_commands() {
     let job = submit_as(&mut few, 0, |spec| spec.stages[0].options.command = Some("hostname".into()));
     end_all(&mut few, |_| printing("anna"));
     assert_eq!(status(&mut few, 0, job).unwrap().state(), JobState::Succeeded);
+}
+
+/// A job that only the volunteer runs, with outputs of any name and no retries.
+fn submit_to_volunteer(few: &mut Few) -> JobId {
+    let job = submit_as(few, 0, |spec| {
+        opt_in(spec);
+        let stage = &mut spec.stages[0];
+        stage.outputs = vec![OutputSpec::required("**")];
+        stage.retry.max = 0;
+        stage.options.place.require =
+            vec![Condition { attribute: Attribute::Node, test: Test::In(vec![id(3).to_hex()]) }];
+    });
+    few.pass(SECOND);
+    job
+}
+
+/// The volunteer reports one outcome for all its tasks, bypassing the checks of its own core.
+fn report_all(few: &mut Few, outcome: &Outcome) {
+    for (lease, tasks) in few.cores[&id(3)].granted.clone().into_values() {
+        let outcomes = tasks.into_iter().map(|range| (range, outcome.clone())).collect();
+        few.tell(id(0), Event::Received { from: id(3), message: Message::Report { lease, outcomes } });
+    }
+}
+
+fn with_outputs(ending: Ending, files: usize) -> Outcome {
+    let file = |number: usize| {
+        let path = format!("{}/{number:0>200}", "x".repeat(250)).parse().unwrap();
+        OutputFile { path, hash: Hash::of(b"x"), len: 1, is_executable: false }
+    };
+    Outcome { outputs: (0..files).map(file).collect(), ..Outcome::bare(ending) }
+}
+
+#[test]
+fn no_report_of_a_volunteer_makes_a_record_too_large_to_send_or_restore() {
+    let mut few = with_volunteer(1);
+    let job = submit_to_volunteer(&mut few);
+    claim_to_run(&mut few, job, 0);
+    report_all(&mut few, &with_outputs(Ending::Exited(1), 1000));
+    let segments = few.cores[&id(0)].disk.iter().filter(|((table, _), _)| *table == Table::Segments);
+    let sizes: Vec<usize> = segments.map(|(_, value)| value.len()).collect();
+    assert!(sizes.len() > 1 && sizes.iter().all(|size| *size <= FRAME_BYTES_MAX), "{sizes:?}");
+    assert!(sizes.iter().sum::<usize>() <= 8 << 20, "{sizes:?}");
+}
+
+#[test]
+fn outputs_that_a_task_cannot_have_are_not_recorded() {
+    let mut too_long = with_outputs(Ending::Exited(0), 1);
+    too_long.outputs[0].len = u64::MAX;
+    for impossible in [with_outputs(Ending::Exited(0), 1001), too_long] {
+        let mut few = with_volunteer(1);
+        let job = submit_to_volunteer(&mut few);
+        report_all(&mut few, &impossible);
+        few.pass(SECOND);
+        let counts = status(&mut few, 0, job).unwrap().counts();
+        assert!(counts.done == 0 && counts.failed > 0, "{counts:?}");
+    }
 }

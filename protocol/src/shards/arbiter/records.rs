@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Arbiter, REPEAT, record_receivers};
 use crate::jobs::Jobs;
-use crate::lattice::{Counts, Segment};
+use crate::lattice::{Counts, Segment, Span};
+use crate::message::in_chunks;
 use crate::planted::PlantedBug;
 use crate::shards::Shards;
 use crate::swarm::Context;
@@ -51,7 +52,18 @@ impl Arbiter {
 
 impl Shards {
     /// Persists facts and sends them to the other custodians; acknowledges them when enough nodes have synced them.
-    pub(super) fn record(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId, segment: Segment, acks: Acks) {
+    pub(super) fn record(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId, segment: Segment, mut acks: Acks) {
+        let mut chunks = in_chunks(segment, Span::weight);
+        let last = chunks.pop().unwrap_or_default();
+        for chunk in chunks {
+            let chunk_acks = take_acks_for(&chunk, &mut acks);
+            self.record_chunk(cx, jobs, id, chunk, chunk_acks);
+        }
+        self.record_chunk(cx, jobs, id, last, acks);
+    }
+
+    /// The same for facts that fit one message.
+    fn record_chunk(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId, segment: Segment, acks: Acks) {
         let Some(shard) = self.shard(id) else { return };
         let before = shard.counts();
         if shard.arbiter.as_deref().is_some_and(Arbiter::has_two_runs) {
@@ -127,4 +139,18 @@ impl Shards {
             }
         }
     }
+}
+
+/// Removes the acknowledgements of the tasks in a segment from `acks`, and returns them.
+fn take_acks_for(segment: &[Span], acks: &mut Acks) -> Acks {
+    let ranges: Vec<Range> = segment.iter().map(|span| span.range).collect();
+    let mut taken = Acks::new();
+    for (lease, tasks) in acks.iter_mut() {
+        let mut remaining: TaskSet = tasks.iter().copied().collect();
+        taken.insert(*lease, remaining.take(&ranges).ranges().collect());
+        *tasks = remaining.ranges().collect();
+    }
+    taken.retain(|_, tasks| !tasks.is_empty());
+    acks.retain(|_, tasks| !tasks.is_empty());
+    taken
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use super::gathering::LeaseOutcomes;
 use super::records::Acks;
+use super::volunteers::bound_volunteer_outcome;
 use crate::jobs::Jobs;
 use crate::lattice::{AttemptId, Budget, End, Failure, Results, Segment, ShardState, Span, TaskState};
 use crate::planted::PlantedBug;
@@ -25,12 +26,19 @@ const AVOID_NODE: Duration = Duration::from_secs(2);
 const AVOID_REJECTING: Duration = Duration::from_secs(60);
 /// Tasks of a shard whose last standard error is kept: as many as people read, 32 KiB at most.
 const LAST_STDERR_MAX: usize = 32;
+/// Estimated bytes of facts that one report may create. An outcome for a range of tasks can be copied for each of them, so a short message
+/// could take gigabytes. Further tasks stay in the lease until the worker repeats its report.
+const REPORT_FACTS_BYTES_MAX: usize = 8 << 20;
 
 impl Shards {
     pub(crate) fn on_report(&mut self, cx: &mut Context, jobs: &Jobs, mut report: LeaseOutcomes) {
         let (now, from, id) = (cx.now, report.from, report.lease);
         if cx.has_bug(PlantedBug::TakesFencedReports) && self.arbiter(id.shard).is_some() {
             return self.record_reports(cx, jobs, id.shard, vec![report]);
+        }
+        let volunteer_stage = self.stage_of(id.shard).filter(|_| !cx.is_trusted(from));
+        if let Some(stage) = volunteer_stage {
+            report.outcomes.iter_mut().for_each(|(_, outcome)| bound_volunteer_outcome(stage, outcome));
         }
         let runs_command = self.stage_of(id.shard).is_some_and(StageSpec::runs_command);
         let records_producer = self.shard(id.shard).is_some_and(|shard| shard.spec.options.volunteers);
@@ -50,6 +58,7 @@ impl Shards {
             }
             return;
         };
+        let mut room = REPORT_FACTS_BYTES_MAX;
         for (range, mut outcome) in core::mem::take(&mut report.outcomes) {
             if matches!(outcome.ending, Ending::Lost | Ending::Unreached) {
                 outcome.ending = lease.ending_when_lost(now);
@@ -57,7 +66,9 @@ impl Shards {
             outcome.took =
                 outcome.took.filter(|_| runs_command).map(|took| Box::new(Took { node: Some(from), ..*took }));
             outcome.producer.clone_from(&producer);
-            let accepted = lease.tasks.take(&[range]);
+            let tasks_max = u32::try_from(room / outcome.weight()).unwrap_or(u32::MAX);
+            let accepted = lease.tasks.take(&[Range { count: range.count.min(tasks_max), ..range }]);
+            room -= accepted.count() as usize * outcome.weight();
             report.outcomes.extend(accepted.ranges().map(|range| (range, outcome.clone())));
         }
         arbiter.pace.note(now.since(core::mem::replace(&mut lease.since, now)));

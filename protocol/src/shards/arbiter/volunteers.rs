@@ -3,7 +3,8 @@
 //! Always true:
 //! - a volunteer resumes only tasks that it could also have been granted;
 //! - its run never displaces that of a trusted node;
-//! - it keeps no task for ever.
+//! - it keeps no task for ever;
+//! - its outcomes are no larger than those of an honest run.
 //!
 //! Elsewhere: every lease is created, and checked against the job's opt-in, in `grants`.
 
@@ -15,7 +16,7 @@ use crate::jobs::Jobs;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::TaskSet;
-use crate::{LeaseId, Message, NodeId, Range, ShardId, StageSpec};
+use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, StageSpec, check_outputs};
 
 /// How long a volunteer may keep a lease, as a multiple of `timeout.run`: enough to fetch its files, and to finish its first tasks. Then
 /// others get the rest.
@@ -24,10 +25,24 @@ const VOLUNTEER_RUNS: u32 = 3;
 const VOLUNTEER_RUN_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long a volunteer that kept tasks for longer gets no others, as a multiple of that time, so that it delays little.
 const VOLUNTEER_REST: u32 = 10;
+/// Bytes of a volunteer's reason for a failure. A task keeps the reasons of all its attempts, and they must fit one message.
+const VOLUNTEER_REASON_BYTES_MAX: usize = 1024;
 
 /// How long a volunteer may keep a lease on tasks of this stage.
 pub(super) fn time_at_volunteers(stage: &StageSpec) -> Duration {
     Duration::from_millis(stage.run_ms_max).min(VOLUNTEER_RUN_MAX) * VOLUNTEER_RUNS
+}
+
+/// Shortens the reason of a volunteer's outcome, and replaces the outcome by a rejection if no task of the stage can have its outputs.
+pub(super) fn bound_volunteer_outcome(stage: &StageSpec, outcome: &mut Outcome) {
+    outcome.ending.shorten_to(VOLUNTEER_REASON_BYTES_MAX);
+    let bytes = outcome.outputs.iter().fold(0_u64, |sum, file| sum.saturating_add(file.len));
+    let is_possible = (outcome.outputs.is_empty() || !stage.outputs.is_empty())
+        && bytes <= stage.limits.outputs_bytes_max
+        && check_outputs(outcome.outputs.iter().map(|file| &*file.path)).is_ok();
+    if !is_possible {
+        *outcome = Outcome::bare(Ending::Rejected("a volunteer reported outputs that the task cannot have".into()));
+    }
 }
 
 impl Shards {

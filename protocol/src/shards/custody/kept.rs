@@ -9,15 +9,11 @@ use super::shelved::Facts;
 use crate::codec::{self, DecodeError};
 use crate::jobs::Jobs;
 use crate::lattice::{End, Results, Segment, ShardState, TaskState, weight_of};
-use crate::message::FRAME_BYTES_MAX;
 use crate::planted::PlantedBug;
 use crate::shards::{Shard, Shards, all_of};
 use crate::swarm::Context;
 use crate::types::NodeSet;
 use crate::{Ending, JobId, Outcome, Range, ShardId, StageSpec, Table, Time, Write};
-
-/// Size limit of a stored segment, with room to spare: reports are cut at a quarter of a frame.
-const SEGMENT_BYTES_MAX: usize = FRAME_BYTES_MAX * 4;
 
 impl Shards {
     /// Adds the shards of a job that this node keeps as a custodian.
@@ -123,7 +119,8 @@ impl Shards {
         value: &[u8],
     ) -> Result<(), DecodeError> {
         let id = shard_of_key(key)?;
-        let segment: Segment = codec::decode(value, SEGMENT_BYTES_MAX)?;
+        // No size limit: this node wrote it, and refusing it would keep the node from starting.
+        let segment: Segment = codec::decode(value, value.len())?;
         let number = key.last_chunk::<8>().map_or(0, |tail| u64::from_be_bytes(*tail));
         let next = u64::from(!cx.has_bug(PlantedBug::OverwritesSegments));
         let Some(shard) = self.ensure_shard(cx, jobs, id) else { return Ok(()) };
@@ -147,7 +144,7 @@ pub(super) fn skipped(stage: &StageSpec, range: Range) -> ShardState {
 
 /// The facts about a shard's tasks in a record of the store; `None` for other records. For tests that audit a disk.
 pub fn recorded_in(table: Table, key: &[u8], value: &[u8]) -> Option<(ShardId, Segment)> {
-    let facts = || Some((shard_of_key(key).ok()?, codec::decode(value, SEGMENT_BYTES_MAX).ok()?));
+    let facts = || Some((shard_of_key(key).ok()?, codec::decode(value, value.len()).ok()?));
     (table == Table::Segments).then(facts)?
 }
 
