@@ -440,6 +440,7 @@ async fn fetch_blobs(fetcher: Fetcher, fetch: Fetch) -> Result<Event, ReadError>
     let Fetch { number, wanted, from } = fetch;
     let complete = match wanted {
         WantedBlobs::Blobs(hashes) => fetcher.ensure(hashes, &from).await.map_err(JobBlobsError::from),
+        WantedBlobs::WithLengths(stated) => fetcher.ensure_lengths(stated, &from).await,
         WantedBlobs::JobBlobs(list) => fetcher.ensure_job(list, &from).await,
     };
     if let Err(error) = &complete {

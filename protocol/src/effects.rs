@@ -266,6 +266,8 @@ pub enum WantedBlobs {
     JobBlobs(Hash),
     /// These blobs.
     Blobs(Vec<Hash>),
+    /// These blobs, each with the length in bytes that an untrusted node has claimed. The fetch is not complete if a length is wrong.
+    WithLengths(Vec<(Hash, u64)>),
 }
 
 /// Tasks to run under one lease. The caller fetches their inputs; a task that cannot be started ends as

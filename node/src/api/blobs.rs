@@ -230,6 +230,11 @@ impl Reading {
         Self { handle, hash, from, source: Some(source), next, skip, left: wanted.end - wanted.start }
     }
 
+    /// The bytes that are still to come.
+    pub(super) const fn remaining(&self) -> u64 {
+        self.left
+    }
+
     /// Opens a blob at byte `offset`. `holders` are nodes that may have it.
     pub(super) async fn open(
         handle: &Handle,

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use swarm_protocol::lattice::{End, Span};
 use swarm_protocol::{Elements, JobId, JobSpec, JobStatus, NodeId, OutputFile, Range, ShardId, StageSpec};
 
-use super::blobs::serve;
+use super::blobs::{Reading, serve};
 use super::failures::failure;
 use super::jobs::find;
 use super::pieces::{Pieces, Stopped};
@@ -105,9 +105,12 @@ async fn pack(handle: &Handle, pieces: &Pieces, job: JobId, spec: &JobSpec, stat
             for task in run.range.indexes() {
                 for file in &files {
                     let name = format!("{}/{}", folder(stage, task), &*file.path);
-                    pieces.send(tar_header(&name, file.len)).await?;
-                    pieces.send_blob(handle, file.hash, holders.clone(), 0).await?;
-                    pieces.send(padding(file.len)).await?;
+                    let reading = Reading::open(handle, file.hash, holders.clone(), 0).await?;
+                    // Not the reported length: bytes beyond that would be read as further entries.
+                    let len = reading.remaining();
+                    pieces.send(tar_header(&name, len)).await?;
+                    pieces.send_all(reading).await?;
+                    pieces.send(padding(len)).await?;
                 }
             }
         }

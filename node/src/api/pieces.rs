@@ -47,7 +47,11 @@ impl Pieces {
         holders: Vec<NodeId>,
         offset: u64,
     ) -> Result<(), Stopped> {
-        let mut reading = Reading::open(handle, hash, holders, offset).await?;
+        self.send_all(Reading::open(handle, hash, holders, offset).await?).await
+    }
+
+    /// Sends the rest of an open blob.
+    pub(super) async fn send_all(&self, mut reading: Reading) -> Result<(), Stopped> {
         while let Some(piece) = reading.next().await? {
             self.send(piece).await?;
         }

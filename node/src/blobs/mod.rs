@@ -77,10 +77,12 @@ pub enum Unfetched {
 pub(crate) enum JobBlobsError {
     #[error(transparent)]
     Unfetched(#[from] Unfetched),
-    #[error("read the job's list of blobs")]
+    #[error("read a blob of the job")]
     Read(#[from] BlobError),
     #[error("decode the job's list of blobs")]
     Decode(#[from] codec::DecodeError),
+    #[error("blob {hash} has {actual} bytes, and was reported with {stated}")]
+    WrongLength { hash: Hash, stated: u64, actual: u64 },
 }
 
 /// Fetches blobs. Cheap to clone.
@@ -108,6 +110,8 @@ impl Fetcher {
     pub(crate) fn holds(&self, wanted: &WantedBlobs) -> bool {
         match wanted {
             WantedBlobs::Blobs(hashes) => self.hold_all(hashes),
+            // Their lengths are on the disk.
+            WantedBlobs::WithLengths(_) => false,
             WantedBlobs::JobBlobs(list) => {
                 self.context.blobs.claim(*list) && self.named_by(list).is_some_and(|it| self.hold_all(&it))
             }
@@ -134,6 +138,22 @@ impl Fetcher {
     /// Returns once all these blobs are here. For blobs that are needed now.
     pub(crate) async fn ensure(&self, hashes: Vec<Hash>, from: &[NodeId]) -> Result<(), Unfetched> {
         self.bring(hashes, from, Purpose::Now).await
+    }
+
+    /// The same for blobs whose lengths, in bytes, an untrusted node has stated. Fails if a blob has another length.
+    pub(crate) async fn ensure_lengths(&self, stated: Vec<(Hash, u64)>, from: &[NodeId]) -> Result<(), JobBlobsError> {
+        self.ensure(stated.iter().map(|(hash, _)| *hash).collect(), from).await?;
+        let blobs = self.context.blobs.clone();
+        blocking(move || {
+            for (hash, stated) in stated {
+                let actual = blobs.len(hash)?;
+                if actual != stated {
+                    return Err(JobBlobsError::WrongLength { hash, stated, actual });
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn bring(&self, hashes: Vec<Hash>, from: &[NodeId], purpose: Purpose) -> Result<(), Unfetched> {

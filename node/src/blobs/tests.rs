@@ -244,6 +244,16 @@ async fn a_search_for_a_blob_reveals_its_hash_to_no_volunteer() {
     assert_eq!(taker.fetcher.context.nodes(Hash::of(b"a private input")).await, [trusted]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blob_with_another_length_than_was_stated_does_not_count_as_fetched() {
+    let taker = Taker::new(Node::on(TCP), 1).await;
+    let hash = taker.node.blobs.put(b"more than nothing").unwrap();
+    let empty = vec![(hash, 0)];
+    assert!(!taker.fetcher.holds(&WantedBlobs::WithLengths(empty.clone())));
+    assert!(matches!(taker.fetcher.ensure_lengths(empty, &[]).await, Err(JobBlobsError::WrongLength { .. })));
+    taker.fetcher.ensure_lengths(vec![(hash, 17)], &[]).await.unwrap();
+}
+
 // ---- helpers
 
 /// A node that fetches.

@@ -241,9 +241,14 @@ impl Outcome {
         64 + reason + inline(&self.stdout) + inline(&self.stderr) + outputs + took + producer
     }
 
+    /// Every blob that it names, with the length in bytes that it states.
+    pub(crate) fn blobs_with_lengths(&self) -> impl Iterator<Item = (Hash, u64)> + '_ {
+        let logs = [&self.stdout, &self.stderr].into_iter().filter_map(|log| Some((log.blob()?, log.len())));
+        logs.chain(self.outputs.iter().map(|file| (file.hash, file.len)))
+    }
+
     /// Every blob that it names.
     pub fn blobs(&self) -> impl Iterator<Item = Hash> + '_ {
-        let logs = [&self.stdout, &self.stderr].into_iter().filter_map(Content::blob);
-        logs.chain(self.outputs.iter().map(|file| file.hash))
+        self.blobs_with_lengths().map(|(hash, _)| hash)
     }
 }

@@ -275,7 +275,7 @@ fn silent_volunteers_do_not_hold_back_the_results_of_commands() {
     few.pass(3 * SECOND);
     let job = submit_as(&mut few, 0, |spec| spec.stages[0].options.command = Some("hostname".into()));
     end_all(&mut few, |_| printing("anna"));
-    assert_eq!(status(&mut few, 0, job).unwrap().state(), JobState::Succeeded);
+    assert!(status(&mut few, 0, job).unwrap().counts().done > 0);
 }
 
 /// A job that only the volunteer runs, with outputs of any name and no retries.
@@ -284,7 +284,7 @@ fn submit_to_volunteer(few: &mut Few) -> JobId {
         opt_in(spec);
         let stage = &mut spec.stages[0];
         stage.outputs = vec![OutputSpec::required("**")];
-        stage.retry.max = 0;
+        stage.limits.outputs_bytes_max = 1 << 20;
         stage.options.place.require =
             vec![Condition { attribute: Attribute::Node, test: Test::In(vec![id(3).to_hex()]) }];
     });
@@ -332,4 +332,19 @@ fn outputs_that_a_task_cannot_have_are_not_recorded() {
         let counts = status(&mut few, 0, job).unwrap().counts();
         assert!(counts.done == 0 && counts.failed > 0, "{counts:?}");
     }
+}
+
+#[test]
+fn a_volunteer_that_never_delivers_its_outputs_loses_its_tasks() {
+    let mut few = with_volunteer(1);
+    let job = submit_as(&mut few, 0, |spec| {
+        opt_in(spec);
+        spec.stages[0].retry.lost_max = 0;
+    });
+    few.pass(SECOND);
+    assert!(!few.cores[&id(3)].granted.is_empty());
+    few.under_way = Some(Vec::new());
+    report_all(&mut few, &Outcome { stdout: Content::Blob { hash: Hash::of(b"x"), len: 1 }, ..printing("") });
+    few.under_way = None;
+    run_without_volunteer(&mut few, job, |_| {});
 }

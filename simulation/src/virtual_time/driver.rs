@@ -280,6 +280,8 @@ impl World {
     fn fetch(&mut self, node: usize, Fetch { number, wanted, from, .. }: Fetch) {
         let wanted = match wanted {
             WantedBlobs::Blobs(blobs) => blobs,
+            // Simulated blobs have no length.
+            WantedBlobs::WithLengths(blobs) => blobs.into_iter().map(|(hash, _)| hash).collect(),
             WantedBlobs::JobBlobs(list) => self.with_listed(list),
         };
         self.note_at(node, format_args!("fetches {wanted:?} (number {number})"));

@@ -179,6 +179,6 @@ impl Shards {
             let facts = self.facts_from(cx, LeaseOutcomes { from: lease.worker, lease: lease_id, outcomes });
             self.record(cx, jobs, id, facts, Acks::new());
         }
-        self.end_overdue_volunteer_leases(cx, id);
+        self.end_overdue_volunteer_leases(cx, jobs, id);
     }
 }

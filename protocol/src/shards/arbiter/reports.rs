@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use super::gathering::LeaseOutcomes;
 use super::records::Acks;
-use super::volunteers::bound_volunteer_outcome;
+use super::volunteers::{bound_volunteer_outcome, time_at_volunteers};
 use crate::jobs::Jobs;
 use crate::lattice::{AttemptId, Budget, End, Failure, Results, Segment, ShardState, Span, TaskState};
 use crate::planted::PlantedBug;
@@ -40,6 +40,7 @@ impl Shards {
         if let Some(stage) = volunteer_stage {
             report.outcomes.iter_mut().for_each(|(_, outcome)| bound_volunteer_outcome(stage, outcome));
         }
+        let time_to_deliver = volunteer_stage.map(time_at_volunteers);
         let runs_command = self.stage_of(id.shard).is_some_and(StageSpec::runs_command);
         let records_producer = self.shard(id.shard).is_some_and(|shard| shard.spec.options.volunteers);
         let producer = records_producer.then(|| Box::new(Producer { node: from, is_volunteer: !cx.is_trusted(from) }));
@@ -79,6 +80,8 @@ impl Shards {
         if report.outcomes.is_empty() {
         } else if blobs.is_empty() || from == cx.me() || cx.has_bug(PlantedBug::SkipsOutputs) {
             self.gather(cx, jobs, report);
+        } else if let Some(time) = time_to_deliver {
+            self.await_volunteer_blobs(cx, report, now + time);
         } else {
             self.await_blobs(cx, id.shard, blobs, BTreeSet::from([from]), Then::Report(report));
         }

@@ -28,7 +28,7 @@ const VOLUNTEER_REST: u32 = 10;
 /// Bytes of a volunteer's reason for a failure. A task keeps the reasons of all its attempts, and they must fit one message.
 const VOLUNTEER_REASON_BYTES_MAX: usize = 1024;
 
-/// How long a volunteer may keep a lease on tasks of this stage.
+/// How long a volunteer may keep a lease on tasks of this stage, and how long it then has to deliver the blobs of a report.
 pub(super) fn time_at_volunteers(stage: &StageSpec) -> Duration {
     Duration::from_millis(stage.run_ms_max).min(VOLUNTEER_RUN_MAX) * VOLUNTEER_RUNS
 }
@@ -78,7 +78,7 @@ impl Shards {
     }
 
     /// Recalls tasks that volunteers have kept for too long: others may run them, and nothing is charged.
-    pub(super) fn end_overdue_volunteer_leases(&mut self, cx: &mut Context, id: ShardId) {
+    pub(super) fn end_overdue_volunteer_leases(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId) {
         let Some(shard) = self.shard_mut(id) else { return };
         let rest = time_at_volunteers(shard.stage()) * VOLUNTEER_REST;
         let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
@@ -91,6 +91,11 @@ impl Shards {
             cx.send(worker, Message::Recall { lease, tasks: tasks.ranges().collect() });
             self.granting.resting.insert(worker, cx.now + rest);
             self.granting.grants_changed = true;
+        }
+        for mut report in self.take_overdue_reports(id, cx.now) {
+            self.granting.resting.insert(report.from, cx.now + rest);
+            report.outcomes.iter_mut().for_each(|(_, outcome)| *outcome = Outcome::bare(Ending::Unreached));
+            self.on_outputs_fetched(cx, jobs, report, true);
         }
     }
 }

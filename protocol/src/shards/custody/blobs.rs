@@ -15,7 +15,7 @@ use crate::planted::PlantedBug;
 use crate::shards::arbiter::LeaseOutcomes;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
-use crate::{Epoch, Hash, JobId, NodeId, Outcome, ShardId, Table, WantedBlobs, Write};
+use crate::{Epoch, Hash, JobId, NodeId, Outcome, ShardId, Table, Time, WantedBlobs, Write};
 
 /// Shards whose blobs are checked in one heartbeat.
 const REPAIRS_AT_ONCE: usize = 64;
@@ -31,6 +31,8 @@ pub(crate) struct Awaited {
     pub(crate) shard: ShardId,
     /// Estimated size of the facts, in bytes.
     weight: usize,
+    /// For the report of a volunteer: when its tasks go to others.
+    deadline: Option<Time>,
     then: Then,
 }
 
@@ -63,8 +65,26 @@ impl Shards {
         if has_room || !is_repeated {
             let wanted = WantedBlobs::Blobs(wanted.into_iter().collect());
             let fetch = cx.fetch_blobs(wanted, &Vec::from_iter(holders));
-            self.custody.awaited.insert(fetch, Awaited { shard, weight, then });
+            self.custody.awaited.insert(fetch, Awaited { shard, weight, deadline: None, then });
         }
+    }
+
+    /// Fetches the blobs of a volunteer's report, and checks the lengths that it states.
+    pub(in crate::shards) fn await_volunteer_blobs(&mut self, cx: &mut Context, report: LeaseOutcomes, deadline: Time) {
+        let stated: BTreeSet<_> =
+            report.outcomes.iter().flat_map(|(_, outcome)| outcome.blobs_with_lengths()).collect();
+        let fetch = cx.fetch_blobs(WantedBlobs::WithLengths(stated.into_iter().collect()), &[report.from]);
+        let awaited =
+            Awaited { shard: report.lease.shard, weight: 0, deadline: Some(deadline), then: Then::Report(report) };
+        self.custody.awaited.insert(fetch, awaited);
+    }
+
+    /// Stops waiting for the blobs of those reports about a shard whose deadline has passed, and returns the reports.
+    pub(in crate::shards) fn take_overdue_reports(&mut self, shard: ShardId, now: Time) -> Vec<LeaseOutcomes> {
+        let is_overdue =
+            |_: &u64, it: &mut Awaited| it.shard == shard && it.deadline.is_some_and(|deadline| now >= deadline);
+        let overdue = self.custody.awaited.extract_if(.., is_overdue);
+        overdue.filter_map(|(_, it)| if let Then::Report(report) = it.then { Some(report) } else { None }).collect()
     }
 
     pub(crate) fn on_blobs_fetched(&mut self, cx: &mut Context, jobs: &mut Jobs, fetch: u64, complete: bool) {
