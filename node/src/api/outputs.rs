@@ -49,16 +49,27 @@ async fn output(
     };
     let (stage, tasks, name) = named(&spec, &path).ok_or_else(none)?;
     let shard_tasks = spec.stages[usize::from(stage)].shard_tasks.max(1);
+    let mut of_volunteer = None;
     for number in tasks.first / shard_tasks..tasks.end().div_ceil(shard_tasks) {
         let runs = api.handle.shard(&spec, &status, ShardId { job, stage, number }).await.map_err(failure)?;
         let runs = runs.iter().filter(|run| run.range.first < tasks.end() && tasks.first < run.range.end());
-        for (files, holders) in runs.map(|run| left(&spec.stages[usize::from(stage)], run)) {
-            if let Some(file) = files.iter().find(|file| *file.path == *name) {
+        for run in runs {
+            let (files, holders) = left(&spec.stages[usize::from(stage)], run);
+            let Some(file) = files.iter().find(|file| *file.path == *name) else { continue };
+            if !is_by_volunteer(run) {
                 return serve(api.handle, file.hash, holders, 0, &headers).await;
             }
+            // A volunteer can report any name, so its file counts only if no trusted node has made one.
+            of_volunteer.get_or_insert((file.hash, holders));
         }
     }
-    Err(none())
+    let (hash, holders) = of_volunteer.ok_or_else(none)?;
+    serve(api.handle, hash, holders, 0, &headers).await
+}
+
+fn is_by_volunteer(run: &Span) -> bool {
+    let producer = run.state.results().and_then(|results| results.outcome().producer.as_deref());
+    producer.is_some_and(|producer| producer.is_volunteer)
 }
 
 /// The stage that the name of an output begins with, the tasks that may have written it, and the rest of the name.
@@ -98,9 +109,16 @@ async fn archive(State(api): State<Api>, Path(id): Path<String>) -> Answer<Respo
 
 async fn pack(handle: &Handle, pieces: &Pieces, job: JobId, spec: &JobSpec, status: &JobStatus) -> Result<(), Stopped> {
     let has_outputs = |shard: &ShardId| !spec.stages[usize::from(shard.stage)].outputs.is_empty();
-    for shard in spec.shards(job).filter(has_outputs) {
+    // The files of volunteers come first: of two entries with one name, extraction keeps the later one.
+    let passes: &[bool] = if spec.options.volunteers { &[true, false] } else { &[false] };
+    let shards: Vec<ShardId> = spec.shards(job).filter(has_outputs).collect();
+    let visits: Vec<_> = passes.iter().flat_map(|pass| shards.iter().map(|shard| (*pass, *shard))).collect();
+    for (of_volunteers, shard) in visits {
         let stage = &spec.stages[usize::from(shard.stage)];
         for run in &handle.shard(spec, status, shard).await? {
+            if is_by_volunteer(run) != of_volunteers {
+                continue;
+            }
             let (files, holders) = left(stage, run);
             for task in run.range.indexes() {
                 for file in &files {

@@ -10,6 +10,7 @@
 //!
 //! Elsewhere: `folder` ensures that nothing is written outside DEST.
 
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -337,11 +338,13 @@ impl Destination {
     /// Rejects the files with which a volunteer could get code run on this machine, or destroy data.
     async fn without_unsafe_files(&self, files: Vec<Wanted>, lost: &mut Lost) -> Result<Vec<Wanted>, Failure> {
         let mut accepted = Vec::with_capacity(files.len());
+        let contested = contested_paths(&files);
         for file in files {
             let objection = match file.source.is_volunteer {
                 false => None,
                 true if file.is_hidden() => Some("hidden"),
                 true if file.is_executable => Some("executable"),
+                true if contested.contains(&file.path) => Some("named like a different output of another task"),
                 true => self.is_taken(&file).await?.then_some("named like an existing file"),
             };
             match objection {
@@ -395,6 +398,14 @@ impl Destination {
     }
 }
 
+/// The paths that a volunteer has reported, and that several outputs with different contents have.
+fn contested_paths(files: &[Wanted]) -> HashSet<String> {
+    let of_volunteers = files.iter().filter(|file| file.source.is_volunteer);
+    let reported: HashMap<&str, Hash> = of_volunteers.map(|file| (file.path.as_str(), file.hash)).collect();
+    let differing = files.iter().filter(|file| reported.get(file.path.as_str()).is_some_and(|hash| *hash != file.hash));
+    differing.map(|file| file.path.clone()).collect()
+}
+
 /// Fetches what is missing of a file, and checks all of it.
 async fn transfer_one(client: &Remote, file: &Wanted, place: &Place, transfer: &Transfer) -> Result<File, Failure> {
     let begun = place.clone();
@@ -424,5 +435,18 @@ mod tests {
             assert_eq!(refused.code, Code::Integrity, "{name:?}");
         }
         assert_eq!(Wanted::of("tile/3", &output("a/b"), Arc::default()).unwrap().path, "tile/3/a/b");
+    }
+
+    #[test]
+    fn a_volunteer_cannot_supply_the_output_of_another_task() {
+        let file = |path: &str, bytes: &[u8], is_volunteer| Wanted {
+            path: path.into(),
+            hash: Hash::of(bytes),
+            len: 0,
+            is_executable: false,
+            source: Arc::new(Source { holders: Vec::new(), is_volunteer }),
+        };
+        let files = [file("b", b"forged", true), file("a", b"own", true), file("b", b"real", false)];
+        assert_eq!(contested_paths(&files), HashSet::from(["b".to_owned()]));
     }
 }

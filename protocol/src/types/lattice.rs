@@ -254,7 +254,7 @@ impl TaskState {
     }
 
     /// Its outcome, if it ran to an end.
-    pub(crate) const fn results(&self) -> Option<&Results> {
+    pub const fn results(&self) -> Option<&Results> {
         match &self.end {
             Some(End::Done(results) | End::Exhausted(results)) => Some(results),
             _ => None,

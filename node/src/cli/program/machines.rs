@@ -28,7 +28,8 @@ pub(super) struct Machine {
 pub(super) struct OutputDirectory(String);
 
 impl Machine {
-    /// The nodes that are alive. One whose name resembles another's gets its short id appended.
+    /// The nodes that are alive. One whose name resembles another's gets its short id appended. So does a volunteer, which could
+    /// otherwise choose one of the user's directories by its name.
     pub(super) fn all_alive(nodes: &[NodeItem]) -> Result<Vec<Self>, Failure> {
         let alive = nodes.iter().filter(|node| node.state == "alive");
         let named = alive.map(|node| Ok((node, name_of(node)?))).collect::<Result<Vec<_>, Failure>>()?;
@@ -39,8 +40,12 @@ impl Machine {
                 let is_same = stage_name(other_name).eq_ignore_ascii_case(&stage);
                 other.id != node.id && (is_same || name.as_str().to_lowercase().contains(short_digits(&other.id)))
             };
-            let suffix =
-                if named.iter().any(resembles) { format!("-{}", short_digits(&node.id)) } else { String::new() };
+            let is_volunteer = node.role.as_deref() == Some("volunteer");
+            let suffix = if is_volunteer || named.iter().any(resembles) {
+                format!("-{}", short_digits(&node.id))
+            } else {
+                String::new()
+            };
             let directory = OutputDirectory(format!("{name}{suffix}"));
             Self { id: node.id.clone(), stage: format!("{stage}{suffix}"), directory }
         };
@@ -88,6 +93,18 @@ mod tests {
         let directories: BTreeSet<_> = machines.iter().map(|machine| machine.directory.0.as_str()).collect();
         assert_eq!((stages.len(), directories.len()), (6, 6), "{stages:?} {directories:?}");
         assert!(directories.contains("ben"));
+    }
+
+    #[test]
+    fn a_volunteer_cannot_choose_a_directory_of_the_user_by_its_name() {
+        let volunteer = NodeItem {
+            id: hex::encode([1; 32]),
+            name: "tests".into(),
+            state: "alive".into(),
+            role: Some("volunteer".into()),
+            ..NodeItem::default()
+        };
+        assert_eq!(Machine::all_alive(&[volunteer]).unwrap()[0].directory.0, "tests-010101010101");
     }
 
     #[test]

@@ -42,36 +42,54 @@ impl Program {
     /// replaced, but never by the output of a volunteer.
     async fn bring_back(&self, client: &Remote, job: &JobDetail, replace: bool) -> Result<(), Failure> {
         let mut runs = client.tasks(&job.item.job, None, 0).await?;
-        let mut lost = Lost::default();
+        let (mut lost, mut of_volunteers) = (Lost::default(), Vec::new());
         while let Some(run) = runs.next().await? {
-            for task in run.first..run.first.saturating_add(if run.outputs.is_empty() { 0 } else { run.count }) {
-                let mut places = BTreeMap::<(PathBuf, bool), Vec<Output>>::new();
-                for output in &run.outputs {
-                    let (folder, path) = self.place_of(task, &output.path);
-                    // The names come from the program, or from a hostile node: none may be a dotfile, such as a shell's settings.
-                    if path.split('/').any(|part| part.starts_with('.')) {
-                        stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
-                        continue;
-                    }
-                    if run.by_volunteer && !self.is_beside_item(task, &folder) {
-                        lost.reject(&output.path, "in another directory than the item of its task");
-                        continue;
-                    }
-                    let replace = replace || self.sent.is_unchanged(&folder.join(path));
-                    let output = Output { path: path.to_owned(), ..output.clone() };
-                    places.entry((folder, replace)).or_default().push(output);
-                }
-                for ((folder, replace), outputs) in places {
-                    let destination = match self.machines.get(usize::from(run.stage)) {
-                        Some(machine) => Destination::new(machine.directory.open()?, replace),
-                        None => Destination::open(&folder, replace)?,
-                    };
-                    let run = TaskRun { outputs, ..run.clone() };
-                    destination.put(client, &run, &mut lost).await?;
-                }
+            match run.by_volunteer {
+                true => of_volunteers.push(run),
+                false => self.bring_back_run(client, &run, replace, &mut lost).await?,
             }
         }
+        // Last, so that they cannot take the names of outputs of trusted nodes.
+        for run in &of_volunteers {
+            self.bring_back_run(client, run, replace, &mut lost).await?;
+        }
         lost.verdict()
+    }
+
+    async fn bring_back_run(
+        &self,
+        client: &Remote,
+        run: &TaskRun,
+        replace: bool,
+        lost: &mut Lost,
+    ) -> Result<(), Failure> {
+        for task in run.first..run.first.saturating_add(if run.outputs.is_empty() { 0 } else { run.count }) {
+            let mut places = BTreeMap::<(PathBuf, bool), Vec<Output>>::new();
+            for output in &run.outputs {
+                let (folder, path) = self.place_of(task, &output.path);
+                // The names come from the program, or from a hostile node: none may be a dotfile, such as a shell's settings.
+                if path.split('/').any(|part| part.starts_with('.')) {
+                    stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
+                    continue;
+                }
+                if run.by_volunteer && !self.is_beside_item(task, &folder) {
+                    lost.reject(&output.path, "in another directory than the item of its task");
+                    continue;
+                }
+                let replace = replace || self.sent.is_unchanged(&folder.join(path));
+                let output = Output { path: path.to_owned(), ..output.clone() };
+                places.entry((folder, replace)).or_default().push(output);
+            }
+            for ((folder, replace), outputs) in places {
+                let destination = match self.machines.get(usize::from(run.stage)) {
+                    Some(machine) => Destination::new(machine.directory.open()?, replace),
+                    None => Destination::open(&folder, replace)?,
+                };
+                let run = TaskRun { outputs, ..run.clone() };
+                destination.put(client, &run, lost).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Whether `directory` contains one of the task's items. If no item is a local file, only the working directory does.
