@@ -120,7 +120,8 @@ impl Handle {
     fn others_that_stay(&self) -> Vec<NodeId> {
         let members = self.members();
         let stays = members.iter().filter(|member| member.state == MemberState::Alive);
-        stays.map(|member| member.record.node).filter(|node| *node != self.node()).collect()
+        let others = stays.map(|member| member.record.node).filter(|node| *node != self.node());
+        others.filter(|node| self.network.is_trusted(*node)).collect()
     }
 
     /// True when everything was handed over.

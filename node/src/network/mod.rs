@@ -396,6 +396,10 @@ impl Network {
     /// Asks a peer which of these blobs are pinned there, at most [`PINS_ASKED_MAX`]; with `keep`, the peer first tries to fetch and pin
     /// them all.
     pub(crate) async fn pinned(&self, at: NodeId, blobs: &[Hash], keep: bool) -> Result<Vec<bool>, FetchError> {
+        // The question reveals the hashes, and a volunteer could claim to have pinned what it has not.
+        if !self.is_trusted(at) {
+            return Err(FetchError::NotFound);
+        }
         match self.ask(at, &Question::Pins { blobs: blobs.to_vec(), keep }).await? {
             Reply::Pins(pinned) if pinned.len() == blobs.len() => Ok(pinned),
             Reply::Unknown => Err(FetchError::NotFound),

@@ -546,6 +546,15 @@ async fn a_volunteer_that_never_finishes_its_questions_blocks_no_trusted_node() 
 }
 
 #[tokio::test]
+async fn pins_are_never_handed_to_a_volunteer() {
+    let volunteer = Identity::from_secret([3; 32]).node();
+    let hub = Node::on(TCP).with_volunteers(vec![volunteer]).start(1).await;
+    // The volunteer does not run, so an attempt to ask it would fail in another way.
+    let asked = hub.network.pinned(volunteer, &[Hash::of(b"a private model")], true).await;
+    assert!(matches!(asked, Err(FetchError::NotFound)), "{asked:?}");
+}
+
+#[tokio::test]
 async fn what_a_user_mistyped_is_named_in_one_sentence() {
     let start = async |node: Node| node.try_start(1).await.map(|_| ()).unwrap_err().to_string();
     assert!(start(Node::on("127.0.0.1:4001")).await.starts_with("`127.0.0.1:4001` is not an address like"));
