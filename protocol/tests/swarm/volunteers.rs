@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::admission::{answer, closed, invite};
 use crate::few::{Few, end_all, finish, id, key, results, spec, status, stored, submit, submit_as};
 use swarm_protocol::admission::Role;
-use swarm_protocol::lattice::{Counts, End};
+use swarm_protocol::lattice::{Counts, End, Results, Span, TaskState};
 use swarm_protocol::message::FRAME_BYTES_MAX;
 use swarm_protocol::{
     Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, Hash, JobId, JobSpec, JobState,
@@ -347,4 +347,35 @@ fn a_volunteer_that_never_delivers_its_outputs_loses_its_tasks() {
     report_all(&mut few, &Outcome { stdout: Content::Blob { hash: Hash::of(b"x"), len: 1 }, ..printing("") });
     few.under_way = None;
     run_without_volunteer(&mut few, job, |_| {});
+}
+
+#[test]
+fn a_late_blob_of_a_volunteer_replaces_no_result_of_a_trusted_node() {
+    let mut few = with_volunteer(2);
+    let job = submit_as(&mut few, 0, |spec| {
+        opt_in(spec);
+        (spec.stages[0].count, spec.stages[0].run_ms_max) = (20, 600_000);
+    });
+    few.pass(SECOND);
+    let straggler = take_batches(&mut few, 3).remove(0);
+    let stderr = Content::Blob { hash: Hash::of(b"slow"), len: 4 };
+    few.under_way = Some(Vec::new());
+    end(&mut few, 3, &straggler, &Outcome { stderr, ..printing("a forged result") });
+    let held_back = few.under_way.take().unwrap();
+    assert!(!held_back.is_empty());
+
+    // Meanwhile the arbiter learns of another run of the same tasks.
+    let genuine = TaskState::ended(End::Done(Results::one(printing("the genuine result"), [])));
+    let segment = straggler.tasks.iter().map(|(range, _)| Span { range: *range, state: genuine.clone() }).collect();
+    let message = Message::Merge { shard: straggler.lease.shard, segment, receipt: None };
+    for (to, from) in [(0, 1), (1, 0)] {
+        few.tell(id(to), Event::Received { from: id(from), message: message.clone() });
+    }
+    for (node, fetch) in held_back {
+        few.tell(node, Event::Fetched { fetch, complete: true });
+    }
+    few.pass(SECOND);
+    let printed: Vec<_> = outcomes(&mut few, job).into_iter().map(|outcome| outcome.stdout).collect();
+    assert!(printed.contains(&printing("the genuine result").stdout), "{printed:?}");
+    assert!(!printed.contains(&printing("a forged result").stdout), "{printed:?}");
 }

@@ -44,11 +44,10 @@ impl Shards {
         let runs_command = self.stage_of(id.shard).is_some_and(StageSpec::runs_command);
         let records_producer = self.shard(id.shard).is_some_and(|shard| shard.spec.options.volunteers);
         let producer = records_producer.then(|| Box::new(Producer { node: from, is_volunteer: !cx.is_trusted(from) }));
+        let contested = if cx.is_trusted(from) { Vec::new() } else { self.run_twice_by_trusted(cx, id.shard) };
         let Some(arbiter) = self.arbiter_of(id) else { return cx.send(from, Message::Fenced(id)) };
-        if arbiter.has_two_runs() && !cx.is_trusted(from) {
+        if !contested.is_empty() {
             // Where a trusted node runs a task too, only its outcome counts.
-            let trusted = arbiter.leased().into_iter().filter(|(_, worker)| cx.is_trusted(*worker));
-            let contested: Vec<_> = trusted.map(|(tasks, _)| tasks).collect();
             arbiter.recall_from_volunteers(cx, id.shard, &contested);
         }
         let Some(lease) = arbiter.leases.get_mut(&id.number).filter(|lease| lease.worker == from) else {
@@ -75,6 +74,10 @@ impl Shards {
         arbiter.pace.note(now.since(core::mem::replace(&mut lease.since, now)));
         if lease.tasks.is_empty() {
             arbiter.leases.remove(&id.number);
+        }
+        if !cx.is_trusted(from) {
+            // A second run that began now would race the volunteer's blobs.
+            report.outcomes.iter().for_each(|(range, _)| arbiter.second_grants.offered.remove(*range));
         }
         let blobs: BTreeSet<_> = report.blobs().collect();
         if report.outcomes.is_empty() {
@@ -130,11 +133,12 @@ impl Shards {
     }
 
     /// Attempts that succeeded. Those of a command may differ, so only the first one that is recorded counts here, and carries its
-    /// attempt: of those that several arbiters recorded, the latest counts.
+    /// attempt: of those that several arbiters recorded, the latest counts. A volunteer's outcome never joins a recorded one either.
     fn judge_success(&self, cx: &Context, node: NodeId, id: LeaseId, range: Range, mut outcome: Outcome) -> Segment {
         let mut tasks = TaskSet::from_iter([range]);
         let command = self.shard(id.shard).filter(|shard| shard.stage().runs_command());
-        for (range, state) in command.and_then(Shard::state).into_iter().flat_map(ShardState::states) {
+        let first_counts = self.shard(id.shard).filter(|_| command.is_some() || !cx.is_trusted(node));
+        for (range, state) in first_counts.and_then(Shard::state).into_iter().flat_map(ShardState::states) {
             if matches!(state.end, Some(End::Done(_))) {
                 tasks.remove(range);
             }

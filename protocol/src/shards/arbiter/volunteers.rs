@@ -77,6 +77,15 @@ impl Shards {
         self.granting.grants_changed = true;
     }
 
+    /// If tasks of the shard run twice, the tasks that trusted nodes run, or have reported with blobs that are not here yet.
+    pub(super) fn run_twice_by_trusted(&self, cx: &Context, id: ShardId) -> Vec<Range> {
+        let Some(arbiter) = self.arbiter(id).filter(|arbiter| arbiter.has_two_runs()) else { return Vec::new() };
+        let leased = arbiter.leased().into_iter().filter(|(_, worker)| cx.is_trusted(*worker)).map(|(tasks, _)| tasks);
+        let reports = self.reports_without_blobs().filter(|it| it.lease.shard == id && cx.is_trusted(it.from));
+        let reported = reports.flat_map(|report| &report.outcomes).map(|(tasks, _)| *tasks);
+        leased.chain(reported).collect()
+    }
+
     /// Recalls tasks that volunteers have kept for too long: others may run them, and nothing is charged.
     pub(super) fn end_overdue_volunteer_leases(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId) {
         let Some(shard) = self.shard_mut(id) else { return };
