@@ -413,7 +413,7 @@ impl Context {
         if self.membership.sparse {
             self.membership.links.partners = partners;
             if core::mem::take(&mut self.membership.links.neighbours_changed) {
-                self.membership.links.neighbours = self.membership.living.neighbours(self.me());
+                self.membership.links.neighbours = self.membership.neighbours();
             }
             self.hang_up();
         }

@@ -195,7 +195,10 @@ impl Membership {
             self.away.insert(node)
         };
         let keeps = matches!(member.state, MemberState::Alive | MemberState::Suspect);
-        self.view_changed |= self.view.set(node, keeps && !self.keep_nothing.contains(&node));
+        if self.view.set(node, keeps && !self.keep_nothing.contains(&node)) {
+            self.view_changed = true;
+            self.links.neighbours_changed = true;
+        }
         self.view_changed |= self.view.set_apart(node, member.record.is_apart);
         if self.living.set(node, member.lives()) {
             self.links.neighbours_changed = true;
@@ -255,6 +258,18 @@ impl Membership {
         let changed: Vec<_> = self.keep_nothing.symmetric_difference(&before).copied().collect();
         changed.into_iter().for_each(|node| self.on_changed(node));
         self.set_keeps_here();
+        self.links.neighbours_changed = true;
+    }
+
+    /// The members to which this node keeps links in a sparse swarm. Volunteers forward no statements, modules or jobs, so trusted nodes
+    /// also form a ring of their own.
+    pub(super) fn neighbours(&self) -> BTreeSet<NodeId> {
+        let me = self.me.node;
+        let mut neighbours = self.living.neighbours(me);
+        if !self.keep_nothing.is_empty() && !self.keep_nothing.contains(&me) {
+            neighbours.extend(self.view.neighbours(me));
+        }
+        neighbours
     }
 
     /// Whether this node can be a custodian.

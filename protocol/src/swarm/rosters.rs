@@ -150,8 +150,9 @@ impl Context {
         }
         let listed = self.admission.roster().nodes().filter(|(_, it)| it.role.is_some()).map(|(node, _)| node);
         let has_heard = |node: &NodeId| {
-            // In a sparse swarm, news reaches nodes without a link through their neighbours.
-            let is_told_by_others = self.membership.sparse && !self.membership.links.contains(*node);
+            // In a sparse swarm, news reaches trusted nodes without a link through their trusted neighbours.
+            let is_told_by_others =
+                self.membership.sparse && !self.membership.links.contains(*node) && self.is_trusted(*node);
             let is_told = is_told_by_others && self.membership.lives(*node);
             *node == self.me() || self.rosters.agreed.contains(node) || is_told
         };

@@ -329,3 +329,13 @@ fn machines_that_were_not_seen_since_a_restart_are_not_shut_out() {
     assert_eq!(told(&mut few, 0, Event::Close { token: 1 }).unknown_to, [id(3)]);
     assert_eq!(role(&few, 0, 3), Some(Role::Trusted));
 }
+
+#[test]
+fn a_removal_reaches_all_trusted_nodes_among_many_volunteers() {
+    let mut few = closed(4);
+    let volunteers = 4..54;
+    volunteers.clone().for_each(|number| admit(&mut few, 0, number, Role::Volunteer));
+    volunteers.for_each(|number| few.add(number, BTreeMap::new()));
+    told(&mut few, 0, removal(id(3)));
+    assert_eq!([role(&few, 1, 3), role(&few, 2, 3)], [None, None]);
+}
