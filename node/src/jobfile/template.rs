@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
@@ -77,9 +78,11 @@ fn part_of(path: &str, part: &str) -> Option<String> {
 
 /// A path without its extension, and the extension with its dot, as Python's `os.path.splitext` has them.
 fn splitext(path: Cow<'_, str>) -> Vec<String> {
-    let extension = Path::new(&*path).extension().map_or(0, |extension| extension.len() + 1);
-    let (root, extension) = path.split_at(path.trim_end_matches('/').len() - extension);
-    vec![root.to_owned(), extension.to_owned()]
+    let trimmed = path.trim_end_matches('/');
+    let extension = Path::new(trimmed).extension().and_then(|extension| extension.to_str());
+    // `Path` ignores a trailing `/.`, so the text need not end with the extension.
+    let root = extension.and_then(|extension| trimmed.strip_suffix(extension)?.strip_suffix('.')).unwrap_or(trimmed);
+    vec![root.to_owned(), path[root.len()..].to_owned()]
 }
 
 impl Object for FilePath {
@@ -284,7 +287,11 @@ pub(crate) fn render(template: &str, names: &Names) -> Result<String, RenderErro
     let (mut text, mut rest) = (String::with_capacity(template.len()), template);
     while let Some((literal, expression, after)) = next_expression(rest)? {
         text.push_str(literal);
-        text.push_str(&evaluate(expression, names)?);
+        // Items may be hostile, and a panic in a filter would end the thread of a slot.
+        let evaluated = catch_unwind(AssertUnwindSafe(|| evaluate(expression, names)));
+        text.push_str(
+            &evaluated.unwrap_or_else(|_| Err(RenderError::wrong("it cannot be evaluated", in_braces(expression))))?,
+        );
         if text.len() > STRING_BYTES_MAX {
             return Err(RenderError::TooLong);
         }
@@ -490,4 +497,18 @@ fn replace_bounded(text: Cow<'_, str>, from: Cow<'_, str>, to: Cow<'_, str>) -> 
         return Err(Error::new(ErrorKind::InvalidOperation, "the text becomes too long"));
     }
     Ok(text.replace(&*from, &to))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_item_is_split_at_its_extension_without_a_panic() {
+        for (path, root, extension) in
+            [("a.é", "a", ".é"), ("a.é/.", "a.é/.", ""), ("é.x/./", "é.x/.", "/"), ("d.x/", "d", ".x/")]
+        {
+            assert_eq!(splitext(path.into()), [root, extension]);
+        }
+    }
 }
