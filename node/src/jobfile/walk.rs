@@ -113,12 +113,31 @@ pub(crate) fn is_declared(output: &str, file: &str) -> bool {
 
 /// The same for many files.
 pub(crate) fn declared_by(output: &str) -> impl Fn(&str) -> bool {
-    let pattern = Pattern::new(output).ok();
-    move |file| {
-        let mut names = file.match_indices('/').map(|(slash, _)| &file[..slash]).chain([file]);
-        let fits = |pattern: &Pattern| names.any(|name| pattern.matches_with(name, LIKE_A_SHELL));
-        output == file || pattern.as_ref().is_some_and(fits)
+    let components: Option<Vec<Pattern>> = output.split('/').map(|component| Pattern::new(component).ok()).collect();
+    move |file| output == file || components.as_ref().is_some_and(|components| matches_prefix(components, file))
+}
+
+/// Whether a path, or a directory above it, matches the components of a pattern.
+///
+/// Components are matched one by one, because `glob` backtracks exponentially across a `/`, and an item can supply the pattern.
+fn matches_prefix(components: &[Pattern], path: &str) -> bool {
+    let names: Vec<&str> = path.split('/').collect();
+    // Whether the components so far match this many names.
+    let mut matched = vec![false; names.len() + 1];
+    matched[0] = true;
+    for (position, component) in components.iter().enumerate() {
+        let is_recursive = component.as_str() == "**" && position + 1 < components.len();
+        let before = std::mem::replace(&mut matched, vec![false; names.len() + 1]);
+        matched[0] = is_recursive && before[0];
+        for (index, name) in names.iter().enumerate() {
+            let fits = || component.matches_with(name, LIKE_A_SHELL);
+            matched[index + 1] = match is_recursive {
+                true => before[index + 1] || matched[index] && fits(),
+                false => before[index] && fits(),
+            };
+        }
     }
+    matched.contains(&true)
 }
 
 /// Whether a declared output stands for files with any names.
@@ -212,4 +231,32 @@ pub(super) fn files(
     }
     found.sort_by(|one, other| one.below.cmp(&other.below));
     Ok((found, left_out))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_output_declares_what_it_matches_and_all_below_that() {
+        let declared = [
+            ("a", "a/b/c"),
+            ("*.txt", "x.txt"),
+            ("**", "a/b"),
+            ("a/**", "a/b/c"),
+            ("**/c", "c"),
+            ("a/**/c", "a/b/b/c"),
+        ];
+        for (output, file) in declared {
+            assert!(is_declared(output, file), "{output} {file}");
+        }
+        for (output, file) in [("a", "ab"), ("*.txt", "a/x.txt"), ("a/**", "a"), ("a/b", "a"), ("**/c", "a/b")] {
+            assert!(!is_declared(output, file), "{output} {file}");
+        }
+    }
+
+    #[test]
+    fn a_hostile_pattern_is_matched_without_exponential_backtracking() {
+        assert!(!is_declared(&format!("{}*b", "*a".repeat(30)), &format!("{}/x", "a".repeat(200))));
+    }
 }
