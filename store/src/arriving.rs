@@ -59,6 +59,15 @@ pub(crate) fn begun(blobs: &Blobs, hash: Hash) -> Option<u64> {
     fs::metadata(data_path(blobs, hash)).ok().map(|data| data.len())
 }
 
+/// Removes the part of a blob, if there is one, and returns its room.
+pub(crate) fn discard(blobs: &Blobs, hash: Hash) {
+    if let Some(len) = begun(blobs, hash) {
+        remove(&data_path(blobs, hash));
+        remove(&tree_path(blobs, hash));
+        blobs.freed(len);
+    }
+}
+
 /// Removes parts that were not continued for long.
 pub(crate) fn clear_old(dir: &Path) {
     let Ok(entries) = fs::read_dir(dir) else { return };

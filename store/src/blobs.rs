@@ -268,6 +268,11 @@ impl Blobs {
         Ok(arriving)
     }
 
+    /// Removes an incomplete blob, and frees the room that was reserved for all of it.
+    pub fn discard_incomplete(&self, hash: Hash) {
+        arriving::discard(self, hash);
+    }
+
     /// The length in bytes of an incomplete blob.
     pub fn begun(&self, hash: Hash) -> Option<u64> {
         arriving::begun(self, hash)

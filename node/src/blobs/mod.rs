@@ -142,9 +142,18 @@ impl Fetcher {
 
     /// The same for blobs whose lengths, in bytes, an untrusted node has stated. Fails if a blob has another length.
     pub(crate) async fn ensure_lengths(&self, stated: Vec<(Hash, u64)>, from: &[NodeId]) -> Result<(), JobBlobsError> {
-        self.ensure(stated.iter().map(|(hash, _)| *hash).collect(), from).await?;
+        let missing = self.missing(stated.iter().map(|(hash, _)| *hash).collect()).await;
+        let missing = together::take(&self.context, missing, from).await;
+        // Each fetch runs to its end, so that none creates a part after the cleanup below.
+        let fetches = stream::iter(missing).map(|hash| self.fetch(hash, Purpose::Now, from.to_vec()));
+        let fetched: Vec<_> = fetches.buffer_unordered(FETCHED_AT_ONCE).collect().await;
         let blobs = self.context.blobs.clone();
         blocking(move || {
+            if let Some(error) = fetched.into_iter().find_map(Result::err) {
+                // A few bytes are enough to make this node reserve gigabytes for a blob that never arrives.
+                stated.iter().for_each(|(hash, _)| blobs.discard_incomplete(*hash));
+                return Err(error.into());
+            }
             for (hash, stated) in stated {
                 let actual = blobs.len(hash)?;
                 if actual != stated {

@@ -254,6 +254,15 @@ async fn a_blob_with_another_length_than_was_stated_does_not_count_as_fetched() 
     taker.fetcher.ensure_lengths(vec![(hash, 17)], &[]).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reported_blob_that_never_arrives_leaves_no_part_on_the_disk() {
+    let taker = Taker::new(Node::on(TCP), 1).await;
+    let (hash, len) = (Hash::of(b"never sent"), 4 * GROUP_BYTES);
+    drop(taker.node.blobs.arriving(hash, len).unwrap());
+    assert!(taker.fetcher.ensure_lengths(vec![(hash, len)], &[]).await.is_err());
+    assert_eq!(taker.node.blobs.begun(hash), None);
+}
+
 // ---- helpers
 
 /// A node that fetches.
