@@ -1,6 +1,9 @@
 //! `swarm retry`: a finished job once more.
 
+use swarm_protocol::NodeId;
+
 use super::args::{self, Global};
+use super::generations::generations;
 use super::submit::{Names, announce, load};
 use super::target::Target;
 use super::upload::upload;
@@ -32,11 +35,15 @@ pub(super) async fn retry(client: &Remote, global: &Global, args: &args::Retry) 
         Some(file) => Some(load(file, None, args.set.clone(), Names::of(global, false)?)?),
         None => None,
     };
+    let job = match args.produced_by {
+        Some(node) => first_generation_with_results_of(client, &target, node).await?,
+        None => target.job.clone(),
+    };
     let work = async {
         if let Some(plan) = &plan {
             upload(client, &plan.blobs).await?;
         }
-        client.retry(&target.job, plan.as_ref().map(|plan| &plan.spec), &what).await
+        client.retry(&job, plan.as_ref().map(|plan| &plan.spec), &what).await
     };
     let again = or_give_up(false, work).await?;
     announce(global.output, &again)?;
@@ -48,4 +55,19 @@ pub(super) async fn retry(client: &Remote, global: &Global, args: &args::Retry) 
     }
     let over = until_over(client, &again.job, false, None, Meanwhile::Progress);
     verdict(client, &or_detach(&again.id, false, over).await?, false).await
+}
+
+/// The earliest generation of a growing job in which a node produced a result; the job itself if there is none. Later generations grow
+/// again from there.
+async fn first_generation_with_results_of(client: &Remote, target: &Target, node: NodeId) -> Result<String, Failure> {
+    let node = node.to_hex();
+    for generation in generations(client, &client.job(&target.job).await?, target).await? {
+        let mut runs = client.tasks(&generation.item.job, None, 0).await?;
+        while let Some(run) = runs.next().await? {
+            if run.producer.as_ref() == Some(&node) {
+                return Ok(generation.item.job);
+            }
+        }
+    }
+    Ok(target.job.clone())
 }
