@@ -289,6 +289,7 @@ fn submit_to_volunteer(few: &mut Few) -> JobId {
             vec![Condition { attribute: Attribute::Node, test: Test::In(vec![id(3).to_hex()]) }];
     });
     few.pass(SECOND);
+    assert!(!few.cores[&id(3)].granted.is_empty());
     job
 }
 
@@ -312,6 +313,8 @@ fn with_outputs(ending: Ending, files: usize) -> Outcome {
 fn no_report_of_a_volunteer_makes_a_record_too_large_to_send_or_restore() {
     let mut few = with_volunteer(1);
     let job = submit_to_volunteer(&mut few);
+    // Its own core would give back a lease that it has not asked for.
+    few.lost = |message| matches!(message, Message::Release { .. });
     claim_to_run(&mut few, job, 0);
     report_all(&mut few, &with_outputs(Ending::Exited(1), 1000));
     let segments = few.cores[&id(0)].disk.iter().filter(|((table, _), _)| *table == Table::Segments);
@@ -329,8 +332,10 @@ fn outputs_that_a_task_cannot_have_are_not_recorded() {
         let job = submit_to_volunteer(&mut few);
         report_all(&mut few, &impossible);
         few.pass(SECOND);
-        let counts = status(&mut few, 0, job).unwrap().counts();
-        assert!(counts.done == 0 && counts.failed > 0, "{counts:?}");
+        let tasks = results(&mut few, 0, job);
+        let mut failures = tasks.iter().flat_map(|span| span.state.failures.values());
+        assert!(failures.any(|failure| matches!(failure.ending, Ending::Rejected(_))), "{tasks:?}");
+        assert!(outcomes(&mut few, job).is_empty());
     }
 }
 
