@@ -170,9 +170,12 @@ fn every_document_is_of_the_schema_that_it_names() {
         }
         seen.insert(name);
     }
-    for line in [&["close"][..], &["invite", "--uses", "3"], &["invite", "--revoke"], &["remove", "ben"]] {
+    // Carl is down, so the revocation is incomplete.
+    let changes: [(&[&str], i32); 4] =
+        [(&["close"], 0), (&["invite", "--uses", "3"], 0), (&["invite", "--revoke"], 6), (&["remove", "ben"], 0)];
+    for (line, code) in changes {
         let said = here.swarm(&[line, &["-o", "json"]].concat()).finish();
-        assert_eq!(said.code, 0, "{line:?}: {said:?}");
+        assert_eq!(said.code, code, "{line:?}: {said:?}");
         seen.insert(schemas.check(line, &said.json()));
     }
     // Every schema was used.
