@@ -26,8 +26,9 @@ def volunteer_niceness(tmp_path: Path) -> Iterator[int]:
     data, niceness = tmp_path / "volunteer", os.nice(0) + 1
     options = ["--listen", "127.0.0.1:0", "--http", "off", "--slots", "1", "--name", "volunteer", "--allow-commands"]
     command = ["nice", "-n", "1", swarm_command, "start", "--data", str(data), *options]
+    environment = {**os.environ, "SWARM_BOOTSTRAP": invitation}
     with data.with_suffix(".log").open("w") as log:
-        node = subprocess.Popen(command, stdout=log, stderr=log, text=True, env={**os.environ, "SWARM_BOOTSTRAP": invitation})
+        node = subprocess.Popen(command, stdout=log, stderr=log, text=True, env=environment)
     try:
         _local.wait_for_ready(node, data)
         yield niceness

@@ -35,8 +35,8 @@ def map(function: Callable[..., T], *arguments: Iterable[Any], chunksize: int = 
     needed besides those that are found, and the keys of a job file and its tasks. With
     `secrets=["HF_TOKEN"]`, calls run only on nodes that have this secret, and find it in `os.environ`.
 
-    Only trusted machines make the calls, unless `volunteers=True`. Results are pickles, so that option lets every volunteer of
-    the swarm run any code in this process, as your user.
+    Only trusted machines make the calls, unless `volunteers=True`. Results are pickles, so that option lets every
+    volunteer of the swarm run any code in this process, as your user.
     """
     calls = [pickled((args, {}), "arguments") for args in zip(*arguments, strict=False)]
     name = getattr(function, "__name__", type(function).__name__)
