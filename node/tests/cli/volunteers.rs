@@ -146,12 +146,20 @@ fn a_volunteer_never_becomes_a_relay_or_appears_in_an_invitation() {
         Node::greeted(dir.shell(&format!("exec {enter} swarm start --slots 1 --listen {ip}:0 {flags}")), dir)
     };
     let relay_node = start_at(&relay, relay_ip, "");
-    let _volunteer = start_at(&volunteer, volunteer_ip, &format!("--bootstrap {}", invite(&relay, &["--volunteer"])));
-    let _home = start_at(&home, "127.0.0.1", &format!("--bootstrap {}", invite(&relay, &[])));
-    eventually("three machines are a swarm", || alive(&home) == 3);
+    let volunteer_node =
+        start_at(&volunteer, volunteer_ip, &format!("--bootstrap {}", invite(&relay, &["--volunteer"])));
+    let home_node = start_at(&home, "127.0.0.1", &format!("--bootstrap {}", invite(&relay, &[])));
+    eventually("three machines are a swarm", || alive(&home) == 3 && alive(&volunteer) == 3);
+    // Only nodes that it has dialled itself can become its relays. They do not know its new port, so it dials both.
+    drop(home_node);
+    let both = format!("--bootstrap {} --bootstrap {}", volunteer_node.listen[0], relay_node.listen[0]);
+    let _home = start_at(&home, "127.0.0.1", &both);
+    eventually("it is back", || alive(&home) == 3);
     eventually("the trusted relay accepts invitations", || invite(&home, &[]).contains(relay_ip));
+    let has_relay = || home.swarm(&["nodes", "-o", "json"]).finish().stdout.contains("p2p-circuit");
+    eventually("its relayed address is listed", has_relay);
     drop(relay_node);
-    eventually("no relay is left", || !home.swarm(&["status", "-o", "json"]).finish().stdout.contains("p2p-circuit"));
+    eventually("no relay is left", || !has_relay());
     assert!(!invite(&home, &[]).contains(volunteer_ip));
 }
 
