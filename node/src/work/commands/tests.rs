@@ -1172,7 +1172,8 @@ async fn a_task_that_hands_over_too_much_fails() {
             "yes $(seq -s, 200) | head -c 17M",
             too_large("`more.jsonl` has more than the 16MiB that one task may hand over"),
         ),
-        ("echo [$(seq -s, 20000)]", too_large("a line of `more.jsonl` is over 65536 bytes")),
+        ("echo [$(seq -s, 20000)]", too_large("an array or object in `more.jsonl` is over 65536 bytes")),
+        ("seq -s, 20000", Ending::Exited(0)),
     ] {
         let mut stage = shell(&format!("{lines} > more.jsonl"));
         stage.options.more = true;

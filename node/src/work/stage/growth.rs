@@ -35,7 +35,7 @@ pub(in crate::work) enum GrowthLimitError {
     TaskLines,
     #[error("`{MORE}` has more than the {} that one task may hand over", size_in_words(TASK_MAX.bytes))]
     TaskBytes,
-    #[error("a line of `{MORE}` is over {STRING_BYTES_MAX} bytes")]
+    #[error("an array or object in `{MORE}` is over {STRING_BYTES_MAX} bytes")]
     LineBytes,
     #[error("the tasks handed over more than the {} lines that one generation may have", GENERATION_MAX.lines)]
     GenerationLines,
@@ -159,7 +159,8 @@ fn count_lines(file: &[u8]) -> Result<u64, GrowthLimitError> {
         if count > TASK_MAX.lines {
             return Err(GrowthLimitError::TaskLines);
         }
-        if line.len() > STRING_BYTES_MAX {
+        // Only arrays and objects are parsed for templates. The SDKs hand over calls as long lines of plain text.
+        if line.len() > STRING_BYTES_MAX && item(line).text.starts_with(['{', '[']) {
             return Err(GrowthLimitError::LineBytes);
         }
     }
