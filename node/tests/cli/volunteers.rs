@@ -186,6 +186,9 @@ fn a_volunteer_creates_only_plain_new_files_beside_the_item_of_its_task() {
     for rejected in ["top.pth", "photos/lib/x.pth", "venv/x.pth", "photos/ls", "photos/.envrc"] {
         assert!(read(rejected).is_none() && ran.stderr.contains(rejected), "{rejected}: {ran:?}");
     }
+
+    let only_hidden = pair.owner.swarm(&["run", "--volunteers", "--out", ".envrc", "touch", ".envrc"]).finish();
+    assert!(only_hidden.code == 4 && read(".envrc").is_none(), "{only_hidden:?}");
 }
 
 #[test]

@@ -68,7 +68,8 @@ impl Program {
             for output in &run.outputs {
                 let (folder, path) = self.place_of(task, &output.path);
                 // The names come from the program, or from a hostile node: none may be a dotfile, such as a shell's settings.
-                if path.split('/').any(|part| part.starts_with('.')) {
+                // Those of a volunteer are rejected when they are fetched, which also changes the exit code.
+                if !run.by_volunteer && path.split('/').any(|part| part.starts_with('.')) {
                     stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
                     continue;
                 }
