@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from . import _node
+from ._pickle import unpickled
 
 T = TypeVar("T")
 # How long a node may delay its answer until more tasks have ended: briefly while tasks end, longer while none does.
@@ -43,7 +44,7 @@ class Result(Generic[T]):
     def value(self) -> T:
         if self.error:
             raise self.error
-        value: T = pickle.loads(self._value)
+        value: T = unpickled(self._value)
         return value
 
 
@@ -143,7 +144,7 @@ def after(id: str) -> str | None:
 
 def exception(data: bytes, story: str) -> BaseException:
     try:
-        error: BaseException = pickle.loads(data)
+        error: BaseException = unpickled(data)
     except Exception as why:  # its class is not here
         error = _node.Error(f"an exception that cannot be read here: {why}")
     if "ImportError: " in story or "ModuleNotFoundError: " in story:

@@ -11,6 +11,7 @@ import io
 import os
 import pathlib
 import pickle
+import sys
 import types
 import weakref
 from dataclasses import dataclass, field
@@ -21,8 +22,21 @@ import cloudpickle
 IMPORT = dis.opmap["IMPORT_NAME"]
 # Shorter arrays stay in the pickle.
 ATTACHED_BYTES = 64 << 10
-# The arrays that calls have which are not sent yet, so that each is held once.
+# Immutable copies of the arrays of calls that are not sent yet, by their content, so that each is held once.
 attached: weakref.WeakValueDictionary[str, memoryview] = weakref.WeakValueDictionary()
+# Classes of this process that were sent with their definition, because workers cannot import them.
+sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+class LocalShuffleError(TypeError):
+    """A Dask graph exchanges rows through a directory, which the machines of a swarm do not share."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "a `partd` store cannot be sent to another machine: Dask's disk-based shuffle would lose rows\n"
+            'Create the `swarm.Executor` before the Dask collection, or pass `shuffle="tasks"` to a bag '
+            'and `shuffle_method="tasks"` to a data frame.'
+        )
 
 
 class File(pathlib.PosixPath):
@@ -57,11 +71,14 @@ class Pickler(cloudpickle.Pickler):
         view = buffer.raw()
         if len(view) < ATTACHED_BYTES:
             return True
-        self.buffers.append(f"arrays/{hashlib.sha256(view).hexdigest()}")
-        self.notes.attached[self.buffers[-1]] = attached.setdefault(self.buffers[-1], view)
+        place, snapshot = snapshot_of(view)
+        self.buffers.append(place)
+        self.notes.attached[place] = snapshot
         return False
 
     def reducer_override(self, value: Any) -> Any:
+        if is_partd_store(value):
+            raise LocalShuffleError
         if isinstance(value, File) and value.is_file():
             place = f"files{os.path.abspath(value)}"
             self.notes.attached[place] = value
@@ -74,11 +91,51 @@ class Pickler(cloudpickle.Pickler):
         reduced = super().reducer_override(value)
         if reduced is NotImplemented:  # found by its name where it is read, or made of what has one
             self.notes.modules |= modules_of(value)
+        elif isinstance(value, type):
+            sent_classes.add(value)
         if isinstance(value, types.CodeType):
             # cloudpickle drops the file name, which a traceback needs to show source lines.
             make, parts = self.dispatch_table[types.CodeType](value)
             return make, tuple(value.co_filename if part == "<dynamic-code>" else part for part in parts)
         return reduced
+
+
+class ResultUnpickler(pickle.Unpickler):
+    """Reads what a call returned or raised, without changing the classes of this process.
+
+    An instance of a class in `sent_classes` comes back with the worker's copy of that class. cloudpickle would put the
+    copied methods into the original class, and they would keep the global variables of the old job forever.
+    """
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if module.partition(".")[0] == "cloudpickle" and name == "_class_setstate":
+            return lambda cls, state: cls if cls in sent_classes else found(cls, state)
+        return found
+
+
+def unpickled(data: bytes) -> Any:
+    """The value or the exception of a call."""
+    return ResultUnpickler(io.BytesIO(data)).load()
+
+
+def snapshot_of(view: memoryview) -> tuple[str, memoryview]:
+    """A copy of an array's bytes, which its owner may change before the call is sent, and its path in `/tmp`."""
+    place = place_of(view)
+    if (known := attached.get(place)) is not None:
+        return place, known
+    snapshot = memoryview(view.tobytes())
+    place = place_of(snapshot)  # another thread may have written to the array meanwhile
+    return place, attached.setdefault(place, snapshot)
+
+
+def place_of(array: memoryview) -> str:
+    return f"arrays/{hashlib.sha256(array).hexdigest()}"
+
+
+def is_partd_store(value: Any) -> bool:
+    interface = getattr(sys.modules.get("partd.core"), "Interface", None)
+    return interface is not None and isinstance(value, interface)
 
 
 def has_no_name(function: Any) -> bool:
@@ -103,6 +160,8 @@ def pickled(value: Any, name: str) -> Pickled:
     pickler = Pickler(file, notes)
     try:
         pickler.dump(value)
+    except LocalShuffleError:
+        raise
     except Exception as error:
         where, what = culprit(value, name)
         raise TypeError(f"`{where}` cannot be sent to another machine: it is {what!r}") from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -9,6 +10,7 @@ import pickle
 import platform
 import re
 import sys
+import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -48,7 +50,7 @@ def then(function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
     task = sys.modules.get("swarm_task")
     if not task or "MORE_CALLS" not in os.environ:
         raise _node.Error("only a function that is called by `swarm.map(…, more=True)` hands over more calls")
-    task.then((args, kwargs, None if function is task.function() else function))
+    task.then((args, kwargs, None if function is task.function(b"") else function))
 
 
 def send(function: Pickled, calls: list[Pickled], chunksize: int, options: dict[str, Any]) -> Job[Any]:
@@ -89,6 +91,12 @@ def slots(volunteers: bool = False) -> int:
     return max(1, sum(node["slots"] for node in eligible if node["state"] == "alive"))
 
 
+@functools.cache
+def caller_id(pid: int) -> str:
+    """A random id of this process. The argument gives a forked child an id of its own."""
+    return uuid.uuid4().hex
+
+
 def job_file(options: dict[str, Any], labels: dict[str, str]) -> dict[str, Any]:
     """The job file for the options and the calls. Unknown options are keys of the job file."""
     name, packages, memory = options.pop("name"), options.pop("packages"), options.pop("memory", None)
@@ -100,7 +108,8 @@ def job_file(options: dict[str, Any], labels: dict[str, str]) -> dict[str, Any]:
         command = ["sh", "-c", 'exec /unpacked/packages/bin/"$0" "$@"', *command]
     task = {"command": command, "stays": True, **options, "each": {"files": "calls/*"}}
     task["unpack"] = _packages.sent(packages)
-    task["env"] = {**options.get("env", {}), "PYTHONPATH": "/unpacked/packages"}
+    # Jobs share a persistent worker only if their variables are equal, so no other process sees this one's state.
+    task["env"] = {**options.get("env", {}), "PYTHONPATH": "/unpacked/packages", "CALLER_ID": caller_id(os.getpid())}
     task["inputs"] = {**options.get("inputs", {}), "calls": {"item": True}}
     task["outputs"] = [*options.get("outputs", []), "results"]
     if options.get("more"):

@@ -106,9 +106,13 @@ def run(call: bytes, came: bytes) -> tuple[bool, bytes, str]:
         return False, sendable(error), told
 
 
-@functools.lru_cache(maxsize=32)
-def function(came: bytes = b"") -> Any:
-    """The function: it was sent with the calls, or is shared by all tasks."""
+@functools.lru_cache(maxsize=1)
+def function(came: bytes) -> Any:
+    """The function: it was sent with the calls, or is shared by all tasks if `came` is empty.
+
+    Only the latest one is cached. Loading a function redefines the classes that it shares with earlier ones, so those
+    would compute with its global variables.
+    """
     return load(came or Path("/tmp/function").read_bytes())
 
 
