@@ -41,6 +41,7 @@ test: setup
 	$${CARGO_TARGET_DIR:-target}/release/swarm-sim bench --only bare,noop --rounds 1 --at-least $(OF_BARE)
 	@$(MAKE) --no-print-directory -C examples check
 	@sdk/python/check $${CARGO_TARGET_DIR:-target}/release/swarm
+	@sdk/snakemake/check $${CARGO_TARGET_DIR:-target}/release/swarm
 	@$(DASHBOARD) --quick
 
 test-others: build
