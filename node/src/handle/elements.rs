@@ -11,7 +11,7 @@ pub(super) struct Elements<'a> {
 }
 
 /// The number of an array, the values of a matrix and the item of a list, as far as a task has them.
-type Element<'a> = (i64, Vec<(&'a str, &'a str)>, Option<&'a Item>);
+type Element<'a> = (Option<i64>, Vec<(&'a str, &'a str)>, Option<&'a Item>);
 
 impl Handle {
     /// The elements of a stage, if its list has at most `bytes_max` bytes.
@@ -32,9 +32,12 @@ impl Handle {
 impl Elements<'_> {
     /// `None` where there is no such task.
     pub(super) fn get(&self, index: u32) -> Option<Element<'_>> {
-        let first = if let Kind::Numbers { start } = self.stage.elements { start } else { 0 };
+        let number = match self.stage.elements {
+            Kind::Numbers { start } => Some(start.saturating_add(index.into())),
+            _ => None,
+        };
         let item = self.items.get(index as usize);
-        (index < self.stage.count).then(|| (first, self.stage.elements.values(index), item))
+        (index < self.stage.count).then(|| (number, self.stage.elements.values(index), item))
     }
 
     /// `in/cat.png`, or `x = 1, y = 2`, for people; `None` if the index is all there is.

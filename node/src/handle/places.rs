@@ -1,11 +1,13 @@
 //! Maps the tasks of a stage to those of an earlier version of it, by their elements.
 //!
-//! Always true: a task and its earlier counterpart have equal elements. A stage that mentions `index` keeps no task that moved.
+//! Always true: a task and its earlier counterpart have equal elements, and no two tasks have the same counterpart. A stage that
+//! may depend on `index` keeps no task that moved.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use swarm_protocol::lattice::{Segment, Span};
-use swarm_protocol::{Range, StageSpec, codec};
+use swarm_protocol::{Elements as ElementKind, Range, StageSpec, codec};
 
 use crate::handle::elements::Elements;
 
@@ -24,17 +26,21 @@ pub(super) struct Places(Vec<Moved>);
 impl Places {
     pub(super) fn between(old: &Elements<'_>, new: &Elements<'_>, stage: &StageSpec) -> Self {
         let stays = |task: &u32| old.get(*task) == new.get(*task);
-        if (0..stage.count).all(|task| stays(&task)) || mentions_index(stage) {
+        if (0..stage.count).all(|task| stays(&task)) || may_depend_on_index(stage) {
             return (0..stage.count).filter(stays).map(|task| (task, task)).collect();
         }
-        let mut known: Vec<_> = (0..).map_while(|task| Some((digest(&old.get(task)?), task))).collect();
-        known.sort_unstable();
-        let find = |task: u32| {
-            let (element, wanted) = (new.get(task)?, digest(&new.get(task)?));
-            let (_, before) = known.get(known.partition_point(|(digest, _)| *digest < wanted))?;
-            (old.get(*before)? == element).then_some(*before)
+        let earlier = (0..).map_while(|task| Some((digest(&old.get(task)?), task)));
+        let mut unmatched: BTreeSet<(u64, u32)> = earlier.filter(|(_, task)| !stays(task)).collect();
+        // Each earlier task is matched once: tasks with equal items have different seeds, and so different results.
+        let mut find = |task: u32| {
+            let element = new.get(task);
+            let wanted = digest(element.as_ref()?);
+            let mut candidates = unmatched.range((wanted, 0)..=(wanted, u32::MAX));
+            let (_, before) = *candidates.find(|(_, before)| old.get(*before) == element)?;
+            unmatched.remove(&(wanted, before));
+            Some(before)
         };
-        let place = |task: u32| if stays(&task) { Some(task) } else { find(task) };
+        let mut place = |task: u32| if stays(&task) { Some(task) } else { find(task) };
         (0..stage.count).filter_map(|task| Some((task, place(task)?))).collect()
     }
 
@@ -80,10 +86,11 @@ impl FromIterator<(u32, u32)> for Places {
     }
 }
 
-/// Whether a template of it may contain the task's number.
-fn mentions_index(stage: &StageSpec) -> bool {
-    let word = b"index";
-    codec::encode(stage).windows(word.len()).any(|part| part == word)
+/// Whether its tasks may use their index: it mentions `index` or `SWARM_INDEX`, or is an array, whose programs often read that variable.
+fn may_depend_on_index(stage: &StageSpec) -> bool {
+    let encoded = codec::encode(stage);
+    let mentions = |word: &[u8]| encoded.windows(word.len()).any(|part| part == word);
+    matches!(stage.elements, ElementKind::Numbers { .. }) || mentions(b"index") || mentions(b"SWARM_INDEX")
 }
 
 fn digest(element: &impl Hash) -> u64 {
