@@ -95,9 +95,9 @@ impl Condition {
         Self { attribute: Attribute::Label(NETWORK_LABEL.into()), test: Test::Exists }
     }
 
-    /// The command whose version it is about, if it is about one.
-    pub fn command_compared(&self) -> Option<&str> {
-        self.attribute.command().filter(|_| self.test != Test::Exists)
+    /// The program whose presence or version it tests, if any. Until a node has looked for that program, its record meets the condition.
+    pub fn tested_program(&self) -> Option<&str> {
+        self.attribute.command().filter(|command| *command != ANY_COMMAND)
     }
 
     /// The command that a node has to offer, if this is such a condition.

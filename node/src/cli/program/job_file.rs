@@ -8,6 +8,7 @@ use super::super::run::{self, list, quoted};
 use super::super::stdin;
 use super::machines::Machine;
 use super::places::{has_place, shell_line, template};
+use super::required_programs::required_programs;
 use super::sent::{below, file_of, files_in, folders_in, is_program};
 use super::{Program, is_line};
 use crate::api::Failure;
@@ -29,9 +30,10 @@ impl Program {
             line("resources", args.memory.as_deref().map(|size| format!("{{ memory = {} }}", quoted(size)))),
         ]
         .concat();
+        let conditions: Vec<String> = self.programs().iter().map(|name| format!("command.{name} exists")).collect();
         let tasks: Vec<String> = match args.on_all {
-            true => self.machines.iter().map(|machine| format!("{}{task}", task_on(machine))).collect(),
-            false => vec![format!("[task.main]\n{task}")],
+            true => self.machines.iter().map(|machine| format!("{}{task}", task_on(machine, &conditions))).collect(),
+            false => vec![format!("[task.main]\n{task}{}", requiring(&conditions))],
         };
         let name = line("name", Some(quoted(&run::name(args.module.split_whitespace().next().unwrap_or_default()))));
         let volunteers = line("volunteers", args.volunteers.then(|| "true".to_owned()));
@@ -61,6 +63,15 @@ impl Program {
             words => {
                 words.iter().flat_map(|word| if word == "{}" { self.item_words() } else { vec![put(word)] }).collect()
             }
+        }
+    }
+
+    /// The installed programs that the command starts, besides its first word.
+    fn programs(&self) -> Vec<String> {
+        match &*self.words {
+            [text, ..] if is_line(text) => required_programs(&["sh".into(), "-c".into(), self.words.join(" ")]),
+            [program, ..] if is_program(program) => Vec::new(),
+            words => required_programs(words),
         }
     }
 
@@ -119,9 +130,13 @@ impl Program {
 }
 
 /// The head of the task table for one machine.
-fn task_on(machine: &Machine) -> String {
-    let condition = format!("node = {}", short_digits(&machine.id));
-    format!("[task.{}]\nwhere = {{ require = [{}] }}\n", quoted(&machine.stage), quoted(&condition))
+fn task_on(machine: &Machine, conditions: &[String]) -> String {
+    let on_machine = [format!("node = {}", short_digits(&machine.id))];
+    format!("[task.{}]\n{}", quoted(&machine.stage), requiring(&[&on_machine, conditions].concat()))
+}
+
+fn requiring(conditions: &[String]) -> String {
+    line("where", (!conditions.is_empty()).then(|| format!("{{ require = {} }}", list(conditions))))
 }
 
 fn line(key: &str, value: Option<String>) -> String {

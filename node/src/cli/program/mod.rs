@@ -6,6 +6,7 @@
 mod job_file;
 mod machines;
 mod places;
+mod required_programs;
 mod results;
 mod script;
 mod sent;
@@ -257,6 +258,7 @@ mod tests {
         command = ["sh", "-c", "sort \"${1}\" > \"${2}\".sorted", "sh", "{{ item }}", "{{ item|splitext|first }}"]
         each = { items = ["Cargo.toml"] }
         inputs."." = { item = true, here = "copy" }
+        where = { require = ["command.sort exists"] }
         "#);
     }
 }

@@ -194,6 +194,12 @@ impl OfferedCommands {
         Some(Offered::new(self.sandbox.as_ref()?, program, network))
     }
 
+    /// Whether the sandbox of the program `caller` has the program `name` in its `PATH`.
+    pub(super) fn can_start(&self, caller: &str, name: &str) -> bool {
+        let directory_of = |name: &str| self.programs.get(name).and_then(|program| program.path.parent());
+        Program::installed(name).is_some() || directory_of(name) == directory_of(caller)
+    }
+
     /// The shell, for scripts of this node.
     pub(super) fn own_shell(&self) -> Option<Offered> {
         Some(Offered::new(self.sandbox.as_ref()?, Program::installed("sh")?, false))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_executor::{Finished, Input, Task};
-use swarm_protocol::{Ending, EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Where};
+use swarm_protocol::{Ending, EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Test};
 
 use super::fetching::Wanted;
 use super::running::{Files, Unstarted};
@@ -97,11 +97,19 @@ impl Stages {
         }
     }
 
-    /// Checks the versions of programs that a stage's conditions name, and announces them.
-    pub(super) async fn check_versions(&self, place: &Where) -> Result<(), Unready> {
-        for condition in &place.require {
-            let Some(command) = condition.command_compared().filter(|_| self.commands.are_on()) else { continue };
+    /// Checks that the programs that a stage requires are here, in the required versions, and announces what it finds.
+    pub(super) async fn check_required_programs(&self, options: &StageOptions) -> Result<(), Unready> {
+        for condition in &options.place.require {
+            let Some(command) = condition.tested_program().filter(|_| self.commands.are_on()) else { continue };
             let Some(offered) = self.commands.get(command, false) else { return Err(self.lacks(command).await) };
+            if let Some(caller) = options.command.as_ref().filter(|_| options.root.is_none())
+                && !self.commands.can_start(caller, command)
+            {
+                return Err(Unready::NotVisible { command: command.to_owned(), caller: caller.clone() });
+            }
+            if condition.test == Test::Exists {
+                continue;
+            }
             let version = blocking(move || offered.version()).await;
             (self.sources.tell)(Event::Looked { command: command.to_owned(), version: Some(version.clone()) }).await;
             if !condition.holds_of(slice::from_ref(&version)) {

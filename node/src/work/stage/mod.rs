@@ -78,6 +78,8 @@ pub(super) enum Unready {
     CommandsOff,
     #[error("`{0}` is not installed")]
     NotInstalled(String),
+    #[error("`{command}` is outside of /usr, so `{caller}` cannot start it: it must be the first word of the command")]
+    NotVisible { command: String, caller: String },
     #[error("`{command}` is of version {version}")]
     Version { command: String, version: String },
     #[error("this node does not let commands use its network (swarm start --allow-network)")]
@@ -271,7 +273,7 @@ impl Stages {
             return Err(Unready::Memory { wanted, offered });
         }
         let secrets = self.secrets.variables(&stage.options.secrets)?;
-        self.check_versions(&stage.options.place).await?;
+        self.check_required_programs(&stage.options).await?;
         // At the same time: compiling uses a processor, fetching the network.
         let (executable, items, (), inputs) = tokio::try_join!(
             self.executable(stage, &batch.sources),
