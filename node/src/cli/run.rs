@@ -136,7 +136,7 @@ async fn finish(node: &Node, args: &args::Run, id: &str) -> Result<(), Failure> 
     }
     match job.item.done == job.item.tasks {
         // The module's own output is enough.
-        true => printer.verdict(),
+        true => printer.verdict_as_if_here(),
         false => verdict(client, &job, node.is_embedded()).await.map_err(|failure| {
             // The hint names a job file, which the user did not write, or the output, which is printed above.
             Failure { message: with_flags(failure.message), hint: String::new(), ..failure }

@@ -52,6 +52,25 @@ pub(super) struct DeclaredOutput {
     bytes_max: Option<u64>,
 }
 
+/// The outputs of one attempt.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct CollectedOutputs {
+    /// Stored as blobs.
+    pub(super) files: Vec<OutputFile>,
+    /// The paths of those that cannot be kept.
+    pub(super) omitted: Vec<String>,
+}
+
+impl CollectedOutputs {
+    /// A line for the task's standard error that names omitted files; empty if there is none.
+    pub(super) fn note(&self) -> String {
+        if self.omitted.is_empty() {
+            return String::new();
+        }
+        format!("swarm: not kept: {}\n", named_few(self.omitted.clone()))
+    }
+}
+
 /// Renders the names of the declared outputs for one task, and refuses those that are not possible on every system.
 pub(super) fn named(declared: &[OutputSpec], names: &Names) -> Result<Vec<DeclaredOutput>, InvalidOutputName> {
     let paths: Vec<String> =
@@ -81,7 +100,7 @@ pub(super) fn collect(
     bytes_max: u64,
     blobs: &Blobs,
     is_cancelled: &dyn Fn() -> bool,
-) -> Result<Result<(Vec<OutputFile>, String), Ending>, OutputError> {
+) -> Result<Result<CollectedOutputs, Ending>, OutputError> {
     let dir = open_in(CWD, dir).map_err(|source| OutputError::Look { path: dir.display().to_string(), source })?;
     let (mut total, mut found, mut left_out) = (0u64, Vec::new(), Vec::new());
     // Once for all folders and patterns: there may be many of both.
@@ -133,8 +152,10 @@ pub(super) fn collect(
         Err(_) if is_cancelled() => return Ok(Err(Ending::Cancelled)),
         kept => kept?,
     };
-    let note = if left_out.is_empty() { String::new() } else { format!("swarm: not kept: {}\n", named_few(left_out)) };
-    Ok(Ok((kept, note)))
+    // Several declarations may match one file.
+    left_out.sort_unstable();
+    left_out.dedup();
+    Ok(Ok(CollectedOutputs { files: kept, omitted: left_out }))
 }
 
 /// A reader that fails once its task is cancelled.

@@ -4,7 +4,7 @@
 //!
 //! Elsewhere: noticing that a limit was exceeded is [`Ending`]; reading the keys is `node::jobfile`.
 
-use crate::{Ending, Outcome, StageSpec};
+use crate::{Ending, OUTPUTS_MAX, Outcome, StageSpec};
 
 impl StageSpec {
     /// How an attempt of its tasks ended, as text, with the limit that ended it.
@@ -36,7 +36,23 @@ impl Outcome {
         let cut = outputs.into_iter().zip(self.cut).filter(|(_, is_cut)| *is_cut);
         let cut = cut.map(|((name, kept), _)| format!("of {name} {} are kept", size_in_words(kept.len())));
         let cut = cut.collect::<Vec<_>>().join(", ");
-        (!cut.is_empty()).then(|| format!("{cut} (limits.stdout)"))
+        let printed = (!cut.is_empty()).then(|| format!("{cut} (limits.stdout)"));
+        let parts: Vec<String> = printed.into_iter().chain(self.omitted_outputs_in_words()).collect();
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    fn omitted_outputs_in_words(&self) -> Option<String> {
+        let files = match self.outputs_omitted {
+            0 => return None,
+            1 => "1 file is".to_owned(),
+            several => format!("{several} files are"),
+        };
+        let reason = if self.outputs.len().saturating_add(self.outputs_omitted as usize) > OUTPUTS_MAX {
+            format!("a task keeps at most {OUTPUTS_MAX}")
+        } else {
+            "a task keeps only regular files with portable names".to_owned()
+        };
+        Some(format!("{files} not kept ({reason})"))
     }
 }
 

@@ -199,6 +199,9 @@ pub struct Outcome {
     /// Whether standard output, and standard error, were longer than what is kept.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cut: [bool; 2],
+    /// How many of its output files were not kept: those beyond the limit, links, special files, and names that are not portable.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub outputs_omitted: u32,
     /// What a command used. Boxed, since a node may keep millions of outcomes of modules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took: Option<Box<Took>>,
@@ -218,6 +221,7 @@ impl Outcome {
             stderr: Content::EMPTY,
             outputs: Vec::new(),
             cut: [false; 2],
+            outputs_omitted: 0,
             took: None,
             producer: None,
         }

@@ -160,6 +160,8 @@ pub(super) struct Printer {
     /// Whether an item was printed.
     any_item: bool,
     lost: Lost,
+    /// The first printed task whose output or files were not all kept, and what is missing.
+    first_truncated: Option<String>,
 }
 
 /// A run of tasks to print, and whether the node could fetch its standard output and standard error.
@@ -172,12 +174,32 @@ impl Printer {
         let screens = terminals.map(|terminal| (terminal && !choice.raw).then(Screen::default));
         let out = io::BufWriter::new(Stdout);
         let (printed, seen, ran_on, lost) = Default::default();
-        Self { choice, out, screens, printed, seen, ran_on, any_failed: false, any_item: false, lost }
+        Self {
+            choice,
+            out,
+            screens,
+            printed,
+            seen,
+            ran_on,
+            any_failed: false,
+            any_item: false,
+            lost,
+            first_truncated: None,
+        }
     }
 
     /// An error when not everything could be printed.
     pub(super) fn verdict(&self) -> Result<(), Failure> {
         self.lost.verdict()
+    }
+
+    /// The same, and also an error if a task's output or files were not all kept. For `swarm run`, whose exit code 0 promises the
+    /// result of a local run.
+    pub(super) fn verdict_as_if_here(&self) -> Result<(), Failure> {
+        self.verdict()?;
+        let Some(truncated) = &self.first_truncated else { return Ok(()) };
+        let hint = "have the task write long output to a file, and pack many files or links into an archive";
+        Err(Failure::new(Code::Failed, format!("the result is incomplete: {truncated}")).hint(hint))
     }
 
     /// Prints the ended tasks of a selection, in task order.
@@ -267,7 +289,9 @@ impl Printer {
                 self.lost.unless_lost(&name, printed)?;
             }
             if let Some(cut) = &run.cut {
-                self.talk(&format!("{}: {}", shown(&name), shown(cut)))?;
+                let note = format!("{}: {}", shown(&name), shown(cut));
+                self.talk(&note)?;
+                self.first_truncated.get_or_insert(note);
             }
         }
         if self.choice.endings && run.ended == Some(Ended::Failed) {

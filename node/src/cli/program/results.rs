@@ -33,7 +33,7 @@ impl Program {
         printer.print_all(client, &job).await?;
         get::or_elsewhere(client, &job, self.bring_back(client, &job, replace).await).await?;
         match job.item.done == job.item.tasks {
-            true => printer.verdict(),
+            true => printer.verdict_as_if_here(),
             false => verdict(client, &job, node.is_embedded()).await.map_err(|failure| without_file(&job, failure)),
         }
     }

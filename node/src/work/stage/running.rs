@@ -355,19 +355,21 @@ impl Stage {
             }
             None => Ok(Default::default()),
         };
-        if let Ok((outputs, _)) = &left
+        if let Ok(collected) = &left
             && spec.options.more
-            && let Err(limit) = growth::check_task(outputs, &self.blobs).map_err(OutputError::Keep)?
+            && let Err(limit) = growth::check_task(&collected.files, &self.blobs).map_err(OutputError::Keep)?
         {
             left = Err(Ending::OutputTooLarge(limit.to_string()));
         }
-        let (ending, (outputs, note)) = match left {
+        let (ending, collected) = match left {
             Ok(left) => (ending, left),
             Err(ending) => (ending, Default::default()),
         };
         let [stdout, stderr] = printed;
-        let (stdout, stderr) = (self.content(stdout, "")?, self.content(stderr, &note)?);
-        Ok(Outcome { stdout, stderr, outputs, cut: told.map(|told| told.is_cut), ..Outcome::bare(ending) })
+        let (stdout, stderr) = (self.content(stdout, "")?, self.content(stderr, &collected.note())?);
+        let cut = told.map(|told| told.is_cut);
+        let outputs_omitted = u32::try_from(collected.omitted.len()).unwrap_or(u32::MAX);
+        Ok(Outcome { stdout, stderr, outputs: collected.files, cut, outputs_omitted, ..Outcome::bare(ending) })
     }
 
     /// Whether another stage reads what its tasks print.
