@@ -10,7 +10,7 @@ use crate::admission::Roster;
 use crate::lattice::{Counts, Segment};
 use crate::modules::SignedModule;
 use crate::wait_reports::{JobReport, ShardReport};
-use crate::{Epoch, Hash, JobId, JobSpec, LeaseId, NodeId, Range, ShardId, SignedJob, TopClaim};
+use crate::{Epoch, Hash, JobId, JobSpec, LeaseId, NodeId, Range, ResourceUsage, ShardId, SignedJob, TopClaim};
 
 pub use crate::types::{GOSSIP_BYTES_MAX, NodeRecord, SharedRecord};
 
@@ -221,6 +221,9 @@ pub enum Message {
         rates: Vec<StageRate>,
         /// Length of the batch that the sender wants, in milliseconds of its time.
         batch_ms: u16,
+        /// The sender's GPUs and other named resources that its leases take.
+        #[serde(default, skip_serializing_if = "ResourceUsage::is_empty")]
+        in_use: ResourceUsage,
     },
     /// The right to run these tasks.
     Grant(Grant),

@@ -280,7 +280,9 @@ impl Node {
 
             Message::Seek(job) => on_seek(&mut self.cx, &self.jobs, from, job),
             Message::Over(job) => self.worker.on_over_said(&self.cx, &self.jobs, job),
-            Message::Want { slots, rates, batch_ms } => self.shards.on_want(&self.cx, from, slots, rates, batch_ms),
+            Message::Want { slots, rates, batch_ms, in_use } => {
+                self.shards.on_want(&self.cx, from, slots, rates, batch_ms, in_use);
+            }
             Message::Grant(grant) => self.worker.on_grant(&mut self.cx, &mut self.jobs, from, grant),
             Message::Report { lease, outcomes } => {
                 self.shards.on_report(&mut self.cx, &self.jobs, LeaseOutcomes { from, lease, outcomes })

@@ -11,7 +11,12 @@ fn sample() -> Vec<Message> {
     let epoch = swarm_protocol::Epoch::NONE.next(NodeId::from_bytes([2; 32]));
     vec![
         Message::Prepare(vec![(shard, epoch)]),
-        Message::Want { slots: 2, rates: vec![StageRate { job: shard.job, stage: 1, rate: 9 }], batch_ms: 200 },
+        Message::Want {
+            slots: 2,
+            rates: vec![StageRate { job: shard.job, stage: 1, rate: 9 }],
+            batch_ms: 200,
+            in_use: Default::default(),
+        },
         Message::Heartbeat(Heartbeat {
             claimable: 1,
             first: None,

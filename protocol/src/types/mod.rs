@@ -20,6 +20,7 @@ mod outputs;
 mod process_text;
 mod record;
 mod relative_path;
+mod resource_usage;
 mod secrets;
 mod signing;
 mod spec;
@@ -53,6 +54,7 @@ pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputPath, OutputSpec
 pub use self::process_text::{Argument, EnvName, EnvValue, InvalidProcessText};
 pub use self::record::{BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NodeRecord, SharedRecord};
 pub use self::relative_path::{InvalidPath, RELATIVE_PATH_BYTES_MAX, RelativePath};
+pub use self::resource_usage::ResourceUsage;
 pub use self::secrets::{InvalidSecretName, SECRET_LABEL, SECRETS_MAX, SecretName};
 pub(crate) use self::signing::{is_signed, sign};
 pub use self::spec::{

@@ -23,7 +23,8 @@ use crate::shards::{SHARED_BATCH_MS, Shards, batch_ms};
 use crate::swarm::Context;
 use crate::types::{TaskSet, most_urgent};
 use crate::{
-    Batch, Ending, Gossip, JobId, LeaseId, Message, NodeId, Notice, Outcome, Range, ShardId, StageSpec, Time, TopClaim,
+    Batch, Ending, Gossip, JobId, LeaseId, Message, NodeId, Notice, Outcome, Range, ResourceUsage, ShardId, StageSpec,
+    Time, TopClaim,
 };
 
 pub(crate) use self::notes::RUNNING_KEY;
@@ -82,6 +83,10 @@ struct HeldLease {
     running: TaskSet,
     /// Slots that each of them takes.
     slots: u32,
+    /// Named resources, such as GPUs, that each of them takes.
+    resources: BTreeMap<String, u32>,
+    /// How many of them this node has these resources for. The others wait without a slot.
+    at_once_max: u32,
     /// Their files are still on the way to this node.
     waits: bool,
     /// Ended, not acknowledged.
@@ -95,8 +100,12 @@ impl HeldLease {
         self.running.ranges().chain(self.outcomes.iter().map(|(range, _)| *range)).collect()
     }
 
+    fn tasks_with_slots(&self) -> u32 {
+        self.running.count().min(self.at_once_max)
+    }
+
     fn slots_taken(&self) -> u32 {
-        self.running.count().saturating_mul(self.slots)
+        self.tasks_with_slots().saturating_mul(self.slots)
     }
 
     /// Removes tasks: those that run, and the outcomes of others.
@@ -124,6 +133,8 @@ pub(crate) struct Worker {
     parked: Vec<(Time, NodeId, Grant)>,
     /// Arbiters with an open request for work, and when it was sent.
     wanted: BTreeMap<NodeId, Time>,
+    /// The resource usage that the open requests report.
+    reported_usage: ResourceUsage,
     /// The arbiter of this job is asked next.
     gave_way_to: Option<JobId>,
     pub(crate) wants_changed: bool,
@@ -167,6 +178,12 @@ impl Worker {
     fn busy(&self, slots: u32) -> u32 {
         let waiting: u32 = self.held.values().filter(|held| held.waits).map(HeldLease::slots_taken).sum();
         self.running() - waiting.min(slots)
+    }
+
+    fn resource_usage(&self) -> ResourceUsage {
+        let mut usage = ResourceUsage::default();
+        self.held.values().for_each(|held| usage.add(&held.resources, held.tasks_with_slots()));
+        usage
     }
 
     /// How fast stages run here; zero for those whose files are awaited, which are not to be granted meanwhile.
@@ -240,6 +257,12 @@ impl Worker {
     fn request_work(&mut self, cx: &mut Context, jobs: &Jobs, shards: &Shards) {
         let now = cx.now;
         cx.set_alarm("want", None);
+        let usage = self.resource_usage();
+        if usage != self.reported_usage {
+            // Arbiters keep the last request, and would leave a free GPU idle until it is repeated.
+            self.reported_usage = usage;
+            self.wanted.clear();
+        }
         // Holds no more than one task for each slot and one batch.
         let batch = Duration::from_millis(batch_ms(cx, jobs).into());
         let at = self.next_request_at(cx.record().slots, batch, now);
@@ -275,7 +298,7 @@ impl Worker {
             self.wanted.insert(arbiter, cx.now);
             let (slots, batch_ms) = (self.free_slots(cx).max(1), batch_ms(cx, jobs));
             let rates = self.rates_for_arbiter(cx.record().slots, batch_ms);
-            cx.send(arbiter, Message::Want { slots, rates, batch_ms });
+            cx.send(arbiter, Message::Want { slots, rates, batch_ms, in_use: self.resource_usage() });
         }
     }
 
@@ -316,8 +339,11 @@ impl Worker {
         let slots = cx.record().slots;
         let would_wait_long = self.busy(slots) >= slots && self.prefetch_estimate().is_none();
         let stage = jobs.get(job).and_then(|job| job.spec.stage_of(grant.lease.shard));
-        if slots == 0 || (stage.is_some_and(StageSpec::runs_command) && cx.withholds_commands()) {
-            // This node's record rules such tasks out, so the arbiter has an old one or ignores it.
+        let lacks_resources =
+            |stage: &StageSpec| self.resource_usage().room_for(&stage.options.things, cx.record()) == 0;
+        let is_withheld = stage.is_some_and(StageSpec::runs_command) && cx.withholds_commands();
+        if slots == 0 || is_withheld || stage.is_some_and(lacks_resources) {
+            // This node's record or request rules such tasks out, so the arbiter has an old one or ignores it.
             self.give_back(cx, from, &grant);
             self.wants_changed = false;
         } else if cx.record().draining || jobs.is_stopped(cx, job) || would_wait_long {
@@ -356,6 +382,8 @@ impl Worker {
             arbiter: from,
             running,
             slots: stage.resources_on(cx.record()).map_or(1, |it| it.slots),
+            resources: stage.options.things.clone(),
+            at_once_max: ResourceUsage::default().room_for(&stage.options.things, cx.record()).max(1),
             waits: false,
             outcomes: Vec::new(),
             reported: cx.now,
@@ -618,6 +646,8 @@ mod tests {
                 arbiter,
                 running,
                 slots: 1,
+                resources: BTreeMap::new(),
+                at_once_max: u32::MAX,
                 waits,
                 outcomes,
                 reported,

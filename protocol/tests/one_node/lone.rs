@@ -33,8 +33,13 @@ impl Lone {
     }
 
     pub(crate) fn on_disk(disk: BTreeMap<(Table, Vec<u8>), Vec<u8>>) -> Self {
+        Self::with_record(disk, |_| {})
+    }
+
+    /// A node whose record has the changes of `change`.
+    pub(crate) fn with_record(disk: BTreeMap<(Table, Vec<u8>), Vec<u8>>, change: impl FnOnce(&mut NodeRecord)) -> Self {
         let key = SigningKey::from_bytes(&[7; 32]);
-        let record = NodeRecord {
+        let mut record = NodeRecord {
             node: NodeId::from_bytes(key.verifying_key().to_bytes()),
             incarnation: 0,
             sequence: 0,
@@ -50,6 +55,7 @@ impl Lone {
             draining: false,
             is_apart: false,
         };
+        change(&mut record);
         let records = disk.iter().map(|((table, key), value)| (*table, key.clone(), value.clone()));
         // The memory keeps no facts of ended shards.
         let config = Config {

@@ -4,4 +4,5 @@
 mod gathering;
 mod jobs;
 mod lone;
+mod named_resources;
 mod scheduling;

@@ -65,7 +65,9 @@ fn a_job_that_does_not_opt_in_never_reaches_a_volunteer() {
     let job = submit(&mut few, 0);
     few.pass(SECOND);
     claim_to_run(&mut few, job, 0);
-    for message in [Message::Want { slots: 100, rates: vec![], batch_ms: 1000 }, Message::JobPull(job)] {
+    for message in
+        [Message::Want { slots: 100, rates: vec![], batch_ms: 1000, in_use: Default::default() }, Message::JobPull(job)]
+    {
         few.tell(id(0), Event::Received { from: id(3), message });
     }
     finish(&mut few, 0, job);

@@ -10,7 +10,9 @@ use super::evidence::Evidence;
 use super::past::last_failure;
 use crate::lattice::Budget;
 use crate::wait_reports::{ArbiterReport, JobAhead, ShardReport, TaskSummary};
-use crate::{Ending, InputSource, MemberState, NodeId, NodeRecord, Range, ShardId, StageSpec, StopCause};
+use crate::{
+    Ending, InputSource, MemberState, NodeId, NodeRecord, Range, ResourceUsage, ShardId, StageSpec, StopCause,
+};
 
 impl Evidence<'_> {
     pub(super) fn present(&self) -> Vec<Reason> {
@@ -174,7 +176,10 @@ impl Evidence<'_> {
         }
         let leased = leased.values().copied().fold(0, u32::saturating_add);
         let slots = stage.resources_on(node).map_or(1, |resources| resources.slots.max(1));
-        node.slots_free.min(node.slots.saturating_sub(leased.saturating_mul(slots))) >= slots
+        // Which tasks have the node's GPUs is not reported. If the stage's tasks still wait, those that run there are the likely ones.
+        let running = leased.max(node.slots.saturating_sub(node.slots_free));
+        let has_resources = running < ResourceUsage::default().room_for(&stage.options.things, node);
+        has_resources && node.slots_free.min(node.slots.saturating_sub(leased.saturating_mul(slots))) >= slots
     }
 
     fn why_delayed(&self, by: &ShardReport, stage: &StageSpec, delay: &crate::wait_reports::DelayedTask) -> Cause {

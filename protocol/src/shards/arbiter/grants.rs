@@ -19,7 +19,7 @@ use crate::planted::PlantedBug;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::TaskSet;
-use crate::{JobId, LeaseId, Message, NodeId, Range, ShardId, Time};
+use crate::{JobId, LeaseId, Message, NodeId, Range, ResourceUsage, ShardId, Time};
 
 /// Shortest and longest batch, in milliseconds of the worker's time. Long batches cost less overhead; short ones let all workers
 /// finish a job at the same time.
@@ -40,6 +40,7 @@ pub(crate) struct WorkRequest {
     slots: u32,
     rates: Vec<StageRate>,
     batch_ms: u16,
+    in_use: ResourceUsage,
     pub(super) at: Time,
 }
 
@@ -62,6 +63,14 @@ impl WorkRequest {
         let [short, long] = [*BATCH_MS.start(), most_ms].map(|ms| self.tasks_in(shard, ms));
         (fair / 4).clamp(short, long).clamp(slots, (fair / 2).max(slots)).min(BATCH_TASKS_MAX)
     }
+
+    /// The most tasks in a grant if the worker's named resources let only `at_once` of them run: one round of long tasks, or a batch of
+    /// short ones. The worker's rates assume that all its `slots` run the stage.
+    fn batch_for_resources(&self, shard: ShardId, at_once: u32, slots: u32, most_ms: u16) -> u64 {
+        let on_all_slots = self.tasks_in(shard, self.batch_ms.min(most_ms));
+        let short_tasks = on_all_slots.saturating_mul(at_once.into()) / u64::from(slots.max(1));
+        short_tasks.max(at_once.into())
+    }
 }
 
 impl Shard {
@@ -73,10 +82,19 @@ impl Shard {
 }
 
 impl Shards {
-    pub(crate) fn on_want(&mut self, cx: &Context, from: NodeId, slots: u32, mut rates: Vec<StageRate>, batch_ms: u16) {
+    pub(crate) fn on_want(
+        &mut self,
+        cx: &Context,
+        from: NodeId,
+        slots: u32,
+        mut rates: Vec<StageRate>,
+        batch_ms: u16,
+        mut in_use: ResourceUsage,
+    ) {
         if self.granting.wants.len() < WANTS_MAX {
             rates.truncate(RATES_MAX);
-            self.granting.wants.insert(from, WorkRequest { slots, rates, batch_ms, at: cx.now });
+            in_use.retain_offered_by(cx.record_of(from));
+            self.granting.wants.insert(from, WorkRequest { slots, rates, batch_ms, in_use, at: cx.now });
             self.granting.grants_changed = true;
         }
     }
@@ -138,6 +156,7 @@ impl Shards {
         // Fraction of the batch that is left: tasks of several stages may fill it, each at its own rate.
         let mut left = BATCH_PARTS;
         let mut shares: BTreeMap<JobId, u32> = BTreeMap::new();
+        let mut in_use = want.in_use.clone();
         let groups: Vec<_> =
             queue.groups().map(|(group, _)| group).filter(|it| self.may_claim(cx, worker, it)).collect();
         for (id, pending) in queue.order(groups).filter(|(id, _)| want.rate(*id) != Some(0)) {
@@ -154,12 +173,17 @@ impl Shards {
             let share = limited.then(|| *shares.entry(id.job).or_insert_with(|| self.share_left(id.job)));
             let count = (batch * left / BATCH_PARTS).min(pending.min(share.unwrap_or(u32::MAX)).into());
             let most = if count > 0 { self.may_take(cx, id, worker, count) } else { 0 };
+            let Some((shard, record)) = self.shard(id).zip(cx.record_of(worker)) else { continue };
+            let resources = shard.stage().options.things.clone();
+            let at_once = in_use.room_for(&resources, record);
+            let most = most.min(want.batch_for_resources(id, at_once, record.slots, most_ms));
             let tasks = if most > 0 { self.take(cx, id, worker, most) } else { TaskSet::default() };
             let taken = tasks.count();
             if taken == 0 {
                 continue;
             }
             shares.entry(id.job).and_modify(|share| *share = share.saturating_sub(taken));
+            in_use.add(&resources, taken);
             granted += u64::from(taken);
             left = left.saturating_sub(u64::from(taken) * BATCH_PARTS / batch);
             let suits = |(shard, record)| self.is_preferred(cx, shard, record);
@@ -269,7 +293,7 @@ mod tests {
     /// The request of a worker with one slot that runs this many tasks per second.
     fn want(rate: u32, batch_ms: u16) -> WorkRequest {
         let rates = vec![StageRate { job: SHARD.job, stage: SHARD.stage, rate }];
-        WorkRequest { slots: 1, rates, batch_ms, at: Time::ZERO }
+        WorkRequest { slots: 1, rates, batch_ms, in_use: ResourceUsage::default(), at: Time::ZERO }
     }
 
     /// Tasks granted to such a worker for a short batch, if `fair` is its share.

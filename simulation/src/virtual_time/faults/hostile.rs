@@ -363,7 +363,7 @@ impl Liar {
             }
             42 => {
                 let rates = self.list(|it| StageRate { job: it.job(), stage: it.short(), rate: it.small() });
-                Message::Want { slots: self.small(), rates, batch_ms: self.short() }
+                Message::Want { slots: self.small(), rates, batch_ms: self.short(), in_use: Default::default() }
             }
             43 | 44 => {
                 let continues = self.rng.bool().then(|| self.lease());

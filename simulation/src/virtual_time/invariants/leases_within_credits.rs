@@ -94,7 +94,7 @@ impl Invariant for Judge {
 
     fn judge(&mut self, history: &History, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
-            Fact::Heard { node, from, message: Message::Want { slots, rates, batch_ms } } => {
+            Fact::Heard { node, from, message: Message::Want { slots, rates, batch_ms, .. } } => {
                 let batches = rates.iter().map(|rate| StageBatch::of(rate, *batch_ms)).collect();
                 self.on_want(history.now, (*node, *from), *slots, batches);
                 Ok(())
@@ -122,7 +122,11 @@ mod tests {
 
     fn after_want(job: &Job, rate: u32) -> Tale<Judge> {
         let rates = vec![StageRate { job: job.id, stage: 0, rate }];
-        Tale::of(Judge::default()).with(job).after(1).tells(3, 1, &Message::Want { slots: 1, rates, batch_ms: 200 })
+        Tale::of(Judge::default()).with(job).after(1).tells(
+            3,
+            1,
+            &Message::Want { slots: 1, rates, batch_ms: 200, in_use: Default::default() },
+        )
     }
 
     #[test]
@@ -161,8 +165,13 @@ mod tests {
     #[test]
     fn wants_do_not_add_up() {
         let job = Job::of(3);
-        let asks =
-            |tale: Tale<Judge>, _| tale.after(1).tells(3, 1, &Message::Want { slots: 1, rates: vec![], batch_ms: 200 });
+        let asks = |tale: Tale<Judge>, _| {
+            tale.after(1).tells(
+                3,
+                1,
+                &Message::Want { slots: 1, rates: vec![], batch_ms: 200, in_use: Default::default() },
+            )
+        };
         let granted = |tale: Tale<Judge>, task| tale.says(1, 3, &grant(job.lease(1, u64::from(task)), task));
         (0..3).fold((0..9).fold(after_want(&job, 0), asks), granted).breaks("asked for 0 more");
     }
