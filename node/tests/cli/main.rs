@@ -23,3 +23,4 @@ mod starts;
 mod support;
 mod untrusted_text;
 mod volunteers;
+mod wrong_answers;

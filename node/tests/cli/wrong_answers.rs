@@ -1,0 +1,166 @@
+//! Ordinary uses whose result must be right and complete, or else an error.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use crate::support::{DEADLINE, Dir, Finished, Node, eventually};
+
+/// Exit code of a job that no node can run.
+const NEVER_RUNNABLE: i32 = 9;
+
+#[test]
+fn the_new_tasks_of_a_longer_array_run() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    let square = "echo $(({{ item }} * {{ item }}))";
+    let fails_once = format!("test {{{{ item }}}} != 1 && {square}");
+    for first_script in [square, &fails_once] {
+        let printed = printed_after_retry(&dir, [(first_script, "array = '0..3'"), (square, "array = '0..6'")]);
+        assert_eq!(printed, ["0", "1", "4", "9", "16", "25"], "{first_script}");
+    }
+    let shifted = printed_after_retry(&dir, [(square, "array = '0..3'"), (square, "array = '2..5'")]);
+    assert_eq!(shifted, ["4", "9", "16"]);
+}
+
+#[test]
+fn equal_items_do_not_share_a_result() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    let script = "echo {{ item }}$SWARM_SEED_HEX";
+    let lists = ["each.items = ['a', 'b', 'a']", "each.items = ['b', 'a', 'a', 'a', 'b']"];
+    let printed = printed_after_retry(&dir, lists.map(|list| (script, list)));
+    assert_eq!(printed.iter().map(|line| &line[..1]).collect::<String>(), "baaab");
+    assert_eq!(BTreeSet::from_iter(&printed).len(), 5, "{printed:?}");
+}
+
+#[test]
+fn a_task_that_reads_its_index_from_the_environment_runs_again_when_it_moves() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    let lists = ["each.items = ['b']", "each.items = ['a', 'b']"];
+    assert_eq!(printed_after_retry(&dir, lists.map(|list| ("echo $SWARM_ITEM$SWARM_INDEX", list))), ["a0", "b1"]);
+}
+
+#[test]
+fn a_required_program_is_required() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    let submit = |program: &str| {
+        dir.write("job.toml", &job_file("echo ran", &format!("where.require = ['command.{program} exists']")));
+        dir.swarm(&["submit", "job.toml", "--follow"]).finish()
+    };
+    assert_eq!(submit("sort").code, 0);
+    assert_fails(&submit("no-such-program"), NEVER_RUNNABLE, "lacks `no-such-program`");
+}
+
+#[test]
+fn a_line_does_not_run_without_one_of_its_programs() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    let ran = dir.swarm(&["run", "echo {} | missing-filter | wc -l", ":::", "a", "b"]).finish();
+    assert_fails(&ran, NEVER_RUNNABLE, "lacks `missing-filter`");
+    assert_eq!(ran.stdout, "");
+    let ran = dir.swarm(&["run", "--on-all", "sh", "-c", "echo $(missing-source)"]).finish();
+    assert_fails(&ran, NEVER_RUNNABLE, "lacks `missing-source`");
+}
+
+#[test]
+fn a_line_does_not_run_with_a_program_that_its_shell_cannot_see() {
+    let tools = tempfile::tempdir().unwrap();
+    let program = tools.path().join("bin/own-tool");
+    fs::create_dir(tools.path().join("bin")).unwrap();
+    fs::write(&program, "#!/bin/sh\necho found\n").unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let Some((dir, _node)) = node_with(&["--allow-commands", program.to_str().unwrap()]) else { return };
+    assert_fails(&dir.swarm(&["run", "own-tool | wc -l"]).finish(), 3, "`own-tool` is outside of /usr");
+    assert_eq!(dir.swarm(&["run", "own-tool"]).finish().stdout, "found\n");
+}
+
+#[test]
+fn a_line_runs_on_the_machine_that_has_its_programs() {
+    let Some((here, _anna)) = node_with(&[]) else { return };
+    // The second node has a mount namespace of its own, with one more program in `/usr/local/bin`.
+    let there = Dir::closed();
+    fs::create_dir(there.path("bin")).unwrap();
+    there.write("bin/split-words", "#!/bin/sh\necho \"$1\" | tr - '\\n'\n");
+    fs::set_permissions(there.path("bin/split-words"), fs::Permissions::from_mode(0o755)).unwrap();
+    let with_program = |words: &[&str]| {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", r#"mount --bind bin /usr/local/bin && exec "$@""#, "sh"]).args(words);
+        there.run(command)
+    };
+    if with_program(&["true"]).finish().code != 0 {
+        return println!("skipped: this user cannot make a mount namespace");
+    }
+    let invitation = here.swarm(&["invite", "-o", "id"]).finish().stdout;
+    let start = ["start", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "1", "--bootstrap", invitation.trim()];
+    let _ben = Node::greeted(with_program(&[&[env!("CARGO_BIN_EXE_swarm")], &start[..]].concat()), &there);
+    eventually("both nodes offer commands", || {
+        here.swarm(&["nodes", "-o", "json"]).finish().stdout.matches("command.any").count() == 2
+    });
+    let ran = here.swarm(&[&["run", "split-words {} | wc -l", ":::"][..], &["a-b-c"; 8]].concat()).finish();
+    assert_eq!((ran.code, ran.stdout.as_str()), (0, "3\n".repeat(8).as_str()), "{ran:?}");
+}
+
+#[test]
+fn truncated_output_is_an_error_of_the_command_and_not_of_the_task() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    assert_fails(&dir.swarm(&["run", "seq", ":::", "3", "400000"]).finish(), 1, "1MiB are kept (limits.stdout)");
+    assert_eq!(dir.swarm(&["wait", "@last"]).finish().code, 0);
+    assert_fails(&dir.swarm(&["run", "seq 400000 >&2"]).finish(), 1, "of standard error 1MiB");
+    let whole = dir.swarm(&["run", "yes | head -c 1048576"]).finish();
+    assert_eq!((whole.code, whole.stdout.len()), (0, 1 << 20), "{}", whole.stderr);
+}
+
+#[test]
+fn files_that_are_not_kept_are_an_error() {
+    let Some((dir, _node)) = node_with(&[]) else { return };
+    let too_many = dir.swarm(&["run", "for n in $(seq 1050); do : > piece$n; done"]).finish();
+    assert_fails(&too_many, 1, "50 files are not kept (a task keeps at most 1000)");
+    assert!(dir.path("piece1").exists(), "the others are fetched");
+    assert_fails(&dir.swarm(&["run", "touch same SAME"]).finish(), 1, "1 file is not kept");
+}
+
+#[test]
+fn a_short_job_passes_tasks_that_wait_for_a_gpu() {
+    let Some((dir, _node)) = node_with(&["--resource", "gpu=1"]) else { return };
+    dir.write("train.toml", &job_file("echo started; sleep 1000", "array = '0..6'\nresources.gpu = 1"));
+    let training = dir.swarm(&["submit", "train.toml", "-o", "id"]).finish().stdout;
+    let log = dir.swarm(&["logs", training.trim(), "--follow"]);
+    assert_eq!(log.stdout.as_ref().unwrap().recv_timeout(DEADLINE).unwrap(), "started\n");
+    assert_eq!(dir.swarm(&["run", "echo", "passed"]).finish().stdout, "passed\n");
+    let explanation = dir.swarm(&["explain", training.trim(), "-o", "json"]).finish().stdout;
+    assert!(explanation.contains("\"busy\""), "{explanation}");
+    assert_eq!(dir.swarm(&["cancel", training.trim()]).finish().code, 0);
+}
+
+/// A node with two slots that runs commands; nothing, and why, where there is no sandbox.
+#[expect(clippy::print_stdout, reason = "a skipped test says so")]
+fn node_with(flags: &[&str]) -> Option<(Dir, Node)> {
+    let dir = Dir::closed();
+    let node = Node::start_with(&dir, &[&["--slots", "2"], flags].concat());
+    if !dir.runs_commands() {
+        println!("skipped: this machine has no sandbox for commands");
+        return None;
+    }
+    Some((dir, node))
+}
+
+fn job_file(script: &str, keys: &str) -> String {
+    format!("name = 'job'\n[task.main]\ncommand = ['sh', '-c', '{script}']\n{keys}\n")
+}
+
+/// Runs the first script with its elements, retries the job with the second, and returns the lines that the retry has as its output.
+fn printed_after_retry(dir: &Dir, versions: [(&str, &str); 2]) -> Vec<String> {
+    let [first, second] = versions.map(|(script, elements)| job_file(script, elements));
+    dir.write("job.toml", &first);
+    let old = dir.swarm(&["submit", "job.toml", "--wait", "-o", "id"]).finish().stdout;
+    dir.write("job.toml", &second);
+    let retried = dir.swarm(&["retry", old.trim(), "--failed", "job.toml", "--wait", "-o", "id"]).finish();
+    assert_eq!(retried.code, 0, "{retried:?}");
+    dir.swarm(&["logs", retried.stdout.trim()]).finish().stdout.lines().map(str::to_owned).collect()
+}
+
+#[track_caller]
+fn assert_fails(finished: &Finished, code: i32, message: &str) {
+    // The output before it may be a mebibyte long.
+    let error = finished.stderr.rfind("error").map_or("", |start| &finished.stderr[start..]);
+    assert!(finished.code == code && finished.stderr.contains(message), "exit code {}: {error}", finished.code);
+}
