@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::str::FromStr;
 
 use anyhow::{Context, ensure};
-use swarm_simulation::{Bug, FaultSet, Scenario, Sizes, TASKS};
+use swarm_simulation::{Bug, FaultSet, Scenario, Sizes, SwarmMode, TASKS};
 
 /// What every run of a command has in common.
 #[derive(Clone, Debug, clap::Args)]
@@ -21,16 +21,20 @@ pub(crate) struct Shape {
     /// Seconds of faults before the healing; chosen by the seed unless given.
     #[arg(long, value_name = "SECONDS")]
     storm: Option<u64>,
-    /// Makes one node hostile: it sends anything that a message can contain. Only the promises that hold beside such a node are checked.
-    #[arg(long)]
+    /// Opens the swarm: nodes join without an invitation.
+    #[arg(long, group = "mode")]
+    open: bool,
+    /// Makes one member of an open swarm hostile: it sends anything that a message can contain. Only the promises that hold beside such a
+    /// node are checked.
+    #[arg(long, group = "mode")]
     hostile: bool,
-    /// Closes the swarm: machines are invited, and a stranger, a volunteer or a machine that is removed sends
-    /// anything that a message can contain. Where one is removed, disks are not lost.
-    #[arg(long, conflicts_with = "hostile")]
-    closed: bool,
+    /// Adds an attacker to the closed swarm: a stranger, a volunteer or a machine that is removed sends anything that a message can contain.
+    /// Only the promises that hold beside such a node are checked. Where one is removed, disks are not lost.
+    #[arg(long, group = "mode")]
+    outsider: bool,
     /// Upgrades machines during the storm: each begins with an older program, gets the newer one, and perhaps the older one back. Some jobs
     /// need the newer one.
-    #[arg(long, conflicts_with_all = ["hostile", "closed"])]
+    #[arg(long, conflicts_with_all = ["hostile", "outsider"])]
     upgrades: bool,
     /// The tasks of some jobs hand over more work, which becomes further jobs.
     #[arg(long)]
@@ -43,8 +47,14 @@ pub(crate) struct Shape {
 impl Shape {
     /// The run of a seed.
     pub(crate) fn of(&self, seed: u64) -> Scenario {
-        let Self { nodes, tasks, faults, storm, hostile, closed, upgrades, growth, bug } = self.clone();
-        Scenario { seed, nodes: nodes.of(seed), tasks, faults, storm, hostile, closed, upgrades, growth, bug }
+        let Self { nodes, tasks, faults, storm, open, hostile, outsider, upgrades, growth, bug } = self.clone();
+        let mode = match (open, hostile, outsider) {
+            (true, _, _) => SwarmMode::Open,
+            (_, true, _) => SwarmMode::OpenWithHostileMember,
+            (_, _, true) => SwarmMode::ClosedWithOutsider,
+            _ => SwarmMode::Closed,
+        };
+        Scenario { seed, nodes: nodes.of(seed), tasks, faults, storm, mode, upgrades, growth, bug }
     }
 
     /// The kinds of faults that may be switched on.

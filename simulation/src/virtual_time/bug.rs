@@ -8,7 +8,7 @@ use clap::builder::PossibleValue;
 use swarm_protocol::PlantedBug;
 
 use crate::virtual_time::run::{Report, run};
-use crate::virtual_time::scenario::Scenario;
+use crate::virtual_time::scenario::{Scenario, SwarmMode};
 use crate::virtual_time::sweep::sweep;
 use crate::virtual_time::trace::Trace;
 
@@ -63,10 +63,11 @@ impl Bug {
     /// Runs swarms of several sizes with this bug until an invariant breaks: the report of the first such run.
     pub fn hunt(self, seeds: Range<u64>, threads: usize) -> Option<Report> {
         let size = |seed: u64| SIZES[(seed % SIZES.len() as u64) as usize];
-        let closed = self.is_of_closed_swarms();
+        // Otherwise open: in closed swarms the rarest bugs take more seeds than a test can afford.
+        let mode = if self.needs_outsider() { SwarmMode::ClosedWithOutsider } else { SwarmMode::Open };
         let upgrades = self == Self::Core(PlantedBug::IgnoresVersions);
         let growth = self == Self::GrowsAnew;
-        let scenario = |seed| Scenario { bug: Some(self), closed, upgrades, growth, ..Scenario::new(seed, size(seed)) };
+        let scenario = |seed| Scenario { bug: Some(self), mode, upgrades, growth, ..Scenario::new(seed, size(seed)) };
         let scenarios: Vec<_> = seeds.map(scenario).collect();
         let mut found = None;
         sweep(&scenarios, threads, |report| {
@@ -78,8 +79,8 @@ impl Bug {
 }
 
 impl Bug {
-    /// Whether it can show only where machines have roles.
-    const fn is_of_closed_swarms(self) -> bool {
+    /// Whether it can show only beside a machine that is not trusted.
+    const fn needs_outsider(self) -> bool {
         use PlantedBug as It;
         let Self::Core(bug) = self else { return false };
         matches!(

@@ -300,7 +300,7 @@ impl World {
         let mut spec = spec_of(machine.id, nonce, list, module, failures_max, &plans, self.scenario.nodes);
         (spec.options, spec.version) = (whole, version);
         // Not drawn, so that all else stays as it is.
-        spec.options.volunteers = self.scenario.closed && nonce % 4 < 2;
+        spec.options.volunteers = self.scenario.mode.is_closed() && nonce % 4 < 2;
         spec.submitted_unix_ms = machine.wall_ms(self.queue.now());
         let mut scripts: Vec<_> = plans.into_iter().map(|plan| plan.script).collect();
         if self.scenario.growth {

@@ -193,7 +193,7 @@ impl JobHistory {
 
     /// Whether a run of the task gave this result.
     pub(crate) fn has_left(&self, stage: u16, task: u32, outcome: &Outcome) -> bool {
-        let outcome = &Outcome { attempt: None, ..outcome.clone() };
+        let outcome = &as_reported(outcome);
         let honest = || self.scripted(stage, task).is_some_and(|it| it == *outcome);
         self.lies.get(&(stage, task)).is_some_and(|lies| lies.contains(outcome))
             || (self.has_run_honestly(stage, task) && honest())
@@ -384,6 +384,11 @@ pub(crate) fn facts_in(message: &Message) -> Option<(ShardId, &[Span])> {
         Message::Record { shard, segment, .. } | Message::Merge { shard, segment, .. } => Some((*shard, segment)),
         _ => None,
     }
+}
+
+/// A recorded outcome as its executor reported it: without the attempt and the producer, which the arbiter adds.
+pub(crate) fn as_reported(outcome: &Outcome) -> Outcome {
+    Outcome { attempt: None, producer: None, ..outcome.clone() }
 }
 
 /// The tasks of a range, at most as many as any stage has: a range in a message may be nonsense.

@@ -12,7 +12,7 @@ use swarm_protocol::{MemberState, MemberView, NodeId, NodeRecord, Time, codec};
 
 use crate::virtual_time::dice;
 use crate::virtual_time::faults::Faults;
-use crate::virtual_time::scenario::Scenario;
+use crate::virtual_time::scenario::{Scenario, SwarmMode};
 use crate::virtual_time::trace::Trace;
 use crate::virtual_time::world::{Happening, World};
 
@@ -142,7 +142,8 @@ impl World {
 
 /// Runs it.
 pub fn membership(options: &MembershipOptions) -> MembershipReport {
-    let scenario = Scenario { tasks: 0, ..Scenario::new(options.seed, options.nodes) };
+    // Open, because a roster limits how many machines one inviter may admit.
+    let scenario = Scenario { tasks: 0, mode: SwarmMode::Open, ..Scenario::new(options.seed, options.nodes) };
     let mut world = World::new(scenario, Faults::only_loss(options.loss), Trace::Rough);
     world.meter = Some(Meter::new(Time::ZERO + WARM_UP));
     let watched = Duration::from_secs(60) * options.minutes;

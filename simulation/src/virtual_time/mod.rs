@@ -39,7 +39,7 @@ pub use guests::{Leaves, Script};
 pub use invariants::Violation;
 pub use membership::{MembershipOptions, MembershipReport, membership};
 pub use run::{Report, run};
-pub use scenario::{NODES, Scenario, Sizes, SizesError, TASKS};
+pub use scenario::{NODES, Scenario, Sizes, SizesError, SwarmMode, TASKS};
 pub use shrink::shrink;
 pub use story::Swarm;
 pub use sweep::sweep;

@@ -11,7 +11,7 @@ use crate::virtual_time::faults::outsiders::needs_disks;
 use crate::virtual_time::faults::{Fault, Faults};
 use crate::virtual_time::history::Fact;
 use crate::virtual_time::invariants::Violation;
-use crate::virtual_time::scenario::Scenario;
+use crate::virtual_time::scenario::{Scenario, SwarmMode};
 use crate::virtual_time::trace::Trace;
 use crate::virtual_time::world::World;
 
@@ -29,9 +29,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 const NODES_ASKED_MAX: usize = 50;
 /// After the healing a new job is acknowledged within this time: nodes find each other again, views settle for 10 s.
 const ACCEPT_MAX: Duration = Duration::from_secs(60);
-/// Faults that a closed swarm does not have: a twin of the outsider would be trusted, and never are all nodes linked with a
+/// Faults that a swarm with an outsider does not have: a twin of the outsider would be trusted, and never are all nodes linked with a
 /// stranger.
-const NOT_CLOSED: [Fault; 2] = [Fault::Twin, Fault::WipeAfterAck];
+const NOT_WITH_OUTSIDER: [Fault; 2] = [Fault::Twin, Fault::WipeAfterAck];
 /// Further faults that it does not have if no disk may be lost.
 const DISKS_LOST: [Fault; 3] = [Fault::Wipe, Fault::OldDisk, Fault::Drain];
 /// How often users check whether jobs have ended.
@@ -57,8 +57,8 @@ pub struct Report {
 /// Runs a scenario. A panic of the core is a violation like any other.
 pub fn run(scenario: &Scenario, trace: Trace) -> Report {
     let mut spared = Vec::new();
-    if scenario.closed {
-        spared.extend(NOT_CLOSED);
+    if scenario.mode == SwarmMode::ClosedWithOutsider {
+        spared.extend(NOT_WITH_OUTSIDER);
         spared.extend(DISKS_LOST.into_iter().filter(|_| needs_disks(scenario.seed)));
     }
     let kinds = spared.into_iter().fold(scenario.faults.clone(), |kinds, fault| kinds.without(fault));
@@ -189,6 +189,7 @@ impl World {
         }
         self.observe(&Fact::Settled);
         self.observe_roster();
+        self.observe_sizes();
     }
 
     /// What the custodians of a shard have of it. Every node may name them; all must name the same in the end.

@@ -20,18 +20,42 @@ pub struct Scenario {
     pub faults: FaultSet,
     /// How long the storm takes, in seconds; `None`: as the seed has it.
     pub storm: Option<u64>,
-    /// Whether one node is hostile and sends anything that a message can contain (`hostile`). Then only the promises that hold beside such
-    /// a node are checked.
-    pub hostile: bool,
-    /// Whether the swarm is closed: machines are invited, and one that is not one of its own, or not for long, sends
-    /// anything that a message can contain (`outsiders`).
-    pub closed: bool,
+    /// How nodes are admitted, and whether one of them attacks the others.
+    pub mode: SwarmMode,
     /// Whether programs are upgraded, and some jobs need the newer one (`upgrades`).
     pub upgrades: bool,
     /// Whether the tasks of some jobs hand over more work (`growth`).
     pub growth: bool,
     /// A planted bug, which an invariant must notice.
     pub bug: Option<Bug>,
+}
+
+/// How the nodes of a run are admitted, and whether one of them attacks the others.
+///
+/// An attacker sends anything that a message can contain. Only the invariants that hold beside it judge such a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SwarmMode {
+    /// Honest nodes that join by invitation, as real nodes do by default.
+    #[default]
+    Closed,
+    /// Honest nodes that admit every peer.
+    Open,
+    /// A closed swarm that a stranger, a volunteer or a removed machine attacks.
+    ClosedWithOutsider,
+    /// An open swarm that one of its members attacks.
+    OpenWithHostileMember,
+}
+
+impl SwarmMode {
+    /// Whether nodes need an invitation.
+    pub(crate) const fn is_closed(self) -> bool {
+        matches!(self, Self::Closed | Self::ClosedWithOutsider)
+    }
+
+    /// Whether one node attacks the others.
+    pub(crate) const fn has_attacker(self) -> bool {
+        matches!(self, Self::ClosedWithOutsider | Self::OpenWithHostileMember)
+    }
 }
 
 /// Nodes by default.
@@ -42,7 +66,7 @@ pub const TASKS: u32 = 200;
 const STORM_SECONDS: std::ops::RangeInclusive<u64> = 8..=30;
 
 impl Scenario {
-    /// A run of this seed with the usual sizes and every kind of fault.
+    /// A run of this seed: an honest closed swarm with the usual sizes and every kind of fault.
     pub fn new(seed: u64, nodes: usize) -> Self {
         Self {
             seed,
@@ -50,8 +74,7 @@ impl Scenario {
             tasks: TASKS,
             faults: FaultSet::all(),
             storm: None,
-            hostile: false,
-            closed: false,
+            mode: SwarmMode::default(),
             upgrades: false,
             growth: false,
             bug: None,
@@ -80,12 +103,12 @@ impl Scenario {
         if let Some(seconds) = self.storm {
             command += &format!(" --storm {seconds}");
         }
-        if self.hostile {
-            command += " --hostile";
-        }
-        if self.closed {
-            command += " --closed";
-        }
+        command += match self.mode {
+            SwarmMode::Closed => "",
+            SwarmMode::Open => " --open",
+            SwarmMode::ClosedWithOutsider => " --outsider",
+            SwarmMode::OpenWithHostileMember => " --hostile",
+        };
         if self.upgrades {
             command += " --upgrades";
         }
@@ -168,6 +191,8 @@ mod tests {
     fn the_command_names_what_is_unusual() {
         let usual = Scenario::new(7, 5);
         assert_eq!(usual.command(), "swarm-sim replay --seed 7 --nodes 5");
+        let open = Scenario { mode: SwarmMode::Open, ..usual.clone() };
+        assert_eq!(open.command(), "swarm-sim replay --seed 7 --nodes 5 --open");
         let faults = [Fault::Loss, Fault::Crash].into_iter().collect();
         let unusual = Scenario { tasks: 10, faults, storm: Some(3), bug: Some(Bug::ForgetfulDisk), ..usual };
         let more = "--tasks 10 --faults loss,crash --storm 3 --bug forgetful-disk";

@@ -36,7 +36,7 @@ use crate::virtual_time::membership::Meter;
 use crate::virtual_time::network::Network;
 use crate::virtual_time::queue::Queue;
 use crate::virtual_time::records::Records;
-use crate::virtual_time::scenario::Scenario;
+use crate::virtual_time::scenario::{Scenario, SwarmMode};
 use crate::virtual_time::trace::{Place, Trace, Tracer};
 
 /// Facts that nodes keep in memory, by turns: none of shards that are over, those of a few tasks, all.
@@ -190,8 +190,8 @@ impl World {
         let tidy = (tidy.u32(0..TIDY_ONE_IN) == 0).then_some(tidy);
         let clients = Clients::new(dice::fork(seed, "clients"), particular, tidy, scenario.tasks);
         let ids = machines.iter().map(|machine| machine.id).collect();
-        let liar = if scenario.hostile || scenario.closed { Liar::new(seed, ids) } else { None };
-        let outsider = liar.as_ref().filter(|_| scenario.closed).map(|liar| Outsider::new(seed, liar.node));
+        let liar = if scenario.mode.has_attacker() { Liar::new(seed, ids) } else { None };
+        let outsider = liar.as_ref().filter(|_| scenario.mode.is_closed()).map(|liar| Outsider::new(seed, liar.node));
         let mut world = Self {
             queue: Queue::new(),
             machines,
@@ -208,10 +208,10 @@ impl World {
             clients,
             census: Census::default(),
             tracer: Tracer::new(trace),
-            auditor: match (scenario.hostile, scenario.closed) {
-                (true, _) => Auditor::beside_hostile(invents_files(seed)),
-                (false, true) => Auditor::of_closed(invents_files(seed)),
-                (false, false) => Auditor::new(),
+            auditor: match scenario.mode {
+                SwarmMode::Closed | SwarmMode::Open => Auditor::new(),
+                SwarmMode::ClosedWithOutsider => Auditor::beside_outsider(invents_files(seed)),
+                SwarmMode::OpenWithHostileMember => Auditor::beside_hostile(invents_files(seed)),
             },
             broken: None,
             jobs: BTreeMap::new(),
@@ -350,7 +350,7 @@ impl World {
             key: machine.key.clone(),
             seed: dice::mix(self.scenario.seed ^ dice::mix(node as u64 ^ (boot << 32))),
             joins: node > 0,
-            open: !self.scenario.closed,
+            open: !self.scenario.mode.is_closed(),
             code,
             volunteers_commands: true,
             facts_bytes_max: FACTS_BYTES_MAX[node % FACTS_BYTES_MAX.len()],

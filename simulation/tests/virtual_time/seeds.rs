@@ -1,6 +1,6 @@
 //! Swarms of several sizes through many storms.
 
-use swarm_simulation::{Bug, FaultSet, Report, Scenario, Trace, run, shrink, sweep};
+use swarm_simulation::{Bug, FaultSet, Report, Scenario, SwarmMode, Trace, run, shrink, sweep};
 
 /// The seeds of one size: together 160.
 const SEEDS_A_SIZE: u64 = 40;
@@ -15,6 +15,12 @@ fn every_promise_holds_in_swarms_of_every_size() {
         let failed = failures(|seed| Scenario::new(seed, nodes), 0..SEEDS_A_SIZE);
         assert!(failed.is_empty(), "{}", explain(&failed));
     }
+}
+
+#[test]
+fn every_promise_holds_in_open_swarms() {
+    let failed = failures(|seed| Scenario { mode: SwarmMode::Open, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
+    assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// A node came back with its task, or had returned it, and another node granted the task again before it had withdrawn the charge for the
@@ -162,9 +168,16 @@ fn results_that_are_held_back_keep_their_files() {
     assert_holds(359, 5);
 }
 
+/// Runs a seed in both kinds of honest swarms: it reproduces its fault only in the kind in which it was found.
 fn assert_holds(seed: u64, nodes: usize) {
-    let failed = failures(|seed| Scenario::new(seed, nodes), seed..seed + 1);
-    assert!(failed.is_empty(), "{}", explain(&failed));
+    assert_holds_open_and_closed(&Scenario::new(seed, nodes));
+}
+
+fn assert_holds_open_and_closed(scenario: &Scenario) {
+    for mode in [SwarmMode::Open, SwarmMode::Closed] {
+        let failed = failures(|_| Scenario { mode, ..scenario.clone() }, scenario.seed..scenario.seed + 1);
+        assert!(failed.is_empty(), "{}", explain(&failed));
+    }
 }
 
 #[test]
@@ -335,14 +348,14 @@ fn a_leap_of_an_epoch_at_one_custodian_stops_no_shard() {
 /// rest, for good.
 #[test]
 fn what_a_node_said_in_wrong_hands_is_outlived() {
-    let failed = failures(|seed| Scenario { hostile: true, ..Scenario::new(seed, 5) }, 27..28);
+    let failed = failures(|seed| Scenario { mode: SwarmMode::OpenWithHostileMember, ..Scenario::new(seed, 5) }, 27..28);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// The hostile node had recorded tasks as cancelled without a stop: their job was neither stopped nor over, for good.
 #[test]
 fn a_job_whose_tasks_were_cancelled_without_a_stop_ends() {
-    let failed = failures(|seed| Scenario { hostile: true, ..Scenario::new(seed, 5) }, 1771..1772);
+    let failed = failures(|seed| Scenario { mode: SwarmMode::OpenWithHostileMember, ..Scenario::new(seed, 5) }, 1771..1772);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
@@ -350,15 +363,14 @@ fn a_job_whose_tasks_were_cancelled_without_a_stop_ends() {
 /// stolen one was removed.
 #[test]
 fn a_machine_deceived_while_it_was_alone_hears_the_others_out() {
-    let failed = failures(|seed| Scenario { closed: true, ..Scenario::new(seed, 4) }, 35..36);
+    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 4) }, 35..36);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// Heartbeats became rarer before that was announced: idle machines suspected each other, and one of them reported an old state of a job.
 #[test]
 fn idle_machines_do_not_suspect_each_other() {
-    let failed = failures(|seed| Scenario::new(seed, 8), 3_400_013_879..3_400_013_880);
-    assert!(failed.is_empty(), "{}", explain(&failed));
+    assert_holds(3_400_013_879, 8);
 }
 
 /// The last tasks of a job with a parallel limit waited for ever, since no event reported the end of a deposed arbiter's leases.
@@ -382,21 +394,21 @@ fn what_a_node_knows_of_a_job_counts_while_its_record_is_shelved() {
 /// Machines are invited, one is removed, and strangers and volunteers send arbitrary messages.
 #[test]
 fn a_closed_swarm_keeps_its_promises_beside_any_outsider() {
-    let failed = failures(|seed| Scenario { closed: true, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
+    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// Tasks that all trusted machines rejected do not wait for a volunteer that may not run them.
 #[test]
 fn what_no_machine_can_begin_ends_soon_beside_a_volunteer() {
-    let failed = failures(|seed| Scenario { closed: true, ..Scenario::new(seed, 3) }, 6_100_000_366..6_100_000_367);
+    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 3) }, 6_100_000_366..6_100_000_367);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// A stolen machine invited another one after the user had read the roster and before its own removal, and that one stayed.
 #[test]
 fn what_a_machine_lets_in_until_it_is_removed_goes_with_it() {
-    let failed = failures(|seed| Scenario { closed: true, ..Scenario::new(seed, 3) }, 7_300_000_839..7_300_000_840);
+    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 3) }, 7_300_000_839..7_300_000_840);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
@@ -459,12 +471,11 @@ fn a_note_does_not_outlive_what_it_is_about() {
 }
 
 fn assert_grows(seed: u64, nodes: usize) {
-    let failed = failures(|seed| Scenario { growth: true, ..Scenario::new(seed, nodes) }, seed..seed + 1);
-    assert!(failed.is_empty(), "{}", explain(&failed));
+    assert_holds_open_and_closed(&Scenario { growth: true, ..Scenario::new(seed, nodes) });
 }
 
 fn beside_hostile(nodes: usize) -> impl Fn(u64) -> Scenario {
-    move |seed| Scenario { hostile: true, faults: FaultSet::none(), ..Scenario::new(seed, nodes) }
+    move |seed| Scenario { mode: SwarmMode::OpenWithHostileMember, faults: FaultSet::none(), ..Scenario::new(seed, nodes) }
 }
 
 /// The runs that broke a promise.

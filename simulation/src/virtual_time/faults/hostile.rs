@@ -480,7 +480,7 @@ impl World {
                 lies.extend(self.false_roster(node).map(Message::Roster));
             }
             // Only in closed swarms, where it may be a volunteer that asks for tasks which are not meant for it.
-            if self.scenario.closed && liar.rng.u32(0..4) == 0 {
+            if self.scenario.mode.is_closed() && liar.rng.u32(0..4) == 0 {
                 lies.push(liar.false_resume());
             }
             let gossip = (liar.rng.u32(0..4) == 0).then(|| liar.gossip());
@@ -528,8 +528,8 @@ impl World {
         signed
     }
 
-    /// Looks how much the others remember.
-    fn observe_sizes(&mut self) {
+    /// Looks how much each node remembers.
+    pub(crate) fn observe_sizes(&mut self) {
         let shards = self.jobs.values().map(|(spec, _)| spec.stages.iter().map(StageSpec::shards).sum::<u32>()).sum();
         let cores =
             self.machines.iter().filter_map(|machine| Some((machine.id, machine.running.as_ref()?.core.sizes())));

@@ -1,4 +1,4 @@
-//! A closed swarm, and a machine that is not trusted: a stranger, a volunteer, or a stolen one that is removed
+//! A closed swarm, and in some runs a machine that is not trusted: a stranger, a volunteer, or a stolen one that is removed
 //! during the storm and runs on.
 //!
 //! All machines but the first join with invitations of the first. The outsider's core is honest, but besides its messages
@@ -100,7 +100,7 @@ pub(crate) fn invitations(scenario: &Scenario, node: usize) -> Vec<Event> {
         let invitation = Invitation { secret, role, uses_left: u32::MAX, ends_unix_ms: u64::MAX, sponsor: None };
         Event::Invite { token: 0, invitation, now_unix_ms: 0 }
     };
-    let invites = scenario.closed && node == INVITER;
+    let invites = scenario.mode.is_closed() && node == INVITER;
     let all =
         [(Invitee::Trusted, Role::Trusted), (Invitee::Volunteer, Role::Volunteer), (Invitee::Stolen, Role::Trusted)];
     all.into_iter().filter(|_| invites).map(invite).collect()
@@ -115,7 +115,7 @@ impl World {
             Some(Kind::Stolen { .. }) => Invitee::Stolen,
             Some(Kind::Traveller) | None => Invitee::Trusted,
         };
-        let invited = self.scenario.closed && node != INVITER;
+        let invited = self.scenario.mode.is_closed() && node != INVITER;
         invited.then(|| Code::new(self.machines[INVITER].id, invitee.secret(&self.scenario)))
     }
 
@@ -132,7 +132,7 @@ impl World {
 
     /// Whether both ends of a new connection let the other in.
     pub(crate) fn greet(&mut self, from: usize, to: usize) -> bool {
-        !(self.scenario.closed || self.scenario.upgrades) || (self.lets_in(to, from) && self.lets_in(from, to))
+        !(self.scenario.mode.is_closed() || self.scenario.upgrades) || (self.lets_in(to, from) && self.lets_in(from, to))
     }
 
     /// A node judges a peer's greeting. One that is new is listed before it is linked, with its next dial.
@@ -269,25 +269,42 @@ impl World {
 
     // ---- after the settling
 
-    fn rosters(&self, outsider: usize) -> Vec<(NodeId, Roster)> {
-        let own = (0..self.machines.len()).filter(|node| *node != outsider);
-        own.filter_map(|node| Some((self.machines[node].id, self.core(node)?.admission().roster().clone()))).collect()
+    /// The running nodes other than the outsider.
+    fn trusted_cores(&self) -> impl Iterator<Item = (usize, &Node)> {
+        let outsider = self.outsider.as_ref().map(|it| it.node);
+        let trusted = (0..self.machines.len()).filter(move |node| Some(*node) != outsider);
+        trusted.filter_map(|node| Some((node, self.core(node)?)))
     }
 
-    /// Checks the rosters of trusted nodes, and their links, leases and shards with a machine that has no place there.
+    fn rosters(&self) -> Vec<(NodeId, Roster)> {
+        self.trusted_cores().map(|(node, core)| (self.machines[node].id, core.admission().roster().clone())).collect()
+    }
+
+    /// Checks the rosters of the trusted nodes of a closed swarm.
     pub(crate) fn observe_roster(&mut self) {
-        let Some(outsider) = self.outsider.as_ref().map(|it| it.node) else { return };
-        let with = self.machines[outsider].id;
-        let mut rosters = self.rosters(outsider);
-        if rosters.windows(2).any(|pair| pair[0].1 != pair[1].1) {
-            self.run_for(SPREAD_MAX); // it may have lied a moment ago
-            rosters = self.rosters(outsider);
+        if !self.scenario.mode.is_closed() {
+            return;
         }
-        let own = (0..self.machines.len()).filter(|node| *node != outsider);
-        let cores: Vec<_> = own.filter_map(|node| Some((node, self.core(node)?))).collect();
+        let mut rosters = self.rosters();
+        if rosters.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+            self.run_for(SPREAD_MAX); // the outsider may have lied a moment ago
+            rosters = self.rosters();
+        }
+        let listed = rosters.iter().flat_map(|(_, roster)| roster.nodes()).filter(|(_, it)| it.role.is_some());
+        let uninvited: Vec<_> = listed.map(|(node, _)| node).filter(|node| !self.by_id.contains_key(node)).collect();
+        let most = rosters.iter().map(|(_, roster)| roster.len()).max().unwrap_or(0);
+        self.observe(&Fact::Rosters(&rosters));
+        self.observe(&Fact::Listed { uninvited: &uninvited, most });
+        self.observe_shut_out();
+    }
+
+    /// Checks the links, leases and shards that trusted nodes have with a machine that has no place in the swarm.
+    fn observe_shut_out(&mut self) {
+        let Some(outsider) = self.outsider.as_ref().filter(|it| it.is_shut_out()).map(|it| it.node) else { return };
+        let with = self.machines[outsider].id;
         let shards: Vec<_> = self.clients.acknowledged.iter().flat_map(|job| self.shards_of(*job)).collect();
         let mut nodes = Vec::new();
-        for (node, core) in cores {
+        for (node, core) in self.trusted_cores() {
             let keeps = shards.iter().any(|shard| core.shard_custodians(*shard).contains(&with));
             let is_member = core.members().iter().any(|member| member.record.node == with);
             let has = [
@@ -299,13 +316,6 @@ impl World {
             let id = self.machines[node].id;
             nodes.extend(has.into_iter().filter(|(_, has)| *has).map(|(what, _)| (id, what)));
         }
-        let listed = rosters.iter().flat_map(|(_, roster)| roster.nodes()).filter(|(_, it)| it.role.is_some());
-        let uninvited: Vec<_> = listed.map(|(node, _)| node).filter(|node| !self.by_id.contains_key(node)).collect();
-        let most = rosters.iter().map(|(_, roster)| roster.len()).max().unwrap_or(0);
-        self.observe(&Fact::Rosters(&rosters));
-        self.observe(&Fact::Listed { uninvited: &uninvited, most });
-        if self.is_shut_out(outsider) {
-            self.observe(&Fact::Entangled { with, nodes: &nodes });
-        }
+        self.observe(&Fact::Entangled { with, nodes: &nodes });
     }
 }

@@ -67,6 +67,7 @@ pub(crate) struct Auditor {
 }
 
 impl Auditor {
+    /// All invariants, for a swarm of honest nodes.
     pub(crate) fn new() -> Self {
         let invariants: Vec<Box<dyn Invariant>> = vec![
             Box::new(acknowledged_jobs_are_kept::Judge::default()),
@@ -75,6 +76,7 @@ impl Auditor {
             Box::new(cancel_is_final::Judge::default()),
             Box::new(collections_spare_what_is_in_use::Judge::default()),
             Box::new(copies_before_words::Judge::default()),
+            Box::new(cores_are_bounded::Judge),
             Box::new(custodians_converge::Judge::default()),
             Box::new(done_was_executed::Judge),
             Box::new(drained_node_owes_nothing::Judge::default()),
@@ -89,9 +91,15 @@ impl Auditor {
             Box::new(parallel_within_limits::Judge::default()),
             Box::new(queues_within_bounds::Judge::default()),
             Box::new(released_tasks_are_not_charged::Judge::default()),
+            Box::new(removed_have_nothing::Judge),
             Box::new(reports_need_leases::Judge::default()),
+            Box::new(roles_are_kept::Judge::default()),
+            Box::new(rosters_converge::Judge),
+            Box::new(rosters_list_the_invited::Judge),
             Box::new(stops_have_a_cause::Judge),
             Box::new(told_never_changes::Judge::default()),
+            Box::new(told_results_stay::Judge::default()),
+            Box::new(volunteers_need_opt_in::Judge::default()),
         ];
         Self { history: History::default(), invariants }
     }
@@ -110,8 +118,8 @@ impl Auditor {
         Self { history: History::default(), invariants }
     }
 
-    /// Of a run in a closed swarm: what is promised beside a hostile node, and what its role keeps it from.
-    pub(crate) fn of_closed(invents_files: bool) -> Self {
+    /// Of a closed swarm with an outsider: what is promised beside a hostile node, and what its role keeps it from.
+    pub(crate) fn beside_outsider(invents_files: bool) -> Self {
         let mut auditor = Self::beside_hostile(invents_files);
         auditor.invariants.push(Box::new(removed_have_nothing::Judge));
         auditor.invariants.push(Box::new(roles_are_kept::Judge::default()));
@@ -132,5 +140,23 @@ impl Auditor {
 
     pub(crate) const fn history(&self) -> &History {
         &self.history
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn every_invariant_judges_an_honest_swarm() {
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/virtual_time/invariants");
+        let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let modules = paths.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned());
+        let defined: BTreeSet<_> = modules.filter(|name| !["mod", "tale"].contains(&name.as_str())).collect();
+        let judging: BTreeSet<_> = Auditor::new().invariants.iter().map(|it| it.name().to_owned()).collect();
+        assert_eq!(judging, defined);
     }
 }

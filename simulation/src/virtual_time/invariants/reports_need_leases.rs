@@ -9,7 +9,7 @@ use swarm_protocol::message::Grant;
 use swarm_protocol::{Ending, Epoch, LeaseId, Message, NodeId, Outcome, Range, ShardId};
 
 use super::Invariant;
-use crate::virtual_time::history::{Fact, History, tasks_of};
+use crate::virtual_time::history::{Fact, History, as_reported, tasks_of};
 
 /// An outcome, and the epoch of the lease under which it came.
 type Reported = (Option<Epoch>, Outcome);
@@ -115,8 +115,7 @@ impl Judge {
             // What needs a failed element fails without a report; `done_was_executed` judges whether rightly.
             Some(End::Exhausted(results)) if matches!(results.outcome().ending, Ending::Rejected(_)) => Ok(()),
             Some(End::Done(results) | End::Exhausted(results)) if results.outcome().ending != Ending::Lost => {
-                // The arbiter adds the attempt.
-                let recorded = &Outcome { attempt: None, ..results.outcome().clone() };
+                let recorded = &as_reported(results.outcome());
                 let failures = self.failures.get(&(shard, task));
                 let failed = !recorded.ending.is_success() && failures.is_some_and(|it| it.contains(&recorded.ending));
                 if failed || told(&|outcome| outcome == recorded) {

@@ -14,7 +14,7 @@ use swarm_protocol::lattice::{End, Results};
 use swarm_protocol::{Answer, JobId, JobState, NodeId, Outcome, Query, ShardId};
 
 use super::Invariant;
-use crate::virtual_time::history::{Fact, History, tasks_of};
+use crate::virtual_time::history::{Fact, History, as_reported, tasks_of};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Told {
@@ -25,8 +25,8 @@ enum Told {
 
 impl From<&End> for Told {
     fn from(end: &End) -> Self {
-        // Two arbiters may record one run of a command, each as an attempt of its own.
-        let left = |results: &Results| Outcome { attempt: None, ..results.outcome().clone() };
+        // Two arbiters may record one run of a command, each as an attempt of its own, or equal results of two nodes.
+        let left = |results: &Results| as_reported(results.outcome());
         match end {
             End::Exhausted(results) => Self::Exhausted(left(results)),
             End::Cancelled => Self::Cancelled,
