@@ -137,6 +137,18 @@ impl ClaimQueue {
 
     // ---- asking
 
+    /// Tasks of a shard that could be granted, and leased ones.
+    pub(crate) fn counts_of(&self, id: ShardId) -> (u32, u32) {
+        let stage = self.stages.get(&(id.job, id.stage));
+        let pending = stage.and_then(|stage| stage.shards.get(&id)).copied().unwrap_or(0);
+        (pending, self.leased.get(&id).map_or(0, |(_, leased)| *leased))
+    }
+
+    /// All shards in the queue.
+    pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> {
+        self.stages.values().flat_map(|stage| stage.shards.keys()).chain(self.leased.keys()).copied()
+    }
+
     /// Whether tasks of a stage are in it.
     pub(crate) fn has_pending(&self, job: JobId, stage: u16) -> bool {
         self.stages.contains_key(&(job, stage))

@@ -24,6 +24,8 @@ use crate::{JobId, NodeId, NodeRecord, ShardId, Strategy, TopClaim};
 
 /// Tasks are reserved for preferred nodes until none of these has taken one for this long.
 const PREFERRED_FIRST: Duration = Duration::from_secs(1);
+/// Debug assertions recount all shards after each event. With more than these, tests of long queues would take quadratic time.
+const RECOUNTED_SHARDS_MAX: usize = 256;
 
 impl Shards {
     // ---- counting
@@ -52,6 +54,17 @@ impl Shards {
                 self.looks.insert(id);
             }
         }
+        debug_assert!(
+            self.shards.len() > RECOUNTED_SHARDS_MAX || self.is_counted(cx, jobs),
+            "whatever changes a shard touches it"
+        );
+    }
+
+    /// Whether the queue equals the result of counting everything again.
+    fn is_counted(&self, cx: &Context, jobs: &Jobs) -> bool {
+        let queue = &self.granting.queue;
+        let is_right = |id: &ShardId| queue.counts_of(*id) == (self.pending_of(cx, jobs, *id), self.leased_of(*id));
+        self.shards.keys().all(is_right) && queue.shards().all(|id| self.shard(id).is_some())
     }
 
     /// Tasks of a shard that could be granted, not counting the parallel limit of the job.
