@@ -46,7 +46,9 @@ pub fn serve(reads: &Path) -> io::Result<()> {
     let work = move || {
         let protections = confine::finish(are_files_closed);
         send(&socket, &Answer::Ready(protections))?;
-        Worker { socket, clock, printed, modules: VecDeque::new() }.work()
+        // An error comes again when a module is loaded, and is reported then.
+        let default_engine = Engine::new(Codegen::default()).ok();
+        Worker { socket, clock, printed, default_engine, modules: VecDeque::new() }.work()
     };
     let worker = thread::Builder::new().name("worker".into()).stack_size(STACK_BYTES).spawn(work)?;
     worker.join().unwrap_or_else(|_| Err(io::Error::other("the worker panicked")))
@@ -56,6 +58,8 @@ struct Worker {
     socket: UnixStream,
     clock: Clock,
     printed: [Arc<File>; 2],
+    /// The engine for most modules, set up while the worker is still a spare one, so that its first task does not wait for that.
+    default_engine: Option<Engine>,
     /// The most recently used first.
     modules: VecDeque<(Hash, Module)>,
 }
@@ -95,17 +99,20 @@ impl Worker {
         let found = self.modules.iter().position(|(name, _)| *name == program.name);
         let loaded = match found.and_then(|at| self.modules.remove(at)) {
             Some((_, loaded)) => loaded,
-            None => load(program)?,
+            None => self.load(program)?,
         };
         self.modules.push_front((program.name, loaded.clone()));
         self.modules.truncate(MODULES_MAX);
         Ok(loaded)
     }
-}
 
-fn load(program: &Program) -> Result<Module, String> {
-    let engine = Engine::new(program.codegen).map_err(|error| error.to_string())?;
-    engine.load(&program.code).map_err(|error| error.to_string())
+    fn load(&self, program: &Program) -> Result<Module, String> {
+        let loaded = match &self.default_engine {
+            Some(engine) if program.codegen == Codegen::default() => engine.load(&program.code),
+            _ => Engine::new(program.codegen).map_err(|error| error.to_string())?.load(&program.code),
+        };
+        loaded.map_err(|error| error.to_string())
+    }
 }
 
 fn compile(module: &Path, codegen: Codegen, code: &Path) -> Result<(), String> {

@@ -247,8 +247,7 @@ impl Slot {
             commands::run_next((stage, tasks, &self.metrics), share, show);
             return true;
         }
-        let kept = self.worker.take().and_then(|worker| worker.for_job(stage.job()));
-        let mut worker = match kept.map_or_else(|| self.workers.take(), Ok) {
+        let mut worker = match self.workers.for_job(stage.job(), self.worker.take()) {
             Ok(worker) => worker,
             Err(error) => {
                 // The lease gives back what no slot takes.
@@ -259,7 +258,7 @@ impl Slot {
         let taken = tasks.take(stage.at_once(), worker.process());
         let mut batch = Batch::new(stage, tasks, &self.metrics);
         match batch.run(taken, &mut worker, show) {
-            Ok(()) => self.worker = worker.for_job(stage.job()),
+            Ok(()) => self.worker = Some(worker).filter(Worker::is_there),
             Err(error) => batch.judge(&error, &worker.end()),
         }
         true

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
@@ -37,6 +37,9 @@ use crate::common::scratch::Scratch;
 const WORKER_VARIABLE: &str = "SWARM_WORKER";
 /// Far above what the start of a process takes on a busy machine.
 const START_MAX: Duration = Duration::from_secs(60);
+/// How long the start of the next spare worker is put off, unless a slot needs it. Starting and ending a process takes longer than a
+/// short job, which would otherwise compete with both for the processors.
+const RESTOCK_DELAY: Duration = Duration::from_millis(10);
 /// The longest answer: some thousand tasks, each with a reason.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// Bytes that are read of a process's last error: a line or two.
@@ -88,6 +91,10 @@ pub(crate) fn protections(command: Vec<OsString>) -> Result<Protections, WorkerE
 /// Starts workers, one in advance.
 pub(super) struct Workers {
     ready: Mutex<Receiver<Result<Worker, WorkerError>>>,
+    /// Cuts [`RESTOCK_DELAY`] short.
+    demand: SyncSender<()>,
+    /// Idle workers of earlier jobs, which end when the next spare worker is started.
+    retired: Arc<Mutex<Vec<Worker>>>,
     counts: Arc<Counts>,
 }
 
@@ -109,18 +116,46 @@ impl Workers {
         fs::create_dir_all(scratch.join(IN_DIR))?;
         // One worker waits in the channel until it is taken.
         let (supply, ready) = sync_channel(0);
-        let (scratch, counts) = (scratch.to_owned(), Arc::<Counts>::default());
-        let counted = Arc::clone(&counts);
-        let start = move || while supply.send(Worker::start(&command, &scratch, &counted)).is_ok() {};
+        let (demand, demanded) = sync_channel(1);
+        let workers = Self { ready: Mutex::new(ready), demand, retired: Arc::default(), counts: Arc::default() };
+        let scratch = scratch.to_owned();
+        let retired = Arc::clone(&workers.retired);
+        let counts = Arc::clone(&workers.counts);
+        let restock = move || {
+            loop {
+                let spare = Worker::start(&command, &scratch, &counts);
+                let to_end = std::mem::take(&mut *retired.lock());
+                drop(to_end);
+                if supply.send(spare).is_err() {
+                    return;
+                }
+                let _demanded_or_timed_out = demanded.recv_timeout(RESTOCK_DELAY);
+            }
+        };
         // Workers end with the thread that starts them.
-        thread::Builder::new().name("workers".into()).spawn(start)?;
-        Ok(Self { ready: Mutex::new(ready), counts })
+        thread::Builder::new().name("workers".into()).spawn(restock)?;
+        Ok(workers)
+    }
+
+    /// A worker for tasks of `job`: the `previous` one of a slot if it can run them, or else a new one.
+    pub(super) fn for_job(&self, job: JobId, previous: Option<Worker>) -> Result<Worker, WorkerError> {
+        match previous {
+            Some(worker) if worker.job.is_none_or(|served| served == job) && worker.is_there() => {
+                return Ok(Worker { job: Some(job), ..worker });
+            }
+            unusable => self.retired.lock().extend(unusable),
+        }
+        Ok(Worker { job: Some(job), ..self.take()? })
     }
 
     /// A worker that has done nothing yet.
     pub(super) fn take(&self) -> Result<Worker, WorkerError> {
         let next = || -> Result<Worker, WorkerError> {
             let ready = self.ready.lock();
+            if let Ok(spare) = ready.try_recv() {
+                return spare;
+            }
+            let _already_demanded = self.demand.try_send(());
             ready.recv().unwrap_or_else(|_| Err(io::Error::other("the thread that starts workers is gone").into()))
         };
         match next()?.hear_ready() {
@@ -203,13 +238,8 @@ impl Worker {
     }
 
     /// Whether it has not ended while it was idle.
-    fn is_there(&self) -> bool {
+    pub(super) fn is_there(&self) -> bool {
         matches!(self.process.child.lock().try_wait(), Ok(None))
-    }
-
-    /// The same worker for tasks of this job, unless it has ended or has run another job's.
-    pub(super) fn for_job(mut self, job: JobId) -> Option<Self> {
-        (*self.job.get_or_insert(job) == job && self.is_there()).then_some(self)
     }
 
     /// Its working directory, and the folder that it can read.
