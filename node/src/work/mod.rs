@@ -26,6 +26,7 @@ mod outputs;
 mod recent;
 mod secrets;
 mod slots;
+mod spawning;
 mod stage;
 mod tasks;
 #[cfg(test)]

@@ -30,6 +30,7 @@ use swarm_executor::{Answer, PRINTED_FILES, Printed, Protections, Request, recei
 use swarm_protocol::JobId;
 use tempfile::TempPath;
 
+use super::spawning::spawn;
 use crate::common::board::Part;
 use crate::common::scratch::Scratch;
 
@@ -205,7 +206,8 @@ impl Worker {
         let printed = [Arc::new(stdout?), Arc::new(stderr?)];
         let (socket, theirs) = UnixStream::pair()?;
         let (program, args) = command.split_first().ok_or_else(|| io::Error::other("its command line is empty"))?;
-        let spawned = Command::new(program)
+        let mut worker = Command::new(program);
+        worker
             .arg0("swarm")
             .args(args)
             .env_clear()
@@ -213,9 +215,8 @@ impl Worker {
             .current_dir(dir.path())
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn();
-        let child = spawned.map_err(|source| WorkerError::Start { command: program.clone(), source })?;
+            .stderr(Stdio::piped());
+        let child = spawn(&mut worker).map_err(|source| WorkerError::Start { command: program.clone(), source })?;
         let (process, protections) = (Arc::new(Process::new(child, counts)), Protections::default());
         Ok(Self { process, socket, printed, told: [0; 2], memory_bytes: 0, protections, job: None, dir, reads })
     }

@@ -355,7 +355,8 @@ fn what_a_node_said_in_wrong_hands_is_outlived() {
 /// The hostile node had recorded tasks as cancelled without a stop: their job was neither stopped nor over, for good.
 #[test]
 fn a_job_whose_tasks_were_cancelled_without_a_stop_ends() {
-    let failed = failures(|seed| Scenario { mode: SwarmMode::OpenWithHostileMember, ..Scenario::new(seed, 5) }, 1771..1772);
+    let failed =
+        failures(|seed| Scenario { mode: SwarmMode::OpenWithHostileMember, ..Scenario::new(seed, 5) }, 1771..1772);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
@@ -394,21 +395,28 @@ fn what_a_node_knows_of_a_job_counts_while_its_record_is_shelved() {
 /// Machines are invited, one is removed, and strangers and volunteers send arbitrary messages.
 #[test]
 fn a_closed_swarm_keeps_its_promises_beside_any_outsider() {
-    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
+    let failed =
+        failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// Tasks that all trusted machines rejected do not wait for a volunteer that may not run them.
 #[test]
 fn what_no_machine_can_begin_ends_soon_beside_a_volunteer() {
-    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 3) }, 6_100_000_366..6_100_000_367);
+    let failed = failures(
+        |seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 3) },
+        6_100_000_366..6_100_000_367,
+    );
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
 /// A stolen machine invited another one after the user had read the roster and before its own removal, and that one stayed.
 #[test]
 fn what_a_machine_lets_in_until_it_is_removed_goes_with_it() {
-    let failed = failures(|seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 3) }, 7_300_000_839..7_300_000_840);
+    let failed = failures(
+        |seed| Scenario { mode: SwarmMode::ClosedWithOutsider, ..Scenario::new(seed, 3) },
+        7_300_000_839..7_300_000_840,
+    );
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
@@ -475,7 +483,11 @@ fn assert_grows(seed: u64, nodes: usize) {
 }
 
 fn beside_hostile(nodes: usize) -> impl Fn(u64) -> Scenario {
-    move |seed| Scenario { mode: SwarmMode::OpenWithHostileMember, faults: FaultSet::none(), ..Scenario::new(seed, nodes) }
+    move |seed| Scenario {
+        mode: SwarmMode::OpenWithHostileMember,
+        faults: FaultSet::none(),
+        ..Scenario::new(seed, nodes)
+    }
 }
 
 /// The runs that broke a promise.

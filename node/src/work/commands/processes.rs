@@ -24,6 +24,7 @@ use swarm_protocol::{EnvName, EnvValue};
 use super::group::Group;
 use super::sandbox::SetIdBits;
 use super::{THREADS_MAX, seccomp, usage};
+use crate::work::spawning::spawn;
 
 /// Attempts to stop all processes, which may start others meanwhile.
 const PAUSES_MAX: usize = 20;
@@ -104,7 +105,7 @@ impl Sandboxed {
     /// Makes the sandbox, in which the command waits.
     pub(super) fn start(self) -> io::Result<Processes> {
         let Self { mut command, info, gate } = self;
-        let maker = command.spawn()?;
+        let maker = spawn(&mut command)?;
         drop(command); // with the other ends of the pipes
         match hold(&maker, info) {
             Ok((first, first_fd, maker_fd, group)) => {

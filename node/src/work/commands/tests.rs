@@ -601,6 +601,15 @@ async fn a_deleted_file_that_is_only_mapped_counts_on_a_root_node() {
 }
 
 #[tokio::test]
+async fn a_command_cannot_blame_its_node_by_what_it_prints() {
+    let Some(mut node) = node() else { return };
+    for message in ["sh: ./tool: Text file busy", "bwrap: No permissions to create new namespace"] {
+        let outcome = run(&mut node, shell(&format!("echo '{message}' >&2; exit 126"))).await;
+        assert_eq!((outcome.ending.clone(), text(&outcome.stderr).trim()), (Ending::Exited(126), message));
+    }
+}
+
+#[tokio::test]
 async fn a_command_ends_at_its_limits() {
     let Some(mut node) = node() else { return };
     let endless = StageSpec { run_ms_max: 200, ..shell("sleep 600 & sleep 600") };

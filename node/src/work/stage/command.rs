@@ -3,14 +3,14 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek as _, Write as _};
-use std::os::unix::fs::{FileExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_executor::{Finished, Input, Task};
-use swarm_protocol::{Ending, EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Test};
+use swarm_protocol::{EnvName, EnvValue, Event, Hash, Item, NodeId, Outcome, StageOptions, Test};
 
 use super::fetching::Wanted;
 use super::running::{Files, Unstarted};
@@ -283,7 +283,6 @@ impl Stage {
         drop(shown);
         if !finished.ending.is_success() {
             check_sandbox(&files[1]).map_err(io::Error::other)?;
-            check_program(&finished.ending, &files[1])?;
         }
         for (part, told) in printed.iter_mut().zip(finished.printed) {
             part.len = told.len;
@@ -304,15 +303,6 @@ impl Stage {
         let defaults = defaults.map(|(name, number)| (EnvName::from_static(name), EnvValue::from(number)));
         defaults.into_iter().chain(things).chain(own).chain(self.secrets.iter().cloned()).collect()
     }
-}
-
-/// A program that has just arrived may still be open for writing, in a child that this process forks at that moment; a moment later it can
-/// run.
-fn check_program(ending: &Ending, stderr: &File) -> io::Result<()> {
-    let mut said = [0; 1024];
-    let read = if *ending == Ending::Exited(126) { stderr.read_at(&mut said, 0)? } else { 0 };
-    let is_busy = String::from_utf8_lossy(&said[..read]).contains("Text file busy");
-    if is_busy { Err(io::ErrorKind::ExecutableFileBusy.into()) } else { Ok(()) }
 }
 
 fn stdin(input: &Input, folder: &Path) -> io::Result<Option<File>> {

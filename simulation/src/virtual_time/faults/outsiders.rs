@@ -132,7 +132,8 @@ impl World {
 
     /// Whether both ends of a new connection let the other in.
     pub(crate) fn greet(&mut self, from: usize, to: usize) -> bool {
-        !(self.scenario.mode.is_closed() || self.scenario.upgrades) || (self.lets_in(to, from) && self.lets_in(from, to))
+        !(self.scenario.mode.is_closed() || self.scenario.upgrades)
+            || (self.lets_in(to, from) && self.lets_in(from, to))
     }
 
     /// A node judges a peer's greeting. One that is new is listed before it is linked, with its next dial.
