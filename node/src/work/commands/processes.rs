@@ -1,7 +1,7 @@
 //! The processes of a sandbox. The system ends all of them with the first one.
 //!
 //! Always true: no command begins before this node has a pidfd of the first process of its sandbox, and none is left when
-//! [`Processes::end`] returns, whatever it did to that process.
+//! [`Processes::end`] returns.
 
 use std::fs::{self, File};
 use std::io::{self, PipeReader, PipeWriter, Read as _, Seek as _, Write as _, pipe};

@@ -63,6 +63,8 @@ const READ_ONLY: [&str; 12] = [
     "/proc/acpi",
     "/proc/scsi",
 ];
+/// Through these files a command could run code in the sandbox's first process: see `seccomp`.
+const FIRST_PROCESS_MEMORY: [&str; 2] = ["/proc/1/mem", "/proc/1/task/1/mem"];
 /// Keeps a command from making namespaces, in which it would be root and could call more of the kernel. Versions before 0.8 lack it.
 const NO_NAMESPACES: [&str; 2] = ["--unshare-user", "--disable-userns"];
 /// How errors of bubblewrap begin.
@@ -200,6 +202,9 @@ impl Sandbox {
         let command = sandboxed.command.args(ALONE);
         for path in READ_ONLY {
             command.args(["--ro-bind-try", path, path]);
+        }
+        for path in FIRST_PROCESS_MEMORY {
+            command.args(["--ro-bind", "/dev/null", path]);
         }
         for name in SYSTEM {
             let place = Path::new("/").join(name);

@@ -25,6 +25,8 @@ const RETURN: u16 = 0x06;
 const X32_BIT: u32 = 0x4000_0000;
 /// The `open` flags with which its mode is used: `O_CREAT` and `__O_TMPFILE`.
 const CREATING_FLAGS: u32 = (libc::O_CREAT | (libc::O_TMPFILE & !libc::O_DIRECTORY)).cast_unsigned();
+/// The id of bubblewrap's own process inside the sandbox.
+const FIRST_PROCESS: u32 = 1;
 // These calls have the same number on every architecture.
 const IO_URING_SETUP: u32 = 425;
 const OPENAT2: u32 = 437;
@@ -37,6 +39,9 @@ struct Abi {
     socketcall: Option<u32>,
     socket: u32,
     prctl: u32,
+    /// x32 has numbers of its own for these two.
+    ptrace: &'static [u32],
+    process_vm_writev: &'static [u32],
     /// `fcntl` and `fcntl64`.
     fcntl: &'static [u32],
     /// Calls whose second argument is a mode: `chmod`, `fchmod`, `creat` and `mknod`.
@@ -58,6 +63,8 @@ const ABIS: [Abi; 2] = [
         socketcall: None,
         socket: 41,
         prctl: 157,
+        ptrace: &[101, 521],
+        process_vm_writev: &[311, 540],
         fcntl: &[72],
         mode_second: &[90, 91, 85, 133],
         mode_third: [268, FCHMODAT2, 259],
@@ -69,6 +76,8 @@ const ABIS: [Abi; 2] = [
         socketcall: Some(102),
         socket: 359,
         prctl: 172,
+        ptrace: &[26],
+        process_vm_writev: &[348],
         fcntl: &[55, 221],
         mode_second: &[15, 94, 8, 14],
         mode_third: [306, FCHMODAT2, 297],
@@ -88,6 +97,8 @@ const ABIS: [Abi; 2] = [
         socketcall: None,
         socket: 198,
         prctl: 167,
+        ptrace: &[117],
+        process_vm_writev: &[271],
         fcntl: &[25],
         mode_second: &[52],
         mode_third: [53, FCHMODAT2, 33],
@@ -99,6 +110,8 @@ const ABIS: [Abi; 2] = [
         socketcall: Some(102),
         socket: 281,
         prctl: 172,
+        ptrace: &[26],
+        process_vm_writev: &[377],
         fcntl: &[55, 221],
         mode_second: &[15, 94, 8, 14],
         mode_third: [333, FCHMODAT2, 324],
@@ -163,6 +176,12 @@ impl Abi {
         // With a file lease, a command could delay all others that open its inputs.
         let takes_lease = Condition::Equals(1, libc::F_SETLEASE.cast_unsigned());
         rules.extend(self.fcntl.iter().map(|call| Rule::deny(*call, &[takes_lease])));
+        // The sandbox's first process gets this filter only after it has started the command, and it ends the sandbox when the node
+        // dies. A command that could run code in it would get around both. `sandbox` hides `/proc/1/mem` for the same reason.
+        rules.extend(self.ptrace.iter().map(|call| Rule::deny(*call, &[Condition::Equals(1, FIRST_PROCESS)])));
+        rules.extend(
+            self.process_vm_writev.iter().map(|call| Rule::deny(*call, &[Condition::Equals(0, FIRST_PROCESS)])),
+        );
         // Only root can list the open files of a process that is not dumpable, and deleted ones count against the disk limit. The call
         // reports success, because some programs exit if it fails.
         let hides = vec![Condition::Equals(0, libc::PR_SET_DUMPABLE.cast_unsigned()), Condition::Equals(1, 0)];

@@ -711,27 +711,32 @@ async fn a_command_that_is_cancelled_while_its_outputs_are_stored_keeps_no_slot(
     assert!(!node.blobs.has_failed());
 }
 
-/// Takes over the first process of a sandbox, so that it no longer ends with what made it.
+/// Prints each way in which it can change the process with the given id.
 #[cfg(target_arch = "x86_64")]
-const TAKE_OVER: &str = r#"
-    sub trace { syscall(101, $_[0], 1, 0, $_[1]) >= 0 or die "refused: $!\n" }
-    trace(0x4206, 0); trace(0x4207, 0); waitpid 1, 0x40000000;
-    my $registers = "\0" x 216; trace(12, $registers);
-    my @old = unpack "Q27", $registers; my @new = @old;
-    @new[10, 15, 16, 14, 13] = (157, 2**64 - 1, $old[16] - 2, 1, 0); # prctl(PR_SET_PDEATHSIG, 0)
-    $registers = pack "Q27", @new; trace(13, $registers); trace(9, 0); waitpid 1, 0x40000000;
-    @old[10, 15, 16] = ($old[15], 2**64 - 1, $old[16] - 2);
-    $registers = pack "Q27", @old; trace(13, $registers); trace(17, 0);
+const TAKES_OVER: &str = r#"
+    my $target = $ARGV[0] + 0 || fork || exec qw(sleep 600);
+    print "ptrace " if syscall(101, 0x4206, $target, 0, 0) == 0;
+    my $byte = "x"; my ($local, $remote) = (pack("pQ", $byte, 1), pack("QQ", 0, 1));
+    print "process_vm_writev " if syscall(311, $target, $local, 1, $remote, 1, 0) >= 0 || $!{EFAULT};
+    print "mem " if grep { open my $memory, "<", $_ } "/proc/$target/mem", "/proc/$target/task/$target/mem";
 "#;
 
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
-async fn a_command_is_over_with_all_its_processes_though_it_took_over_the_first_one() {
+async fn a_command_can_debug_its_own_processes_but_not_the_first_one_of_its_sandbox() {
+    let Some(mut node) = node() else { return };
+    let own_child = run(&mut node, shell(&format!("perl -e '{TAKES_OVER}'"))).await;
+    assert_eq!(text(&own_child.stdout), "ptrace process_vm_writev mem ", "{own_child:?}");
+    // The kernel ignores the upper half of the argument.
+    let first = run(&mut node, shell(&format!("for id in 1 4294967297; do perl -e '{TAKES_OVER}' $id; done"))).await;
+    assert_eq!((first.ending.clone(), text(&first.stdout)), (Ending::Exited(0), ""), "{first:?}");
+}
+
+#[tokio::test]
+async fn a_command_is_over_with_all_its_processes() {
     let Some(mut node) = node() else { return };
     let mark = format!("601.{}", std::process::id());
-    let script = format!(
-        "perl -e '{TAKE_OVER}'; setsid sleep {mark} >/dev/null 2>&1 & until grep -qs ^sleep /proc/[0-9]*/comm; do :; done"
-    );
+    let script = format!("setsid sleep {mark} >/dev/null 2>&1 & until grep -qs ^sleep /proc/[0-9]*/comm; do :; done");
     let outcome = run(&mut node, shell(&script)).await;
     assert_eq!((outcome.ending.clone(), sleepers(&mark)), (Ending::Exited(0), 0), "{outcome:?}");
 }

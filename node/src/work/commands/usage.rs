@@ -24,7 +24,7 @@ const IN_MEMORY: u64 = 0x0102_1994;
 /// The folders in which a command's files count against its disk limit, as it sees them.
 const WRITABLE_FOLDERS: [&str; 3] = ["/out/", "/tmp/", "/var/tmp/"];
 
-/// The ids of a sandbox's processes, the first one included, since the command may have taken it over.
+/// The ids of a sandbox's processes, the first one included.
 pub(super) fn processes(first: u32) -> Result<Vec<u32>, Ending> {
     let found = process_tree(first, PROCESSES_MAX + 1);
     if found.len() > PROCESSES_MAX + 1 {
