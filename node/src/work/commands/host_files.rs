@@ -7,9 +7,11 @@
 
 use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use std::{fs, io, ptr};
 
 use rustix::fs::{FileType, Mode, OFlags, StatVfsMountFlags, fstat, open, statvfs};
@@ -41,6 +43,18 @@ pub(super) fn protect_devices_and_executable(bwrap: &mut Command, devices: &[&Pa
     // SAFETY: it makes only system calls, as required between `fork` and `exec`.
     unsafe { bwrap.pre_exec(prepare) };
     Ok(())
+}
+
+/// Hides the files directly in `/proc` that only root may read, such as `kpageflags` and `vmallocinfo`.
+pub(super) fn mask_private_proc_files(bwrap: &mut Command) {
+    static PRIVATE: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let is_private = |about: fs::Metadata| about.is_file() && about.mode() & 0o404 == 0o400;
+        entries.filter(|entry| entry.metadata().is_ok_and(is_private)).map(|entry| entry.path()).collect()
+    });
+    for path in PRIVATE.iter() {
+        bwrap.args(["--ro-bind", "/dev/null"]).arg(path);
+    }
 }
 
 /// Makes all of `/proc` read-only.

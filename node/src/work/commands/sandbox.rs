@@ -277,6 +277,7 @@ impl Offered {
             } else {
                 host_files::protect_proc(command);
             }
+            host_files::mask_private_proc_files(command);
         }
         command.args(["--size", &memory_bytes.max(1).to_string(), "--tmpfs", "/dev/shm"]);
         command.args(["--remount-ro", "/dev", "--remount-ro", "/", "--chdir", "/out"]);

@@ -610,6 +610,14 @@ async fn a_command_cannot_blame_its_node_by_what_it_prints() {
 }
 
 #[tokio::test]
+async fn a_command_reads_no_file_in_proc_that_is_only_for_root() {
+    let Some(mut node) = node() else { return };
+    let reads =
+        "for file in kpageflags vmallocinfo slabinfo cpuinfo; do head -c 8 /proc/$file > /dev/null && echo $file; done";
+    assert_eq!(text(&run(&mut node, shell(reads)).await.stdout), "cpuinfo\n");
+}
+
+#[tokio::test]
 async fn a_command_ends_at_its_limits() {
     let Some(mut node) = node() else { return };
     let endless = StageSpec { run_ms_max: 200, ..shell("sleep 600 & sleep 600") };
