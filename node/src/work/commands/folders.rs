@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use swarm_protocol::{FOLDER_LABEL, Item};
 
+use super::HostDirectory;
 use crate::jobfile::{check_folder, stamp_of};
 
 /// After a path: commands may write there.
@@ -34,16 +35,14 @@ impl FromStr for AllowedFolder {
     }
 }
 
-impl AllowedFolder {
-    /// The label by which other nodes know it.
-    pub(super) fn label(&self) -> (String, String) {
-        let how = if self.is_writable { "rw" } else { "ro" };
-        (format!("{FOLDER_LABEL}{}", self.path.display()), how.to_owned())
-    }
+/// The label by which other nodes know a shared directory.
+pub(super) fn label(directory: &HostDirectory) -> (String, String) {
+    let how = if directory.is_writable { "rw" } else { "ro" };
+    (format!("{FOLDER_LABEL}{}", directory.path.display()), how.to_owned())
 }
 
 /// Whether an item's file in such a folder is the same as where the job was submitted: one path can lead to two disks.
-pub(in crate::work) fn is_there(item: &Item, folders: &[AllowedFolder]) -> bool {
+pub(in crate::work) fn is_there(item: &Item, folders: &[HostDirectory]) -> bool {
     let Some(stamp) = item.there else { return true };
     let path = Path::new(&item.text);
     folders.iter().any(|folder| path.starts_with(&folder.path)) && stamp_of(path) == Some(stamp)

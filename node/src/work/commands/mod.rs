@@ -5,7 +5,7 @@
 //! `allowed` reads the owner's setting, `sandbox` calls bubblewrap, `processes` controls the processes of a sandbox, `attempt` runs one
 //! command to its end, `resident` a persistent worker, `suspension` holds that between tasks,
 //! `settings` finds what it may see of `/etc`, `usage` measures its resources, `root`
-//! unpacks its `/`, `folders` are the shared ones of the machine, `group` limits its processes if the node is root, and `host_files`
+//! unpacks its `/`, `folders` are the shared ones of the machine, `host_directories` opens them, `group` limits its processes if the node is root, and `host_files`
 //! keeps it from changing files that root owns.
 //!
 //! Elsewhere: `swarm_protocol` decides which node is granted a command, from the node's labels.
@@ -15,6 +15,7 @@ mod attempt;
 mod folders;
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "there are no processes to limit"))]
 mod group;
+mod host_directories;
 #[cfg(target_os = "linux")]
 mod host_files;
 #[cfg_attr(not(target_os = "linux"), path = "no_processes.rs")]
@@ -54,6 +55,7 @@ pub use self::allowed::{AllowedCommand, NotAllowable};
 pub(super) use self::attempt::{Attempt, Bounds, LOOK_EVERY};
 pub(super) use self::folders::is_there;
 pub use self::folders::{AllowedFolder, BadFolder};
+use self::host_directories::{HostDirectory, resolve};
 pub(super) use self::processes::Sandboxed;
 pub(super) use self::resident::Resident;
 pub(super) use self::root::{Root, UnpackError};
@@ -69,6 +71,9 @@ const INSTALLED: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
 const THREADS_MAX: u32 = 1024;
 /// The longest time that a program may take to print its version.
 const VERSION_MAX: Duration = Duration::from_secs(5);
+/// Why a directory is not used whose path others could change.
+const REPLACEABLE: &str = "it is in a directory where commands may write, or its path has a symbolic link that is in such a directory, \
+    is on a network file system, or belongs to another user";
 
 /// The commands that this node offers.
 #[derive(Debug, Default)]
@@ -80,7 +85,7 @@ pub(crate) struct OfferedCommands {
     /// Whether a command may use this machine's network if its task asks for it.
     pub(super) network: bool,
     /// Folders that a command sees if its task asks for them.
-    pub(super) folders: Vec<AllowedFolder>,
+    pub(super) folders: Vec<HostDirectory>,
 }
 
 /// A program of this machine.
@@ -88,7 +93,7 @@ pub(crate) struct OfferedCommands {
 pub(super) struct Program {
     path: PathBuf,
     /// What it can read besides `/usr`.
-    folders: Vec<PathBuf>,
+    folders: Vec<HostDirectory>,
     version: String,
 }
 
@@ -100,7 +105,7 @@ pub(super) struct Offered {
     /// Whether it may use this machine's network.
     network: bool,
     /// Folders of this machine that it sees.
-    pub(super) folders: Vec<AllowedFolder>,
+    pub(super) folders: Vec<HostDirectory>,
     /// Whether it makes a sandbox inside its own.
     nests: bool,
     /// Its `/`, if the job brings one; otherwise it sees this machine's programs.
@@ -154,28 +159,25 @@ impl OfferedCommands {
 
     /// Shares folders of this machine with commands, except those that contain the node's own files.
     pub(crate) fn show(&mut self, folders: &[AllowedFolder], data: &Path) {
-        let writable: Vec<_> = folders.iter().filter(|it| it.is_writable).map(|it| real(&it.path)).collect();
-        // A command could put a link to any place there.
-        let is_replaceable =
-            |path: &Path| writable.iter().any(|above| real(path) != *above && real(path).starts_with(above));
-        for folder in folders {
-            let why = match is_private(&folder.path, data) {
-                true => "its user's home or this node's data is in it",
-                false if is_replaceable(&folder.path) => "it is in another one, where commands may write",
-                false => {
-                    self.folders.push(folder.clone());
-                    continue;
-                }
-            };
-            tracing::warn!("`{}` is not shown: {why}", folder.path.display());
+        let directories: Vec<_> = folders.iter().map(|it| HostDirectory::resolve(&it.path, it.is_writable)).collect();
+        let writable: Vec<_> = directories.iter().filter(|it| it.is_writable).map(|it| it.resolved.clone()).collect();
+        for directory in directories {
+            let path = directory.path.display();
+            if is_private(&directory, data) {
+                tracing::warn!("`{path}` is not shown: its user's home or this node's data is in it");
+            } else if directory.is_replaceable(&writable) {
+                tracing::warn!("`{path}` is not shown: {REPLACEABLE}");
+            } else {
+                self.folders.push(directory);
+            }
         }
         self.programs.retain(|name, program| {
-            let stays =
-                !program.folders.iter().any(|folder| writable.iter().any(|above| real(folder).starts_with(above)));
-            if !stays {
-                tracing::warn!("`{name}` is not offered: it is in a folder where commands may write");
+            let is_unsafe = |it: &HostDirectory| writable.contains(&it.resolved) || it.is_replaceable(&writable);
+            let is_offered = !program.folders.iter().any(is_unsafe);
+            if !is_offered {
+                tracing::warn!("`{name}` is not offered: {REPLACEABLE}");
             }
-            stays
+            is_offered
         });
     }
 
@@ -184,7 +186,7 @@ impl OfferedCommands {
         let any = self.are_on().then(|| (AllowedCommand::Any.to_string(), String::new()));
         let known = self.programs.iter().map(|(name, program)| (name.clone(), program.version.clone()));
         let commands = known.chain(any).map(|(name, version)| (format!("{COMMAND_LABEL}{name}"), version));
-        let folders = self.folders.iter().map(AllowedFolder::label);
+        let folders = self.folders.iter().map(folders::label);
         commands.chain(self.network.then(|| (NETWORK_LABEL.to_owned(), String::new()))).chain(folders)
     }
 
@@ -221,8 +223,9 @@ impl Program {
                     return Err("there is no such file".into());
                 }
                 let folders = folders_of(path).map_err(|error| error.to_string())?;
+                let folders: Vec<_> = folders.iter().map(|folder| HostDirectory::resolve(folder, false)).collect();
                 match folders.iter().find(|folder| is_private(folder, data)) {
-                    Some(folder) => Err(format!("tasks could read all of `{}` with it", folder.display())),
+                    Some(folder) => Err(format!("tasks could read all of `{}` with it", folder.path.display())),
                     None => Ok(Some(Self { path: path.clone(), folders, version: String::new() })),
                 }
             }
@@ -244,7 +247,7 @@ impl Offered {
     }
 
     /// The same program, which sees these folders of this machine, and an archive unpacked.
-    pub(super) fn with(self, folders: Vec<AllowedFolder>, unpacked: Option<Arc<Root>>) -> Self {
+    pub(super) fn with(self, folders: Vec<HostDirectory>, unpacked: Option<Arc<Root>>) -> Self {
         Self { folders, unpacked, ..self }
     }
 
@@ -283,16 +286,12 @@ impl Offered {
     }
 }
 
-/// A path without links.
-fn real(path: &Path) -> PathBuf {
-    path.canonicalize().unwrap_or_else(|_| path.to_owned())
-}
-
-/// Whether a folder contains the home of the node's user, or any of the node's data.
-fn is_private(folder: &Path, data: &Path) -> bool {
-    let (folder, data) = (real(folder), real(data));
-    let has_home = std::env::home_dir().is_some_and(|home| real(&home).starts_with(&folder));
-    has_home || data.starts_with(&folder) || folder.starts_with(&data)
+/// Whether a directory contains the home of the node's user, or any of the node's data.
+fn is_private(directory: &HostDirectory, data: &Path) -> bool {
+    let directory = &directory.resolved;
+    let data = resolve(data);
+    let has_home = std::env::home_dir().is_some_and(|home| resolve(&home).starts_with(directory));
+    has_home || data.starts_with(directory) || directory.starts_with(&data)
 }
 
 /// The first word of a text that begins like a version: `5.1.6` of `ffmpeg version 5.1.6-0+deb12u1`.

@@ -34,6 +34,10 @@ impl Sandboxed {
         match self.never {}
     }
 
+    pub(super) fn pass_descriptor(&mut self, _option: &str, _file: impl AsFd) -> io::Result<()> {
+        match self.never {}
+    }
+
     pub(super) fn answer_to(&mut self, _file: impl AsFd) -> io::Result<()> {
         match self.never {}
     }

@@ -73,7 +73,6 @@ impl Sandboxed {
     }
 
     /// Sets environment variables through bubblewrap's `--args`, which keeps them out of the process list.
-    #[expect(unsafe_code, reason = "the standard library hands on no more than three files")]
     pub(super) fn set_env(&mut self, variables: &[(EnvName, EnvValue)]) -> io::Result<()> {
         let mut file = File::from(memfd_create("arguments", MemfdFlags::CLOEXEC)?);
         for (name, value) in variables {
@@ -81,8 +80,14 @@ impl Sandboxed {
             write!(file, "--setenv\0{}\0{}\0", name.as_str(), value.as_str())?;
         }
         file.rewind()?;
+        self.pass_descriptor("--args", file)
+    }
+
+    /// Adds an option whose argument is the descriptor of this file, which bubblewrap closes before it starts the command.
+    #[expect(unsafe_code, reason = "the standard library hands on no more than three files")]
+    pub(super) fn pass_descriptor(&mut self, option: &str, file: impl AsFd) -> io::Result<()> {
         let file = above(file)?;
-        self.command.args(["--args", &file.as_raw_fd().to_string()]);
+        self.command.args([option, &file.as_raw_fd().to_string()]);
         // SAFETY: it makes one system call, which is allowed between `fork` and `exec`.
         unsafe { self.command.pre_exec(move || Ok(fcntl_setfd(&file, FdFlags::empty())?)) };
         Ok(())

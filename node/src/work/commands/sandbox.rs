@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use rustix::process::geteuid;
@@ -20,7 +20,8 @@ use super::group::Group;
 #[cfg(target_os = "linux")]
 use super::host_files;
 use super::processes::Sandboxed;
-use super::{AllowedFolder, INSTALLED, Offered, Program, Root, settings};
+use super::{HostDirectory, INSTALLED, Offered, Program, Root, settings};
+use crate::work::spawning::spawn;
 
 /// The options of every sandbox.
 const ALONE: [&str; 22] = [
@@ -134,6 +135,8 @@ pub(in crate::work) struct Sandbox {
     bwrap: PathBuf,
     /// Whether it can keep commands from making namespaces.
     closes: bool,
+    /// Whether it can mount an open directory. Versions before 0.10 cannot, unless their distribution has added that.
+    binds_descriptors: bool,
 }
 
 /// Whether a command may give files the setuid or setgid bit.
@@ -183,8 +186,10 @@ impl Sandbox {
         if geteuid().is_root() {
             Group::make().map_err(NoSandbox::Group)?;
         }
-        let strict = Self { bwrap: bwrap.clone(), closes: true };
-        strict.tried().or_else(|_| Self { bwrap, closes: false }.tried())
+        let help = spawn(Command::new(&bwrap).arg("--help").stdout(Stdio::piped()))?.wait_with_output()?;
+        let binds_descriptors = String::from_utf8_lossy(&help.stdout).contains("--bind-fd");
+        let strict = Self { bwrap: bwrap.clone(), closes: true, binds_descriptors };
+        strict.tried().or_else(|_| Self { bwrap, closes: false, binds_descriptors }.tried())
     }
 
     fn tried(self) -> Result<Arc<Self>, NoSandbox> {
@@ -215,6 +220,19 @@ impl Sandbox {
         }
         show_settings(command, &settings::visible());
         Ok(sandboxed)
+    }
+
+    /// Mounts a directory of this machine, unless its path leads elsewhere than when the node started.
+    fn mount(&self, sandboxed: &mut Sandboxed, directory: &HostDirectory) -> io::Result<()> {
+        let opened = directory.open().map_err(io::Error::other)?;
+        let option = bind_option(directory);
+        if self.binds_descriptors {
+            sandboxed.pass_descriptor(&format!("{option}-fd"), opened)?;
+        } else {
+            sandboxed.command.arg(option).arg(&directory.resolved);
+        }
+        sandboxed.command.arg(&directory.path);
+        Ok(())
     }
 }
 
@@ -261,10 +279,10 @@ impl Offered {
             }
         }
         // Last, since they may be in one of these.
-        for folder in &program.folders {
-            command.arg("--ro-bind").arg(folder).arg(folder);
+        for directory in program.folders.iter().chain(&self.folders) {
+            self.sandbox.mount(&mut sandboxed, directory)?;
         }
-        show_folders(command, &self.folders);
+        let command = &mut sandboxed.command;
         for device in devices {
             command.arg("--dev-bind").arg(device).arg(device);
         }
@@ -290,7 +308,10 @@ impl Offered {
         }
         if root.is_some() {
             command.args(["--", "/usr/bin/bwrap"]).args(no_namespaces).args(IN_ROOT.split(' '));
-            show_folders(command, &self.folders);
+            // These are the mounts of the outer sandbox, from which no link leads out.
+            for directory in &self.folders {
+                command.arg(bind_option(directory)).arg(&directory.path).arg(&directory.path);
+            }
             command.args(["--chdir", "/out"]);
         }
         // For the program alone: bubblewrap itself obeys some, such as LD_PRELOAD.
@@ -300,10 +321,8 @@ impl Offered {
     }
 }
 
-fn show_folders(command: &mut Command, folders: &[AllowedFolder]) {
-    for AllowedFolder { path, is_writable } in folders {
-        command.arg(if *is_writable { "--bind" } else { "--ro-bind" }).arg(path).arg(path);
-    }
+const fn bind_option(directory: &HostDirectory) -> &'static str {
+    if directory.is_writable { "--bind" } else { "--ro-bind" }
 }
 
 fn show_settings(command: &mut Command, places: &[impl AsRef<Path>]) {

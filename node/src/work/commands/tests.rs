@@ -1136,6 +1136,51 @@ async fn a_command_sees_a_folder_of_its_machine_and_nothing_that_links_there_lea
     }
 }
 
+#[tokio::test]
+async fn a_shared_directory_that_is_replaced_by_a_link_is_not_mounted() {
+    if node().is_none() {
+        return;
+    }
+    for replaced in ["nas/genomes", "nas"] {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = dir.path().join("nas/genomes");
+        let private = dir.path().join("private");
+        std::fs::create_dir_all(&shared).unwrap();
+        std::fs::create_dir_all(private.join("genomes")).unwrap();
+        let path = shared.to_str().unwrap();
+        let mut offered = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref());
+        offered.show(&[path.parse().unwrap()], &private);
+        let mut node = TestNode::offering(offered);
+        // A descriptor of the directory would lead out of the sandbox.
+        let mut stage = shell("! ls -l /proc/self/fd/ /proc/1/fd/ | grep genomes");
+        stage.options.folders = vec![path.to_owned()];
+        assert_eq!(run(&mut node, stage.clone()).await.ending, Ending::Exited(0));
+
+        std::fs::rename(dir.path().join(replaced), dir.path().join("old")).unwrap();
+        symlink(&private, dir.path().join(replaced)).unwrap();
+        let ending = run(&mut node, stage).await.ending;
+        assert!(matches!(&ending, Ending::Rejected(why) if why.contains("symbolic link")), "{replaced}: {ending:?}");
+    }
+}
+
+#[test]
+fn a_directory_is_not_shared_through_a_link_that_commands_can_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    std::fs::create_dir(path("nas")).unwrap();
+    std::fs::create_dir_all(path("disk/large")).unwrap();
+    symlink(path("disk"), path("nas/models")).unwrap();
+    symlink("nas/models", path("indirect")).unwrap();
+    symlink("disk", path("direct")).unwrap();
+    for (name, is_shared) in [("nas/models", false), ("nas/models/large", false), ("indirect", false), ("direct", true)]
+    {
+        let folders = [format!("{}:rw", path("nas").display()), path(name).display().to_string()];
+        let mut offered = OfferedCommands::default();
+        offered.show(&folders.map(|folder| folder.parse().unwrap()), "/nowhere".as_ref());
+        assert_eq!(offered.folders.len(), 1 + usize::from(is_shared), "{name}");
+    }
+}
+
 /// Tries every system call that takes a mode, each on a file of its own.
 #[cfg(target_arch = "x86_64")]
 const SET_ID_CALLS: &str = r#"
