@@ -18,6 +18,7 @@ use crate::engine::{TABLE_ELEMENTS_MAX, TABLES_MAX};
 use crate::message::{Input, Program, Task};
 use crate::printed::Sink;
 use crate::room::Room;
+use crate::task_directory::remove_tree;
 
 /// Why the sandbox ended a guest, as a wasmtime error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -156,7 +157,7 @@ impl Home {
 impl Drop for Home {
     fn drop(&mut self) {
         // The rest is removed with the worker's folder.
-        let _left = fs::remove_dir_all(&self.0);
+        let _left = remove_tree(&self.0);
     }
 }
 

@@ -23,6 +23,7 @@ mod message;
 mod printed;
 mod room;
 mod run;
+mod task_directory;
 mod validate;
 mod worker;
 
@@ -33,5 +34,6 @@ pub use engine::{Engine, EngineError, MODULE_BYTES_MAX};
 pub use inspect::{Import, Inspection};
 pub use message::{Answer, Finished, Input, Printed, Program, Protections, Request, Task, receive, send};
 pub use run::{Module, WASM_STACK_BYTES_MAX};
+pub use task_directory::{names_in, open_in, remove_tree};
 pub use validate::InvalidModule;
 pub use worker::{PRINTED_FILES, serve};

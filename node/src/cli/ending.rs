@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::stdio;
-use crate::common::scratch::remove_tree;
+use swarm_executor::remove_tree;
 
 /// Signals that end a process: the terminal is closed, Ctrl-C, Ctrl-\ and `kill`.
 const ENDING: [SignalKind; 4] =

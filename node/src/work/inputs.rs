@@ -13,10 +13,11 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use swarm_executor::remove_tree;
 use swarm_protocol::{Hash, Here, Input, InputSource, InvalidPath, Item, RelativePath, size_in_words};
 use swarm_store::{BlobError, Blobs};
 
-use crate::common::scratch::{Scratch, remove_tree};
+use crate::common::scratch::Scratch;
 use crate::jobfile::STDIN_BYTES_MAX;
 
 /// Where a command finds its inputs.

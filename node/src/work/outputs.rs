@@ -14,6 +14,7 @@ use std::time::SystemTime;
 use rustix::fs::CWD;
 use rustix::io::Errno;
 
+use swarm_executor::{names_in, open_in};
 use swarm_protocol::limits::FILE_PATH_BYTES_MAX;
 use swarm_protocol::{
     BadOutputs, Ending, InvalidPath, OUTPUTS_MAX, OutputFile, OutputSpec, RelativePath, check_outputs,
@@ -21,7 +22,6 @@ use swarm_protocol::{
 };
 use swarm_store::{BlobError, Blobs};
 
-use crate::common::scratch::{names_in, open_in};
 use crate::common::words::first_few;
 use crate::jobfile::{Names, RenderError, declared_by, is_pattern, output_path};
 

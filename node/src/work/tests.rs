@@ -35,6 +35,16 @@ async fn a_thousand_equal_tasks_have_one_outcome() {
 }
 
 #[tokio::test]
+async fn the_temporary_files_of_a_module_are_removed_however_deep_they_are() {
+    let mut node = TestNode::start();
+    let outcomes = node.run(node.stage("nests_directories")).await;
+    assert_eq!(outcomes[0].1.ending, Ending::Exited(0));
+    let entries = walkdir::WalkDir::new(node.dir.path().join("scratch")).max_depth(2).into_iter().flatten();
+    let left: Vec<_> = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("home-")).collect();
+    assert!(left.is_empty(), "{left:?}");
+}
+
+#[tokio::test]
 async fn a_failure_among_many_is_an_outcome_of_its_own() {
     let mut node = TestNode::start();
     let mut stage = StageSpec { count: 10, elements: Elements::Numbers { start: 0 }, ..node.stage("echo") };

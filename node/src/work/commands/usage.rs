@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, statat, statfs, statvfs};
+use rustix::process::geteuid;
+use swarm_executor::{names_in, open_in};
 use swarm_protocol::{Ending, size_in_words};
-
-use crate::common::scratch::{names_in, open_in};
 
 /// Processes that a command may have at once: some for each processor of a large machine.
 pub(super) const PROCESSES_MAX: usize = 512;
