@@ -1,9 +1,10 @@
 //! One attempt of a command: from its start until all its processes are gone.
 //!
 //! Always true: it ends by itself, at one of its limits, or when it is stopped; if its output is too long, the beginning and the end are
-//! kept. The thread that enforces the limits does not touch the command's pipes while it runs: see [`Attempt::supervise`].
+//! kept. The thread that kills it neither touches the command's pipes nor measures it, since a command
+//! can make both slow: see [`Attempt::supervise`].
 
-use std::convert::identity;
+use std::convert::{Infallible, identity};
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -13,8 +14,8 @@ use std::path::Path;
 use std::process::{ChildStdin, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::thread;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 use swarm_executor::{Finished, Printed, leave_abstract_sockets};
@@ -32,8 +33,6 @@ pub(in crate::work) const LOOK_EVERY: Duration = Duration::from_millis(100);
 const LOOKS_FOR_FILES: u32 = 10;
 /// How long it may continue after SIGTERM: enough to save its work.
 const GRACE: Duration = Duration::from_secs(5);
-/// How long the system may take to free the files of ended processes.
-const FREEING: Duration = Duration::from_secs(1);
 /// Bytes of its output that are read at once.
 const READ_BYTES: usize = 64 * 1024;
 /// The exit code of a command that was killed.
@@ -104,23 +103,43 @@ impl<'a> Bounds<'a> {
         }
     }
 
-    /// How the attempt ends, if it exceeds one of them.
+    /// How the attempt ends, if it exceeds one of them. Files are measured only at every tenth of the `looks`.
     pub(super) fn look(&self, attempt: &Attempt, processes: &Processes, looks: u32) -> Result<(), Ending> {
+        self.check_processes(attempt, processes)?;
+        if looks.is_multiple_of(LOOKS_FOR_FILES) { self.check_files(attempt, processes) } else { Ok(()) }
+    }
+
+    /// Checks the number of processes, their memory, and the free space of the disk.
+    fn check_processes(&self, attempt: &Attempt, processes: &Processes) -> Result<(), Ending> {
         let all = usage::processes(processes.first())?;
-        let with_files = looks.is_multiple_of(LOOKS_FOR_FILES);
-        let hidden = if with_files { Hidden::of(&all) } else { Hidden::default() };
-        let most = self.share.map_or(self.memory_bytes_max, Share::bytes);
-        let taken =
-            processes.memory_bytes(self.memory_bytes_max).unwrap_or_else(|| usage::memory(&all, hidden.memory, most));
-        attempt.memory_bytes.fetch_max(taken, Ordering::Relaxed);
         attempt.note_cpu(&all);
-        if taken > most && !self.share.is_some_and(|share| share.grow(taken)) {
-            return Err(Ending::OutOfMemory);
-        }
+        let in_cgroup = processes.memory_bytes(self.memory_bytes_max);
+        self.check_memory(attempt, in_cgroup.unwrap_or_else(|| usage::memory(&all, 0, self.reserved_bytes())))?;
         if !(self.has_room)() {
-            return Err(usage::without_room(self.written_to(), Hidden::of(&all).disk, self.room));
+            return Err(usage::without_room(self.written_to(), Hidden::of(&all)?.disk, self.room));
         }
-        if with_files { self.check_written(hidden.disk) } else { Ok(()) }
+        Ok(())
+    }
+
+    /// Checks the size of its files, those in memory included.
+    fn check_files(&self, attempt: &Attempt, processes: &Processes) -> Result<(), Ending> {
+        let all = usage::processes(processes.first())?;
+        let hidden = Hidden::of(&all)?;
+        let is_counted_by_cgroup = processes.memory_bytes(u64::MAX).is_some();
+        if hidden.memory > 0 && !is_counted_by_cgroup {
+            self.check_memory(attempt, usage::memory(&all, hidden.memory, self.reserved_bytes()))?;
+        }
+        self.check_written(hidden.disk)
+    }
+
+    fn check_memory(&self, attempt: &Attempt, used_bytes: u64) -> Result<(), Ending> {
+        attempt.memory_bytes.fetch_max(used_bytes, Ordering::Relaxed);
+        let fits = used_bytes <= self.reserved_bytes() || self.share.is_some_and(|share| share.grow(used_bytes));
+        if fits { Ok(()) } else { Err(Ending::OutOfMemory) }
+    }
+
+    fn reserved_bytes(&self) -> u64 {
+        self.share.map_or(self.memory_bytes_max, Share::bytes)
     }
 
     /// Measures its folders; `hidden_bytes` more are in deleted files.
@@ -143,8 +162,6 @@ pub(in crate::work) struct Attempt {
     /// The processor time that its processes had used before, and how many processes the system had killed because memory ran out.
     cpu_ms_before: AtomicU64,
     killed_before: AtomicU64,
-    /// The free bytes of the disk when its processes were killed, and so before their deleted files were freed.
-    room_when_killed: AtomicU64,
 }
 
 impl Stop for Attempt {
@@ -211,7 +228,6 @@ impl Attempt {
         let cpu_ms = usage::processes(processes.first()).map_or(0, |all| usage::cpu_ms(&all));
         self.cpu_ms_before.store(cpu_ms, Ordering::Relaxed);
         self.killed_before.store(usage::killed_for_memory(), Ordering::Relaxed);
-        self.room_when_killed.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Notes the processor time that its processes have used.
@@ -229,17 +245,10 @@ impl Attempt {
         bounds: &Bounds<'_>,
     ) -> io::Result<Finished> {
         let killed_before = self.killed_before.load(Ordering::Relaxed);
-        let left = usage::room(&bounds.folders.outputs).min(self.room_when_killed.load(Ordering::Relaxed));
         let status = processes.end()?;
         let kept = sinks.iter_mut().try_for_each(Sink::take_rest);
-        let ending = match ended.or(kept.err().map(|_| Ending::Lost)) {
+        let ending = match ended.or(kept.err().map(|_| usage::without_room(bounds.written_to(), 0, bounds.room))) {
             _ if self.is_stopped() => Ending::Cancelled,
-            // Deleted files that were still open belong to it, too, and are freed with its last process.
-            Some(Ending::Lost) => {
-                thread::sleep(FREEING);
-                let hidden = usage::room(&bounds.folders.outputs).saturating_sub(left);
-                usage::without_room(bounds.written_to(), hidden, bounds.room)
-            }
             Some(ending) => ending,
             None if !status.success() && !(bounds.has_room)() => {
                 usage::without_room(bounds.written_to(), 0, bounds.room)
@@ -264,14 +273,24 @@ impl Attempt {
         use_pipes: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<Result<T, Ending>> {
         let supervised = thread::scope(|scope| {
-            let (running, done) = channel();
+            let (events, received) = channel();
+            let done = ReportOnDrop(events.clone());
             let pipes = thread::Builder::new().name("command-pipes".into()).spawn_scoped(scope, move || {
-                let _dropped_on_return = running;
+                let _reported_on_return = done;
                 use_pipes()
             })?;
-            let enforced = self.enforce_limits(processes, began, bounds, &done);
+            // Each monitor ends when its sender is dropped.
+            let mut monitors = Vec::new();
+            let start_monitors = || {
+                let check_processes = || bounds.check_processes(self, processes);
+                monitors.push(monitor(scope, LOOK_EVERY, check_processes, events.clone())?);
+                let check_files = || bounds.check_files(self, processes);
+                monitors.push(monitor(scope, LOOK_EVERY * LOOKS_FOR_FILES, check_files, events.clone())?);
+                Ok(())
+            };
+            let enforced = self.enforce_limits(processes, began, bounds, &received, start_monitors);
+            drop(monitors);
             if enforced.is_err() {
-                self.room_when_killed.store(usage::room(&bounds.folders.outputs), Ordering::Relaxed);
                 processes.kill()?;
             }
             let result = pipes.join().unwrap_or_else(|panic| resume_unwind(panic));
@@ -281,17 +300,29 @@ impl Attempt {
         supervised.or_else(|error| processes.kill().and(Err(error)))
     }
 
-    /// Checks the limits until the sender of `done` is dropped. A command that is stopped or out of time first gets SIGTERM.
+    /// Waits until the command is done or exceeds a limit. One that is stopped or out of time first gets SIGTERM. The monitors are started
+    /// only for a command that outlasts the first check.
     fn enforce_limits(
         &self,
         processes: &Processes,
         began: Instant,
         bounds: &Bounds<'_>,
-        done: &Receiver<()>,
+        events: &Receiver<SupervisionEvent>,
+        start_monitors: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), Ending> {
-        let (mut looks, mut delay, mut asked_to_end) = (0, LOOK_EVERY.min(bounds.run_max), None::<Instant>);
-        while done.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
-            delay = LOOK_EVERY;
+        let mut start_monitors = Some(start_monitors);
+        let mut delay = LOOK_EVERY.min(bounds.run_max);
+        let mut asked_to_end: Option<Instant> = None;
+        loop {
+            match events.recv_timeout(delay) {
+                Ok(SupervisionEvent::Exceeded(ending)) => return Err(ending),
+                Ok(SupervisionEvent::Done) | Err(RecvTimeoutError::Disconnected) => break,
+                Err(RecvTimeoutError::Timeout) => delay = LOOK_EVERY,
+            }
+            if let Some(Err(error)) = start_monitors.take().map(|start| start()) {
+                tracing::warn!(%error, "cannot start a thread to monitor a command");
+                return Err(Ending::Lost);
+            }
             match asked_to_end {
                 Some(since) if since.elapsed() >= GRACE => break,
                 None if began.elapsed() >= bounds.run_max || self.is_stopped() => {
@@ -300,8 +331,6 @@ impl Attempt {
                 }
                 _ => {}
             }
-            bounds.look(self, processes, looks)?;
-            looks += 1;
         }
         if asked_to_end.is_some() { Err(Ending::TimedOut) } else { Ok(()) }
     }
@@ -310,6 +339,45 @@ impl Attempt {
     pub(in crate::work) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Acquire)
     }
+}
+
+/// What the other threads of an attempt report to the one that enforces its limits.
+enum SupervisionEvent {
+    /// The command has ended, or answered.
+    Done,
+    /// It has exceeded a limit, and is to end in this way.
+    Exceeded(Ending),
+}
+
+/// Reports [`SupervisionEvent::Done`] when its thread returns or panics.
+struct ReportOnDrop(Sender<SupervisionEvent>);
+
+impl Drop for ReportOnDrop {
+    fn drop(&mut self) {
+        let _no_longer_awaited = self.0.send(SupervisionEvent::Done);
+    }
+}
+
+/// Starts a thread that runs a check now and then after each `period`, until it fails or the returned sender is dropped.
+fn monitor<'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    period: Duration,
+    check: impl Fn() -> Result<(), Ending> + Send + 'scope,
+    events: Sender<SupervisionEvent>,
+) -> io::Result<Sender<Infallible>> {
+    let (keep_running, stopped) = channel();
+    thread::Builder::new().name("command-monitor".into()).spawn_scoped(scope, move || {
+        loop {
+            if let Err(ending) = check() {
+                let _no_longer_awaited = events.send(SupervisionEvent::Exceeded(ending));
+                return;
+            }
+            if stopped.recv_timeout(period) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    })?;
+    Ok(keep_running)
 }
 
 /// Keeps what a command prints until one of these files is readable. Returns the command's ending if the disk has no room for that.

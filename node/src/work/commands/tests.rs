@@ -601,6 +601,50 @@ async fn a_deleted_file_that_is_only_mapped_counts_on_a_root_node() {
 }
 
 #[tokio::test]
+async fn a_command_with_more_open_files_than_can_be_inspected_is_ended() {
+    let Some(mut node) = node() else { return };
+    let opens = "my @files = map { open my $file, q(<), q(/dev/null) or die; $file } 1..900";
+    let stage = shell(&format!("exec perl -e '{opens}; for (1..250) {{ last unless fork }} sleep 600'"));
+    let ending = run(&mut node, StageSpec { run_ms_max: 60_000, ..stage }).await.ending;
+    assert_eq!(ending, Ending::Trapped("it had more than 200000 open files at once".into()));
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_command_cannot_make_a_root_node_read_an_endless_list_of_mappings() {
+    let Some(mut node) = node().filter(|_| rustix::process::geteuid().is_root()) else { return };
+    // Each newline in a path takes four bytes in `maps`, so each mapping takes 90 kB.
+    let maps = r#"for (1..90) { mkdir "\n" x 255; chdir "\n" x 255 or die } open my $file, "+>", "x" or die;
+        syscall(9, 0, 4096, 0, 1, fileno $file, 0) for 1..1000; sleep 600"#;
+    let stage = StageSpec { run_ms_max: 60_000, ..shell(&format!("exec perl -e '{maps}'")) };
+    let ending = run(&mut node, stage).await.ending;
+    assert!(matches!(&ending, Ending::Trapped(why) if why.contains("memory mappings")), "{ending:?}");
+}
+
+#[tokio::test]
+async fn a_command_is_killed_on_time_while_its_measurement_hangs() {
+    if node().is_none() {
+        return;
+    }
+    let mark = format!("609.{}", std::process::id());
+    let sleep = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref()).get("sleep", false).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let folders = Folders::make(dir.path(), None, None).unwrap();
+    let command = sleep.command(&folders, &[mark.parse().unwrap()], &[], &[], 1 << 20).unwrap();
+    let hang_until_killed = |_| {
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        while sleepers(&mark) > 0 {
+            assert!(std::time::Instant::now() < deadline, "the command was not killed");
+            std::thread::yield_now();
+        }
+        Ok(())
+    };
+    let bounds = Bounds { on_written: &hang_until_killed, ..Bounds::small(&folders) };
+    let finished = Attempt::default().run(command, None, &printed_files(dir.path()).unwrap(), &bounds).unwrap();
+    assert_eq!(finished.ending, Ending::TimedOut);
+}
+
+#[tokio::test]
 async fn a_command_cannot_blame_its_node_by_what_it_prints() {
     let Some(mut node) = node() else { return };
     for message in ["sh: ./tool: Text file busy", "bwrap: No permissions to create new namespace"] {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,10 @@ pub(super) const PROCESSES_MAX: usize = 512;
 pub(super) const WRITTEN_FACTOR: u64 = 4;
 /// Files and folders that it may have at once, as for modules.
 const FILES_MAX: u64 = 100_000;
+/// File descriptors that its processes may have open together. The node inspects each of them once a second.
+const DESCRIPTORS_MAX: u64 = 200_000;
+/// The size of `/proc/PID/maps` for all its processes together: about half a million mappings. Only a node that runs as root reads them.
+const MAPS_BYTES_MAX: u64 = 64 << 20;
 /// How deep its folders may be nested. The node has all of a path open while it measures.
 const DEPTH_MAX: u64 = 100;
 /// Linux's number for file systems in memory, `TMPFS_MAGIC`.
@@ -56,7 +60,8 @@ pub(super) struct Hidden {
 }
 
 impl Hidden {
-    pub(super) fn of(processes: &[u32]) -> Self {
+    /// Measures them; or returns how the command ends, if it has more descriptors or mappings than can be inspected in a moment.
+    pub(super) fn of(processes: &[u32]) -> Result<Self, Ending> {
         let (shared, mut hidden) = processes.first().and_then(|first| shared_memory(*first)).unwrap_or_default();
         let mut seen = BTreeSet::new();
         let mut count = |file: &Path| {
@@ -67,29 +72,47 @@ impl Hidden {
                 *sum += about.blocks().saturating_mul(512);
             }
         };
+        let mut descriptors = 0;
+        let mut maps_bytes_left = MAPS_BYTES_MAX;
         for &process in processes {
-            let open_files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-            open_files.for_each(|file| count(&file.path()));
-            mapped_deleted_files(process).unwrap_or_default().iter().for_each(|file| count(file));
+            for descriptor in fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten() {
+                descriptors += 1;
+                if descriptors > DESCRIPTORS_MAX {
+                    return Err(Ending::Trapped(format!("it had more than {DESCRIPTORS_MAX} open files at once")));
+                }
+                count(&descriptor.path());
+            }
+            // The kernel lets only root follow the links in `map_files`.
+            if geteuid().is_root() {
+                mapped_deleted_files(process, &mut maps_bytes_left)?.iter().for_each(|file| count(file));
+            }
         }
-        hidden
+        Ok(hidden)
     }
 }
 
-/// Links to the deleted files of its writable folders that a process has mapped. The kernel lets only root follow them. Files elsewhere are
-/// not the command's own: for example, a library that was upgraded meanwhile.
-fn mapped_deleted_files(process: u32) -> io::Result<Vec<PathBuf>> {
-    let maps = fs::read(format!("/proc/{process}/maps"))?;
+/// Links to the deleted files of its writable folders that a process has mapped. Files elsewhere are not the command's own: for example, a
+/// library that was upgraded meanwhile. What is read is deducted from `bytes_left`.
+fn mapped_deleted_files(process: u32, bytes_left: &mut u64) -> Result<Vec<PathBuf>, Ending> {
+    let Ok(maps) = File::open(format!("/proc/{process}/maps")) else { return Ok(Vec::new()) };
+    let mut maps = BufReader::with_capacity(64 * 1024, maps.take(*bytes_left));
     // A line has the address range, permissions, offset, device, inode and path.
-    let link = |line: &str| {
-        let path = line.strip_suffix(" (deleted)")?.split_whitespace().nth(5)?;
+    let link = |line: Vec<u8>| {
+        let line = String::from_utf8_lossy(line.strip_suffix(b" (deleted)")?);
+        let path = line.split_whitespace().nth(5)?;
         WRITABLE_FOLDERS.iter().find(|folder| path.starts_with(**folder))?;
         let (start, end) = line.split_once(' ')?.0.split_once('-')?;
         // Unlike `maps`, `map_files` has no leading zeros.
         let [start, end] = [start, end].map(|address| u64::from_str_radix(address, 16).ok());
         Some(format!("/proc/{process}/map_files/{:x}-{:x}", start?, end?).into())
     };
-    Ok(String::from_utf8_lossy(&maps).lines().filter_map(link).collect())
+    let links = (&mut maps).split(b'\n').map_while(Result::ok).filter_map(link).collect();
+    *bytes_left = maps.get_ref().limit();
+    if *bytes_left == 0 {
+        let limit = size_in_words(MAPS_BYTES_MAX);
+        return Err(Ending::Trapped(format!("the list of its memory mappings was longer than {limit}")));
+    }
+    Ok(links)
 }
 
 /// The device number of `/dev/shm`, and its content; nothing while the sandbox is still being made.
@@ -216,7 +239,7 @@ mod tests {
     fn files_that_no_folder_shows_count() {
         let mut files = [memfd_create("x", MemfdFlags::empty()).unwrap().into(), tempfile::tempfile_in(".").unwrap()];
         files.iter_mut().for_each(|file: &mut File| file.write_all(&vec![1; SIZE]).unwrap());
-        let hidden = Hidden::of(&[std::process::id()]);
+        let hidden = Hidden::of(&[std::process::id()]).unwrap();
         assert!(hidden.memory >= SIZE as u64 && hidden.disk >= SIZE as u64, "{hidden:?}");
     }
 
