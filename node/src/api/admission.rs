@@ -1,5 +1,6 @@
 //! The requests about admission: inviting machines, removing one, closing the swarm.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::Json;
@@ -40,7 +41,7 @@ async fn invite(State(api): State<Api>, Json(wanted): Json<Invite>) -> Answer<Js
 /// Answers when every trusted machine has revoked its invitations, or failed to answer in time.
 async fn revoke(State(api): State<Api>) -> Answer<Json<Revoked>> {
     let Told { known_by, unknown_to } = api.handle.revoke_invitations().await.map_err(failure)?;
-    let unreached = unknown_to.iter().map(|node| name_of(&api.handle, *node)).collect();
+    let unreached = names_of(&api.handle, unknown_to);
     Ok(Json(Revoked { machines: known_by.len(), unreached }))
 }
 
@@ -68,12 +69,12 @@ async fn remove(
         let message = format!("{name} is the machine that received this request; remove it from another one");
         return Err(Failure::new(Code::Usage, message).hint("swarm drain   # lets it leave in order"));
     }
-    let had_let_in = admission.roster().let_in_by(node).into_iter().map(|node| name_of(handle, node)).collect();
+    let had_let_in = names_of(handle, admission.roster().let_in_by(node));
     let told = handle.change_roster(|token| Event::Remove { token, node, with_invited }).await.map_err(failure)?;
     let was_volunteer = admission.role(node) == Some(Role::Volunteer);
     // A volunteer cannot remove any node in turn.
     let first = admission.roster().to_confirm(handle.node(), node).filter(|_| !was_volunteer);
-    let confirm_on = first.map(|first| name_of(handle, first));
+    let confirm_on = names_of(handle, first).pop();
     Ok(Json(Removed { had_let_in, confirm_on, was_volunteer, ..removed(handle, node, name, &told) }))
 }
 
@@ -86,7 +87,7 @@ async fn take_back(State(api): State<Api>, Path(wanted): Path<String>) -> Answer
 }
 
 fn removed(handle: &Handle, node: NodeId, name: String, told: &Told) -> Removed {
-    let unknown_to = told.unknown_to.iter().map(|node| name_of(handle, *node)).collect();
+    let unknown_to = names_of(handle, told.unknown_to.iter().copied());
     Removed {
         node: node.to_hex(),
         name,
@@ -102,7 +103,7 @@ async fn close(State(api): State<Api>) -> Answer<Json<Closed>> {
     let told = api.handle.change_roster(|token| Event::Close { token }).await;
     let Told { known_by, unknown_to } = told.map_err(failure)?;
     let machines = listed(api.handle.admission().roster()).count();
-    let unknown_to = unknown_to.iter().map(|node| name_of(&api.handle, *node)).collect();
+    let unknown_to = names_of(&api.handle, unknown_to);
     Ok(Json(Closed { machines, known_by: known_by.len(), unknown_to }))
 }
 
@@ -133,8 +134,10 @@ fn gone(handle: &Handle) -> Vec<NodeItem> {
     gone.map(|(node, standing)| NodeItem::away(node.to_hex(), standing, 0)).collect()
 }
 
-fn name_of(handle: &Handle, node: NodeId) -> String {
-    let id = node.to_hex();
-    let name = machines(handle).into_iter().find(|machine| machine.id == id).map(|machine| machine.name);
-    name.filter(|name| !name.is_empty()).unwrap_or_else(|| short_digits(&id).into())
+/// The names of these machines; their short ids if they have none.
+fn names_of(handle: &Handle, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+    let named = machines(handle).into_iter().filter(|machine| !machine.name.is_empty());
+    let names: HashMap<String, String> = named.map(|machine| (machine.id, machine.name)).collect();
+    let ids = nodes.into_iter().map(|node| node.to_hex());
+    ids.map(|id| names.get(&id).cloned().unwrap_or_else(|| short_digits(&id).into())).collect()
 }

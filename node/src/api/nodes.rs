@@ -1,6 +1,6 @@
 //! The requests about nodes: this one's status, the list of all, and making one leave.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -89,9 +89,10 @@ async fn nodes(State(api): State<Api>) -> Json<List<NodeItem>> {
 pub(super) fn with_missing(handle: &Handle, mut items: Vec<NodeItem>) -> Vec<NodeItem> {
     let admission = handle.admission();
     let silent_ms = u64::try_from(handle.clock.now().since(Time::ZERO).as_millis()).unwrap_or(u64::MAX);
+    let known: HashSet<String> = items.iter().map(|item| item.id.clone()).collect();
     for (node, standing) in listed(admission.roster()).filter(|_| admission.roster().is_closed()) {
         let id = node.to_hex();
-        if items.iter().all(|known| known.id != id) {
+        if !known.contains(&id) {
             items.push(NodeItem::away(id, standing, silent_ms));
         }
     }
