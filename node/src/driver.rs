@@ -6,7 +6,8 @@
 //! - the core runs on for a moment while a round is synced; effects keep their order;
 //! - the core is a local value of [`Driver::run`]. If it panics, its fetches and tasks end with it. The next run rebuilds it from the
 //!   records on the disk, and repeats the present links and addresses to it;
-//! - the queue is bounded, so a slow core puts back-pressure on the network's readers, and so on the peers.
+//! - the queue is bounded, so a slow core puts back-pressure on the network's readers, and so on the peers;
+//! - the messages of all volunteers together take at most half of the core's time.
 //!
 //! Elsewhere: `swarm_protocol::Node` decides; `supervisor` restarts the driver.
 
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_protocol::admission::Admission;
+use swarm_protocol::admission::{Admission, Role};
 use swarm_protocol::{
     AHEAD_MAX, Config, Effects, Event, Fetch, JobId, MemberState, MemberView, Node, NodeId, NodeRecord, Notice,
     ROUNDS_AHEAD_MAX, RestoreError, ShardId, Table, WantedBlobs, Write, codec,
@@ -31,6 +32,7 @@ use crate::core::endings::Endings;
 use crate::core::event::EventItem;
 use crate::core::events::Events;
 use crate::core::storage::{CommitError, Durable, ReadError, Record, Storage};
+use crate::core::time_budget::TimeBudget;
 use crate::handle::leaving::DrainAsked;
 use crate::network::{Network, reached_key};
 use crate::work::Work;
@@ -90,6 +92,7 @@ pub(crate) struct Inbox {
     peers: BTreeMap<NodeId, Vec<String>>,
     /// The last published states of members.
     states: BTreeMap<NodeId, MemberState>,
+    volunteer_budget: TimeBudget,
 }
 
 impl Inbox {
@@ -99,7 +102,15 @@ impl Inbox {
         peers: BTreeMap<NodeId, Vec<String>>,
     ) -> Self {
         let (links, addresses, states) = Default::default();
-        Self { events, first: Some(first), links, addresses, peers, states }
+        Self {
+            events,
+            first: Some(first),
+            links,
+            addresses,
+            peers,
+            states,
+            volunteer_budget: TimeBudget::new(Instant::now()),
+        }
     }
 
     /// Remembers an event that a new core would need.
@@ -261,13 +272,28 @@ impl Driver {
     fn handle(&self, node: &mut Node, event: Event, inbox: &mut Inbox) -> Effects {
         tracing::trace!(target: CORE_LOG, ?event, "hears");
         inbox.note(&event, &self.told);
+        let began = Instant::now();
+        let is_from_volunteer = self.is_from_volunteer(&event);
+        if is_from_volunteer && inbox.volunteer_budget.is_spent(began) {
+            // Any message may be lost. Those that matter are repeated.
+            tracing::debug!("dropped a message: volunteers have used up their share of the core's time");
+            return Effects::default();
+        }
         let mut effects = node.handle(self.clock.now(), event);
+        if is_from_volunteer {
+            inbox.volunteer_budget.charge(began, began.elapsed());
+        }
         // Blobs that are here already do not need a fetch.
         let here = effects.fetch.extract_if(.., |fetch| self.fetcher.holds(&fetch.wanted));
         for Fetch { number, .. } in here.collect::<Vec<_>>() {
             effects.append(node.handle(self.clock.now(), Event::Fetched { fetch: number, complete: true }));
         }
         effects
+    }
+
+    fn is_from_volunteer(&self, event: &Event) -> bool {
+        let (Event::Received { from, .. } | Event::Gossip { from, .. }) = event else { return false };
+        *from != self.network.node() && self.told.admission.borrow().role(*from) == Some(Role::Volunteer)
     }
 
     /// Executes the effects that need no durable records, and queues the records for the disk. The other effects wait for them.

@@ -20,3 +20,4 @@ pub(crate) mod event;
 pub(crate) mod events;
 pub(crate) mod shards;
 pub(crate) mod storage;
+pub(crate) mod time_budget;

@@ -6,6 +6,7 @@ use core::time::Duration;
 use std::collections::BTreeSet;
 
 use super::Node;
+use crate::admission::Role;
 use crate::message::Heartbeat;
 use crate::{Gossip, HEARTBEAT, Message, NodeId, Time};
 
@@ -49,6 +50,9 @@ impl Node {
 
     /// A peer became reachable or unreachable.
     fn on_link_change(&mut self, peer: NodeId) {
+        if self.cx.admission.role(peer) == Some(Role::Volunteer) {
+            return; // it stores no replicas
+        }
         self.shards.review_all();
         self.shards.on_arbiter_link_change(&mut self.cx, &self.jobs, peer);
         self.jobs.on_confirmations_changed(&mut self.cx);

@@ -199,7 +199,9 @@ impl Membership {
             self.view_changed = true;
             self.links.neighbours_changed = true;
         }
-        self.view_changed |= self.view.set_apart(node, member.record.is_apart);
+        // A change of the view has every shard reviewed, which a volunteer must not be able to cause at will.
+        let is_apart = member.record.is_apart && !self.keep_nothing.contains(&node);
+        self.view_changed |= self.view.set_apart(node, is_apart);
         if self.living.set(node, member.lives()) {
             self.links.neighbours_changed = true;
             // A sparse swarm stays sparse until it is clearly smaller, so that one member more or less does not change all links.

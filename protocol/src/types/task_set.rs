@@ -45,10 +45,12 @@ impl TaskSet {
 
     /// The tasks of it that are in these ranges.
     pub(crate) fn common(&self, ranges: &[Range]) -> Self {
+        // A peer may repeat a range thousands of times, and each would visit all pieces of this set.
+        let merged: Self = ranges.iter().copied().collect();
         let mut common = Self::default();
-        for range in ranges.iter().filter(|range| range.count > 0) {
+        for range in merged.ranges() {
             let pieces = self.0.overlapping(range.indexes());
-            common.extend(pieces.filter_map(|piece| Range::from(piece.clone()).within(*range)));
+            common.extend(pieces.filter_map(|piece| Range::from(piece.clone()).within(range)));
         }
         common
     }
