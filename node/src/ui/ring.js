@@ -3,6 +3,7 @@
 
 import { colour, h, several, span, svg } from './dom.js';
 import { WINDOW_MS } from './live.js';
+import { lanesOf } from './weave.js';
 
 const WIDTH = 640;
 const MIDDLE = 250;
@@ -112,7 +113,7 @@ function strands(job, from, running, places, jobName, most) {
  * @param {{ isKeeper: boolean, isChosen: boolean, sheet: Map<string, string[]> | null }} how
  */
 function bloom(node, spot, count, threads, running, { isKeeper, isChosen, sheet }) {
-  const slots = Math.max(1, node.slots);
+  const slots = lanesOf(node);
   const step = width(slots, count);
   const begin = spot.angle - (step * slots) / 2;
   const gap = Math.min(0.008, step / 8);

@@ -11,6 +11,12 @@ import { clock, h, isDark, number, paint, several, span } from './dom.js';
 const LEFT = 92;
 const FOOT = 20;
 const GAP = 7;
+/** The most lanes that are drawn for one node, which may claim thousands of slots. */
+const LANES_MAX = 256;
+
+/** @param {{ slots: number }} node */
+export const lanesOf = (node) => Math.min(LANES_MAX, Math.max(1, node.slots));
+
 /** In a large swarm only the busiest nodes have a row. */
 const ROWS_MAX = 40;
 /** Space for the upper half of the first name. */
@@ -62,7 +68,7 @@ export class Past {
   /** @param {Row} row @returns {Thread[]} */
   lay(row) {
     const threads = [...(this.nodes.get(row.id) ?? [])].sort((a, b) => a.began - b.began);
-    const free = new Array(Math.max(1, row.slots)).fill(0);
+    const free = new Array(lanesOf(row)).fill(0);
     for (const thread of threads) {
       const end = thread.ended ?? Infinity;
       const length = Math.max(1, (thread.ended ?? Date.now()) - thread.began);
@@ -134,7 +140,7 @@ export class Weave {
     this.range = range;
     /** @type {[Row, Thread[]][]} */
     this.threads = rows.map((row) => [row, this.past.of(row)]);
-    const lanes = rows.reduce((sum, row) => sum + Math.max(1, row.slots), 0);
+    const lanes = rows.reduce((sum, row) => sum + lanesOf(row), 0);
     this.lane = Math.max(2, Math.min(13, Math.floor(300 / lanes)));
     this.element.style.setProperty('height', `${TOP + lanes * this.lane + rows.length * GAP + FOOT}px`);
   }
@@ -162,7 +168,7 @@ export class Weave {
     let top = TOP;
     pen.textBaseline = 'middle';
     for (const [row, threads] of this.threads ?? []) {
-      const slots = Math.max(1, row.slots);
+      const slots = lanesOf(row);
       pen.fillStyle = rule;
       for (let slot = 0; slot < slots; slot += 1) pen.fillRect(left, top + slot * lane, width - left, lane - 1);
       pen.fillStyle = row.state === 'alive' ? ink : row.state === 'down' ? bad : soft;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::limits::SLOTS_MAX;
 use crate::{BadLabel, LABELS_MAX, NodeId, NodeName, check_label};
 
 /// Addresses kept of one node: more than any honest node needs.
@@ -52,6 +53,9 @@ pub enum BadRecord {
         /// Bytes that they may take.
         max: usize,
     },
+    /// More than [`SLOTS_MAX`].
+    #[error("a node has at most {SLOTS_MAX} slots (`--slots`)")]
+    Slots,
     /// A field that users do not set.
     #[error("the record of a node has too many or too long addresses")]
     Addresses,
@@ -85,6 +89,9 @@ impl NodeRecord {
     /// Checks every limit. Fields that a user sets come first, so that the error names them.
     pub fn check(&self) -> Result<(), BadRecord> {
         check_labels(&self.labels)?;
+        if self.slots.max(self.slots_free) > SLOTS_MAX {
+            return Err(BadRecord::Slots);
+        }
         let (bytes, max) = (self.weight(), GOSSIP_BYTES_MAX - ADDRESSES_BYTES);
         if bytes > max {
             return Err(BadRecord::TooLong { bytes, max });
@@ -136,8 +143,8 @@ mod tests {
             sequence: u64::MAX,
             name: "anna".parse().unwrap(),
             addresses: vec![],
-            slots: u32::MAX,
-            slots_free: u32::MAX,
+            slots: SLOTS_MAX,
+            slots_free: SLOTS_MAX,
             memory_bytes: u64::MAX,
             labels: BTreeMap::new(),
             arch: "x86_64".into(),
@@ -150,6 +157,12 @@ mod tests {
 
     fn labels(count: usize, bytes: usize) -> BTreeMap<String, String> {
         (0..count).map(|number| (format!("label-{number}"), "x".repeat(bytes))).collect()
+    }
+
+    #[test]
+    fn a_record_with_more_slots_than_a_node_can_have_is_refused() {
+        assert_eq!(NodeRecord { slots: u32::MAX, ..record() }.check(), Err(BadRecord::Slots));
+        assert_eq!(NodeRecord { slots_free: SLOTS_MAX + 1, ..record() }.check(), Err(BadRecord::Slots));
     }
 
     #[test]

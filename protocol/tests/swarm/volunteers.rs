@@ -318,7 +318,7 @@ fn no_report_of_a_volunteer_makes_a_record_too_large_to_send_or_restore() {
     // Its own core would give back a lease that it has not asked for.
     few.lost = |message| matches!(message, Message::Release { .. });
     claim_to_run(&mut few, job, 0);
-    report_all(&mut few, &with_outputs(Ending::Exited(1), 1000));
+    report_all(&mut few, &with_outputs(Ending::Exited(1), 30));
     let segments = few.cores[&id(0)].disk.iter().filter(|((table, _), _)| *table == Table::Segments);
     let sizes: Vec<usize> = segments.map(|(_, value)| value.len()).collect();
     assert!(sizes.len() > 1 && sizes.iter().all(|size| *size <= FRAME_BYTES_MAX), "{sizes:?}");
@@ -329,7 +329,9 @@ fn no_report_of_a_volunteer_makes_a_record_too_large_to_send_or_restore() {
 fn outputs_that_a_task_cannot_have_are_not_recorded() {
     let mut too_long = with_outputs(Ending::Exited(0), 1);
     too_long.outputs[0].len = u64::MAX;
-    for impossible in [with_outputs(Ending::Exited(0), 1001), too_long] {
+    let too_many = [1001, 100].map(|files| with_outputs(Ending::Exited(0), files));
+    let long_log = Outcome { stderr: Content::Blob { hash: Hash::of(b"x"), len: 1 << 40 }, ..printing("") };
+    for impossible in too_many.into_iter().chain([too_long, long_log]) {
         let mut few = with_volunteer(1);
         let job = submit_to_volunteer(&mut few);
         report_all(&mut few, &impossible);

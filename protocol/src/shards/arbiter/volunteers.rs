@@ -16,7 +16,7 @@ use crate::jobs::Jobs;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::TaskSet;
-use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, StageSpec, check_outputs};
+use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, StageSpec, check_outputs, size_in_words};
 
 /// How long a volunteer may keep a lease, as a multiple of `timeout.run`: enough to fetch its files, and to finish its first tasks. Then
 /// others get the rest.
@@ -27,21 +27,36 @@ const VOLUNTEER_RUN_MAX: Duration = Duration::from_secs(24 * 3600);
 const VOLUNTEER_REST: u32 = 10;
 /// Bytes of a volunteer's reason for a failure. A task keeps the reasons of all its attempts, and they must fit one message.
 const VOLUNTEER_REASON_BYTES_MAX: usize = 1024;
+/// The estimated size of a volunteer's outcome, which limits its list of outputs to about 150 files. Replicas keep every outcome in memory
+/// until its shard has finished.
+const VOLUNTEER_OUTCOME_BYTES_MAX: usize = 16 * 1024;
+/// How much a log may exceed its limit: the node appends a note about outputs that it left out.
+const LOG_NOTE_BYTES_MAX: u64 = 64 * 1024;
 
 /// How long a volunteer may keep a lease on tasks of this stage, and how long it then has to deliver the blobs of a report.
 pub(super) fn time_at_volunteers(stage: &StageSpec) -> Duration {
     Duration::from_millis(stage.run_ms_max).min(VOLUNTEER_RUN_MAX) * VOLUNTEER_RUNS
 }
 
-/// Shortens the reason of a volunteer's outcome, and replaces the outcome by a rejection if no task of the stage can have its outputs.
+/// Shortens the reason of a volunteer's outcome, and replaces the outcome by a rejection if no task of the stage can have its outputs
+/// or logs, or if it is too large.
 pub(super) fn bound_volunteer_outcome(stage: &StageSpec, outcome: &mut Outcome) {
     outcome.ending.shorten_to(VOLUNTEER_REASON_BYTES_MAX);
     let bytes = outcome.outputs.iter().fold(0_u64, |sum, file| sum.saturating_add(file.len));
+    let log_bytes = outcome.stdout.len().max(outcome.stderr.len());
     let is_possible = (outcome.outputs.is_empty() || !stage.outputs.is_empty())
         && bytes <= stage.limits.outputs_bytes_max
+        && log_bytes <= stage.limits.stdout_bytes_max.saturating_add(LOG_NOTE_BYTES_MAX)
         && check_outputs(outcome.outputs.iter().map(|file| &*file.path)).is_ok();
     if !is_possible {
         *outcome = Outcome::bare(Ending::Rejected("a volunteer reported outputs that the task cannot have".into()));
+    } else if outcome.weight() > VOLUNTEER_OUTCOME_BYTES_MAX {
+        let limit = size_in_words(VOLUNTEER_OUTCOME_BYTES_MAX as u64);
+        let reason = format!(
+            "the list of its {} outputs is over the {limit} that a volunteer may report",
+            outcome.outputs.len()
+        );
+        *outcome = Outcome::bare(Ending::Rejected(reason));
     }
 }
 
