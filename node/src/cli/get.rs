@@ -398,12 +398,20 @@ impl Destination {
     }
 }
 
-/// The paths that a volunteer has reported, and that several outputs with different contents have.
+/// The paths that cannot all be written: several outputs with different contents have them, or one output lies below another.
 fn contested_paths(files: &[Wanted]) -> HashSet<String> {
-    let of_volunteers = files.iter().filter(|file| file.source.is_volunteer);
-    let reported: HashMap<&str, Hash> = of_volunteers.map(|file| (file.path.as_str(), file.hash)).collect();
-    let differing = files.iter().filter(|file| reported.get(file.path.as_str()).is_some_and(|hash| *hash != file.hash));
-    differing.map(|file| file.path.clone()).collect()
+    let hashes: HashMap<&str, Hash> = files.iter().map(|file| (file.path.as_str(), file.hash)).collect();
+    let mut contested = HashSet::new();
+    for Wanted { path, hash, .. } in files {
+        if hashes.get(path.as_str()) != Some(hash) {
+            contested.insert(path.clone());
+        }
+        let directories = path.match_indices('/').map(|(slash, _)| &path[..slash]);
+        for directory in directories.filter(|directory| hashes.contains_key(directory)) {
+            contested.extend([directory.to_owned(), path.clone()]);
+        }
+    }
+    contested
 }
 
 /// Fetches what is missing of a file, and checks all of it.
@@ -448,5 +456,9 @@ mod tests {
         };
         let files = [file("b", b"forged", true), file("a", b"own", true), file("b", b"real", false)];
         assert_eq!(contested_paths(&files), HashSet::from(["b".to_owned()]));
+        let below = [file("a", b"real", false), file("a/x", b"forged", true), file("ab", b"own", true)];
+        assert_eq!(contested_paths(&below), HashSet::from(["a", "a/x"].map(String::from)));
+        let above = [file("a", b"forged", true), file("a/x/y", b"real", false)];
+        assert!(contested_paths(&above).contains("a"));
     }
 }
