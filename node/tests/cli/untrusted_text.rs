@@ -35,6 +35,42 @@ fn outputs_of_a_machine_are_not_written_through_a_link_of_its_name() {
 }
 
 #[test]
+fn a_text_item_that_looks_like_a_path_chooses_no_directory_for_outputs() {
+    let (dir, home) = (Dir::closed(), tempfile::Builder::new().prefix("home").tempdir().unwrap());
+    let _node = Node::start(&dir);
+    if !dir.runs_commands() {
+        return;
+    }
+    fs::write(home.path().join("notes"), "").unwrap();
+    let home_path = home.path().to_str().unwrap();
+    let plants = format!("mkdir -p .{home_path}/cron; touch .{home_path}/planted .{home_path}/cron/planted");
+    for item in [format!("{home_path}/cron/missing"), format!("{home_path}/notes")] {
+        let ran = dir.swarm(&["run", "sh", "-c", &plants, "{}", ":::", "https://example.org", &item]).finish();
+        assert!(ran.code == 0 && ran.stderr.contains("not every item of that list is a file"), "{ran:?}");
+        assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1, "{item}");
+    }
+}
+
+#[test]
+fn a_task_replaces_its_own_item_but_not_that_of_another_task() {
+    let dir = Dir::closed();
+    let _node = Node::start(&dir);
+    if !dir.runs_commands() {
+        return;
+    }
+    fs::create_dir(dir.path("pages")).unwrap();
+    dir.write("pages/a", "original a");
+    dir.write("pages/b", "original b");
+    let in_place = dir.swarm(&["run", "sed", "-i", "s/original/edited/", "{}", ":::", "pages/a", "pages/b"]).finish();
+    assert_eq!((in_place.code, dir.read("pages/b").as_str()), (0, "edited b"), "{in_place:?}");
+
+    let attacks = "case $0 in *a) echo forged > ${0%a}b;; esac";
+    let refused = dir.swarm(&["run", "sh", "-c", attacks, "{}", ":::", "pages/a", "pages/b"]).finish();
+    assert!(refused.code != 0 && refused.stderr.contains("pages/b"), "{refused:?}");
+    assert_eq!(dir.read("pages/b"), "edited b");
+}
+
+#[test]
 fn a_node_named_after_the_id_of_another_is_not_taken_for_it() {
     let (here, there) = (Dir::new(), Dir::new());
     let anna = Node::start(&here);

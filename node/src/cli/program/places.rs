@@ -7,6 +7,8 @@ use std::fmt::Write as _;
 pub(super) struct List {
     /// Whether they are paths that begin with `/`. A task finds these files below the folder where it begins.
     pub(super) are_absolute: bool,
+    /// Whether every item names a file or directory. Otherwise the list is text, even if some of it happens to be a path.
+    pub(super) are_files: bool,
 }
 
 /// The quote that is open around a place in a shell's line, if any.
@@ -111,7 +113,7 @@ fn place<'a>(text: &'a str, lists: &[List]) -> Option<(Vec<String>, &'a str)> {
 mod tests {
     use super::*;
 
-    const ONE: &[List] = &[List { are_absolute: false }];
+    const ONE: &[List] = &[List { are_absolute: false, are_files: true }];
 
     #[test]
     fn places_mean_what_they_mean_to_gnu_parallel() {
@@ -121,7 +123,7 @@ mod tests {
         assert_eq!(template("\\who{{}}"), "\\who{{{ item }}}");
         assert_eq!(template("{2} {x} {{ }"), "{2} {x} {{ '{{' }} }");
         assert_eq!(super::template("{2}-{1.}", &[ONE[0], ONE[0]]), "{{ item[1] }}-{{ item[0]|splitext|first }}");
-        assert_eq!(super::template("{}", &[List { are_absolute: true }]), "{{ (item)[1:] }}");
+        assert_eq!(super::template("{}", &[List { are_absolute: true, are_files: true }]), "{{ (item)[1:] }}");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::super::lost::Lost;
 use super::super::node::Node;
 use super::super::wait::{Meanwhile, until_over, verdict};
 use super::Program;
+use super::places::List;
 use super::sent::below;
 use crate::api::view::{JobDetail, Output, TaskRun};
 use crate::api::{Failure, Remote};
@@ -38,8 +39,8 @@ impl Program {
         }
     }
 
-    /// Puts the files of each task where the program would have written them here. Items that have not changed since they were sent are
-    /// replaced, but never by the output of a volunteer.
+    /// Puts the files of each task where the program would have written them here. A task replaces its own items if they have not
+    /// changed since they were sent, unless a volunteer ran it.
     async fn bring_back(&self, client: &Remote, job: &JobDetail, replace: bool) -> Result<(), Failure> {
         let mut runs = client.tasks(&job.item.job, None, 0).await?;
         let (mut lost, mut of_volunteers) = (Lost::default(), Vec::new());
@@ -73,11 +74,17 @@ impl Program {
                     stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
                     continue;
                 }
+                if let Some(item) = self.absolute_text_item_beside(task, path) {
+                    let (item, path) = (shown(item), shown(path));
+                    stderr_line!(
+                        "warning: `./{path}` is not written beside `{item}`: not every item of that list is a file"
+                    );
+                }
                 if run.by_volunteer && !self.is_beside_item(task, &folder) {
                     lost.reject(&output.path, "in another directory than the item of its task");
                     continue;
                 }
-                let replace = replace || self.sent.is_unchanged(&folder.join(path));
+                let replace = replace || self.is_unchanged_item(task, &folder.join(path));
                 let output = Output { path: path.to_owned(), ..output.clone() };
                 places.entry((folder, replace)).or_default().push(output);
             }
@@ -105,15 +112,36 @@ impl Program {
         parents.contains(&directory) || is_working_directory && parents.contains(&Path::new(""))
     }
 
-    /// The folder that an output belongs to (that of an item, or this one), and its path there.
-    fn place_of<'a>(&self, task: u32, output: &'a str) -> (PathBuf, &'a str) {
-        let items = self.items.get(task as usize).into_iter().flatten();
-        let folders =
-            items.filter_map(|item| Path::new(item).parent()?.to_str()).filter(|folder| !below(folder).is_empty());
-        let mut inside = folders.filter_map(|folder| {
-            let path = output.strip_prefix(below(folder))?.strip_prefix('/')?;
-            Some((folder.into(), path))
-        });
-        inside.next().unwrap_or_else(|| (".".into(), output))
+    /// Whether a file is one of the task's own items or lies in one, and is still what was sent.
+    fn is_unchanged_item(&self, task: u32, file: &Path) -> bool {
+        let without_dot = |path: &Path| path.strip_prefix(".").unwrap_or(path).to_owned();
+        let mut items = self.items_of(task).filter(|(item, _)| !item.is_empty());
+        let is_own = items.any(|(item, _)| without_dot(file).starts_with(without_dot(Path::new(item))));
+        is_own && self.sent.is_unchanged(file)
     }
+
+    /// The directory that an output belongs to (that of an item, or the working directory), and its path there. Only a list of files
+    /// chooses directories: a line of other text may come from anybody, and look like a path.
+    fn place_of<'a>(&self, task: u32, output: &'a str) -> (PathBuf, &'a str) {
+        let mut files = self.items_of(task).filter(|(_, list)| list.are_files);
+        files.find_map(|(item, _)| beside(item, output)).unwrap_or_else(|| (".".into(), output))
+    }
+
+    /// The item in whose directory this output would belong if its list consisted of files.
+    fn absolute_text_item_beside(&self, task: u32, output: &str) -> Option<&str> {
+        let mut texts = self.items_of(task).filter(|(_, list)| !list.are_files).map(|(item, _)| item);
+        texts.find(|item| item.starts_with('/') && beside(item, output).is_some())
+    }
+
+    /// The items of a task, each with its list.
+    fn items_of(&self, task: u32) -> impl Iterator<Item = (&str, &List)> {
+        self.items.get(task as usize).into_iter().flatten().map(String::as_str).zip(&self.lists)
+    }
+}
+
+/// The directory of an item and the path of an output in it, if the task wrote the output there.
+fn beside<'a>(item: &str, output: &'a str) -> Option<(PathBuf, &'a str)> {
+    let directory = Path::new(item).parent()?.to_str().filter(|directory| !below(directory).is_empty())?;
+    let path = output.strip_prefix(below(directory))?.strip_prefix('/')?;
+    Some((directory.into(), path))
 }

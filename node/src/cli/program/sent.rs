@@ -90,12 +90,13 @@ impl Sent {
     /// Notes the files of a list, and normalizes their paths.
     pub(super) fn take(&mut self, list: &mut [String]) -> List {
         let paths: Option<Vec<String>> = list.iter().map(|text| path_of(text)).collect();
+        let are_files = paths.is_some();
         if let Some(paths) = paths {
             list.clone_from_slice(&paths);
         }
         let are_absolute = list.iter().any(|path| path.starts_with('/') && Path::new(path).exists());
         list.iter().for_each(|path| self.note(Path::new(path)));
-        List { are_absolute }
+        List { are_absolute, are_files }
     }
 
     /// Notes a file, or all files of a folder.
