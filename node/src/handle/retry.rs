@@ -9,7 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_protocol::lattice::{End, Segment, Span};
-use swarm_protocol::{Edge, Hash, JobId, JobSpec, JobStatus, NodeId, Range, ShardId, StageSpec, codec};
+use swarm_protocol::{
+    Edge, Hash, JobId, JobSpec, JobStatus, MORE, NodeId, Outcome, Producer, Range, ShardId, StageSpec, codec,
+};
 
 use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::core::earlier::{EARLIER_BYTES_MAX, Earlier};
@@ -36,6 +38,19 @@ struct Usable {
     results: Segment,
     /// The earlier indexes of its tasks.
     places: Places,
+}
+
+impl Usable {
+    /// Drops the results of producers that are no longer believed. If there are any in a job that grows, all tasks that handed over
+    /// items run again too: their successors share their generations with those of the dropped results.
+    fn drop_results_of(&mut self, stage: &StageSpec, is_distrusted: impl Fn(&Producer) -> bool) {
+        let count_before = self.results.len();
+        self.results.retain(|run| !outcome_of(run).and_then(|it| it.producer.as_deref()).is_some_and(&is_distrusted));
+        if stage.options.more && self.results.len() < count_before {
+            let hands_over = |outcome: &Outcome| outcome.outputs.iter().any(|file| &*file.path == MORE);
+            self.results.retain(|run| !outcome_of(run).is_some_and(hands_over));
+        }
+    }
 }
 
 /// Why a job does not run again.
@@ -104,7 +119,10 @@ impl Handle {
         for (position, stage) in (0..).zip(&new.stages).filter(|(_, stage)| !runs_again(stage)) {
             let mut usable = self.usable(job, old, status, stage).await?;
             if let Again::ProducedBy(node) = what {
-                usable.results.retain(|run| producer_of(run) != Some(*node));
+                usable.drop_results_of(stage, |producer| producer.node == *node);
+            }
+            if !new.options.volunteers {
+                usable.drop_results_of(stage, |producer| producer.is_volunteer);
             }
             if new.stages != old.stages {
                 usable.results.retain(|run| !is_cut(run)); // another task may read it now
@@ -201,15 +219,15 @@ fn leave_the_same(old: &StageSpec, new: &StageSpec) -> bool {
     old.outputs.iter().map(|output| &output.path).eq(new.outputs.iter().map(|output| &output.path))
 }
 
-/// The node that produced the result of tasks that succeeded, if that is recorded.
-fn producer_of(run: &Span) -> Option<NodeId> {
+/// The outcome of tasks that succeeded.
+fn outcome_of(run: &Span) -> Option<&Outcome> {
     let Some(End::Done(results)) = &run.state.end else { return None };
-    results.outcome().producer.as_ref().map(|producer| producer.node)
+    Some(results.outcome())
 }
 
 /// Whether the output of a task was cut.
 fn is_cut(run: &Span) -> bool {
-    matches!(&run.state.end, Some(End::Done(results)) if results.outcome().cut != [false; 2])
+    outcome_of(run).is_some_and(|outcome| outcome.cut != [false; 2])
 }
 
 /// The tasks that need not run again, by stage: those that succeeded, needed the same tasks before, and need none that runs again.
@@ -290,7 +308,7 @@ fn parts(run: &Span, within: &[Range]) -> Segment {
 #[cfg(test)]
 mod tests {
     use swarm_protocol::lattice::{Results, TaskState};
-    use swarm_protocol::{Elements, Ending, JobOptions, Outcome, SameNeed, StageOptions};
+    use swarm_protocol::{Elements, Ending, JobOptions, OutputFile, SameNeed, StageOptions};
 
     use super::*;
 
@@ -340,6 +358,31 @@ mod tests {
         assert_eq!(skips(&spec, &spec, &ended), BTreeMap::from([(0, rest.clone()), (2, rest)]));
         let whole = BTreeMap::from([(0, done(&[(0, 10)])), (1, done(&[(0, 1)]))]);
         assert_eq!(skips(&spec, &spec, &whole).len(), 2);
+    }
+
+    #[test]
+    fn tasks_that_handed_over_items_run_again_with_those_of_a_distrusted_node() {
+        let run = |task: u32, is_volunteer: bool, hands_over: bool| {
+            let more = OutputFile { path: MORE.parse().unwrap(), hash: Hash::of(b"x"), len: 1, is_executable: false };
+            let outcome = Outcome {
+                producer: Some(Box::new(Producer { node: NodeId::from_bytes([0; 32]), is_volunteer })),
+                outputs: hands_over.then_some(more).into_iter().collect(),
+                ..Outcome::bare(Ending::Exited(0))
+            };
+            Span {
+                range: Range { first: task, count: 1 },
+                state: TaskState::ended(End::Done(Results::one(outcome, []))),
+            }
+        };
+        let mut growing = stage("crawl", 3, vec![], false);
+        growing.options.more = true;
+        let kept = |results: Segment| {
+            let mut usable = Usable { results, ..Usable::default() };
+            usable.drop_results_of(&growing, |producer| producer.is_volunteer);
+            usable.results.iter().map(|run| run.range.first).collect::<Vec<_>>()
+        };
+        assert_eq!(kept(vec![run(0, false, true), run(1, true, false), run(2, false, false)]), [2]);
+        assert_eq!(kept(vec![run(0, false, true), run(2, false, false)]), [0, 2]);
     }
 
     #[test]

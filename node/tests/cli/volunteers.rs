@@ -85,6 +85,19 @@ fn the_results_of_one_volunteer_are_found_and_computed_again() {
 }
 
 #[test]
+fn a_job_without_volunteers_takes_over_no_result_of_one() {
+    let pair = Pair::start("1", &["--label", "kind=stranger"]);
+    let task = "[task.t]\nwasm = \"hello.wasm\"\n";
+    let done =
+        pair.submit(&format!("name = \"j\"\nvolunteers = true\n{task}where.require = [\"label.kind = stranger\"]\n"));
+    assert_eq!(done.code, 0, "{done:?}");
+    pair.owner.write("private.toml", &format!("name = \"j\"\n{task}"));
+    let again = pair.owner.swarm(&["retry", "@last", "private.toml", "--failed", "--wait"]).finish();
+    assert!(again.code == 0 && !again.stderr.contains("are kept"), "{again:?}");
+    assert!(!pair.producers().contains(&Value::from(pair.volunteer_node.id.as_str())));
+}
+
+#[test]
 fn a_volunteer_gets_no_task_by_taking_the_name_or_id_of_another_node() {
     let (owner, volunteer) = (Dir::closed(), Dir::closed());
     let anna = start(&owner, &["--name", "anna"]);
