@@ -116,7 +116,7 @@ fn each_command_says_what_it_does() {
 #[test]
 fn every_test_that_the_threat_model_names_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let directories = ["node", "protocol", "store", "executor", "sdk/python/tests"];
+    let directories = ["node", "protocol", "store", "executor", "sdk/python/tests", "sdk/snakemake/tests"];
     let files = directories.iter().flat_map(|directory| walkdir::WalkDir::new(root.join(directory))).flatten();
     let sources = files.filter(|file| file.path().extension().is_some_and(|ending| ending == "rs" || ending == "py"));
     let code: String = sources.map(|file| fs::read_to_string(file.path()).unwrap()).collect();

@@ -30,3 +30,15 @@ def test_a_rule_that_fails_tells_why(folder: Path) -> None:
     assert "\nno such gene\n" in failed.stderr
     assert "\nswarm explain fail-" in failed.stderr
     assert (folder / "logs/never.txt").read_text() == "a line for the log\n"
+
+
+def test_a_file_name_with_spaces_sends_no_other_file(tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("TOKEN=secret")
+    (tmp_path / "a .env b.txt").write_text("data")
+    (tmp_path / "Snakefile").write_text(
+        'rule listing:\n    input: "a .env b.txt"\n    output: "seen.txt"\n'
+        '    shell: "(cat {input:q}; echo; ls -A) > {output}"\n'
+    )
+    done = run(tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert ".env" not in (tmp_path / "seen.txt").read_text().splitlines()

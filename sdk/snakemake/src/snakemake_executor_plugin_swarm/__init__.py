@@ -150,7 +150,8 @@ def told_plainly() -> Iterator[None]:
 def needs(job: Any) -> dict[str, Any]:
     """The resources and the time of a task. With more threads than any machine has slots, it gets all of one."""
     nodes = json.loads(_node.ask("GET", "/v1/nodes"))["items"]
-    slots = min(job.threads, max(node["slots"] for node in nodes if node["state"] == "alive"))
+    eligible = [node for node in nodes if node["state"] == "alive" and node.get("role") != "volunteer"]
+    slots = min(job.threads, max(node["slots"] for node in eligible))
     memory, minutes = job.resources.get("mem_mb"), job.resources.get("runtime")
     resources = {"slots": slots, **({"memory": f"{memory + SNAKEMAKE_MB}MB"} if memory else {})}
     return {"resources": resources, **({"timeout": f"{minutes}m"} if minutes else {})}

@@ -91,9 +91,21 @@ def inputs(job: Any) -> dict[str, Any]:
 
 
 def words(job: Any) -> set[str]:
-    """Possible file names in the commands of a rule, such as a script."""
-    found = {word for part in parts(job) for word in re.findall(r"[^\s'\"<>|&;()=]+", part.shellcmd or "")}
+    """Possible file names in the commands of a rule, such as a script.
+
+    Fragments of file names and wildcards do not count: an earlier task may have chosen them, as in ``a .env b.txt``.
+    """
+    found: set[str] = set()
+    for part in parts(job):
+        from_data = split_words([*part.input, *part.output, *part.log, *(part.wildcards or ())])
+        from_rule = split_words([part.rule.shellcmd])
+        found |= split_words([part.shellcmd]) - (from_data - from_rule)
     return {word for word in found.difference(outputs(job).values()) if not os.path.isabs(word)}
+
+
+def split_words(texts: Iterable[str | None]) -> set[str]:
+    """The parts of some texts between the characters that end a word in a shell."""
+    return {word for text in texts for word in re.findall(r"[^\s'\"<>|&;()=]+", text or "")}
 
 
 def archive(files: Iterable[Path]) -> str:
