@@ -35,19 +35,22 @@ fn outputs_of_a_machine_are_not_written_through_a_link_of_its_name() {
 }
 
 #[test]
-fn a_text_item_that_looks_like_a_path_chooses_no_directory_for_outputs() {
+fn a_text_item_that_looks_like_a_path_neither_places_outputs_nor_sends_private_files() {
     let (dir, home) = (Dir::closed(), tempfile::Builder::new().prefix("home").tempdir().unwrap());
     let _node = Node::start(&dir);
     if !dir.runs_commands() {
         return;
     }
-    fs::write(home.path().join("notes"), "").unwrap();
     let home_path = home.path().to_str().unwrap();
-    let plants = format!("mkdir -p .{home_path}/cron; touch .{home_path}/planted .{home_path}/cron/planted");
-    for item in [format!("{home_path}/cron/missing"), format!("{home_path}/notes")] {
-        let ran = dir.swarm(&["run", "sh", "-c", &plants, "{}", ":::", "https://example.org", &item]).finish();
-        assert!(ran.code == 0 && ran.stderr.contains("not every item of that list is a file"), "{ran:?}");
-        assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1, "{item}");
+    let plants = format!("mkdir -p .{home_path}/cron; touch .{home_path}/cron/planted");
+    let run = |item: &str| dir.swarm(&["run", "sh", "-c", &plants, "{}", ":::", "https://example.org", item]).finish();
+    let ran = run(&format!("{home_path}/cron/missing"));
+    assert_eq!((ran.code, fs::read_dir(home.path()).unwrap().count()), (0, 0), "{ran:?}");
+
+    dir.write(".env", "TOKEN=secret");
+    for private in [home_path, ".env", ".", ".."] {
+        let refused = run(private);
+        assert!(refused.code == 2 && refused.stderr.contains("`https://example.org` is not a file"), "{refused:?}");
     }
 }
 

@@ -117,7 +117,7 @@ impl Program {
             reads: false,
             packages,
         };
-        program.lists = lists.iter_mut().map(|list| program.sent.take(list)).collect();
+        program.lists = lists.iter_mut().map(|list| program.sent.take(list)).collect::<Result<_, _>>()?;
         let is_for_items = program.has_place();
         let mut is_piped = lists.is_empty() && stdin::is_piped();
         if is_piped && is_for_items {
@@ -128,7 +128,7 @@ impl Program {
         }
         program.reads = is_piped && lists.is_empty();
         if is_piped && !program.reads {
-            program.lists = lists.iter_mut().map(|list| program.sent.take(list)).collect();
+            program.lists = lists.iter_mut().map(|list| program.sent.take(list)).collect::<Result<_, _>>()?;
         }
         program.items = if lists.is_empty() { Vec::new() } else { combinations(&lists) };
         match program.items.is_empty() {

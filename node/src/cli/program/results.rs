@@ -74,12 +74,6 @@ impl Program {
                     stderr_line!("warning: the hidden file `{}` is not fetched", shown(&output.path));
                     continue;
                 }
-                if let Some(item) = self.absolute_text_item_beside(task, path) {
-                    let (item, path) = (shown(item), shown(path));
-                    stderr_line!(
-                        "warning: `./{path}` is not written beside `{item}`: not every item of that list is a file"
-                    );
-                }
                 if run.by_volunteer && !self.is_beside_item(task, &folder) {
                     lost.reject(&output.path, "in another directory than the item of its task");
                     continue;
@@ -125,12 +119,6 @@ impl Program {
     fn place_of<'a>(&self, task: u32, output: &'a str) -> (PathBuf, &'a str) {
         let mut files = self.items_of(task).filter(|(_, list)| list.are_files);
         files.find_map(|(item, _)| beside(item, output)).unwrap_or_else(|| (".".into(), output))
-    }
-
-    /// The item in whose directory this output would belong if its list consisted of files.
-    fn absolute_text_item_beside(&self, task: u32, output: &str) -> Option<&str> {
-        let mut texts = self.items_of(task).filter(|(_, list)| !list.are_files).map(|(item, _)| item);
-        texts.find(|item| item.starts_with('/') && beside(item, output).is_some())
     }
 
     /// The items of a task, each with its list.

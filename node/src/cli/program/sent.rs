@@ -10,6 +10,8 @@ use std::time::SystemTime;
 use swarm_protocol::check_output;
 
 use super::places::List;
+use crate::api::{Code, Failure};
+use crate::common::words::shown;
 
 /// Files below it are on every machine.
 const INSTALLED: &str = "/usr";
@@ -88,15 +90,17 @@ impl Sent {
     }
 
     /// Notes the files of a list, and normalizes their paths.
-    pub(super) fn take(&mut self, list: &mut [String]) -> List {
+    pub(super) fn take(&mut self, list: &mut [String]) -> Result<List, Failure> {
         let paths: Option<Vec<String>> = list.iter().map(|text| path_of(text)).collect();
         let are_files = paths.is_some();
         if let Some(paths) = paths {
             list.clone_from_slice(&paths);
+        } else {
+            refuse_private_files(list)?;
         }
         let are_absolute = list.iter().any(|path| path.starts_with('/') && Path::new(path).exists());
         list.iter().for_each(|path| self.note(Path::new(path)));
-        List { are_absolute, are_files }
+        Ok(List { are_absolute, are_files })
     }
 
     /// Notes a file, or all files of a folder.
@@ -112,6 +116,21 @@ impl Sent {
         let path = path.strip_prefix(".").unwrap_or(path);
         self.0.get(path).is_some_and(|sent| stamp(path) == Some(*sent))
     }
+}
+
+/// Refuses a list of text in which an item names a hidden file, or one outside the working directory. Such a list may come from anybody,
+/// and the task would get the file.
+fn refuse_private_files(list: &[String]) -> Result<(), Failure> {
+    let is_private = |path: String| path.starts_with('/') || path.split('/').any(|name| name.starts_with('.'));
+    let exists = |item: &&String| Path::new(item).exists();
+    // Of existing items, only the working directory itself has no path.
+    let private = list.iter().filter(exists).find(|item| path_of(item).is_none_or(is_private));
+    let (Some(private), Some(text)) = (private, list.iter().find(|item| !exists(item))) else { return Ok(()) };
+    let (private, text) = (shown(private), shown(text));
+    let message = format!(
+        "the item `{private}` would send files that are hidden or outside the working directory, in a list where `{text}` is not a file"
+    );
+    Err(Failure::new(Code::Usage, message).hint("remove one of the two items, or run them separately"))
 }
 
 fn stamp(file: &Path) -> Option<Stamp> {
