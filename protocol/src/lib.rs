@@ -39,6 +39,6 @@ pub use types::{
     Retry, RetryOn, SECRET_LABEL, SECRETS_MAX, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX, STAGE_TASKS_MAX, STAGES_MAX,
     SameNeed, SecretName, ShardId, SharedRecord, SignedJob, StageOptions, StageSpec, Stdin, Strategy, Table, Test,
     Time, Took, TopClaim, TreeFile, Unmet, ValueCount, VerifyError, Where, Write, check_command, check_label,
-    check_output, check_outputs, codec, is_inside, lattice, limits, modules, size_in_words, time_in_words,
-    wait_reports,
+    check_output, check_outputs, codec, is_inside, lattice, limits, modules, select_portable, size_in_words,
+    time_in_words, wait_reports,
 };

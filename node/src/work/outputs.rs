@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use swarm_executor::{names_in, open_in};
 use swarm_protocol::limits::FILE_PATH_BYTES_MAX;
 use swarm_protocol::{
-    BadOutputs, Ending, InvalidPath, OUTPUTS_MAX, OutputFile, OutputSpec, RelativePath, check_outputs,
+    BadOutputs, Ending, InvalidPath, OutputFile, OutputSpec, RelativePath, check_outputs, select_portable,
     size_in_words as size,
 };
 use swarm_store::{BlobError, Blobs};
@@ -101,6 +101,10 @@ pub(super) fn collect(
     blobs: &Blobs,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<Result<CollectedOutputs, Ending>, OutputError> {
+    // A persistent worker can see the directory above.
+    if !fs::symlink_metadata(dir).is_ok_and(|about| about.is_dir()) {
+        return Ok(Err(Ending::Trapped("the task's directory was removed or replaced".into())));
+    }
     let dir = open_in(CWD, dir).map_err(|source| OutputError::Look { path: dir.display().to_string(), source })?;
     let (mut total, mut found, mut left_out) = (0u64, Vec::new(), Vec::new());
     // Once for all folders and patterns: there may be many of both.
@@ -195,13 +199,13 @@ fn list(folder: &File, below: &str, here: &BTreeMap<PathBuf, SystemTime>, all: &
 fn keep_apart(found: &mut Vec<(String, u64)>, left_out: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     found.retain(|(path, _)| seen.insert(path.clone()));
-    while let Err(why) = check_outputs(found.iter().map(|(path, _)| path.as_str())) {
-        match why {
-            BadOutputs::TooMany(_) => left_out.extend(found.drain(OUTPUTS_MAX..).map(|(path, _)| path)),
-            BadOutputs::Name { path, .. } | BadOutputs::Clash { path, .. } | BadOutputs::Inside { path, .. } => {
-                found.retain(|(known, _)| *known != path);
-                left_out.push(path);
-            }
+    let paths: Vec<&str> = found.iter().map(|(path, _)| path.as_str()).collect();
+    let selection = select_portable(&paths);
+    for ((path, len), is_selected) in std::mem::take(found).into_iter().zip(selection) {
+        if is_selected {
+            found.push((path, len));
+        } else {
+            left_out.push(path);
         }
     }
 }
@@ -294,7 +298,7 @@ mod tests {
         symlink(&secrets, &out).unwrap();
         let blobs = Blobs::open(&dir.path().join("blobs")).unwrap();
         let kept = collect(&out, &[required("key")], &BTreeMap::new(), 100, &blobs, &|| false);
-        assert!(matches!(kept, Err(OutputError::Look { .. })), "{kept:?}");
+        assert!(matches!(kept, Ok(Err(Ending::Trapped(_)))), "{kept:?}");
     }
 
     #[test]

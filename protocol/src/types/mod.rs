@@ -50,7 +50,9 @@ pub use self::options::{
     PRIORITIES, SameNeed, StageOptions, check_label,
 };
 pub use self::outcome::{Content, Ending, INLINE_BYTES_MAX, Outcome, OutputFile, Producer, Took};
-pub use self::outputs::{BadName, BadOutputs, OUTPUTS_MAX, OutputPath, OutputSpec, check_output, check_outputs};
+pub use self::outputs::{
+    BadName, BadOutputs, OUTPUTS_MAX, OutputPath, OutputSpec, check_output, check_outputs, select_portable,
+};
 pub use self::process_text::{Argument, EnvName, EnvValue, InvalidProcessText};
 pub use self::record::{BadLabels, BadRecord, GOSSIP_BYTES_MAX, NODE_ADDRESSES_MAX, NodeRecord, SharedRecord};
 pub use self::relative_path::{InvalidPath, RELATIVE_PATH_BYTES_MAX, RelativePath};

@@ -139,11 +139,30 @@ pub fn check_outputs<'a>(paths: impl ExactSizeIterator<Item = &'a str>) -> Resul
     check_apart(&seen)
 }
 
+/// For each path, whether it stays in a selection that passes [`check_outputs`]. Left out are those beyond [`OUTPUTS_MAX`], invalid ones,
+/// the later of two that differ only in case, and those below another one.
+pub fn select_portable(paths: &[&str]) -> Vec<bool> {
+    let mut first_positions = BTreeMap::<String, usize>::new();
+    for (position, path) in paths.iter().enumerate().take(OUTPUTS_MAX) {
+        if check_output(path).is_ok() {
+            first_positions.entry(folded(path)).or_insert(position);
+        }
+    }
+    let mut is_selected = vec![false; paths.len()];
+    for (folded, position) in &first_positions {
+        is_selected[*position] = !directories_of(folded).any(|directory| first_positions.contains_key(directory));
+    }
+    is_selected
+}
+
+fn directories_of(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(slash, _)| &path[..slash])
+}
+
 /// Refuses a path that lies below another one.
 fn check_apart(seen: &BTreeMap<String, &str>) -> Result<(), BadOutputs> {
     for (folded, path) in seen {
-        let mut folders = folded.match_indices('/').map(|(slash, _)| &folded[..slash]);
-        if let Some(before) = folders.find_map(|folder| seen.get(folder)) {
+        if let Some(before) = directories_of(folded).find_map(|folder| seen.get(folder)) {
             return Err(BadOutputs::Inside { before: (*before).into(), path: (*path).into() });
         }
     }
@@ -196,6 +215,12 @@ fn folded(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_portable_selection_leaves_out_only_what_conflicts() {
+        let paths = ["a/b/c", "A", "x", "X", "nul", "ab/c"];
+        assert_eq!(select_portable(&paths), [false, true, true, false, false, true]);
+    }
 
     fn check(paths: &[&str]) -> Result<(), BadOutputs> {
         check_outputs(paths.iter().copied())

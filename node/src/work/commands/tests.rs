@@ -654,6 +654,17 @@ async fn a_command_cannot_blame_its_node_by_what_it_prints() {
 }
 
 #[tokio::test]
+async fn a_persistent_worker_that_replaces_its_task_directory_fails_that_task() {
+    let Some(mut node) = node() else { return };
+    for replace in ["ln -s /usr $task", "mkfifo $task", "true"] {
+        let mut stage = persistent(&format!("while read task; do rm -r $task; {replace}; echo 0 >&3; done"), 64);
+        stage.outputs = vec![OutputSpec::required("result")];
+        let ending = run(&mut node, stage).await.ending;
+        assert_eq!(ending, Ending::Trapped("the task's directory was removed or replaced".into()), "{replace}");
+    }
+}
+
+#[tokio::test]
 async fn a_command_reads_no_file_in_proc_that_is_only_for_root() {
     let Some(mut node) = node() else { return };
     let reads =
