@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, future, stream};
 use serde::de::DeserializeOwned;
-use swarm_protocol::admission::Admission;
+use swarm_protocol::admission::{Admission, Role};
 use swarm_protocol::placement::{Key, View};
 use swarm_protocol::{Answer, Hash, JobId, MemberState, MemberView, NodeId, Query, Range, ShardId, codec};
 use swarm_store::{BlobError, Blobs, Source};
@@ -204,6 +204,8 @@ impl Handle {
     pub(crate) fn keepers(&self, job: JobId) -> Vec<NodeId> {
         let members = self.members();
         let alive = members.iter().filter(|member| member.state == MemberState::Alive).map(|member| &*member.record);
-        View::of_records(alive).custodians(Key::of_job(job))
+        let admission = self.admission();
+        let trusted = alive.filter(|record| admission.role(record.node) == Some(Role::Trusted));
+        View::of_records(trusted).custodians(Key::of_job(job))
     }
 }

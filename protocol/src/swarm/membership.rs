@@ -679,13 +679,15 @@ impl Context {
         }
     }
 
-    /// Announces whether this node reaches all living members. In a sparse swarm no node has links to all.
+    /// Announces whether this node reaches all living trusted members. In a sparse swarm no node has links to all. Volunteers do not
+    /// count: by refusing links, one could choose which nodes store replicas.
     fn note_apart(&mut self) {
         let missed = |(node, member): (&NodeId, &Member)| match self.membership.me.is_apart {
             true => !self.membership.links.contains(*node),
             false => self.now.since(member.since) >= APART_AFTER && self.is_dialled_for(*node, APART_AFTER),
         };
-        let mut living = self.membership.members.iter().filter(|(_, member)| member.lives());
+        let trusted = self.membership.members.iter().filter(|(node, _)| !self.membership.keep_nothing.contains(node));
+        let mut living = trusted.filter(|(_, member)| member.lives());
         let is_apart = !self.membership.sparse && living.any(missed);
         if self.membership.me.is_apart != is_apart {
             self.change_me(|me| me.is_apart = is_apart);

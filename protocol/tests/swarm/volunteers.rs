@@ -9,9 +9,9 @@ use swarm_protocol::admission::Role;
 use swarm_protocol::lattice::{Counts, End, Results, Span, TaskState};
 use swarm_protocol::message::FRAME_BYTES_MAX;
 use swarm_protocol::{
-    Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, Hash, JobId, JobSpec, JobState,
-    LeaseId, Message, NodeId, Notice, Outcome, OutputFile, OutputSpec, PROTOCOL, Producer, Query, Range, ShardId,
-    SignedJob, Table, Test,
+    Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, Gossip, Hash, JobId, JobSpec,
+    JobState, LeaseId, Message, NodeId, NodeRecord, Notice, Outcome, OutputFile, OutputSpec, PROTOCOL, Producer, Query,
+    Range, ShardId, SignedJob, Table, Test,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -278,6 +278,25 @@ fn silent_volunteers_do_not_hold_back_the_results_of_commands() {
     let job = submit_as(&mut few, 0, |spec| spec.stages[0].options.command = Some("hostname".into()));
     end_all(&mut few, |_| printing("anna"));
     assert!(status(&mut few, 0, job).unwrap().counts().done > 0);
+}
+
+#[test]
+fn a_volunteer_that_refuses_links_takes_no_replica_from_a_trusted_node() {
+    let mut few = with_volunteer(2);
+    few.pass(SECOND);
+    let record_of = |few: &Few, number| {
+        let members = few.cores[&id(1)].node.members();
+        members.into_iter().find(|member| member.record.node == id(number)).unwrap().record
+    };
+    few.cut(3);
+    few.link(0, 3);
+    for _ in 0..60 {
+        let known = record_of(&few, 3);
+        let alive = NodeRecord { sequence: known.sequence + 1, ..NodeRecord::clone(&known) };
+        few.tell(id(1), Event::Gossip { from: id(3), gossip: Gossip::Alive(alive.into()) });
+        few.pass(SECOND / 2);
+        assert!(!record_of(&few, 1).is_apart);
+    }
 }
 
 /// A job that only the volunteer runs, with outputs of any name and no retries.
