@@ -51,6 +51,8 @@ pub(crate) const SCRATCH_DIR: &str = "scratch";
 
 /// How long a node may take to answer what it ran: a dashboard needs a live picture more than a complete one.
 const RUNS_WAIT: Duration = Duration::from_millis(800);
+/// How long a node may take to send a task's latest output. A volunteer could otherwise keep `swarm logs --follow` waiting for ever.
+const NEWS_ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// Nodes that are asked at once what they ran.
 const RUNS_ASKED_MAX: usize = 64;
 
@@ -177,7 +179,7 @@ impl Handle {
         let runs = |(tasks, _): &(Range, NodeId)| tasks.indexes().contains(&question.task.2);
         for (_, node) in self.leases(shard).await?.iter().filter(|lease| runs(lease)) {
             // An unreachable node is asked again with the next question.
-            if let Ok(Some(news)) = self.network.news(*node, question).await {
+            if let Ok(Ok(Some(news))) = timeout(NEWS_ANSWER_WAIT, self.network.news(*node, question)).await {
                 return Ok(Some((*node, news)));
             }
         }
