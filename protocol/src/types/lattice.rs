@@ -271,6 +271,11 @@ impl TaskState {
         self.results().into_iter().flat_map(|results| results.outcome().blobs())
     }
 
+    /// Whether it has as many failed attempts as are kept, so that further ones would not be counted.
+    pub(crate) fn has_most_failures(&self) -> bool {
+        self.failures.len() >= FAILURES_MAX
+    }
+
     /// Merges the facts of `other`.
     pub fn join(&mut self, other: &Self) {
         for (attempt, failure) in &other.failures {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::admission::{answer, closed, invite};
 use crate::few::{Few, end_all, finish, id, key, results, spec, status, stored, submit, submit_as};
 use swarm_protocol::admission::Role;
-use swarm_protocol::lattice::{Counts, End, Results, Span, TaskState};
+use swarm_protocol::lattice::{Counts, End, Failure, Results, Span, TaskState};
 use swarm_protocol::message::FRAME_BYTES_MAX;
 use swarm_protocol::{
     Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, Gossip, Hash, JobId, JobSpec,
@@ -297,6 +297,28 @@ fn a_volunteer_that_refuses_links_takes_no_replica_from_a_trusted_node() {
         few.pass(SECOND / 2);
         assert!(!record_of(&few, 1).is_apart);
     }
+}
+
+#[test]
+fn a_task_whose_list_of_attempts_is_full_of_free_ones_ends_at_its_next_failure() {
+    let mut few = closed(2);
+    let job = submit_as(&mut few, 0, |spec| (spec.stages[0].count, spec.stages[0].retry.max) = (1, 2));
+    let shard = ShardId { job, stage: 0, number: 0 };
+    let mut state = TaskState::default();
+    for number in 0..256 {
+        let lease = LeaseId { shard, epoch: Epoch::default(), number };
+        state.failures.insert(lease.into(), Failure { node: id(3), ending: Ending::Unreached });
+    }
+    let segment = vec![Span { range: Range { first: 0, count: 1 }, state }];
+    for (to, from) in [(0, 1), (1, 0)] {
+        let message = Message::Merge { shard, segment: segment.clone(), receipt: None };
+        few.tell(id(to), Event::Received { from: id(from), message });
+    }
+    for _ in 0..5 {
+        few.pass(5 * SECOND);
+        end_all(&mut few, |_| Outcome::bare(Ending::Exited(1)));
+    }
+    assert_eq!(status(&mut few, 0, job).unwrap().state(), JobState::Failed);
 }
 
 /// A job that only the volunteer runs, with outputs of any name and no retries.

@@ -179,7 +179,9 @@ impl Shards {
         // Its worker may have reported this attempt already, after a restart.
         let mut known = shard.state().and_then(|state| state.get(task)).cloned().unwrap_or_default();
         known.join(&state);
-        let spent = known.spent(budget);
+        // Attempts that are free of charge can fill the list, and a task whose failures are no longer counted would run for ever.
+        let is_uncounted = known.has_most_failures() && !matches!(budget, Budget::Free);
+        let spent = if is_uncounted { usize::MAX } else { known.spent(budget) };
         let retry = &shard.spec.stages[usize::from(id.shard.stage)].retry;
         if retry.allows(&outcome.ending) && spent <= budget.max(retry) + more {
             let until = cx.now + Duration::from_millis(if at_once { 0 } else { back_off_ms(retry, spent, jitter) });
