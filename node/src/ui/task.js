@@ -126,7 +126,7 @@ export class TaskPanel {
     const view = async () => {
       const response = await fetch();
       this.previews.set(file.path, PICTURES.test(file.path)
-        ? h('img', { alt: file.path, src: URL.createObjectURL(new Blob([await response.blob()], { type: type(file.path) })) })
+        ? h('img', { alt: file.path, src: await dataUrl(new Blob([await response.blob()], { type: type(file.path) })) })
         : h('pre.file', { tabindex: 0 }, (await response.text()).slice(0, PREVIEW_BYTES)));
       this.draw();
     };
@@ -146,7 +146,20 @@ const type = (path) => (/svg$/i.test(path) ? 'image/svg+xml' : `image/${path.spl
 
 /** @param {Blob} data @param {string} name */
 export function saveAs(data, name) {
-  const href = URL.createObjectURL(data);
+  const href = URL.createObjectURL(new Blob([data], { type: 'application/octet-stream' }));
   h('a', { href, download: name }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
+/**
+ * A `data:` URL has no origin. Under a `blob:` URL, a script in an SVG file could read the token once the user opens the picture's address.
+ * @param {Blob} data @returns {Promise<string>}
+ */
+function dataUrl(data) {
+  return new Promise((resolve, reject) => {
+    const reader = new FileReader();
+    reader.onload = () => resolve(String(reader.result));
+    reader.onerror = () => reject(reader.error);
+    reader.readAsDataURL(data);
+  });
 }
