@@ -1,6 +1,7 @@
 """A task writes the archive of a directory output, so nothing in it is trusted."""
 
 import stat
+import subprocess
 import tarfile
 from pathlib import Path
 
@@ -26,6 +27,14 @@ def test_links_special_files_and_paths_outside_are_refused(tmp_path: Path, name:
     with pytest.raises(swarm.Error, match="cannot be extracted"):
         _back.unpack(archive_of(tmp_path, name, kind), tmp_path / "output")
     assert not list(tmp_path.iterdir())
+
+
+def test_a_sparse_file_is_refused(tmp_path: Path) -> None:
+    with (tmp_path / "holes").open("wb") as file:
+        file.truncate(10_000_000)
+    subprocess.run(["tar", "--sparse", "-cf", "packed", "holes"], cwd=tmp_path, check=True)
+    with pytest.raises(swarm.Error, match="cannot be extracted"):
+        _back.unpack(tmp_path / "packed", tmp_path / "output")
 
 
 def test_no_file_comes_back_setuid(tmp_path: Path) -> None:

@@ -68,7 +68,8 @@ def extract(archive: tarfile.TarFile, entry: tarfile.TarInfo, folder: Path) -> N
     if entry.isdir():
         path.mkdir(parents=True, exist_ok=True)
         return
-    content = archive.extractfile(entry) if entry.isreg() else None
+    # A sparse entry of a few bytes can stand for any size.
+    content = archive.extractfile(entry) if entry.isreg() and not entry.issparse() else None
     if content is None:
         raise ValueError(f"{entry.name!r} is neither a regular file nor a directory")
     path.parent.mkdir(parents=True, exist_ok=True)
