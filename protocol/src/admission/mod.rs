@@ -135,7 +135,7 @@ pub enum RosterChangeError {
 pub struct Entry {
     /// What it may do.
     pub role: Role,
-    /// Whether the roster does not list it yet.
+    /// Whether the core has to admit it first, as when the roster does not list it yet.
     pub is_new: bool,
     /// For a node that was invited here.
     pub pass: Option<Pass>,
@@ -291,7 +291,8 @@ impl Admission {
         }
         if let Some(role) = self.role_once_upgraded(peer) {
             let pass = matches!(greeting.shows, Shown::Code(_)).then(|| self.pass_for(peer)).flatten();
-            return Ok(Entry { role, is_new: self.outdated.contains(&peer), pass });
+            let needs_pass = pass.is_none() && self.is_invited_again(peer, greeting, now_unix_ms);
+            return Ok(Entry { role, is_new: needs_pass || self.outdated.contains(&peer), pass });
         }
         let (role, inviter) = match &greeting.shows {
             Shown::Nothing | Shown::Open => return Err(NoEntry::Uninvited),
@@ -316,6 +317,16 @@ impl Admission {
         } else {
             Err(NoEntry::Full)
         }
+    }
+
+    /// Whether a member has lost its records, and shows a valid invitation of this node for the role that it has. Only a pass tells it
+    /// which swarm it is in, so this node admits it once more. The first machine derives that from its key.
+    fn is_invited_again(&self, peer: NodeId, greeting: &Greeting, now_unix_ms: u64) -> bool {
+        let (None, Shown::Code(secret)) = (greeting.swarm, &greeting.shows) else { return false };
+        let Ok(invitation) = self.invitations.find(*secret, now_unix_ms) else { return false };
+        let has_that_role = self.roster.get(peer).is_some_and(|standing| standing.role == Some(invitation.role));
+        let max = if invitation.role == Role::Volunteer { VOLUNTEER_STATEMENTS_MAX } else { STATEMENTS_MAX };
+        has_that_role && peer != self.roster.first() && self.roster.has_room(self.me, max)
     }
 
     /// Whether the pass of a peer shows that this node has lost its records: it knows its swarm by what it signed itself. Which machine

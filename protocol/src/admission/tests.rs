@@ -116,6 +116,38 @@ fn an_invitation_lets_one_in_once_and_for_an_hour() {
 }
 
 #[test]
+fn a_member_that_lost_its_records_returns_by_the_invitation_of_any_machine() {
+    for role in [Role::Trusted, Role::Volunteer] {
+        let mut first = closed(1);
+        let [mut second] = with(&mut first, [2]);
+        let code = invite(&mut first, role, 1);
+        enter(&mut first, closed(3), code).unwrap();
+        second.learn(first.roster());
+
+        let code = invite(&mut second, role, 1);
+        let returned = enter(&mut second, closed(3), code).unwrap();
+
+        assert_eq!(returned.roster(), second.roster());
+        assert_eq!(second.role(node(3)), Some(role));
+        assert_eq!(enter(&mut second, closed(4), code).unwrap_err(), NoEntry::Used);
+    }
+}
+
+#[test]
+fn a_member_gets_no_second_pass_by_a_wrong_code_or_for_another_role() {
+    let mut first = closed(1);
+    let [mut second] = with(&mut first, [2]);
+    let code = invite(&mut first, Role::Volunteer, 1);
+    enter(&mut first, closed(3), code).unwrap();
+    second.learn(first.roster());
+    let for_trusted = invite(&mut second, Role::Trusted, 1).secret();
+    for secret in [for_trusted, Secret::from_random(7)] {
+        let entry = second.admit(node(3), &shows(Shown::Code(secret)), NOW);
+        assert_eq!(entry, Ok(Entry { role: Role::Volunteer, is_new: false, pass: None }));
+    }
+}
+
+#[test]
 fn only_the_inviter_is_told_the_secret() {
     let newcomer = Admission::new(key(2), Some(Code::new(node(1), Secret::from_random(5))));
     assert_eq!(newcomer.greeting(node(3)).shows, Shown::Open);
