@@ -1,6 +1,7 @@
 # make demo   three nodes run a real job, one is killed, and the result is still right; UI=1 keeps them running
 # make ui     the dashboard in a real browser; SCREENSHOTS=1 takes the README's screenshots instead
 # make test   everything that CI checks
+# make soak   ten minutes of kills and stops in a closed swarm of five real nodes; SOAK_TIME=1h changes that
 # make fix    formats
 # make fuzz   fuzzes the wire decoder and the handshake, each for FUZZ_SECONDS; needs cargo-fuzz
 # make deny   checks the dependencies for advisories, licences and duplicates; needs cargo-deny
@@ -14,13 +15,14 @@ SEEDS ?= 0..500
 NEW_SEEDS ?= $(shell first=$$((0x$$(git rev-parse --short=8 HEAD 2>/dev/null || echo 0))); echo $$first..$$((first + 50)))
 # The lowest permitted speed of no-op tasks on one node, relative to a bare wasmtime loop: finds a loss of an order of magnitude.
 OF_BARE ?= 0.03
+SOAK_TIME ?= 10m
 FUZZ_TARGETS ?= wire handshake
 FUZZ_SECONDS ?= 600
 
 # Skipped without a browser, with a message.
 DASHBOARD = ! command -v node >/dev/null && echo "dashboard: skipped: there is no Node.js" || node node/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
 
-.PHONY: setup build demo test test-others ui fix fuzz deny dist
+.PHONY: setup build demo test test-others soak ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -46,6 +48,9 @@ test: setup
 
 test-others: build
 	@sdk/python/check-others $${CARGO_TARGET_DIR:-target}/release/swarm
+
+soak: build
+	$${CARGO_TARGET_DIR:-target}/release/swarm-sim cluster --duration $(SOAK_TIME) --chaos kill,stop --tasks-per-second 60
 
 ui: build
 	@$(DASHBOARD) $(if $(SCREENSHOTS),--screenshots docs)

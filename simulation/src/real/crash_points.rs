@@ -17,11 +17,13 @@ use fastrand::Rng;
 use swarm_store::{CRASH_POINT_VARIABLE, CrashPoint};
 use tempfile::TempDir;
 
-use crate::real::cluster::{Cluster, ClusterError, DEADLINE, Node, find_swarm, wait_until, watch_interrupts};
+use crate::real::cluster::{
+    Cluster, ClusterError, DEADLINE, Node, SwarmSetup, find_swarm, wait_until, watch_interrupts,
+};
 use crate::real::damage::parallel::play_all;
 use crate::real::damage::{Served, Shape, Work, files, served};
 
-/// The job that is submitted, again and again: small, with blobs of every kind.
+/// The job that is submitted, again and again: small, with blobs of every kind. Half of the time it runs a native command.
 const SHAPE: Shape = Shape { name: "before", tasks: 4, rounds: 10_000, sign: '\n', blobs: true };
 /// Passings of a point until the process dies at it: enough to meet each of the different writes of a job.
 const PASSINGS_MAX: u64 = 12;
@@ -48,12 +50,16 @@ pub struct CrashOptions {
     /// The `swarm` program [default: the one beside this program, else the one in PATH]
     #[arg(long, value_name = "PATH")]
     pub swarm_bin: Option<PathBuf>,
+    /// How nodes join, and what they run.
+    #[command(flatten)]
+    pub setup: SwarmSetup,
 }
 
 /// The results of all rounds.
 #[derive(Debug)]
 pub struct CrashReport {
     seed: u64,
+    setup: SwarmSetup,
     points: BTreeMap<CrashPoint, Tally>,
     /// The errors, with the command that repeats each.
     bad: Vec<String>,
@@ -80,10 +86,10 @@ pub fn run(options: &CrashOptions) -> Result<CrashReport, ClusterError> {
     stderr_line!("seed {seed}");
     let all = 0..options.rounds * CrashPoint::ALL.len() as u64;
     let numbers = options.only.map_or(all, |only| only..only + 1);
-    let mut report = CrashReport { seed, points: BTreeMap::new(), bad: Vec::new() };
+    let mut report = CrashReport { seed, setup: options.setup, points: BTreeMap::new(), bad: Vec::new() };
     let keep = options.only.is_some();
-    let play = |number| match play(&program, seed, number, keep) {
-        Err(interrupted @ ClusterError::Interrupted) => Err(interrupted),
+    let play = |number| match play(&program, options.setup, seed, number, keep) {
+        Err(fatal @ (ClusterError::Interrupted | ClusterError::NoSandbox)) => Err(fatal),
         result => Ok((number, result)),
     };
     play_all(numbers, options.threads, play, |(number, result)| report.add(number, result))?;
@@ -94,8 +100,8 @@ fn point_of(number: u64) -> CrashPoint {
     CrashPoint::ALL[(number % CrashPoint::ALL.len() as u64) as usize]
 }
 
-fn play(program: &Path, seed: u64, number: u64, keep: bool) -> Result<Round, ClusterError> {
-    let mut stage = Stage::set(program, seed, number)?;
+fn play(program: &Path, setup: SwarmSetup, seed: u64, number: u64, keep: bool) -> Result<Round, ClusterError> {
+    let mut stage = Stage::set(program, setup, seed, number)?;
     let played = stage.play();
     if keep {
         stderr_line!("the nodes' directories are in {}", stage.cluster.keep().display());
@@ -106,6 +112,7 @@ fn play(program: &Path, seed: u64, number: u64, keep: bool) -> Result<Round, Clu
 /// One round's nodes and jobs.
 struct Stage {
     cluster: Cluster,
+    setup: SwarmSetup,
     files: TempDir,
     random: Rng,
     point: CrashPoint,
@@ -116,9 +123,9 @@ struct Stage {
 }
 
 impl Stage {
-    fn set(program: &Path, seed: u64, number: u64) -> Result<Self, ClusterError> {
+    fn set(program: &Path, setup: SwarmSetup, seed: u64, number: u64) -> Result<Self, ClusterError> {
         let mut random = Rng::with_seed(seed ^ number.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let mut cluster = Cluster::empty(program, 1)?;
+        let mut cluster = Cluster::empty(program, 1)?.with_setup(setup);
         let point = point_of(number);
         // A blob that is damaged where it is alone cannot come back.
         let alone = !matches!(point, CrashPoint::DamagedFound | CrashPoint::DamagedAside);
@@ -128,7 +135,7 @@ impl Stage {
         }
         let files = tempfile::tempdir().map_err(ClusterError::io("create", std::env::temp_dir()))?;
         let victim = random.usize(..nodes);
-        Ok(Self { cluster, files, random, point, victim, acknowledged: Vec::new(), works: 0 })
+        Ok(Self { cluster, setup, files, random, point, victim, acknowledged: Vec::new(), works: 0 })
     }
 
     fn play(&mut self) -> Result<Round, ClusterError> {
@@ -152,17 +159,8 @@ impl Stage {
 
     fn start_all(&mut self) -> Result<(), ClusterError> {
         let nodes = self.cluster.nodes().len();
-        self.cluster.node_mut(0).start()?;
-        let first = self.cluster.node(0).address().to_owned();
-        for number in 1..nodes {
-            self.cluster.node_mut(number).set_bootstrap(vec![first.clone()]);
-            self.cluster.node_mut(number).start()?;
-        }
-        if nodes > 1 {
-            // So that the first one finds the others even without its data.
-            let second = self.cluster.node(1).address().to_owned();
-            self.cluster.node_mut(0).set_bootstrap(vec![second]);
-        }
+        self.cluster.start_all()?;
+        self.cluster.check_sandbox(self.setup)?;
         self.cluster.wait_members(nodes, DEADLINE)
     }
 
@@ -172,10 +170,12 @@ impl Stage {
         [IdentityUnnamed, IdentityNamed, IdentityDurable, MarkNamed].contains(&self.point)
     }
 
-    /// The victim loses its disk; the other nodes, if there are any, keep its jobs.
+    /// The victim loses its disk; the other nodes, if there are any, keep its jobs, and one of them invites it again.
     fn wipe(&mut self) -> Result<(), ClusterError> {
-        if self.cluster.nodes().len() > 1 {
+        let nodes = self.cluster.nodes().len();
+        if nodes > 1 {
             self.finish_a_job()?;
+            self.cluster.invite((self.victim + 1) % nodes, self.victim)?;
         }
         let node = self.cluster.node_mut(self.victim);
         node.kill();
@@ -252,7 +252,8 @@ impl Stage {
     fn work(&mut self) -> Result<Work, ClusterError> {
         self.works += 1;
         let dir = self.files.path().join(self.works.to_string());
-        Work::write(&dir, SHAPE, self.random.u64(..)).map_err(ClusterError::io("write", dir))
+        let write = if self.setup.has_commands() && self.random.bool() { Work::write_command } else { Work::write };
+        write(&dir, SHAPE, self.random.u64(..)).map_err(ClusterError::io("write", dir))
     }
 
     /// Every node knows every job that was acknowledged, and has it right.
@@ -305,7 +306,7 @@ impl CrashReport {
                 stderr_line!("{number:>5} {point:?}: {} jobs right", round.jobs);
             }
             Err(error) => {
-                let repeat = format!("swarm-sim crash-points --seed {} --only {number}", self.seed);
+                let repeat = format!("swarm-sim crash-points --seed {} --only {number}{}", self.seed, self.setup);
                 let text = format!("{point:?}: {error}\n    repeat it: {repeat}");
                 stderr_line!("{number:>5} {text}");
                 self.bad.push(text);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use swarm_simulation::cluster::{
-    Cluster, ClusterError, ClusterOptions, DEADLINE, Kind, Node, find_swarm, steady, wait_until,
+    Cluster, ClusterError, ClusterOptions, DEADLINE, Kind, Node, SwarmSetup, find_swarm, steady, wait_until,
 };
 use tempfile::TempDir;
 
@@ -38,6 +38,7 @@ fn the_submitter_and_an_executing_node_die_and_every_task_has_one_outcome() {
 /// Two minutes, as long as all the others together, since faults take time.
 #[test]
 fn under_a_steady_load_nodes_are_killed_stopped_and_restarted_and_nothing_is_lost() {
+    let setup = crate::default_setup();
     let options = ClusterOptions {
         nodes: 5,
         swarm_bin: None,
@@ -46,11 +47,13 @@ fn under_a_steady_load_nodes_are_killed_stopped_and_restarted_and_nothing_is_los
         chaos: vec![Kind::Kill, Kind::Stop, Kind::Restart],
         seed: Some(1),
         keep: false,
+        setup,
     };
     let report = steady(&options).unwrap();
     println!("{report}");
     assert!(report.is_good(), "{report}");
     assert!(report.faults.contains_key("kill"), "{report}");
+    assert_eq!(report.command_tasks == 0, setup.no_commands, "{report}");
 }
 
 #[test]
@@ -66,6 +69,18 @@ fn swarms_of_one_two_and_three_nodes_work() {
             }
         }
     }
+}
+
+#[test]
+fn an_open_swarm_works_without_invitations() {
+    let work = Work::new(20, ROUNDS_FEW);
+    let mut cluster = Cluster::empty(&swarm(), 1).unwrap().with_setup(SwarmSetup { open: true, no_commands: true });
+    (0..3).for_each(|_| _ = cluster.add());
+    cluster.start_all().unwrap();
+    cluster.wait_members(3, DEADLINE).unwrap();
+    let job = cluster.node(1).submit(&work.job()).unwrap();
+    wait_over(cluster.node(2), &job);
+    assert_all_done(cluster.node(2), &job, &work);
 }
 
 /// Each home has a router that only admits answers. One machine is reachable by all, and connects the others.
@@ -118,11 +133,11 @@ fn a_rolling_restart_during_jobs_loses_nothing() {
 fn a_node_that_starts_before_its_bootstrap_peer_joins_once_that_is_up() {
     let mut cluster = Cluster::empty(&swarm(), 1).unwrap();
     let bootstrap = cluster.add();
-    bootstrap.start().unwrap(); // only so that it has an address
-    let address = bootstrap.address().to_owned();
+    bootstrap.start().unwrap(); // only so that it can invite
+    let invitation = bootstrap.invite().unwrap();
     bootstrap.kill();
     let early = cluster.add();
-    early.set_bootstrap(vec![address]);
+    early.set_invitation(invitation);
     early.start().unwrap();
     cluster.wait_members(1, DEADLINE).unwrap();
 

@@ -9,3 +9,12 @@ mod logs;
 mod order;
 mod room;
 mod stores;
+
+use swarm_simulation::cluster::{Cluster, SwarmSetup, find_swarm};
+
+/// A closed swarm that runs native commands, if this machine has a sandbox for them.
+fn default_setup() -> SwarmSetup {
+    let probe = Cluster::start(&find_swarm(None).unwrap(), 1, 1).unwrap();
+    let no_commands = !probe.node(0).offers_commands().unwrap();
+    SwarmSetup { no_commands, ..SwarmSetup::default() }
+}

@@ -12,7 +12,8 @@ const SMALL: Shape = Shape { name: "small", tasks: 6, rounds: 10_000, sign: '\n'
 
 #[test]
 fn nothing_acknowledged_is_lost_at_any_crash_point() {
-    let options = CrashOptions { rounds: 2, seed: None, threads: 4, only: None, swarm_bin: None };
+    let setup = crate::default_setup();
+    let options = CrashOptions { rounds: 2, seed: None, threads: 4, only: None, swarm_bin: None, setup };
     let report = crash_points::run(&options).unwrap();
     println!("{report}");
     assert!(report.is_good(), "{report}");
@@ -20,7 +21,8 @@ fn nothing_acknowledged_is_lost_at_any_crash_point() {
 
 #[test]
 fn damaged_stores_are_whole_repaired_or_refused() {
-    let options = DamageOptions { stores: 40, seed: None, threads: 6, only: None, swarm_bin: None };
+    let setup = crate::default_setup();
+    let options = DamageOptions { stores: 40, seed: None, threads: 6, only: None, swarm_bin: None, setup };
     let report = damage::run(&options).unwrap();
     println!("{report}");
     assert!(report.is_good() && report.stores() == 40, "{report}");
@@ -29,16 +31,16 @@ fn damaged_stores_are_whole_repaired_or_refused() {
 #[test]
 fn a_node_that_lost_its_disk_joins_again_with_its_old_identity_or_a_new_one() {
     let files = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start(&find_swarm(None).unwrap(), 2, 1).unwrap();
-    cluster.wait_members(2, DEADLINE).unwrap();
+    let mut cluster = Cluster::start(&find_swarm(None).unwrap(), 3, 1).unwrap();
+    cluster.wait_members(3, DEADLINE).unwrap();
     let (job, work) = submit(cluster.node(1), &files, 1);
     wait_right(cluster.node(0), &job, &work);
-    let address = cluster.node(0).address().to_owned();
     let id = cluster.node(1).id().to_owned();
     for keeps_its_key in [true, false] {
+        // Not by the machine that invited it at first, which would recognise its key.
+        cluster.invite(2, 1).unwrap();
         let node = cluster.node_mut(1);
         node.kill();
-        node.set_bootstrap(vec![address.clone()]);
         wipe(&node.dir(), keeps_its_key);
         node.start().unwrap();
         assert_eq!(node.id() == id, keeps_its_key);

@@ -21,7 +21,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 /// How often progress is printed.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
-/// Asks each of these nodes about each acknowledged job, and one of them for each long output.
+/// Asks each of these nodes about each acknowledged job, and one of them for each long output and output file.
 pub(super) fn audit(nodes: &[Node], clients: &Shared) -> Result<(), ClusterError> {
     let clerks: Vec<_> = nodes.iter().map(|node| (node.number(), node.client())).collect();
     let jobs = clients.ledger().jobs.len();
@@ -101,9 +101,10 @@ impl Question<'_> {
         if !self.fetches {
             return;
         }
-        for outcome in reading.outcomes.values().filter(|outcome| outcome.stdout.is_blob()) {
-            let problem = match outcome.stdout.fetch(self.client, &outcome.holders) {
-                Ok(bytes) if outcome.stdout.are(&bytes) => continue,
+        let outcomes = reading.outcomes.values();
+        for (blob, holders) in outcomes.flat_map(|outcome| outcome.blobs().map(|blob| (blob, &outcome.holders))) {
+            let problem = match blob.fetch(self.client, holders) {
+                Ok(bytes) if blob.are(&bytes) => continue,
                 Ok(bytes) => format!("{} other bytes", bytes.len()),
                 Err(error) => error.to_string(),
             };

@@ -10,6 +10,9 @@ pub enum ClusterError {
     /// There is no program to run.
     #[error("no `swarm` program beside this one or in PATH; build it, or name it with --swarm-bin")]
     NoProgram,
+    /// Native commands are to be run, and the nodes offer none.
+    #[error("the nodes have no sandbox for native commands; install bubblewrap, or pass --no-commands")]
+    NoSandbox,
     /// What is asked for cannot be played.
     #[error("{0}")]
     Options(String),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use swarm_protocol::Hash;
 
-use super::reading::{Outcome, Reading};
+use super::reading::{Outcome, OutputFile, Reading};
 use super::recipe::Recipe;
 
 /// Findings that are printed in full; more would add nothing.
@@ -105,7 +105,8 @@ impl Ledger {
         let mut bad = Bad { doubled: reading.doubled, ..Bad::default() };
         let mut examples = Vec::new();
         for ((stage, index), outcome) in &reading.outcomes {
-            if let Some(why) = fault(outcome, &recipe.stdout(entry.number, *index)) {
+            let (stdout, outputs) = (recipe.stdout(entry.number, *index), recipe.outputs(entry.number, *index));
+            if let Some(why) = fault(outcome, &stdout, &outputs) {
                 bad.wrong += 1;
                 examples.push(format!("node {node} told of task {stage}[{index}] of {}: {why}", entry.id));
             }
@@ -161,13 +162,18 @@ impl Ledger {
 }
 
 /// What is wrong with an outcome.
-fn fault(outcome: &Outcome, stdout: &[u8]) -> Option<String> {
+fn fault(outcome: &Outcome, stdout: &[u8], outputs: &[(&str, Vec<u8>)]) -> Option<String> {
     let Outcome { ended, ending, disputed, .. } = outcome;
     if ended != "done" {
         return Some(format!("{ended}, {ending}"));
     }
     if *disputed {
         return Some("its runs gave different results".into());
+    }
+    let is_right =
+        |(file, (path, bytes)): (&OutputFile, &(&str, Vec<u8>))| file.path == *path && file.contents().are(bytes);
+    if outcome.outputs.len() != outputs.len() || !outcome.outputs.iter().zip(outputs).all(is_right) {
+        return Some(format!("it left the files {:?}", outcome.outputs));
     }
     (!outcome.stdout.are(stdout)).then(|| format!("it wrote {:?}", outcome.stdout))
 }
@@ -180,7 +186,7 @@ mod tests {
     #[test]
     fn what_is_missing_wrong_or_changed_is_found_and_counted_once() {
         let dir = tempfile::tempdir().unwrap();
-        let recipe = Recipe::new(dir.path()).unwrap();
+        let recipe = Recipe::new(dir.path(), true).unwrap();
         let mut ledger = Ledger::default();
         ledger.acknowledged(1, "ab".into(), 3);
         let right = reading(&recipe, 0..3);
@@ -201,6 +207,21 @@ mod tests {
     }
 
     #[test]
+    fn an_output_file_that_is_missing_misnamed_or_cut_short_is_wrong() {
+        let expected = [("result.txt", b"whole".to_vec())];
+        let is_wrong = |files: &[(&str, &str)]| {
+            let file = |(path, text): &(&str, &str)| OutputFile {
+                path: (*path).into(),
+                hash: Hash::of(text.as_bytes()).to_hex(),
+                len_bytes: text.len() as u64,
+            };
+            fault(&Outcome { outputs: files.iter().map(file).collect(), ..done(Vec::new()) }, b"", &expected).is_some()
+        };
+        assert!(!is_wrong(&[("result.txt", "whole")]));
+        assert!(is_wrong(&[]) && is_wrong(&[("other.txt", "whole")]) && is_wrong(&[("result.txt", "who")]));
+    }
+
+    #[test]
     fn a_job_that_nobody_knows_is_lost_with_all_its_tasks() {
         let mut ledger = Ledger::default();
         ledger.acknowledged(1, "ab".into(), 3);
@@ -209,15 +230,18 @@ mod tests {
     }
 
     fn reading(recipe: &Recipe, tasks: std::ops::Range<u32>) -> Reading {
-        let outcome = |index| Outcome {
+        Reading { outcomes: tasks.map(|index| ((0, index), done(recipe.stdout(1, index)))).collect(), doubled: 0 }
+    }
+
+    fn done(stdout: Vec<u8>) -> Outcome {
+        Outcome {
             ended: "done".into(),
             ending: "exited 0".into(),
-            stdout: Bytes::Text(String::from_utf8(recipe.stdout(1, index)).unwrap()),
+            stdout: Bytes::Text(String::from_utf8(stdout).unwrap()),
             stderr: Bytes::Text(String::new()),
             outputs: Vec::new(),
             holders: Vec::new(),
             disputed: false,
-        };
-        Reading { outcomes: tasks.map(|index| ((0, index), outcome(index))).collect(), doubled: 0 }
+        }
     }
 }

@@ -69,7 +69,7 @@ impl Load {
         let door = |node: &Node| Door { client: node.client().clone(), open: AtomicBool::new(true) };
         let shared = Arc::new(Shared {
             doors: cluster.nodes().iter().map(door).collect(),
-            period: Duration::from_secs_f64(Recipe::tasks_per_job() / tasks_per_second),
+            period: Duration::from_secs_f64(recipe.tasks_per_job() / tasks_per_second),
             recipe,
             ledger: Mutex::default(),
             phase: AtomicU8::new(SUBMITTING),

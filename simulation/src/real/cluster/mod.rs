@@ -38,7 +38,7 @@ pub use disks::Disks;
 pub use error::ClusterError;
 pub use ledger::Bad;
 pub use node::Node;
-pub use options::{ClusterOptions, find_swarm};
+pub use options::{ClusterOptions, SwarmSetup, find_swarm};
 pub use steady::steady;
 pub use steady_report::SteadyReport;
 pub use swarm::Cluster;

@@ -37,7 +37,11 @@ pub struct Node {
     root: PathBuf,
     slots: usize,
     home: Home,
+    /// Whether it is started with `--open`.
+    pub(super) open: bool,
     bootstrap: Vec<String>,
+    /// `CODE@ADDRESS`. It is passed at every start, as by a service's command line.
+    invitation: Option<String>,
     environment: BTreeMap<String, String>,
     greeting: Option<Greeting>,
     child: Option<Child>,
@@ -54,7 +58,9 @@ impl Node {
             root: root.into(),
             slots,
             home,
+            open: false,
             bootstrap: Vec::new(),
+            invitation: None,
             environment: BTreeMap::new(),
             greeting: None,
             child: None,
@@ -70,6 +76,11 @@ impl Node {
     /// Its data directory.
     pub fn dir(&self) -> PathBuf {
         self.root.join(self.number.to_string())
+    }
+
+    /// Whether its data directory has a key.
+    pub(crate) fn has_identity(&self) -> bool {
+        self.dir().join(IDENTITY).exists()
     }
 
     /// Its id, 64 hexadecimal digits.
@@ -98,6 +109,28 @@ impl Node {
         self.bootstrap = addresses;
     }
 
+    /// What a new node needs to join through this running one: an invitation, or in an open swarm the address.
+    pub fn invite(&self) -> Result<String, ClusterError> {
+        if self.open {
+            return Ok(self.address().to_owned());
+        }
+        // A second use, because a node that crashes at its first start may come back with another key.
+        let printed = self.cli(&["invite", "--uses", "2", "-o", "id"])?.good()?.stdout;
+        Ok(String::from_utf8_lossy(&printed).trim().to_owned())
+    }
+
+    /// Joins by the result of [`Self::invite`] from its next start on. It dials no other address, since other nodes would refuse it.
+    pub fn set_invitation(&mut self, invitation: String) {
+        self.invitation = Some(invitation);
+        self.bootstrap.clear();
+    }
+
+    /// Whether it, or a node that it knows, offers native commands.
+    pub fn offers_commands(&self) -> Result<bool, ClusterError> {
+        let nodes = self.cli(&["nodes", "-o", "json"])?.good()?.stdout;
+        Ok(String::from_utf8_lossy(&nodes).contains("command.any"))
+    }
+
     /// A variable in the environment of its processes from its next start on; an empty value takes it away.
     pub fn set_variable(&mut self, name: &str, value: impl Into<String>) {
         match value.into() {
@@ -119,8 +152,9 @@ impl Node {
         let listen = listen.map_or_else(|| self.home.listen(), str::to_owned);
         let mut command = self.home.command(&self.program);
         command.arg("start").arg("--data").arg(self.dir());
-        command.args(["--listen", &listen, "--slots", &self.slots.to_string(), "--open"]);
-        command.args(self.bootstrap.iter().flat_map(|address| ["--bootstrap", address]));
+        command.args(["--listen", &listen, "--slots", &self.slots.to_string()]);
+        command.args(self.open.then_some("--open"));
+        command.args(self.invitation.iter().chain(&self.bootstrap).flat_map(|peer| ["--bootstrap", peer]));
         command.env("SWARM_LOG", LOG);
         command.envs(&self.environment);
         command.stdin(Stdio::null()).stdout(create(&self.file("out"))?).stderr(append(&self.file("err"))?);
@@ -400,6 +434,7 @@ mod tests {
         node.restart().unwrap();
         let args = fs::read_to_string(root.path().join("args")).unwrap();
         assert!(args.contains("--listen /ip4/127.0.0.1/tcp/7 --slots 2"), "{args}");
+        assert!(!args.contains("--open"), "{args}");
     }
 
     #[test]

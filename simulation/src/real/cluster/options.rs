@@ -1,6 +1,7 @@
 //! What a user asks of `swarm-sim cluster`.
 
 use std::env;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::{ClusterError, Kind};
 
 /// Runs real nodes on this machine, kills, stops and cuts them off from each other, and checks all their answers.
 ///
-/// A steady load of jobs whose every output byte is known, faults meanwhile, then calm, a power cut after which the disks
+/// A steady load of modules and native commands whose every output byte is known, faults meanwhile, then calm, a power cut after which the disks
 /// of all custodians are compared, and the audit: every node is asked for every acknowledged job.
 #[derive(Clone, Debug, Args)]
 pub struct ClusterOptions {
@@ -40,6 +41,37 @@ pub struct ClusterOptions {
     /// namespaces, so root, or `unshare -Urnm sh -c 'mount -t tmpfs tmpfs /run && swarm-sim cluster …'`.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', verbatim_doc_comment)]
     pub chaos: Vec<Kind>,
+    /// How nodes join, and what they run.
+    #[command(flatten)]
+    pub setup: SwarmSetup,
+}
+
+/// How the nodes of a run join, and what they run. The default is that of users: a closed swarm that runs modules and native commands.
+///
+/// It is displayed as its flags, each after a space.
+#[derive(Clone, Copy, Debug, Default, Args)]
+#[command(about = None, long_about = None)]
+pub struct SwarmSetup {
+    /// Start an open swarm, which runs no native commands
+    #[arg(long)]
+    pub open: bool,
+    /// Run WebAssembly modules alone, for a machine without a sandbox for native commands
+    #[arg(long)]
+    pub no_commands: bool,
+}
+
+impl SwarmSetup {
+    /// Whether some jobs run native commands.
+    pub(crate) const fn has_commands(self) -> bool {
+        !self.open && !self.no_commands
+    }
+}
+
+impl fmt::Display for SwarmSetup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flags = [(self.open, "--open"), (self.no_commands, "--no-commands")];
+        flags.iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, flag)| write!(f, " {flag}"))
+    }
 }
 
 /// The `swarm` program: `named`, or the one beside this program (for a test: beside its directory), or one in PATH.

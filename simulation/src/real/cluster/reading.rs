@@ -114,6 +114,21 @@ impl Reading {
     }
 }
 
+impl Outcome {
+    /// The standard output and the output files that are stored as blobs.
+    pub(super) fn blobs(&self) -> impl Iterator<Item = Bytes> {
+        let stdout = self.stdout.is_blob().then(|| self.stdout.clone());
+        stdout.into_iter().chain(self.outputs.iter().map(OutputFile::contents))
+    }
+}
+
+impl OutputFile {
+    /// The blob that has its bytes.
+    pub(super) fn contents(&self) -> Bytes {
+        Bytes::Blob { hash: self.hash.clone(), len_bytes: self.len_bytes }
+    }
+}
+
 impl Bytes {
     /// Whether these are those bytes, without fetching anything: a blob is named by its hash.
     pub(super) fn are(&self, bytes: &[u8]) -> bool {
@@ -133,7 +148,7 @@ impl Bytes {
         }
     }
 
-    pub(super) const fn is_blob(&self) -> bool {
+    const fn is_blob(&self) -> bool {
         matches!(self, Self::Blob { .. })
     }
 }

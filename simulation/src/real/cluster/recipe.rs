@@ -3,6 +3,7 @@
 //! Always true: a job depends only on its number, so every byte can be checked.
 
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use super::ClusterError;
@@ -11,7 +12,7 @@ use super::guest::{expected, module};
 /// Rounds of each task: about 3 ms on one core of 2026.
 const ROUNDS: u32 = 2_250_000;
 /// Tasks of most jobs: enough for two or three shards, few enough that jobs begin and end all the time.
-const TASKS: std::ops::RangeInclusive<u32> = 50..=150;
+const TASKS: RangeInclusive<u32> = 50..=150;
 /// One in this many jobs writes long outputs, which are blobs and live on other nodes than the facts.
 const LONG_EVERY: u64 = 10;
 /// Tasks of these: the output of each is fetched alone at the end.
@@ -19,10 +20,24 @@ const LONG_TASKS: u32 = 20;
 /// Their lines: 3,400 bytes, where outcomes hold 1,024 themselves.
 const LONG_LINES: u32 = 200;
 
+/// One in this many jobs runs a native command, unless it has long outputs.
+const COMMAND_EVERY: u64 = 3;
+/// Tasks of these: each starts a sandbox.
+const COMMAND_TASKS: u32 = 10;
+/// Length of their input file.
+const INPUT_BYTES: usize = 64 << 10;
+/// Their output file.
+const OUTPUT_FILE: &str = "result.txt";
+/// Their script, whose arguments are the numbers of the job and the task. It pauses with a half-written output, so that faults meet it there.
+const SCRIPT: &str = r#"echo "$1 $2" | tee result.txt && sleep 0.1 && tr a-z A-Z < /in/data.txt >> result.txt"#;
+/// The kinds of jobs repeat after this many.
+const PERIOD: u64 = LONG_EVERY * COMMAND_EVERY;
+
 /// A load's jobs.
 #[derive(Clone, Debug)]
 pub(super) struct Recipe {
     dir: PathBuf,
+    has_commands: bool,
 }
 
 /// A job of the load.
@@ -32,24 +47,47 @@ pub(super) struct Dish {
     pub(super) tasks: u32,
 }
 
+/// What the tasks of a job run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JobKind {
+    /// The module, which prints one line.
+    ShortOutput,
+    /// The module, which prints a blob.
+    LongOutput,
+    /// [`SCRIPT`], which reads a file and writes another.
+    Command,
+}
+
 impl Recipe {
-    /// Jobs whose files are in `dir`.
-    pub(super) fn new(dir: &Path) -> Result<Self, ClusterError> {
+    /// Jobs whose files are in `dir`. Without `has_commands` all of them run a module.
+    pub(super) fn new(dir: &Path, has_commands: bool) -> Result<Self, ClusterError> {
         fs::create_dir_all(dir).map_err(ClusterError::io("create", dir))?;
         let guest = dir.join("guest.wasm");
         fs::write(&guest, module()).map_err(ClusterError::io("write", &guest))?;
-        Ok(Self { dir: dir.into() })
+        Ok(Self { dir: dir.into(), has_commands })
     }
 
-    /// Writes the job file of a number.
+    /// Writes the job file of a number, and its input.
     pub(super) fn dish(&self, number: u64) -> Result<Dish, ClusterError> {
-        let (tasks, lines) = (tasks(number), lines(number));
+        let kind = self.kind(number);
+        let tasks = fastrand::Rng::with_seed(number).u32(kind.tasks());
+        let program = if kind == JobKind::Command {
+            let input_file = self.dir.join(format!("input-{number}.txt"));
+            fs::write(&input_file, input(number)).map_err(ClusterError::io("write", &input_file))?;
+            format!(
+                "command = [\"sh\", \"-c\", '{SCRIPT}', \"sh\", \"{number}\", \"{{{{ index }}}}\"]\n\
+                 inputs.\"data.txt\" = {{ file = \"input-{number}.txt\" }}\n\
+                 outputs = [\"{OUTPUT_FILE}\"]"
+            )
+        } else {
+            let lines = kind.lines();
+            format!("wasm = \"guest.wasm\"\nargs = [\"{number}\", \"{{{{ index }}}}\", \"{ROUNDS}\", \"{lines}\"]")
+        };
         let file = self.dir.join(format!("load-{number}.toml"));
         let text = format!(
             "name = \"load-{number}\"\n\
              [task.guest]\n\
-             wasm = \"guest.wasm\"\n\
-             args = [\"{number}\", \"{{{{ index }}}}\", \"{ROUNDS}\", \"{lines}\"]\n\
+             {program}\n\
              array = \"0..{tasks}\"\n\
              # A machine room in which everything is killed all the time is not the fault of any task.\n\
              retry = {{ lost_max = 100 }}\n"
@@ -60,26 +98,64 @@ impl Recipe {
 
     /// What a task of a job must write to standard output.
     pub(super) fn stdout(&self, number: u64, index: u32) -> Vec<u8> {
-        expected(&[number.to_string(), index.to_string()], ROUNDS, lines(number))
+        match self.kind(number) {
+            JobKind::Command => format!("{number} {index}\n").into_bytes(),
+            kind => expected(&[number.to_string(), index.to_string()], ROUNDS, kind.lines()),
+        }
+    }
+
+    /// The path and the contents of each file that a task of a job must leave.
+    pub(super) fn outputs(&self, number: u64, index: u32) -> Vec<(&'static str, Vec<u8>)> {
+        if !self.runs_command(number) {
+            return Vec::new();
+        }
+        vec![(OUTPUT_FILE, [self.stdout(number, index), input(number).to_ascii_uppercase()].concat())]
+    }
+
+    /// Whether the tasks of a job run a native command.
+    pub(super) fn runs_command(&self, number: u64) -> bool {
+        self.kind(number) == JobKind::Command
     }
 
     /// Tasks in a job, on average.
-    pub(super) fn tasks_per_job() -> f64 {
-        let (long, short) = (f64::from(LONG_TASKS), f64::from(TASKS.start() + TASKS.end()) / 2.0);
-        (long + short * (LONG_EVERY - 1) as f64) / LONG_EVERY as f64
+    pub(super) fn tasks_per_job(&self) -> f64 {
+        let ranges = (0..PERIOD).map(|number| self.kind(number).tasks());
+        ranges.map(|tasks| f64::from(tasks.start() + tasks.end()) / 2.0).sum::<f64>() / PERIOD as f64
+    }
+
+    const fn kind(&self, number: u64) -> JobKind {
+        if number.is_multiple_of(LONG_EVERY) {
+            JobKind::LongOutput
+        } else if self.has_commands && number.is_multiple_of(COMMAND_EVERY) {
+            JobKind::Command
+        } else {
+            JobKind::ShortOutput
+        }
     }
 }
 
-const fn is_long(number: u64) -> bool {
-    number.is_multiple_of(LONG_EVERY)
+impl JobKind {
+    const fn tasks(self) -> RangeInclusive<u32> {
+        match self {
+            Self::ShortOutput => TASKS,
+            Self::LongOutput => LONG_TASKS..=LONG_TASKS,
+            Self::Command => COMMAND_TASKS..=COMMAND_TASKS,
+        }
+    }
+
+    /// Lines that each task prints.
+    const fn lines(self) -> u32 {
+        match self {
+            Self::LongOutput => LONG_LINES,
+            Self::ShortOutput | Self::Command => 1,
+        }
+    }
 }
 
-fn tasks(number: u64) -> u32 {
-    if is_long(number) { LONG_TASKS } else { fastrand::Rng::with_seed(number).u32(TASKS) }
-}
-
-const fn lines(number: u64) -> u32 {
-    if is_long(number) { LONG_LINES } else { 1 }
+/// The input file of a job that runs a command.
+fn input(number: u64) -> Vec<u8> {
+    let mut random = fastrand::Rng::with_seed(number);
+    (0..INPUT_BYTES).map(|_| random.alphanumeric() as u8).collect()
 }
 
 #[cfg(test)]
@@ -88,13 +164,16 @@ mod tests {
 
     #[test]
     fn jobs_have_as_many_tasks_as_they_say() {
-        let dir = tempfile::tempdir().unwrap();
-        let recipe = Recipe::new(dir.path()).unwrap();
-        let tasks: u32 = (0..500).map(|number| recipe.dish(number).unwrap().tasks).sum();
-        let mean = f64::from(tasks) / 500.0;
-        assert!((mean - Recipe::tasks_per_job()).abs() < 3.0, "{mean}");
-        let text = fs::read_to_string(recipe.dish(10).unwrap().file).unwrap();
-        assert!(text.contains(r#"args = ["10", "{{ index }}", "2250000", "200"]"#), "{text}");
-        assert_eq!(recipe.stdout(10, 0).len(), 200 * 17);
+        for has_commands in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let recipe = Recipe::new(dir.path(), has_commands).unwrap();
+            let tasks: u32 = (0..500).map(|number| recipe.dish(number).unwrap().tasks).sum();
+            let mean = f64::from(tasks) / 500.0;
+            assert!((mean - recipe.tasks_per_job()).abs() < 3.0, "{mean}");
+            let text = fs::read_to_string(recipe.dish(10).unwrap().file).unwrap();
+            assert!(text.contains(r#"args = ["10", "{{ index }}", "2250000", "200"]"#), "{text}");
+            assert_eq!(recipe.stdout(10, 0).len(), 200 * 17);
+            assert_eq!((0..PERIOD).any(|number| recipe.runs_command(number)), has_commands);
+        }
     }
 }

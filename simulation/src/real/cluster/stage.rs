@@ -5,6 +5,7 @@
 //!
 //! Elsewhere: `chaos` chooses the node, the time and the fault.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,6 +28,8 @@ pub(super) struct Stage {
     pub(super) cluster: Cluster,
     clients: Arc<Shared>,
     machines: Vec<Machine>,
+    /// Machines whose directory was emptied, and that have no new invitation yet.
+    wiped: BTreeSet<usize>,
     /// When the present cut is to end.
     cut: Option<Instant>,
     /// Everything that was done, in order.
@@ -58,6 +61,7 @@ impl Stage {
             cluster,
             clients,
             machines,
+            wiped: BTreeSet::new(),
             cut: None,
             faults: Vec::new(),
             failures: Vec::new(),
@@ -137,6 +141,7 @@ impl Stage {
     pub(super) fn wipe(&mut self, node: usize, down: Duration, keeps_identity: bool) -> Result<(), ClusterError> {
         self.close(node, Machine::Down { until: Instant::now() + down });
         self.cluster.node_mut(node).wipe(keeps_identity)?;
+        self.wiped.insert(node);
         self.thin_since = Some(Instant::now());
         self.note(Kind::Wipe, &[node]);
         Ok(())
@@ -258,13 +263,19 @@ impl Stage {
         self.clients.open(node, true);
     }
 
-    /// A new process, which dials all others: the one that it knew may have a new identity by now.
+    /// A new process, which dials all others: the one that it knew may have a new identity by now. With an empty directory it needs an
+    /// invitation instead.
     fn launch(&mut self, node: usize) -> Result<(), ClusterError> {
-        let others = (0..self.machines.len()).filter(|other| *other != node);
-        let addresses = others.map(|other| self.node(other).address().to_owned()).collect();
-        let starting = self.cluster.node_mut(node);
-        starting.set_bootstrap(addresses);
-        starting.launch()?;
+        if self.wiped.contains(&node) {
+            let Some(inviter) = fastrand::choice(self.up()) else { return Ok(()) };
+            self.cluster.invite(inviter, node)?;
+            self.wiped.remove(&node);
+        } else {
+            let others = (0..self.machines.len()).filter(|other| *other != node);
+            let addresses = others.map(|other| self.node(other).address().to_owned()).collect();
+            self.cluster.node_mut(node).set_bootstrap(addresses);
+        }
+        self.cluster.node_mut(node).launch()?;
         self.machines[node] = Machine::Starting { since: Instant::now() };
         Ok(())
     }

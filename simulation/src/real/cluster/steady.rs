@@ -29,8 +29,12 @@ pub fn steady(options: &ClusterOptions) -> Result<SteadyReport, ClusterError> {
     let program = find_swarm(options.swarm_bin.as_deref())?;
     let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
     stderr_line!("starting {} nodes of {} (seed {seed})", options.nodes, program.display());
-    let start = if options.chaos.contains(&Kind::Partition) { Cluster::start_apart } else { Cluster::start };
-    let mut cluster = start(&program, options.nodes, 1)?;
+    let mut cluster = Cluster::empty(&program, 1)?.with_setup(options.setup);
+    if options.chaos.contains(&Kind::Partition) {
+        cluster.isolate(options.nodes)?;
+    }
+    cluster.add_and_start(options.nodes)?;
+    cluster.check_sandbox(options.setup)?;
     if options.keep {
         stderr_line!("everything is kept in {}", cluster.keep().display());
     }
@@ -50,7 +54,7 @@ struct Steady<'a> {
 
 impl<'a> Steady<'a> {
     fn begin(cluster: Cluster, options: &'a ClusterOptions, seed: u64) -> Result<Self, ClusterError> {
-        let recipe = Recipe::new(&cluster.root().join("load"))?;
+        let recipe = Recipe::new(&cluster.root().join("load"), options.setup.has_commands())?;
         let load = Load::begin(&cluster, recipe, options.tasks_per_second.into(), seed);
         let stage = Stage::new(cluster, load.shared().clone());
         Ok(Self { options, seed, random: fastrand::Rng::with_seed(seed), stage, load, began: Instant::now() })
@@ -104,6 +108,8 @@ impl<'a> Steady<'a> {
 
     fn report(&self, seconds: f64, disks: Disks) -> SteadyReport {
         let ledger = self.load.shared().ledger();
+        let recipe = self.load.shared().recipe();
+        let command_jobs = ledger.jobs.iter().filter(|job| recipe.runs_command(job.number));
         SteadyReport {
             nodes: self.options.nodes,
             seed: self.seed,
@@ -111,6 +117,7 @@ impl<'a> Steady<'a> {
             faults: SteadyReport::count(&self.stage.faults),
             jobs: ledger.jobs.len(),
             tasks: ledger.jobs.iter().map(|job| u64::from(job.tasks)).sum(),
+            command_tasks: command_jobs.map(|job| u64::from(job.tasks)).sum(),
             refused: ledger.refused,
             answers: ledger.answers,
             bad: ledger.bad(),

@@ -22,6 +22,8 @@ pub struct SteadyReport {
     pub jobs: usize,
     /// Their tasks.
     pub tasks: u64,
+    /// Of these, native commands with an input and an output file.
+    pub command_tasks: u64,
     /// Submissions that were refused or not answered in time; each was then tried elsewhere.
     pub refused: u64,
     /// Lists of outcomes that were read and checked.
@@ -78,7 +80,7 @@ impl fmt::Display for SteadyReport {
         writeln!(f, "nodes      {} (seed {}), load for {:.0} s", self.nodes, self.seed, self.seconds)?;
         writeln!(f, "faults     {} ({})", self.faults.values().sum::<usize>(), faults.join(", "))?;
         writeln!(f, "jobs       {} acknowledged, {} submissions refused", self.jobs, self.refused)?;
-        writeln!(f, "tasks      {}, {} answers checked", self.tasks, self.answers)?;
+        writeln!(f, "tasks      {} ({} commands), {} answers checked", self.tasks, self.command_tasks, self.answers)?;
         let Disks { shards, unequal, incomplete, jobs_missing } = disks;
         write!(f, "disks      {shards} shards: {unequal} unequal, {incomplete} incomplete; ")?;
         writeln!(f, "{jobs_missing} jobs not with all custodians")?;

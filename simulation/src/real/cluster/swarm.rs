@@ -1,4 +1,4 @@
-//! Several nodes on loopback that are one swarm.
+//! Several nodes on loopback that are one swarm: a closed one, unless it is opened.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,13 +6,14 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::namespaces::{Home, Namespaces};
-use super::{ClusterError, Node, wait_until};
+use super::{ClusterError, Node, SwarmSetup, wait_until};
 
 /// Nodes in directories of their own under one temporary directory, which goes when this does.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
     slots: usize,
+    open: bool,
     // Dropped in this order: the processes end, then their networks and directories go.
     nodes: Vec<Node>,
     namespaces: Option<Namespaces>,
@@ -20,19 +21,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `count` nodes with `slots` slots each. All but the first dial the first.
+    /// Starts a closed swarm of `count` nodes with `slots` slots each. The first one invites the others.
     pub fn start(program: &Path, count: usize, slots: usize) -> Result<Self, ClusterError> {
         let mut cluster = Self::empty(program, slots)?;
         cluster.add_and_start(count)?;
         Ok(cluster)
     }
 
-    /// As [`Self::start`], each node in a network namespace of its own, so that they can be cut off from each other.
-    pub(super) fn start_apart(program: &Path, count: usize, slots: usize) -> Result<Self, ClusterError> {
-        let mut cluster = Self::empty(program, slots)?;
-        cluster.namespaces = Some(Namespaces::create(count)?);
-        cluster.add_and_start(count)?;
-        Ok(cluster)
+    /// Gives each of the next `count` nodes a network namespace of its own, so that they can be cut off from each other.
+    pub(super) fn isolate(&mut self, count: usize) -> Result<(), ClusterError> {
+        self.namespaces = Some(Namespaces::create(count)?);
+        Ok(())
     }
 
     /// As [`Self::start`], but all nodes reach the first one alone.
@@ -45,19 +44,19 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn add_and_start(&mut self, count: usize) -> Result<(), ClusterError> {
+    pub(crate) fn add_and_start(&mut self, count: usize) -> Result<(), ClusterError> {
         for _ in 0..count {
             self.add();
         }
         self.start_all()
     }
 
-    /// Starts the nodes that were added. All but the first dial the first.
+    /// Starts the nodes that were added. The first one invites the others.
     pub fn start_all(&mut self) -> Result<(), ClusterError> {
         let Some((first, others)) = self.nodes.split_first_mut() else { return Ok(()) };
         first.start()?;
         for node in &mut *others {
-            node.set_bootstrap(vec![first.address().into()]);
+            node.set_invitation(first.invite()?);
             node.launch()?;
         }
         others.iter_mut().try_for_each(Node::wait_ready)
@@ -66,14 +65,38 @@ impl Cluster {
     /// A cluster without nodes; those to come have `slots` slots each.
     pub fn empty(program: &Path, slots: usize) -> Result<Self, ClusterError> {
         let root = TempDir::with_prefix("swarm-").map_err(ClusterError::io("create", std::env::temp_dir()))?;
-        Ok(Self { program: program.into(), slots, nodes: Vec::new(), namespaces: None, root })
+        Ok(Self { program: program.into(), slots, open: false, nodes: Vec::new(), namespaces: None, root })
+    }
+
+    /// Makes the nodes that are added from now on open or closed.
+    #[must_use]
+    pub const fn with_setup(mut self, setup: SwarmSetup) -> Self {
+        self.open = setup.open;
+        self
+    }
+
+    /// Fails if the setup has native commands and the running nodes offer none: their tasks would wait for ever.
+    pub(crate) fn check_sandbox(&self, setup: SwarmSetup) -> Result<(), ClusterError> {
+        match self.running().next() {
+            Some(node) if setup.has_commands() && !node.offers_commands()? => Err(ClusterError::NoSandbox),
+            _ => Ok(()),
+        }
+    }
+
+    /// Has a running node invite another one, which joins through it at its next start.
+    pub fn invite(&mut self, inviter: usize, invitee: usize) -> Result<(), ClusterError> {
+        let invitation = self.nodes[inviter].invite()?;
+        self.nodes[invitee].set_invitation(invitation);
+        Ok(())
     }
 
     /// Adds a node that is not running yet.
     pub fn add(&mut self) -> &mut Node {
         let number = self.nodes.len();
         let home = self.namespaces.as_ref().map_or(Home::Here, |namespaces| namespaces.home(number));
-        self.nodes.push_mut(Node::new(number, &self.program, self.root.path(), self.slots, home))
+        let node = self.nodes.push_mut(Node::new(number, &self.program, self.root.path(), self.slots, home));
+        node.open = self.open;
+        node
     }
 
     /// Cuts these nodes off from all others, when the nodes were started apart.

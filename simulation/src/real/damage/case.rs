@@ -113,7 +113,7 @@ pub(crate) fn play(
     let mut random = Rng::with_seed(seed ^ case.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let pair = random.u32(..10) < PAIRS_OF_TEN;
     let original = &if pair { &originals.pairs } else { &originals.alone }[random.usize(..2)];
-    let mut cluster = Cluster::empty(program, 1)?;
+    let mut cluster = Cluster::empty(program, 1)?.with_setup(originals.setup);
     // Nodes of other cases have the same keys; they must not find each other.
     let swarm = format!("damage-{}-{case}", std::process::id());
     for dir in &original.dirs {
@@ -145,6 +145,10 @@ fn run(cluster: &mut Cluster, original: &Original) -> Result<(Outcome, String), 
         cluster.node_mut(1).start()?;
         let address = cluster.node(1).address().to_owned();
         cluster.node_mut(0).set_bootstrap(vec![address]);
+        // Without its key it is a new machine, which a closed swarm rightly refuses until its user invites it.
+        if !cluster.node(0).has_identity() {
+            cluster.invite(1, 0)?;
+        }
     }
     cluster.node_mut(0).start()?;
     let (outcome, why) = match cluster.nodes().len() {

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::real::cluster::{ClusterError, find_swarm, watch_interrupts};
+use crate::real::cluster::{ClusterError, SwarmSetup, find_swarm, watch_interrupts};
 use case::play;
 pub(crate) use harm::files;
 use originals::Originals;
@@ -45,6 +45,9 @@ pub struct DamageOptions {
     /// The `swarm` program [default: the one beside this program, else the one in PATH]
     #[arg(long, value_name = "PATH")]
     pub swarm_bin: Option<PathBuf>,
+    /// How nodes join, and what they run.
+    #[command(flatten)]
+    pub setup: SwarmSetup,
 }
 
 /// Tries as many stores as asked for. The results are in the report; an error means that it could not be tried.
@@ -53,9 +56,9 @@ pub fn run(options: &DamageOptions) -> Result<DamageReport, ClusterError> {
     let program = find_swarm(options.swarm_bin.as_deref())?;
     let seed = options.seed.unwrap_or_else(|| fastrand::u64(..));
     stderr_line!("seed {seed}");
-    let originals = Originals::make(&program)?;
+    let originals = Originals::make(&program, options.setup)?;
     let cases = options.only.map_or(0..options.stores, |only| only..only + 1);
-    let mut report = DamageReport::new(seed);
+    let mut report = DamageReport::new(seed, options.setup);
     let keep = options.only.is_some();
     let play = |case| play(&program, &originals, seed, case, keep);
     play_all(cases, options.threads, play, |verdict| report.add(verdict))?;

@@ -11,13 +11,15 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::work::{Shape, Work};
-use crate::real::cluster::{Cluster, ClusterError, DEADLINE, wait_until};
+use crate::real::cluster::{Cluster, ClusterError, DEADLINE, SwarmSetup, wait_until};
 
+/// The job that runs a native command, if the setup has any.
+const COMMAND: &str = "more";
 /// Jobs finished before the first kill, after it, and after the second start; and one that was not finished.
 const SHAPES: [Shape; 4] = [
     Shape { name: "plain", tasks: 20, rounds: 1, sign: '\n', blobs: false },
     Shape { name: "files", tasks: 4, rounds: 1, sign: '\n', blobs: true },
-    Shape { name: "more", tasks: 4, rounds: 1, sign: ';', blobs: true },
+    Shape { name: COMMAND, tasks: 4, rounds: 1, sign: ';', blobs: true },
     Shape { name: "unfinished", tasks: 40, rounds: 10_000_000, sign: '/', blobs: true },
 ];
 /// The jobs end within seconds; this is for busy machines.
@@ -39,27 +41,31 @@ pub(crate) struct Original {
 pub(crate) struct Originals {
     pub(crate) alone: [Original; 2],
     pub(crate) pairs: [Original; 2],
+    pub(crate) setup: SwarmSetup,
     _root: TempDir,
 }
 
 impl Originals {
     /// Runs the nodes that make them.
-    pub(crate) fn make(program: &Path) -> Result<Self, ClusterError> {
+    pub(crate) fn make(program: &Path, setup: SwarmSetup) -> Result<Self, ClusterError> {
         let root = TempDir::with_prefix("swarm-stores-").map_err(ClusterError::io("create", std::env::temp_dir()))?;
-        let make = |name: &str, nodes, stopped| Original::make(program, &root.path().join(name), nodes, stopped);
+        let make = |name: &str, nodes, stopped| Original::make(program, setup, &root.path().join(name), nodes, stopped);
         let alone = [make("alone-killed", 1, false)?, make("alone-stopped", 1, true)?];
         let pairs = [make("pair-killed", 2, false)?, make("pair-stopped", 2, true)?];
-        Ok(Self { alone, pairs, _root: root })
+        Ok(Self { alone, pairs, setup, _root: root })
     }
 }
 
 impl Original {
-    fn make(program: &Path, dir: &Path, nodes: usize, stopped: bool) -> Result<Self, ClusterError> {
-        let mut cluster = Cluster::start(program, nodes, 1)?;
+    fn make(program: &Path, setup: SwarmSetup, dir: &Path, nodes: usize, stopped: bool) -> Result<Self, ClusterError> {
+        let mut cluster = Cluster::empty(program, 1)?.with_setup(setup);
+        cluster.add_and_start(nodes)?;
+        cluster.check_sandbox(setup)?;
         cluster.wait_members(nodes, DEADLINE)?;
         let mut jobs = Vec::new();
         for (number, shape) in (0..).zip(SHAPES) {
-            let work = Work::write(dir, shape, number).map_err(ClusterError::io("write", dir))?;
+            let write = if setup.has_commands() && shape.name == COMMAND { Work::write_command } else { Work::write };
+            let work = write(dir, shape, number).map_err(ClusterError::io("write", dir))?;
             let id = cluster.node(0).submit(&work.job())?;
             jobs.push((id.clone(), work));
             if shape.name == "unfinished" {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::case::{Outcome, Verdict};
+use crate::real::cluster::SwarmSetup;
 
 type Counts = BTreeMap<Outcome, u64>;
 
@@ -11,6 +12,7 @@ type Counts = BTreeMap<Outcome, u64>;
 #[derive(Debug, Default)]
 pub struct DamageReport {
     seed: u64,
+    setup: SwarmSetup,
     rows: BTreeMap<String, Counts>,
     totals: BTreeMap<&'static str, Counts>,
     /// Broken promises, in full, with the command that repeats each.
@@ -18,8 +20,8 @@ pub struct DamageReport {
 }
 
 impl DamageReport {
-    pub(super) fn new(seed: u64) -> Self {
-        Self { seed, ..Self::default() }
+    pub(super) fn new(seed: u64, setup: SwarmSetup) -> Self {
+        Self { seed, setup, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, verdict: Verdict) {
@@ -30,7 +32,7 @@ impl DamageReport {
         stderr_line!("{case:>5} {end}, {side}: {} → {outcome}", damage.told);
         if outcome.is_bad() {
             let told = why.replace('\n', "\n    ");
-            let repeat = format!("swarm-sim damage --seed {seed} --only {case}");
+            let repeat = format!("swarm-sim damage --seed {seed} --only {case}{}", self.setup);
             let text = format!("{outcome}: {end}, {side}: {}\n    {told}\n    repeat it: {repeat}", damage.told);
             stderr_line!("{text}");
             self.bad.push(text);

@@ -3,7 +3,7 @@
 //! Each task burns a little time, reads its standard input, writes it with its index after it to standard output, and the
 //! other way round to the file `copy.bin`. Modules differ in the sign that they write behind the index, so that one that
 //! runs in place of another is noticed. A long input makes blobs of the input, of what is printed and of the outputs; an
-//! empty one leaves everything inside the records.
+//! empty one leaves everything inside the records. A native command does the same with an input file.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -53,6 +53,24 @@ impl Work {
         let task = format!("wasm = \"echo.wasm\"\nargs = [\"{{{{ index }}}}\"]\narray = \"0..{tasks}\"\n{with_blobs}");
         fs::write(dir.join("job.toml"), format!("name = \"{name}\"\n[task.echo]\n{task}"))?;
         Ok(Self { dir, tasks, sign, stdin })
+    }
+
+    /// The same job as a native command, which reads an input file. It always has blobs, and ignores `rounds`.
+    pub fn write_command(dir: &Path, shape: Shape, seed: u64) -> io::Result<Self> {
+        let Shape { name, tasks, sign, .. } = shape;
+        let work = Self::write(dir, Shape { blobs: true, ..shape }, seed)?;
+        let line = format!(r#"printf "%s\{:03o}" "$1""#, u32::from(sign));
+        let script = format!("cat /in/data.bin && {line} && {line} > copy.bin && cat /in/data.bin >> copy.bin");
+        let text = format!(
+            "name = \"{name}\"\n\
+             [task.echo]\n\
+             command = [\"sh\", \"-c\", '{script}', \"sh\", \"{{{{ index }}}}\"]\n\
+             inputs.\"data.bin\" = {{ file = \"stdin.bin\" }}\n\
+             outputs = [\"copy.bin\"]\n\
+             array = \"0..{tasks}\"\n"
+        );
+        fs::write(work.job(), text)?;
+        Ok(work)
     }
 
     /// The job file.
