@@ -1,6 +1,7 @@
 # make demo   three nodes run a real job, one is killed, and the result is still right; UI=1 keeps them running
 # make ui     the dashboard in a real browser; SCREENSHOTS=1 takes the README's screenshots instead
-# make test   everything that CI checks
+# make test   everything that CI checks; lists skipped tests at its end, and with CI=true fails if a prerequisite is missing
+# make bench  measures throughput and latency, and fails if no-op tasks are too slow
 # make soak   ten minutes of kills and stops in a closed swarm of five real nodes; SOAK_TIME=1h changes that
 # make fix    formats
 # make fuzz   fuzzes the wire decoder and the handshake, each for FUZZ_SECONDS; needs cargo-fuzz
@@ -19,10 +20,12 @@ SOAK_TIME ?= 10m
 FUZZ_TARGETS ?= wire handshake
 FUZZ_SECONDS ?= 600
 
-# Skipped without a browser, with a message.
-DASHBOARD = ! command -v node >/dev/null && echo "dashboard: skipped: there is no Node.js" || node node/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
+# Tests that cannot run here append a line to this file.
+SKIPPED_LOG = $(abspath $(or $(CARGO_TARGET_DIR),target))/skipped-tests.log
 
-.PHONY: setup build demo test test-others soak ui fix fuzz deny dist
+DASHBOARD = command -v node >/dev/null || exec .ci/skip missing dashboard "there is no Node.js"; node node/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
+
+.PHONY: setup build demo test test-others bench soak ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -33,21 +36,27 @@ demo: setup
 	$(CARGO) build --release --locked --workspace --bin swarm
 	examples/demo.sh $${CARGO_TARGET_DIR:-target}/release/swarm
 
+test: export SWARM_SKIPPED_LOG = $(SKIPPED_LOG)
 test: setup
+	@mkdir -p "$(dir $(SKIPPED_LOG))" && : >"$$SWARM_SKIPPED_LOG"
 	$(CARGO) fmt --all --check
 	$(QUICK) clippy --release --locked --workspace --all-targets -- -D warnings
 	$(QUICK) build --release --locked --workspace --bins
 	$(QUICK) test --release --locked --workspace
 	$${CARGO_TARGET_DIR:-target}/release/swarm-sim faults --seeds $(SEEDS) --nodes 3..=9
 	$${CARGO_TARGET_DIR:-target}/release/swarm-sim run --seeds $(NEW_SEEDS) --nodes 3..=9
-	$${CARGO_TARGET_DIR:-target}/release/swarm-sim bench --only bare,noop --rounds 1 --at-least $(OF_BARE)
 	@$(MAKE) --no-print-directory -C examples check
 	@sdk/python/check $${CARGO_TARGET_DIR:-target}/release/swarm
 	@sdk/snakemake/check $${CARGO_TARGET_DIR:-target}/release/swarm
 	@$(DASHBOARD) --quick
+	@if [ -s "$$SWARM_SKIPPED_LOG" ]; then echo "Skipped tests:"; sort -u "$$SWARM_SKIPPED_LOG" | sed 's/^/  /'; \
+	else echo "No test was skipped."; fi
 
 test-others: build
 	@sdk/python/check-others $${CARGO_TARGET_DIR:-target}/release/swarm
+
+bench: build
+	$${CARGO_TARGET_DIR:-target}/release/swarm-sim bench --at-least $(OF_BARE)
 
 soak: build
 	$${CARGO_TARGET_DIR:-target}/release/swarm-sim cluster --duration $(SOAK_TIME) --chaos kill,stop --tasks-per-second 60

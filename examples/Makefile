@@ -4,7 +4,7 @@
 #   make check   builds all of them elsewhere and compares with the committed bytes
 #
 # The committed bytes come from Debian 12: apt-get install clang lld wasi-libc libclang-rt-14-dev-wasm32
-# Another compiler or libc gives other bytes, so `check` then says that it was skipped and why.
+# Another compiler or libc gives other bytes, so `check` is then skipped; on Debian 12 with CI=true it fails.
 
 CLANG    ?= clang
 VERSIONS  = clang-14=1:14.0.6-12 lld-14=1:14.0.6-12 wasi-libc=0.0~git20220510.9886d3d-2 libclang-rt-14-dev-wasm32=1:14.0.6-12
@@ -41,12 +41,13 @@ $(NOOP): $(BENCH)/noop.c Makefile
 	@chmod a-x $@
 
 check:
-	@command -v dpkg-query >/dev/null || { echo "skipped: the committed guests come from Debian 12 and this is no Debian"; exit 0; }; \
+	@grep -qsx VERSION_CODENAME=bookworm /etc/os-release || \
+		exec ../.ci/skip unsupported "example guests" "they are built on Debian 12, and this is another system"; \
 	for wanted in $(VERSIONS); do \
 		name=$${wanted%%=*}; \
 		have=$$(dpkg-query --show --showformat='$${Version}' "$$name" 2>/dev/null) || have=; \
 		if [ "$$have" != "$${wanted#*=}" ]; then \
-			echo "skipped: the committed guests need the package $$name $${wanted#*=}; here it is $${have:-missing}"; exit 0; \
+			exec ../.ci/skip missing "example guests" "they need the package $$name $${wanted#*=}; here it is $${have:-missing}"; \
 		fi; \
 	done; \
 	$(MAKE) --no-print-directory check-bytes

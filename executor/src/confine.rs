@@ -305,6 +305,9 @@ mod tests {
     /// Set in the process that drops its rights, to the name of its test.
     const INSIDE: &str = "SWARM_TEST_INSIDE";
 
+    /// Printed by that process if it could not check access to files. It cannot write to the log of skipped tests itself.
+    const NO_LANDLOCK: &str = "the kernel has no Landlock, so access to files is not checked";
+
     /// Runs a test of this file in a process of its own, in the folder of a worker.
     fn run_inside(test: &str) {
         let node = tempfile::tempdir().unwrap();
@@ -318,6 +321,9 @@ mod tests {
         inside.args(["--exact", &format!("confine::tests::{test}"), "--nocapture"]).env(INSIDE, test);
         let ended = inside.current_dir(node.path().join("worker")).stdin(Stdio::null()).output().unwrap();
         assert!(ended.status.success(), "{ended:?}");
+        if String::from_utf8_lossy(&ended.stdout).contains(NO_LANDLOCK) {
+            swarm_test_support::skip_unsupported(NO_LANDLOCK);
+        }
         assert_eq!(fs::read(node.path().join("in/worker/input")).unwrap(), b"in/worker/input");
     }
 
@@ -352,6 +358,8 @@ mod tests {
             assert!(File::open("../in/other/input").is_err() && fs::read_dir("../in").is_err());
             assert!(fs::write("../in/worker/input", "").is_err() && fs::write("../new", "").is_err());
             assert!(fs::hard_link("../in/worker/input", "mine").is_err() && fs::rename("own", "../in/own").is_err());
+        } else {
+            println!("{NO_LANDLOCK}");
         }
         // Some kernels lack Landlock, none lacks seccomp.
         assert!(protections.calls);

@@ -2,27 +2,28 @@
 // The dashboard in a real browser, in front of a real swarm of three nodes, one of which is killed.
 //
 // Usage: ui.mjs SWARM [--quick | --screenshots DIR]
-// SWARM is the swarm binary. Needs Node.js, and Chromium in the PATH or in $CHROMIUM; without them it says so and is skipped.
+// SWARM is the swarm binary. Needs Node.js, and Chromium in the PATH or in $CHROMIUM; without them it is skipped, or with CI=true fails.
 // playwright-core and axe-core come from npm, once, into target/ui. With --quick it takes some seconds, and looks at one node and a
 // job that failed; with --screenshots it only takes the two of the README.
 // With $UI_FILES=node/src/ui the browser gets the files of that folder, so that a change can be tried without a build.
 // Everything it starts is stopped, by process id, however it ends.
 
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
+import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
 import { cpSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { createRequire } from 'node:module';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
+import { fileURLToPath } from 'node:url';
 
 const LIBRARIES = ['playwright-core@1.66.1', 'axe-core@4.14.1'];
 const NAMES = ['attic-pi', 'lab-2', 'laptop'];
 /** The time limit of every step, on any machine. */
 const PATIENCE_MS = 300_000;
 
-const root = resolve(import.meta.dirname, '../..');
+const root = fileURLToPath(new URL('../..', import.meta.url));
 const [binary, option, folder] = process.argv.slice(2);
 const swarm = resolve(binary ?? join(root, 'target/release/swarm'));
 const chromium = process.env.CHROMIUM ?? ['chromium', 'chromium-browser', 'google-chrome'].map(which).find(Boolean);
@@ -231,8 +232,8 @@ function which(name) {
 }
 
 function skip(why) {
-  said(`skipped: ${why}`);
-  process.exit(0);
+  const reported = spawnSync(join(root, '.ci/skip'), ['missing', 'dashboard', why], { stdio: 'inherit' });
+  process.exit(reported.status ?? 1);
 }
 
 function said(text) {

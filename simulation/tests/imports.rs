@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The table: the workspace crates that each crate may import.
-const ALLOWED: [(&str, &[&str]); 8] = [
+const ALLOWED: [(&str, &[&str]); 9] = [
     ("swarm-protocol", &[]),
     ("swarm-store", &["swarm-protocol"]),
     ("swarm-executor", &["swarm-protocol"]),
@@ -18,6 +18,7 @@ const ALLOWED: [(&str, &[&str]); 8] = [
     ("swarm-functions", &["swarm-sdk"]),
     ("swarm-embed", &["swarm-node", "swarm-sdk"]),
     ("swarm-simulation", &["swarm-protocol", "swarm-store", "swarm-executor"]),
+    ("swarm-test-support", &[]),
 ];
 
 /// The modules of the core from top to bottom. Each may import the modules on lower lines.

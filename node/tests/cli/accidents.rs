@@ -138,6 +138,8 @@ fn a_data_directory_is_its_owners_alone_and_has_nothing_else_in_it() {
         std::os::unix::fs::chown(dir.data(), Some(1), None).unwrap();
         let refused = dir.swarm(&["start"]).finish();
         assert!(refused.code == 1 && refused.stderr.contains("belongs to the user with id 1"), "{refused:?}");
+    } else {
+        swarm_test_support::skip_missing_prerequisite("only root can give the directory to another user");
     }
 }
 

@@ -40,8 +40,8 @@ fn a_job_file_names_files_in_the_home_of_its_user() {
 fn what_a_program_makes_of_files_comes_back_beside_them() {
     let dir = Dir::closed();
     let _node = Node::greeted(dir.swarm(&["start", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "2"]), &dir);
-    if !dir.swarm(&["nodes", "-o", "json"]).finish().stdout.contains("command.any") {
-        return println!("skipped: this machine has no sandbox for commands");
+    if !dir.runs_commands() {
+        return;
     }
     fs::create_dir_all(dir.path("films")).unwrap();
     for film in ["a b", "c"] {

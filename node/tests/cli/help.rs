@@ -48,7 +48,7 @@ fn every_example_of_the_help_works() {
     let invitation = closed.swarm(&["invite", "-o", "id"]).finish().stdout;
     let _anna = Node::start_with(&elsewhere, &["--name", "anna", "--bootstrap", invitation.trim()]);
     eventually("anna is there", || closed.swarm(&["status", "-o", "json"]).finish().json()["alive"] == 2);
-    let runs_programs = closed.swarm(&["nodes", "-o", "json"]).finish().stdout.contains("command.any");
+    let runs_programs = closed.runs_commands();
     for line in admission.iter().filter(|line| runs_programs || !line.contains(":::")) {
         let done = closed.shell(line.trim()).finish();
         assert_eq!(done.code, 0, "{line}: {done:?}");

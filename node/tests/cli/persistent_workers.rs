@@ -87,11 +87,10 @@ fn cpu_ticks_of(argument: &str) -> Option<u64> {
 }
 
 /// A directory with the `swarm` command, which other users can use; nothing, and why, if this test cannot act as them.
-#[expect(clippy::print_stdout, reason = "a skipped test says so")]
 fn dir_for_all_users() -> Option<Dir> {
     let has_sandbox = Command::new("bwrap").args(["--ro-bind", "/", "/", "true"]).uid(NOBODY).gid(NOBODY).status();
     if !geteuid().is_root() || !has_sandbox.is_ok_and(|status| status.success()) {
-        println!("skipped: it needs root, and bubblewrap for other users");
+        swarm_test_support::skip_missing_prerequisite("it needs root, and bubblewrap for other users");
         return None;
     }
     let dir = Dir::closed();

@@ -20,7 +20,7 @@ fn a_job_uses_a_secret_whose_value_is_in_no_data_directory_response_or_command_l
     let (here, there) = (Dir::closed(), Dir::closed());
     let anna = start(&here, &["--name", "anna"]);
     if !here.runs_commands() {
-        return println!("skipped: this machine has no sandbox for commands");
+        return;
     }
     // The task shows that it has the value without printing it, and then runs until it is cancelled.
     let script = "printf %s $TOKEN | sha256sum; sleep 1000";
@@ -61,7 +61,7 @@ fn a_task_gets_only_the_secrets_that_it_names() {
     dir.write("credential", "from a file\n");
     let _node = start(&dir, &["--secret", "TOKEN", "--secret", "PASSWORD=@credential"]);
     if !dir.runs_commands() {
-        return println!("skipped: this machine has no sandbox for commands");
+        return;
     }
     let seen = |flags: &[&str]| {
         let line = [&["run"], flags, &["echo \"$TOKEN,$PASSWORD.\""]].concat();

@@ -61,9 +61,13 @@ impl Dir {
         fs::read_to_string(self.path(name)).unwrap()
     }
 
-    /// Whether the nodes of this directory's closed swarm have a sandbox for commands.
+    /// Whether the nodes of this directory's closed swarm have a sandbox for commands. If not, the test is reported as skipped.
     pub(crate) fn runs_commands(&self) -> bool {
-        self.swarm(&["nodes", "-o", "json"]).finish().stdout.contains("command.any")
+        let has_sandbox = self.swarm(&["nodes", "-o", "json"]).finish().stdout.contains("command.any");
+        if !has_sandbox {
+            swarm_test_support::skip_missing_prerequisite("this machine has no sandbox for commands");
+        }
+        has_sandbox
     }
 
     pub(crate) fn swarm(&self, line: &[&str]) -> Running {

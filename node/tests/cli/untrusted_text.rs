@@ -20,7 +20,7 @@ fn outputs_of_a_machine_are_not_written_through_a_link_of_its_name() {
     let (dir, elsewhere) = (Dir::closed(), tempfile::tempdir().unwrap());
     let _node = Node::start_with(&dir, &["--name", "config"]);
     if !dir.runs_commands() {
-        return println!("skipped: this machine has no sandbox for commands");
+        return;
     }
     symlink(elsewhere.path(), dir.path("config")).unwrap();
     let line = ["run", "--on-all", "--out", "marker", "--out", ".hidden", "touch", "marker", ".hidden"];

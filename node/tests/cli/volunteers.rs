@@ -151,8 +151,10 @@ fn a_volunteer_never_becomes_a_relay_or_appears_in_an_invitation() {
     let namespace =
         relay.shell(&format!("PATH=$PATH:/usr/sbin exec unshare -rn sh -c '{setup} && echo ready && exec cat'"));
     if namespace.stdout.as_ref().unwrap().recv_timeout(DEADLINE).is_err() {
-        assert!(std::env::var_os("CI").is_none(), "no network namespace: {:?}", namespace.finish());
-        return println!("skipped: this machine has no network namespaces");
+        return swarm_test_support::skip_missing_prerequisite(format!(
+            "no network namespace: {:?}",
+            namespace.finish()
+        ));
     }
     let start_at = |dir: &Dir, ip: &str, flags: &str| {
         let enter = format!("nsenter --target {} --user --net --preserve-credentials", namespace.child.id());

@@ -87,7 +87,7 @@ fn a_line_runs_on_the_machine_that_has_its_programs() {
         there.run(command)
     };
     if with_program(&["true"]).finish().code != 0 {
-        return println!("skipped: this user cannot make a mount namespace");
+        return swarm_test_support::skip_missing_prerequisite("this user cannot make a mount namespace");
     }
     let invitation = here.swarm(&["invite", "-o", "id"]).finish().stdout;
     let start = ["start", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "1", "--bootstrap", invitation.trim()];
@@ -132,12 +132,10 @@ fn a_short_job_passes_tasks_that_wait_for_a_gpu() {
 }
 
 /// A node with two slots that runs commands; nothing, and why, where there is no sandbox.
-#[expect(clippy::print_stdout, reason = "a skipped test says so")]
 fn node_with(flags: &[&str]) -> Option<(Dir, Node)> {
     let dir = Dir::closed();
     let node = Node::start_with(&dir, &[&["--slots", "2"], flags].concat());
     if !dir.runs_commands() {
-        println!("skipped: this machine has no sandbox for commands");
         return None;
     }
     Some((dir, node))

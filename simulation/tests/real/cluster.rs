@@ -88,7 +88,9 @@ fn an_open_swarm_works_without_invitations() {
 fn machines_that_only_reach_a_public_one_are_one_swarm() {
     let work = Work::new(20, ROUNDS_FEW);
     let mut cluster = match Cluster::start_behind_routers(&swarm(), 4, 1) {
-        Err(ClusterError::Network { said, .. }) => return println!("not tried: {said}"),
+        Err(ClusterError::Network { said, .. }) => {
+            return swarm_test_support::skip_missing_prerequisite(format!("no network namespaces: {said}"));
+        }
         started => started.unwrap(),
     };
     cluster.wait_members(4, DEADLINE).unwrap();

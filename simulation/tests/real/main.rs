@@ -16,5 +16,8 @@ use swarm_simulation::cluster::{Cluster, SwarmSetup, find_swarm};
 fn default_setup() -> SwarmSetup {
     let probe = Cluster::start(&find_swarm(None).unwrap(), 1, 1).unwrap();
     let no_commands = !probe.node(0).offers_commands().unwrap();
+    if no_commands {
+        swarm_test_support::skip_missing_prerequisite("no sandbox, so the load has no native commands");
+    }
     SwarmSetup { no_commands, ..SwarmSetup::default() }
 }

@@ -2,7 +2,7 @@
 //! up and continues when there is room, and no acknowledged data is lost.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -208,8 +208,7 @@ impl SmallDisk {
         if mount.is_ok_and(|output| output.status.success()) {
             return Some(Self(dir.to_owned()));
         }
-        // Not by println!, whose output the test harness hides when a test passes.
-        io::stderr().write_all(b"skipped: only root may mount a small disk\n").unwrap();
+        swarm_test_support::skip_missing_prerequisite("only root may mount a small disk");
         None
     }
 

@@ -1,7 +1,6 @@
 //! The contract of all stores, and further tests of the store on a disk.
 
 use std::fs;
-use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::mpsc;
 
@@ -166,9 +165,7 @@ fn a_directory_without_permission_is_unwritable() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o500)).unwrap();
     if fs::write(dir.path().join("probe"), "").is_ok() {
-        // Not by println!, whose output the test harness hides when a test passes.
-        writeln!(io::stderr(), "skipped: this user may write everywhere, so no directory is unwritable").unwrap();
-        return;
+        return swarm_test_support::skip_unsupported("this user may write everywhere, so no directory is unwritable");
     }
     assert_unwritable(dir.path());
 }

@@ -1,7 +1,7 @@
 //! A store on a disk that is really full: a small file system in memory, which only root may mount.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
@@ -109,8 +109,7 @@ impl SmallDisk {
         if mount.is_ok_and(|output| output.status.success()) {
             return Some(Self(dir));
         }
-        // Not by println!, whose output the test harness hides when a test passes.
-        io::stderr().write_all(b"skipped: only root may mount a small disk\n").unwrap();
+        swarm_test_support::skip_missing_prerequisite("only root may mount a small disk");
         None
     }
 

@@ -16,6 +16,7 @@ use swarm_protocol::{
     Argument, Content, Elements, Ending, Hash, Here, Input, InputSource, Limits, Outcome, OutputSpec, StageOptions,
     StageSpec, Stdin,
 };
+use swarm_test_support::{skip_missing_prerequisite, skip_unsupported};
 
 use super::group::Group;
 use super::{
@@ -26,11 +27,21 @@ use crate::work::tests::{TestNode, failure};
 
 /// A node that runs every program below `/usr`, also with its network; nothing, and why, where there is no sandbox.
 fn node() -> Option<TestNode> {
-    if let Err(why) = try_sandbox() {
-        println!("skipped: {}", crate::common::causes(&why));
+    has_sandbox().then(|| TestNode::offering(OfferedCommands::find(&[AllowedCommand::Any], true, "/nowhere".as_ref())))
+}
+
+/// The same, if the tests run as root.
+fn root_node() -> Option<TestNode> {
+    if !rustix::process::geteuid().is_root() {
+        skip_missing_prerequisite("the node must run as root");
         return None;
     }
-    Some(TestNode::offering(OfferedCommands::find(&[AllowedCommand::Any], true, "/nowhere".as_ref())))
+    node()
+}
+
+/// Whether this machine has a sandbox. If not, the test is reported as skipped.
+fn has_sandbox() -> bool {
+    try_sandbox().inspect_err(|why| skip_missing_prerequisite(crate::common::causes(why))).is_ok()
 }
 
 /// One task that runs a script of the shell.
@@ -133,7 +144,7 @@ async fn text_that_looks_like_an_option_of_the_sandbox_reaches_the_command_uncha
 
 #[test]
 fn a_path_is_not_looked_up_as_a_program() {
-    if try_sandbox().is_err() {
+    if !has_sandbox() {
         return;
     }
     let offered = OfferedCommands::find(&[AllowedCommand::Any], false, "/nowhere".as_ref());
@@ -336,7 +347,7 @@ async fn a_command_changes_no_setting_of_the_machine() {
 
 #[test]
 fn a_command_changes_no_device_node_or_other_file_that_root_owns() {
-    if try_sandbox().is_err() {
+    if !has_sandbox() {
         return;
     }
     // Each file is given the mode that it has, so a failure does not harm the machine.
@@ -503,7 +514,7 @@ async fn memory_counts_wherever_a_command_has_it() {
 /// A node whose commands have control groups that count memory; nothing, and why, elsewhere.
 fn node_with_cgroups() -> Option<TestNode> {
     if Group::make().ok().and_then(|group| group.memory_bytes(u64::MAX)).is_none() {
-        println!("skipped: this user cannot make a control group for memory");
+        skip_unsupported("this user cannot make a control group for memory");
         return None;
     }
     node()
@@ -594,7 +605,7 @@ async fn a_deleted_file_counts_though_its_process_asks_not_to_be_dumpable() {
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
 async fn a_deleted_file_that_is_only_mapped_counts_on_a_root_node() {
-    let Some(mut node) = node().filter(|_| rustix::process::geteuid().is_root()) else { return };
+    let Some(mut node) = root_node() else { return };
     // mmap(0x100000, 4096, PROT_NONE, MAP_SHARED, file, 0): an address that `maps` pads with zeros.
     let maps = "syscall(9, 1 << 20, 4096, 0, 1, fileno $file, 0) > 0 or die; close $file";
     assert_deleted_file_counts(&mut node, "", maps).await;
@@ -612,7 +623,7 @@ async fn a_command_with_more_open_files_than_can_be_inspected_is_ended() {
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
 async fn a_command_cannot_make_a_root_node_read_an_endless_list_of_mappings() {
-    let Some(mut node) = node().filter(|_| rustix::process::geteuid().is_root()) else { return };
+    let Some(mut node) = root_node() else { return };
     // Each newline in a path takes four bytes in `maps`, so each mapping takes 90 kB.
     let maps = r#"for (1..90) { mkdir "\n" x 255; chdir "\n" x 255 or die } open my $file, "+>", "x" or die;
         syscall(9, 0, 4096, 0, 1, fileno $file, 0) for 1..1000; sleep 600"#;

@@ -1,0 +1,89 @@
+//! Reports tests that cannot run on this machine, so that none of them passes unnoticed.
+//!
+//! A skipped test appends the line `NAME: REASON` to the file that `SWARM_SKIPPED_LOG` names, or without that variable to standard error.
+//! `make test` prints the file at its end. `.ci/skip` does the same for scripts.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::panic::Location;
+use std::{env, thread};
+
+const LOG_VARIABLE: &str = "SWARM_SKIPPED_LOG";
+
+/// Reports that the calling test skips its checks for want of something that CI provides, such as bubblewrap or root.
+///
+/// # Panics
+/// With `CI=true`, or if the log cannot be written.
+#[track_caller]
+pub fn skip_missing_prerequisite(reason: impl Display) {
+    let is_ci = env::var_os("CI").is_some_and(|value| value == "true");
+    assert!(!is_ci, "a prerequisite is missing, which is a failure with CI=true: {reason}");
+    skip_unsupported(reason);
+}
+
+/// Reports that the calling test skips its checks for want of something that CI cannot install, such as a feature of the kernel.
+///
+/// # Panics
+/// If the log cannot be written.
+#[track_caller]
+pub fn skip_unsupported(reason: impl Display) {
+    let name = match thread::current().name() {
+        // With one test thread, the harness does not name it after the test.
+        None | Some("main") => Location::caller().to_string(),
+        Some(test) => test.to_owned(),
+    };
+    let reason = reason.to_string();
+    // Written at once, so that the lines of parallel tests do not interleave.
+    let line = format!("{name}: {}\n", reason.trim().replace('\n', " "));
+    let written = match env::var_os(LOG_VARIABLE).filter(|path| !path.is_empty()) {
+        Some(path) => {
+            File::options().create(true).append(true).open(path).and_then(|mut log| log.write_all(line.as_bytes()))
+        }
+        // Not `eprintln!`, whose output the harness hides when a test passes.
+        None => io::stderr().write_all(format!("skipped {line}").as_bytes()),
+    };
+    written.expect("the log of skipped tests is writable");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Set in a child process, to the kind of skip that it is to report.
+    const CHILD_VARIABLE: &str = "SWARM_TEST_SKIP";
+    const TEST: &str = "tests::skips_are_listed_and_a_missing_prerequisite_fails_in_ci";
+    const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/skip");
+
+    #[test]
+    fn skips_are_listed_and_a_missing_prerequisite_fails_in_ci() {
+        match env::var(CHILD_VARIABLE).as_deref() {
+            Ok("missing") => return skip_missing_prerequisite("no\ntool"),
+            Ok(_) => return skip_unsupported("no\ntool"),
+            Err(_) => {}
+        }
+        let cases = [
+            ("missing", "", true),
+            ("missing", "true", false),
+            ("unsupported", "", true),
+            ("unsupported", "true", true),
+        ];
+        for (kind, ci, passes) in cases {
+            let mut test = Command::new(env::current_exe().unwrap());
+            test.args(["--exact", TEST, "--test-threads", "2"]).env(CHILD_VARIABLE, kind);
+            let mut script = Command::new(SCRIPT);
+            script.args([kind, TEST, "no\ntool"]);
+            for mut command in [test, script] {
+                let log = tempfile::NamedTempFile::new().unwrap();
+                fs::write(&log, "earlier: line\n").unwrap();
+                let output = command.env("CI", ci).env(LOG_VARIABLE, log.path()).output().unwrap();
+                assert_eq!(output.status.success(), passes, "{command:?}: {output:?}");
+                let added = if passes { format!("{TEST}: no tool\n") } else { String::new() };
+                assert_eq!(fs::read_to_string(&log).unwrap(), format!("earlier: line\n{added}"), "{command:?}");
+            }
+        }
+    }
+}
