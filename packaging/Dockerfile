@@ -1,4 +1,4 @@
-# A node and the programs that its commands need: docker build -t swarm -f packaging/Dockerfile target/release
+# A node and the programs that its commands need: docker build -t swarm -f packaging/Dockerfile "$(dirname "$(packaging/build)")"
 # How it is started: docs/cli.md#in-a-container
 FROM debian:bookworm-slim
 RUN apt-get update \
