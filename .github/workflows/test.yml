@@ -1,0 +1,41 @@
+# Runs `make test` with CI=true, through the script that every CI of this project uses. Has not run yet.
+name: test
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+concurrency:
+  group: test-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150 # without the cache, RocksDB and wasmtime are compiled first
+    env:
+      CARGO_TARGET_DIR: ${{ github.workspace }}/target
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the toolchain of rust-toolchain.toml
+        run: rustup toolchain install
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/registry
+            target
+          key: test-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml') }}
+          restore-keys: test-
+      - name: Allow the user namespaces of the sandbox
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      # As root, since tests mount disks, create network namespaces and act as other users.
+      - name: make test
+        run: |
+          sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
+          sudo env PATH="$PATH" CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" CARGO_TARGET_DIR="$CARGO_TARGET_DIR" .ci/run
+      - name: Prepare the cache, which keeps only libraries
+        run: |
+          sudo chown -R "$USER" "$HOME/.cargo" target
+          cargo clean --release --workspace
