@@ -239,11 +239,14 @@ pub enum Message {
     Fenced(LeaseId),
     /// The sender will not run these tasks: they are free again, and no attempt is charged.
     Release { lease: LeaseId, tasks: Vec<Range> },
-    /// The sender holds a lease of an earlier arbiter. Answered by a `Grant` that continues it, or by `Fenced`.
+    /// The sender holds a lease that has expired, or is of an earlier arbiter. Answered by a `Grant` that continues it, or by `Fenced`.
     Resume {
         lease: LeaseId,
         /// Tasks that run, wait for a slot, or wait for an acknowledgement.
         tasks: Vec<Range>,
+        /// Ignored if the sender is a volunteer.
+        #[serde(default)]
+        progress: LeaseProgress,
     },
     /// Takes tasks back: those not started are dropped, those running are interrupted.
     Recall { lease: LeaseId, tasks: Vec<Range> },
@@ -357,6 +360,17 @@ pub struct Grant {
     pub continues: Option<LeaseId>,
     /// The tasks, with the number of attempts that each had before.
     pub tasks: Vec<(Range, u16)>,
+}
+
+/// How far the attempts of a lease have come on their worker. Tasks of the lease that are in neither list have failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseProgress {
+    /// Milliseconds since the worker started the attempts, by its monotonic clock, which stops while the machine is suspended.
+    pub run_ms: u64,
+    /// Tasks that run, or wait for a slot or for their inputs.
+    pub running: Vec<Range>,
+    /// Tasks whose success has not been acknowledged.
+    pub succeeded: Vec<Range>,
 }
 
 /// One shard in a promise.

@@ -290,7 +290,9 @@ impl Node {
             Message::Ack { lease, tasks } => self.worker.on_ack(&mut self.cx, lease, tasks),
             Message::Fenced(lease) => self.worker.on_fenced(&mut self.cx, from, lease),
             Message::Release { lease, tasks } => self.shards.on_release(from, lease, &tasks),
-            Message::Resume { lease, tasks } => self.shards.on_resume(&mut self.cx, &self.jobs, from, lease, tasks),
+            Message::Resume { lease, tasks, progress } => {
+                self.shards.on_resume(&mut self.cx, &self.jobs, from, lease, tasks, &progress)
+            }
             Message::Recall { lease, tasks } => self.worker.on_recall(&mut self.cx, lease, tasks),
 
             Message::DrainAsk { timeout_ms } => self.cx.out.notify.push(Notice::DrainAsked { by: from, timeout_ms }),

@@ -73,4 +73,8 @@ named! {
     TrustsEveryRole = "trusts-every-role",
     /// Nodes take part in jobs that need a later version than theirs.
     IgnoresVersions = "ignores-versions",
+    /// The attempt of a worker that returns is stopped if its task was granted again meanwhile.
+    StopsReturningAttempts = "stops-returning-attempts",
+    /// Where only one attempt may run, the one that the arbiter knows stays, however short its run time.
+    IgnoresRunTime = "ignores-run-time",
 }

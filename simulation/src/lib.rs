@@ -11,5 +11,6 @@ mod virtual_time;
 pub use real::{bench, cluster, crash_points, damage};
 pub use virtual_time::{
     Bug, Census, Fault, FaultSet, Faults, Leaves, MembershipOptions, MembershipReport, NODES, Report, Scenario, Script,
-    Sizes, SizesError, Swarm, SwarmMode, TASKS, Trace, UnknownFault, Violation, membership, run, shrink, sweep,
+    Sizes, SizesError, Swarm, SwarmMode, TASKS, TaskKind, Trace, UnknownFault, Violation, membership, run, shrink,
+    sweep,
 };

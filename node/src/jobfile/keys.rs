@@ -328,6 +328,9 @@ fn shared() -> Keys<Task> {
         outputs: outputs().of(0..=OUTPUTS_MAX) => it.outputs,
         /// When to try again; a number means this many further attempts after any failure.
         retry: retry() => it,
+        /// Whether a slow task may get a second attempt while its first still runs; default true. A task with `network` or `folders`
+        /// never does.
+        speculate: boolean().then(|speculate| !speculate) => it.spec.options.no_speculation,
         /// How long it may take; a duration limits one attempt.
         timeout: timeout() => it,
         /// What an attempt reserves on its node; of a list, the first entry that a node has.

@@ -30,6 +30,7 @@ impl Node {
     }
 
     pub(super) fn on_link_down(&mut self, peer: NodeId) {
+        self.shards.on_link_closing(&self.cx, peer);
         self.cx.unlink(peer);
         // It may be gone, with all that it had.
         self.unconfirm_peer(peer);

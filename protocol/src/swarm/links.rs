@@ -173,7 +173,7 @@ impl Context {
 
     /// Whether nothing is wrong with the link yet: its peer is not even half as late as it may be. In a sparse swarm, whether one can be
     /// expected to come up.
-    pub(super) fn is_punctual(&self, node: NodeId) -> bool {
+    pub(crate) fn is_punctual(&self, node: NodeId) -> bool {
         let link = self.membership.links.up.get(&node);
         link.map_or_else(|| self.reaches(node), |link| self.now.since(link.heard) < link.silence_max / 2)
     }

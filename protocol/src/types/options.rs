@@ -111,6 +111,9 @@ pub struct StageOptions {
     /// Shared folders of its node that the program sees.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<String>,
+    /// Whether the job turned speculative attempts off. See also [`StageSpec::allows_speculation`](crate::StageSpec::allows_speculation).
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub no_speculation: bool,
     /// Secrets of its node that the program gets as environment variables.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretName>,

@@ -19,7 +19,7 @@ use crate::{
 
 /// The protocol version of this program. It rises when a job can ask for something that older programs would get wrong; messages and fields
 /// that they can skip do not count.
-pub const PROTOCOL: u16 = 5;
+pub const PROTOCOL: u16 = 6;
 /// Stages in one job. Keeps a spec below a frame and needs below a screen.
 pub const STAGES_MAX: usize = 256;
 /// Tasks in one stage: 2^24, so that a shard number and a task index stay small and a sweep of ten million fits.
@@ -369,6 +369,18 @@ impl StageSpec {
         self.needs.contains(&stage) && !self.options.needs_same.iter().any(|need| need.stage == stage)
     }
 
+    /// Whether an attempt can change anything besides its own outputs, so that a second attempt may do harm.
+    ///
+    /// Every shared directory counts: whether it is writable is a setting of each node, which the spec does not know.
+    pub const fn has_side_effects(&self) -> bool {
+        self.options.network || !self.options.folders.is_empty()
+    }
+
+    /// Whether two attempts of one task may run at the same time on purpose.
+    pub const fn allows_speculation(&self) -> bool {
+        !self.has_side_effects() && !self.options.no_speculation
+    }
+
     /// How many shards the stage has.
     pub fn shards(&self) -> u32 {
         self.count.div_ceil(self.shard_tasks.max(1))
@@ -411,7 +423,11 @@ impl JobSpec {
     }
 
     /// The protocol version that a node needs to keep and run it: the lowest, so that older programs can take part.
-    pub const fn speaks(&self) -> u16 {
+    pub fn speaks(&self) -> u16 {
+        // Earlier versions would start speculative attempts all the same.
+        if self.stages.iter().any(|stage| stage.options.no_speculation) {
+            return 6;
+        }
         // Earlier versions grant tasks of every job to volunteers.
         5
     }

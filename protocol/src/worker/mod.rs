@@ -2,7 +2,8 @@
 //!
 //! Always true:
 //! - an outcome is kept until the arbiter acknowledges it, or reports that the outcome of another node was recorded;
-//! - a lease keeps the id under which its tasks were started, even if other arbiters take it over.
+//! - a lease keeps the id under which its tasks were started, even if other arbiters take it over;
+//! - an attempt is never stopped for lack of an arbiter, and a task has one running attempt here at a time.
 //!
 //! Elsewhere: running the tasks is `node::work` and the `executor` crate.
 
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::rates::Rates;
 use self::seek::{SEARCH_FIRST, WorkSearch};
 use crate::jobs::Jobs;
-use crate::message::{Grant, RATES_MAX, StageRate, in_chunks};
+use crate::message::{Grant, LeaseProgress, RATES_MAX, StageRate, in_chunks};
 use crate::placement::Key;
 use crate::planted::PlantedBug;
 use crate::shards::{SHARED_BATCH_MS, Shards, batch_ms};
@@ -36,8 +37,10 @@ const WANT_REPEAT: Duration = Duration::from_secs(1);
 const REPORT_REPEAT: Duration = Duration::from_millis(2500);
 /// Interval between two searches for the next arbiter of a lease.
 const RESUME_REPEAT: Duration = Duration::from_millis(300);
-/// A lease that finds no arbiter for this long is given up: other nodes have run its tasks by then.
-const RESUME_MAX: Duration = Duration::from_secs(20);
+/// How long outcomes that find no arbiter are offered after the last attempt of their lease has ended.
+const RESUME_MAX: Duration = Duration::from_secs(3600);
+/// The same on a node that is draining, which cannot leave while it holds them.
+const RESUME_MAX_DRAINING: Duration = Duration::from_secs(20);
 /// How long a grant waits for the record of its job.
 const PARKED_GRANT_MAX: Duration = Duration::from_secs(5);
 /// How long a lease is remembered after its start: its grant may be delivered late, and twice.
@@ -69,7 +72,8 @@ const SECOND_WANT_AFTER_BUSY: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 struct ArbiterSearch {
     next: Time,
-    until: Time,
+    /// When the search began, or an attempt of the lease was last seen running.
+    idle_since: Time,
 }
 
 #[derive(Debug)]
@@ -79,6 +83,8 @@ struct HeldLease {
     /// Its latest names at arbiters before. They may have taken its tasks for lost.
     formerly: Vec<LeaseId>,
     arbiter: NodeId,
+    /// When its tasks were handed to the executor.
+    started_at: Time,
     /// Started, without outcome.
     running: TaskSet,
     /// Slots that each of them takes.
@@ -104,6 +110,27 @@ impl HeldLease {
         self.running.count().min(self.at_once_max)
     }
 
+    /// Tasks whose success has not been acknowledged.
+    fn succeeded(&self) -> TaskSet {
+        let successes = self.outcomes.iter().filter(|(_, outcome)| outcome.ending.is_success());
+        successes.map(|(range, _)| *range).collect()
+    }
+
+    /// Whether any of these tasks runs, or has succeeded, under this lease.
+    fn has_live_attempt_of(&self, tasks: &[Range]) -> bool {
+        !self.running.common(tasks).is_empty() || !self.succeeded().common(tasks).is_empty()
+    }
+
+    /// The message that offers it to an arbiter.
+    fn offer(&self, now: Time) -> Message {
+        let progress = LeaseProgress {
+            run_ms: u64::try_from(now.since(self.started_at).as_millis()).unwrap_or(u64::MAX),
+            running: self.running.ranges().collect(),
+            succeeded: self.succeeded().ranges().collect(),
+        };
+        Message::Resume { lease: self.current, tasks: self.tasks(), progress }
+    }
+
     fn slots_taken(&self) -> u32 {
         self.tasks_with_slots().saturating_mul(self.slots)
     }
@@ -119,7 +146,7 @@ impl HeldLease {
 
     /// Begins to look for the present arbiter.
     fn search(&mut self, cx: &mut Context) {
-        self.resume = Some(ArbiterSearch { next: cx.now, until: cx.now + RESUME_MAX });
+        self.resume = Some(ArbiterSearch { next: cx.now, idle_since: cx.now });
         cx.wake(cx.now, "resume");
     }
 }
@@ -346,6 +373,10 @@ impl Worker {
             // This node's record or request rules such tasks out, so the arbiter has an old one or ignores it.
             self.give_back(cx, from, &grant);
             self.wants_changed = false;
+        } else if self.resume_earlier_attempts(cx, &grant) {
+            self.give_back(cx, from, &grant);
+            // Until the arbiter knows of those attempts, it would grant the same tasks again, so it is not asked for a while.
+            self.wanted.insert(from, cx.now);
         } else if cx.record().draining || jobs.is_stopped(cx, job) || would_wait_long {
             jobs.tell_stop(cx, from, job);
             self.give_back(cx, from, &grant);
@@ -357,6 +388,21 @@ impl Worker {
             self.give_back(cx, from, &grant);
             self.wants_changed = false; // until the next heartbeat: the same tasks would come back at once, and so for ever
         }
+    }
+
+    /// Whether tasks of a grant already run, or have succeeded, here. The arbiter has then lost track of them, so they are offered to it.
+    fn resume_earlier_attempts(&mut self, cx: &mut Context, grant: &Grant) -> bool {
+        let tasks: Vec<_> = grant.tasks.iter().map(|(range, _)| *range).collect();
+        let mut has_any = false;
+        for (started, held) in &mut self.held {
+            if started.shard == grant.lease.shard && *started != grant.lease && held.has_live_attempt_of(&tasks) {
+                has_any = true;
+                if held.resume.is_none() {
+                    held.search(cx);
+                }
+            }
+        }
+        has_any
     }
 
     fn give_back(&mut self, cx: &mut Context, arbiter: NodeId, grant: &Grant) {
@@ -380,6 +426,7 @@ impl Worker {
             current: lease,
             formerly: Vec::new(),
             arbiter: from,
+            started_at: cx.now,
             running,
             slots: stage.resources_on(cx.record()).map_or(1, |it| it.slots),
             resources: stage.options.things.clone(),
@@ -537,22 +584,24 @@ impl Worker {
         held.for_each(|held| held.search(cx));
     }
 
-    /// Looks for the present arbiters of leases, for up to [`RESUME_MAX`], and for work.
+    /// Looks for the present arbiters of leases, and for work.
     pub(crate) fn every_tick(&mut self, cx: &mut Context, jobs: &Jobs, shards: &Shards) {
         self.wants_changed = true;
         let mut over = Vec::new();
+        let resume_max = if cx.record().draining { RESUME_MAX_DRAINING } else { RESUME_MAX };
         for (&started, held) in &mut self.held {
-            let tasks = held.tasks();
-            match &mut held.resume {
-                Some(resume) if cx.now >= resume.until => over.push((started, tasks)),
-                Some(resume) if cx.now >= resume.next => {
-                    resume.next = cx.now + RESUME_REPEAT;
-                    cx.wake(resume.next, "resume");
-                    if let Some(arbiter) = cx.first_reachable(Key::of_shard(held.current.shard)) {
-                        cx.send(arbiter, Message::Resume { lease: held.current, tasks });
-                    }
+            let Some(search) = &mut held.resume else { continue };
+            if !held.running.is_empty() {
+                search.idle_since = cx.now;
+            }
+            if cx.now.since(search.idle_since) >= resume_max {
+                over.push((started, held.tasks()));
+            } else if cx.now >= search.next {
+                search.next = cx.now + RESUME_REPEAT;
+                cx.wake(search.next, "resume");
+                if let Some(arbiter) = cx.first_reachable(Key::of_shard(held.current.shard)) {
+                    cx.send(arbiter, held.offer(cx.now));
                 }
-                _ => {}
             }
         }
         over.into_iter().for_each(|(started, tasks)| self.drop_tasks(cx, started, tasks));
@@ -644,6 +693,7 @@ mod tests {
                 current,
                 formerly: vec![],
                 arbiter,
+                started_at: Time::ZERO,
                 running,
                 slots: 1,
                 resources: BTreeMap::new(),

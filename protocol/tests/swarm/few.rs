@@ -29,6 +29,10 @@ pub(crate) struct Core {
     pub(crate) disk: BTreeMap<(Table, Vec<u8>), Vec<u8>>,
     pub(crate) notices: Vec<Notice>,
     pub(crate) batches: Vec<Batch>,
+    /// Batches of which it has stopped tasks, and those that a test has marked as ended.
+    pub(crate) finished: BTreeSet<LeaseId>,
+    /// How far its clock is behind, because it was suspended.
+    clock_lag: Duration,
     /// Whether its fetches succeed.
     pub(crate) fetches: bool,
     pub(crate) fetched: BTreeSet<Hash>,
@@ -111,6 +115,8 @@ impl Few {
             disk,
             notices: vec![],
             batches: vec![],
+            finished: BTreeSet::new(),
+            clock_lag: Duration::ZERO,
             fetches: true,
             fetched: BTreeSet::new(),
             granted: BTreeMap::new(),
@@ -134,6 +140,15 @@ impl Few {
         }
     }
 
+    /// Suspends the machine of a node: its clock stops, and its links fall silent. They stay so afterwards.
+    pub(crate) fn suspend(&mut self, number: u8, time: Duration) {
+        self.links.retain(|(from, to)| ![*from, *to].contains(&id(number)));
+        let mut core = self.cores.remove(&id(number)).unwrap();
+        self.pass(time);
+        core.clock_lag += time;
+        self.cores.insert(id(number), core);
+    }
+
     pub(crate) fn link(&mut self, one: u8, other: u8) {
         self.links.extend([(id(one), id(other)), (id(other), id(one))]);
         self.tell(id(one), Event::LinkUp(id(other)));
@@ -142,7 +157,8 @@ impl Few {
 
     pub(crate) fn tell(&mut self, node: NodeId, event: Event) {
         self.wakes += usize::from(!matches!(event, Event::Received { .. }));
-        let effects = self.cores.get_mut(&node).unwrap().node.handle(self.now, event);
+        let core = self.cores.get_mut(&node).unwrap();
+        let effects = core.node.handle(Time::ZERO + (self.now.since(Time::ZERO) - core.clock_lag), event);
         self.execute(node, effects);
     }
 
@@ -156,6 +172,7 @@ impl Few {
         }
         core.notices.extend(effects.notify);
         core.batches.extend(effects.start);
+        core.finished.extend(effects.stop.iter().map(|(lease, _)| *lease));
         let complete = core.fetches;
         for fetch in &effects.fetch {
             if let (swarm_protocol::WantedBlobs::Blobs(hashes), true) = (&fetch.wanted, complete) {
@@ -194,7 +211,8 @@ impl Few {
     pub(crate) fn pass(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
-            let due = self.cores.iter().filter_map(|(id, core)| Some((core.node.next_deadline()?.0, *id)));
+            let due =
+                self.cores.iter().filter_map(|(id, core)| Some((core.node.next_deadline()?.0 + core.clock_lag, *id)));
             let Some((at, node)) = due.filter(|(at, _)| *at <= until).min() else { break };
             self.now = self.now.max(at);
             self.tell(node, Event::Tick);

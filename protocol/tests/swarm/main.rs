@@ -5,6 +5,7 @@ mod admission;
 mod cut_off;
 mod expiry;
 mod few;
+mod gaps;
 mod hostile;
 mod leases;
 mod lists;

@@ -7,7 +7,7 @@ use crate::admission::{answer, closed, invite};
 use crate::few::{Few, end_all, finish, id, key, results, spec, status, stored, submit, submit_as};
 use swarm_protocol::admission::Role;
 use swarm_protocol::lattice::{Counts, End, Failure, Results, Span, TaskState};
-use swarm_protocol::message::FRAME_BYTES_MAX;
+use swarm_protocol::message::{FRAME_BYTES_MAX, LeaseProgress};
 use swarm_protocol::{
     Answer, Attribute, Batch, Comparison, Condition, Content, Ending, Epoch, Event, Gossip, Hash, JobId, JobSpec,
     JobState, LeaseId, Message, NodeId, NodeRecord, Notice, Outcome, OutputFile, OutputSpec, PROTOCOL, Producer, Query,
@@ -30,8 +30,14 @@ fn opt_in(spec: &mut JobSpec) {
 /// The volunteer claims to run the first 64 tasks of a stage already.
 fn claim_to_run(few: &mut Few, job: JobId, stage: u16) {
     let lease = LeaseId { shard: ShardId { job, stage, number: 0 }, epoch: Epoch::default(), number: 1 };
-    let message = Message::Resume { lease, tasks: vec![Range { first: 0, count: 64 }] };
+    let message = resume(lease, &[Range { first: 0, count: 64 }]);
     few.tell(id(0), Event::Received { from: id(3), message });
+}
+
+/// An offer of tasks with more run time than any other attempt has.
+fn resume(lease: LeaseId, tasks: &[Range]) -> Message {
+    let progress = LeaseProgress { run_ms: u64::MAX, running: tasks.to_vec(), succeeded: Vec::new() };
+    Message::Resume { lease, tasks: tasks.to_vec(), progress }
 }
 
 /// The tasks of a stage that were last granted to a node.
@@ -122,11 +128,27 @@ fn a_trusted_node_that_returns_with_a_task_takes_it_from_a_volunteer() {
     invite(&mut few, 1, Role::Trusted);
     let lease = LeaseId { number: 1, ..volunteers.lease };
     for arbiter in [0, 1] {
-        let message = Message::Resume { lease, tasks: tasks.clone() };
+        let message = resume(lease, &tasks);
         few.tell(id(arbiter), Event::Received { from: id(1 - arbiter), message });
     }
     end(&mut few, 3, &volunteers, &printing("of the volunteer"));
     assert_eq!(outcomes(&mut few, job), []);
+}
+
+#[test]
+fn a_volunteer_gains_nothing_by_claiming_run_time() {
+    for no_speculation in [false, true] {
+        let mut few = closed(1);
+        let job = submit_as(&mut few, 0, |spec| {
+            opt_in(spec);
+            (spec.stages[0].count, spec.stages[0].options.no_speculation) = (1, no_speculation);
+        });
+        invite(&mut few, 3, Role::Volunteer);
+        assert_eq!(few.cores[&id(0)].batches.len(), 1);
+        claim_to_run(&mut few, job, 0);
+        assert_eq!(granted(&few, 3, job, 0), []);
+        assert!(few.cores[&id(0)].finished.is_empty(), "the trusted node's attempt was stopped");
+    }
 }
 
 #[test]
@@ -248,7 +270,7 @@ fn a_volunteer_that_asks_for_its_lease_anew_gains_no_time() {
     run_without_volunteer(&mut few, job, |few| {
         for (lease, tasks) in few.cores[&id(3)].granted.clone().into_values() {
             for to in 0..3 {
-                let message = Message::Resume { lease, tasks: tasks.clone() };
+                let message = resume(lease, &tasks);
                 few.tell(id(to), Event::Received { from: id(3), message });
             }
         }

@@ -271,7 +271,7 @@ impl World {
         self.submit_with(node, plans, failures_max, JobOptions::default())
     }
 
-    fn submit_with(
+    pub(crate) fn submit_with(
         &mut self,
         node: usize,
         plans: Vec<StagePlan>,

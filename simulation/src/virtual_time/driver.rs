@@ -54,7 +54,12 @@ impl World {
 
     fn handle(&mut self, node: usize, local: Time, event: Event) -> Effects {
         let running = self.machines[node].running.as_mut().expect("it was running when its turn began");
+        let prepared = if let Event::Waits { lease, .. } = event { Some(lease) } else { None };
         let effects = running.core.handle(local, event);
+        // The core gives a lease back whose files arrive when all slots are taken.
+        for (lease, tasks) in effects.stop.iter().filter(|(lease, _)| Some(*lease) == prepared) {
+            self.observe(&Fact::Declined { node: self.machines[node].id, lease: *lease, tasks });
+        }
         self.observe_decided(node, &effects);
         effects
     }
@@ -88,6 +93,9 @@ impl World {
         let node = self.machines[node].id;
         for (to, message) in effects.ask.iter().chain(&effects.send) {
             self.observe(&Fact::Decided { node, to: *to, message });
+        }
+        for batch in &effects.start {
+            self.observe(&Fact::Accepted { node, lease: batch.lease, tasks: &batch.tasks });
         }
         if effects.notify.iter().any(|notice| matches!(notice, Notice::Drained)) {
             self.observe(&Fact::OwesNothing { node });
@@ -178,10 +186,13 @@ impl World {
         notify.into_iter().for_each(|notice| self.notify(node, notice));
     }
 
-    /// Of the changes that a core reports to users, only that jobs are gone; the rest follows from what is judged itself.
+    /// Of the changes that a core reports to users, only that jobs are stopped or gone; the rest follows from what is judged itself.
     fn observe_happened(&mut self, node: usize, happened: &[StateChange]) {
         let id = self.machines[node].id;
         for happened in happened {
+            if let StateChange::JobStopped { job, .. } = happened {
+                self.observe(&Fact::Stopped { job: *job });
+            }
             if let StateChange::JobExpired(job) = happened {
                 self.census.count("job expired");
                 self.observe(&Fact::Expired { node: id, job: *job });
@@ -359,6 +370,7 @@ impl World {
             let attempt = Attempt { lease, task };
             let Some(running) = &mut self.machines[node].running else { return };
             let again = !running.slots.hold(attempt);
+            self.census.count("task started");
             self.observe(&Fact::Started { node: id, lease, task, again });
             if self.broken.is_some() {
                 return;
@@ -405,7 +417,7 @@ impl World {
             if fate == Fate::Kills {
                 wait = self.kills_after(wait);
             }
-            self.after(wait, Happening::Ran { node, boot, number });
+            self.after(self.bound_run_time(wait), Happening::Ran { node, boot, number });
         }
     }
 

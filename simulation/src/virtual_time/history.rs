@@ -54,6 +54,12 @@ pub(crate) enum Fact<'a> {
     Concluded { shard: ShardId, segment: &'a [Span] },
     /// A node's disk has a record about a shard's tasks.
     Recorded { node: NodeId, shard: ShardId, segment: &'a [Span] },
+    /// A node's core decides to run the tasks of a new lease.
+    Accepted { node: NodeId, lease: LeaseId, tasks: &'a [(Range, u16)] },
+    /// A node's core gives tasks back that have waited for their files, because it has no free slot any more.
+    Declined { node: NodeId, lease: LeaseId, tasks: &'a [Range] },
+    /// A node knows that a job is stopped.
+    Stopped { job: JobId },
     /// A node gives a task to its executor; `again` when it is there already under the same lease.
     Started { node: NodeId, lease: LeaseId, task: u32, again: bool },
     /// A guest ended.

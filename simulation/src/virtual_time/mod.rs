@@ -34,6 +34,7 @@ mod world;
 
 pub use bug::Bug;
 pub use census::Census;
+pub use faults::gaps::TaskKind;
 pub use faults::{Fault, FaultSet, Faults, UnknownFault};
 pub use guests::{Leaves, Script};
 pub use invariants::Violation;

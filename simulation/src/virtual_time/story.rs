@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use swarm_protocol::{JobId, Query};
+use swarm_protocol::{Attribute, Condition, JobId, Query, Test};
 
 use crate::virtual_time::census::Census;
 use crate::virtual_time::clients::{StagePlan, patient};
+use crate::virtual_time::faults::gaps::TaskKind;
 use crate::virtual_time::faults::{Fault, FaultSet, Faults};
 use crate::virtual_time::guests::Script;
 use crate::virtual_time::invariants::Violation;
@@ -89,6 +90,35 @@ impl Swarm {
         self.submit_plan(node, plan)
     }
 
+    /// Fills the slots of all nodes but one for this long, so that the next tasks start there. Needs [`Self::with_slots`].
+    ///
+    /// # Panics
+    /// As [`Self::submit`].
+    pub fn occupy_all_but(&mut self, free: usize, time: Duration) {
+        let machines = &self.world.machines;
+        let others = machines.iter().filter(|machine| machine.id != machines[free].id);
+        let others: Vec<_> = others.map(|machine| machine.id.to_hex()).collect();
+        let count = others.len();
+        let mut plan = StagePlan::plain(count as u32, Script::running_for(time));
+        plan.options.slots = machines[free].slots;
+        plan.options.place.require = vec![Condition { attribute: Attribute::Node, test: Test::In(others) }];
+        let job = self.submit_plan(free, plan);
+        self.run_until(|it| it.holders_of(job).len() == count);
+        // A node takes other tasks while it fetches the files of these.
+        self.pass(Duration::from_secs(1));
+    }
+
+    /// Submits a job of one task that may run for an hour.
+    ///
+    /// # Panics
+    /// As [`Self::submit`].
+    pub fn submit_long_task(&mut self, node: usize, kind: TaskKind, script: Script) -> JobId {
+        let (plan, options) = kind.plan(1, script);
+        let job = self.world.submit_with(node, vec![plan], Some(0), options);
+        self.run_until(|it| it.world.clients.acknowledged.contains(&job));
+        job
+    }
+
     fn submit_plan(&mut self, node: usize, plan: StagePlan) -> JobId {
         let job = self.world.submit(node, vec![plan], Some(0));
         self.run_until(|it| it.world.clients.acknowledged.contains(&job));
@@ -151,6 +181,16 @@ impl Swarm {
     /// Cuts these nodes off from the others.
     pub fn part(&mut self, far: &[usize]) {
         self.world.raise(Fault::Partition, Wall::Around(far.iter().copied().collect()));
+    }
+
+    /// Cuts a node off from the others, from now on for this long.
+    pub fn cut_off_for(&mut self, node: usize, length: Duration) {
+        self.world.cut_off_node(node, length);
+    }
+
+    /// Suspends the process of a node, from now on for this long. Its tasks run on.
+    pub fn suspend_for(&mut self, node: usize, length: Duration) {
+        self.world.pause_node(Fault::Gap, node, length);
     }
 
     /// Keeps two groups from ever seeing each other, as two homes behind their routers; all others reach both.

@@ -24,6 +24,7 @@ use crate::virtual_time::dice;
 use crate::virtual_time::disk::Disk;
 use crate::virtual_time::driver::known_peers;
 use crate::virtual_time::faults::after_ack::Ambush;
+use crate::virtual_time::faults::gaps::Gaps;
 use crate::virtual_time::faults::hostile::{Liar, invents_files};
 use crate::virtual_time::faults::outsiders::Outsider;
 use crate::virtual_time::faults::strikes::Doom;
@@ -151,6 +152,7 @@ pub(crate) struct World {
     /// Until then the storm lasts at least.
     pub(crate) storm_until: Time,
     pub(crate) doomed: Option<Doom>,
+    pub(crate) gaps: Option<Gaps>,
     pub(crate) steps: u64,
     pub(crate) timing: Rng,
     pub(crate) faults: Faults,
@@ -220,6 +222,7 @@ impl World {
             stormy: false,
             storm_until: Time::ZERO,
             doomed: None,
+            gaps: None,
             steps: 0,
             timing: dice::fork(seed, "timing"),
             faults,

@@ -1,5 +1,6 @@
 //! Whole swarms in virtual time.
 
+mod gaps;
 mod membership;
 mod planted_bugs;
 mod seeds;

@@ -254,6 +254,8 @@ fn tables_of_the_defaults_merge_and_lists_are_replaced() {
     assert_eq!((changed.limits.fuel_max, changed.limits.stdout_bytes_max), (Some(5), 2 << 20));
     assert_eq!((same.options.ok_exits.as_slice(), changed.options.ok_exits.as_slice()), (&[][..], &[10, 20][..]));
     assert_eq!((same.options.canonical_nans, changed.options.canonical_nans), (true, false));
+    assert_eq!((same.allows_speculation(), changed.allows_speculation()), (false, true));
+    assert_eq!(plan.spec.speaks(), 6, "earlier versions ignore `speculate`");
     assert_eq!((changed.run_ms_max, changed.limits.memory_bytes_max), (86_400_000, 1 << 30));
     assert_eq!(changed.inputs.iter().map(|input| &*input.path).collect::<Vec<_>>(), ["more.txt", "scene.json"]);
 }

@@ -10,6 +10,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use super::claim_queue::ClaimQueue;
+use super::leases::Continuation;
 use super::volunteers::time_at_volunteers;
 use super::{Arbiter, Phase};
 use crate::jobs::Jobs;
@@ -231,14 +232,14 @@ impl Shards {
         self.active.iter().filter_map(|id| self.shard(*id)).any(runs_one)
     }
 
-    /// Creates a lease, unless the worker's role rules it out. Every lease is created here. `continues` is the lease that the worker had before, and until when that could last.
+    /// Creates a lease, unless the worker's role rules it out. Every lease is created here.
     pub(super) fn send_grant(
         &mut self,
         cx: &mut Context,
         id: ShardId,
         worker: NodeId,
         tasks: TaskSet,
-        continues: Option<(LeaseId, Option<Time>)>,
+        continues: Option<Continuation>,
     ) {
         let Some(shard) = self.shard_mut(id) else { return };
         let is_unchecked = continues.is_some() && cx.has_bug(PlantedBug::ResumesAnyTask);
@@ -246,13 +247,14 @@ impl Shards {
             shard.arbiter.iter_mut().for_each(|arbiter| arbiter.free(&tasks));
             return;
         }
-        let until = continues.and_then(|(_, until)| until);
+        let until = continues.and_then(|earlier| earlier.until);
         let until = until.or_else(|| (!cx.is_trusted(worker)).then(|| cx.now + time_at_volunteers(shard.stage())));
         let with_attempts = attempts_of(shard, &tasks);
         let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
         arbiter.waiting_since = None;
-        let lease = LeaseId { shard: id, epoch: arbiter.epoch, number: arbiter.lease(worker, tasks, cx.now, until) };
-        let continues = continues.map(|(old, _)| old);
+        let number = arbiter.lease(worker, tasks, cx.now, until, continues);
+        let lease = LeaseId { shard: id, epoch: arbiter.epoch, number };
+        let continues = continues.map(|earlier| earlier.lease);
         cx.send(worker, Message::Grant(Grant { lease, continues, tasks: with_attempts }));
     }
 
@@ -272,7 +274,7 @@ fn fair_share(cx: &Context, remaining: u64) -> u64 {
 }
 
 /// The tasks with the number of earlier attempts.
-fn attempts_of(shard: &Shard, tasks: &TaskSet) -> Vec<(Range, u16)> {
+pub(super) fn attempts_of(shard: &Shard, tasks: &TaskSet) -> Vec<(Range, u16)> {
     let attempts =
         |task| shard.state().and_then(|state| state.get(task)).map_or(0, |state| state.failures.len() as u16);
     Range::joined(tasks.tasks().map(|task| (Range::one(task), attempts(task))))

@@ -1,22 +1,24 @@
 //! Leases: how long they last, and how they are returned, continued under another arbiter, or lost.
 //!
 //! Always true: a lease that is not renewed ends; its tasks are charged a lost attempt and may be granted again. The charge is taken back
-//! when the worker returns with the tasks.
+//! when the worker returns with the tasks. If they have side effects, the lease of a silent worker lasts a minute longer (`silence`).
 //!
-//! Elsewhere: the side of the worker is `worker`; a second lease of one task is `stragglers`; leases of untrusted nodes are `volunteers`.
+//! Elsewhere: the side of the worker is `worker`; a second lease of one task is `stragglers` or `resumption`; leases of untrusted nodes are `volunteers`.
 
 use core::time::Duration;
 
 use super::gathering::LeaseOutcomes;
 use super::records::Acks;
+use super::silence::SIDE_EFFECT_HOLD;
 use super::{Arbiter, record_receivers};
 use crate::jobs::Jobs;
 use crate::lattice::{AttemptId, Failure, TaskState};
+use crate::message::LeaseProgress;
 use crate::planted::PlantedBug;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
 use crate::types::TaskSet;
-use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, Time};
+use crate::{Ending, LeaseId, Message, NodeId, Outcome, Range, ShardId, StageSpec, Time};
 
 /// How long a lease lasts without renewal: five heartbeats. Only a worker that is frozen or out of reach gets that far: the connection of
 /// a dead one closes.
@@ -38,9 +40,31 @@ pub(super) struct Lease {
     expires: Time,
     /// For a volunteer: when its tasks go to others, whatever it reports.
     pub(super) until: Option<Time>,
+    /// The last renewal; `None` before the first.
+    pub(super) renewed: Option<Time>,
+    /// The lease that this one continues.
+    pub(super) continues: Option<LeaseId>,
+    granted: Time,
+    /// How long its attempts had run when it was granted.
+    earlier_run_time: Duration,
+}
+
+/// What a lease inherits from the one that it continues.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Continuation {
+    pub(super) lease: LeaseId,
+    /// See [`Lease::until`].
+    pub(super) until: Option<Time>,
+    /// How long its attempts have run.
+    pub(super) run_time: Duration,
 }
 
 impl Lease {
+    /// How long its attempts have run, if its worker was not suspended since the grant.
+    pub(super) fn run_time(&self, now: Time) -> Duration {
+        self.earlier_run_time.saturating_add(now.since(self.granted))
+    }
+
     /// The charge to its tasks' budgets if their node is lost now.
     pub(super) fn ending_when_lost(&self, now: Time) -> Ending {
         if now.since(self.since) < DEADLY_WITHIN { Ending::Lost } else { Ending::Unreached }
@@ -48,12 +72,30 @@ impl Lease {
 }
 
 impl Arbiter {
-    pub(super) fn lease(&mut self, worker: NodeId, tasks: TaskSet, now: Time, until: Option<Time>) -> u64 {
+    pub(super) fn lease(
+        &mut self,
+        worker: NodeId,
+        tasks: TaskSet,
+        now: Time,
+        until: Option<Time>,
+        continues: Option<Continuation>,
+    ) -> u64 {
         self.last_lease += 1;
         if tasks.is_empty() {
             return self.last_lease; // an answer to `Resume` that leaves nothing
         }
-        self.leases.insert(self.last_lease, Lease { worker, tasks, since: now, expires: now + LEASE_TTL, until });
+        let lease = Lease {
+            worker,
+            tasks,
+            since: now,
+            expires: now + LEASE_TTL,
+            until,
+            renewed: None,
+            continues: continues.map(|earlier| earlier.lease),
+            granted: now,
+            earlier_run_time: continues.map_or(Duration::ZERO, |earlier| earlier.run_time),
+        };
+        self.leases.insert(self.last_lease, lease);
         self.last_lease
     }
 
@@ -82,10 +124,18 @@ impl Shards {
         for &id in leases {
             let lease = self.arbiter_of(id).and_then(|arbiter| arbiter.leases.get_mut(&id.number));
             match lease.filter(|lease| lease.worker == from) {
-                Some(lease) => lease.expires = cx.now + LEASE_TTL,
+                Some(lease) => {
+                    lease.expires = cx.now + LEASE_TTL;
+                    lease.renewed = Some(cx.now);
+                }
                 None => cx.send(from, Message::Fenced(id)),
             }
         }
+    }
+
+    /// The link to a peer is about to be removed.
+    pub(crate) fn on_link_closing(&mut self, cx: &Context, peer: NodeId) {
+        self.granting.silent_peers.on_link_closing(cx, peer);
     }
 
     /// The worker's connection closed.
@@ -111,7 +161,15 @@ impl Shards {
         self.granting.grants_changed = true;
     }
 
-    pub(crate) fn on_resume(&mut self, cx: &mut Context, jobs: &Jobs, from: NodeId, old: LeaseId, tasks: Vec<Range>) {
+    pub(crate) fn on_resume(
+        &mut self,
+        cx: &mut Context,
+        jobs: &Jobs,
+        from: NodeId,
+        old: LeaseId,
+        tasks: Vec<Range>,
+        progress: &LeaseProgress,
+    ) {
         let Some(arbiter) = self.arbiter(old.shard) else {
             // Another node, if there is one, has to know that every task has ended.
             let is_known = |shard: &Shard| !shard.confirmed.is_empty() || record_receivers(cx, shard).is_empty();
@@ -125,21 +183,11 @@ impl Shards {
         if arbiter.is_preparing() {
             return; // the worker asks again
         }
-        if !cx.is_trusted(from) && !cx.has_bug(PlantedBug::ResumesAnyTask) {
-            return self.on_volunteer_resume(cx, jobs, from, old, &tasks);
+        if cx.is_trusted(from) || cx.has_bug(PlantedBug::ResumesAnyTask) {
+            self.on_trusted_resume(cx, jobs, from, old, &tasks, progress);
+        } else {
+            self.on_volunteer_resume(cx, jobs, from, old, &tasks);
         }
-        self.take_back_charges(cx, jobs, from, old, &tasks);
-        let Some(arbiter) = self.arbiter_mut(old.shard) else { return };
-        arbiter.end_lease_of(from, old);
-        arbiter.recall_from_volunteers(cx, old.shard, &tasks);
-        // A task that already runs need not wait for other stages, even if this arbiter has not heard of their end.
-        for range in &tasks {
-            let running = arbiter.blocked.extract_if(range.indexes(), |_, _| true);
-            arbiter.pending.extend(running.map(|(task, _)| Range::one(task)));
-        }
-        let continued = arbiter.pending.take(&tasks);
-        self.send_grant(cx, old.shard, from, continued, Some((old, None)));
-        self.granting.grants_changed = true;
     }
 
     /// The worker was only out of reach: a task that outlasts many gaps of a bad network has not failed.
@@ -163,11 +211,19 @@ impl Shards {
         }
     }
 
+    /// Whether an expired lease is kept, because its worker may still be running tasks with side effects.
+    fn awaits_silent_worker(&self, cx: &Context, id: ShardId, lease: &Lease) -> bool {
+        self.stage_of(id).is_some_and(StageSpec::has_side_effects)
+            && cx.now < lease.expires + SIDE_EFFECT_HOLD
+            && self.granting.silent_peers.contains(cx, lease.worker)
+    }
+
     pub(super) fn end_leases(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId) {
         if cx.has_bug(PlantedBug::KeepsDeadLeases) {
             return;
         }
         let leases = self.arbiter(id).into_iter().flat_map(|arbiter| &arbiter.leases);
+        let leases = leases.filter(|(_, lease)| !self.awaits_silent_worker(cx, id, lease));
         let lost: Vec<_> = leases.filter(|(_, lease)| cx.now >= lease.expires).map(|(number, _)| *number).collect();
         for number in lost {
             // The worker is gone: its tasks are charged a lost attempt and are pending again.

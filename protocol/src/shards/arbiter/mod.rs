@@ -7,8 +7,8 @@
 //! - a report without a lease here changes nothing.
 //!
 //! The order of a shard's life: `takeover` → `grants` → `leases` → `reports` → `gathering` → `records`; `endings` has the tasks
-//! that end without a report, `waits` says why others have not ended. Leases are not persisted: a restarted arbiter asks the
-//! workers.
+//! that end without a report, `waits` says why others have not ended. Leases are not persisted: workers offer theirs to the next
+//! arbiter (`resumption`).
 //!
 //! Elsewhere: facts and promises are `custody`; the other side of leases is `worker`.
 
@@ -22,6 +22,8 @@ mod needs;
 mod parallel;
 mod records;
 mod reports;
+mod resumption;
+mod silence;
 mod stragglers;
 mod takeover;
 mod volunteers;
@@ -37,6 +39,7 @@ use self::leases::Lease;
 use self::needs::EndedToTell;
 use self::parallel::Shares;
 use self::records::Recording;
+use self::silence::SilentPeers;
 use self::stragglers::{Pace, SecondGrants};
 use super::{Shard, Shards};
 use crate::jobs::Jobs;
@@ -74,14 +77,15 @@ pub(crate) struct Granting {
     rejected_by: BTreeMap<(JobId, u16, NodeId), Time>,
     /// Volunteers that kept tasks for too long, and until when they get none.
     resting: BTreeMap<NodeId, Time>,
+    silent_peers: SilentPeers,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Waiting for promises.
     Preparing { waiting: BTreeSet<NodeId>, repeat: Time, seen_before: bool },
-    /// Waiting for workers that hold leases of an earlier arbiter.
-    Grace { until: Time },
+    /// Waiting for workers that hold leases of an earlier arbiter: until the first time, and for silent ones until the second.
+    Grace { until: Time, for_silent_until: Time },
     #[default]
     Granting,
 }
@@ -201,6 +205,7 @@ impl Shards {
     }
 
     pub(crate) fn every_heartbeat(&mut self, cx: &mut Context, jobs: &Jobs) {
+        self.granting.silent_peers.update(cx);
         self.request_shares(cx, jobs);
         self.repair_due_blobs(cx);
     }

@@ -1,6 +1,9 @@
 //! Reports: turns the outcomes that workers report into facts, and schedules retries.
 //!
-//! Always true: an outcome is recorded only after its blobs are copied here; a failed attempt is charged to the task's budget once.
+//! Always true:
+//! - an outcome is recorded only after its blobs are copied here;
+//! - a failed attempt is charged to the task's budget at most once;
+//! - a failure does not end a task while a trusted node has another attempt of it here.
 //!
 //! Elsewhere: the facts wait in `gathering`, and are written by `records`.
 
@@ -122,11 +125,14 @@ impl Shards {
     pub(super) fn facts_from(&mut self, cx: &mut Context, report: LeaseOutcomes) -> Segment {
         let LeaseOutcomes { from, lease: id, outcomes } = report;
         let mut segment = Segment::new();
+        let running_elsewhere: TaskSet = self.run_twice_by_trusted(cx, id.shard).into_iter().collect();
         for (range, outcome) in outcomes {
             if outcome.ending.is_success() {
                 segment.extend(self.judge_success(cx, from, id, range, outcome));
             } else {
-                segment.extend(range.indexes().filter_map(|task| self.judge_failure(cx, from, id, task, &outcome)));
+                for task in range.indexes() {
+                    segment.extend(self.judge_failure(cx, from, id, task, &outcome, &running_elsewhere));
+                }
             }
         }
         segment
@@ -147,7 +153,7 @@ impl Shards {
         TaskState::ended(End::Done(Results::one(outcome, [node, cx.me()]))).of_all(tasks.ranges())
     }
 
-    /// A failed attempt: the task is tried again, or has failed for good.
+    /// A failed attempt: the task is tried again, is left to its attempt in `running_elsewhere`, or has failed for good.
     fn judge_failure(
         &mut self,
         cx: &mut Context,
@@ -155,6 +161,7 @@ impl Shards {
         id: LeaseId,
         task: u32,
         outcome: &Outcome,
+        running_elsewhere: &TaskSet,
     ) -> Option<Span> {
         let budget = Budget::of(&outcome.ending);
         let at_once = match budget {
@@ -197,6 +204,11 @@ impl Shards {
                 arbiter.last_stderr.pop_first();
             }
             cx.wake(until, "back-off");
+        } else if running_elsewhere.contains(task) {
+            // A recorded failure beyond the budget ends the task at every arbiter (`fail_over_budget`), so none is recorded. A loss
+            // is recorded as free, since its node reports the attempt as lost after a restart.
+            let uncharged = (budget == Budget::Lost).then_some(Failure { node, ending: Ending::Unreached })?;
+            state = TaskState::failed(AttemptId::from(id), uncharged);
         } else {
             state.end = Some(End::Exhausted(Results::one(outcome.clone(), [node, cx.me()])));
         }

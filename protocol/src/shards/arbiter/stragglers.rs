@@ -2,7 +2,8 @@
 //!
 //! Always true:
 //! - a task is granted a second time at most once a term of its arbiter, and never to the node that runs it already;
-//! - the first outcome is the recorded one; the other run is recalled.
+//! - a task whose stage does not allow speculation is never granted a second time;
+//! - the first success is the recorded outcome, and the other attempt is recalled. A failure is judged in `reports`.
 //!
 //! Elsewhere: granting is `arbiter`, which asks here which tasks may go out again.
 //!
@@ -65,6 +66,12 @@ pub(super) struct SecondGrants {
 }
 
 impl SecondGrants {
+    /// Notes that these tasks may have more than one attempt.
+    pub(super) fn note_granted(&mut self, tasks: &TaskSet) {
+        tasks.ranges().for_each(|range| self.offered.remove(range));
+        self.granted.extend(tasks.ranges());
+    }
+
     pub(super) fn forget(&mut self, range: Range) {
         self.offered.remove(range);
         self.granted.remove(range);
@@ -82,17 +89,21 @@ impl Arbiter {
         let runs_there = |task| self.leases.values().any(|it| it.worker == worker && it.tasks.contains(task));
         let others = self.second_grants.offered.tasks().filter(|task| !runs_there(*task));
         let taken: TaskSet = others.take(count as usize).map(Range::one).collect();
-        taken.ranges().for_each(|range| self.second_grants.offered.remove(range));
-        self.second_grants.granted.extend(taken.ranges());
+        self.second_grants.note_granted(&taken);
         taken
     }
 
     /// Removes ended tasks from all leases; returns those that other workers still run.
     fn end_leased(&mut self, shard: ShardId, segment: &[Span]) -> Vec<(NodeId, LeaseId, Vec<Range>)> {
         let ended: Vec<_> = segment.iter().filter(|span| span.state.end.is_some()).map(|span| span.range).collect();
+        self.take_leased(shard, &ended)
+    }
+
+    /// Removes tasks from all leases; returns them by worker and lease.
+    pub(super) fn take_leased(&mut self, shard: ShardId, taken: &[Range]) -> Vec<(NodeId, LeaseId, Vec<Range>)> {
         let mut recalled = Vec::new();
         for (&number, lease) in &mut self.leases {
-            let tasks: Vec<_> = lease.tasks.take(&ended).ranges().collect();
+            let tasks: Vec<_> = lease.tasks.take(taken).ranges().collect();
             if !tasks.is_empty() {
                 recalled.push((lease.worker, LeaseId { shard, epoch: self.epoch, number }, tasks));
             }
@@ -106,6 +117,9 @@ impl Shards {
     /// Called every tick for each open shard: offers tasks of slow leases for a second run, when only the tail of the shard is left.
     pub(super) fn find_stragglers(&mut self, cx: &Context, id: ShardId) {
         let Some(shard) = self.shard_mut(id).filter(|_| !cx.links().is_empty()) else { return };
+        if !shard.stage().allows_speculation() {
+            return;
+        }
         let left = shard.range.count.saturating_sub(shard.counts().ended());
         // Both runs may crash their nodes: the budget has to allow it.
         let lost_max = usize::from(shard.stage().retry.lost_max);

@@ -2,7 +2,8 @@
 //!
 //! Always true:
 //! - nothing is granted before every reachable custodian has promised the epoch;
-//! - if there may have been an arbiter before, a new one first waits for its workers: the grace period;
+//! - if there may have been an arbiter before, a new one first waits for its workers: the grace period. For tasks with side
+//!   effects it also waits for silent nodes, up to a minute;
 //! - an arbiter that hears of a higher epoch steps down, and backs off before it tries again.
 //!
 //! Elsewhere: giving a promise is `custody`.
@@ -10,13 +11,14 @@
 use core::time::Duration;
 use std::collections::BTreeMap;
 
+use super::silence::{RESUME_WINDOW, SIDE_EFFECT_HOLD};
 use super::{Arbiter, Phase, REPEAT, other_custodians};
 use crate::jobs::Jobs;
 use crate::message::ShardPromise;
 use crate::shards::custody::send_prepares;
 use crate::shards::{SHARDS_PER_MESSAGE, Shards};
 use crate::swarm::{Context, NUMBERS_MAX};
-use crate::{Epoch, LeaseId, Message, NodeId, ShardId};
+use crate::{Epoch, LeaseId, Message, NodeId, ShardId, StageSpec};
 
 /// How long a new arbiter waits for workers to re-announce leases of the arbiter before it.
 const GRACE: Duration = Duration::from_millis(400);
@@ -127,14 +129,19 @@ impl Shards {
     /// Enters the next phase when nothing is awaited any more.
     pub(super) fn advance(&mut self, cx: &mut Context, jobs: &Jobs, id: ShardId) {
         let now = cx.now;
+        let has_side_effects = self.stage_of(id).is_some_and(StageSpec::has_side_effects);
+        let awaits_silent_nodes = has_side_effects && self.granting.silent_peers.contains_trusted(cx);
         let Some(shard) = self.shard_mut(id) else { return };
         let open = shard.open_tasks();
         let Some(arbiter) = shard.arbiter.as_deref_mut() else { return };
         match &arbiter.phase {
             Phase::Preparing { waiting, seen_before, .. } if waiting.is_empty() => {
                 arbiter.pending = open;
-                let grace = seen_before.then_some(now + GRACE);
-                arbiter.phase = grace.map_or(Phase::Granting, |until| Phase::Grace { until });
+                // A node that is cut off may be the custodian only in its own view, and then hears of no earlier arbiter.
+                let may_be_running = *seen_before || (awaits_silent_nodes && cx.is_cut_off());
+                let grace = may_be_running.then_some(now + if has_side_effects { RESUME_WINDOW } else { GRACE });
+                let for_silent_until = now + SIDE_EFFECT_HOLD;
+                arbiter.phase = grace.map_or(Phase::Granting, |until| Phase::Grace { until, for_silent_until });
                 if jobs.is_stopped(cx, id.job) {
                     self.cancel_rest(cx, jobs, id);
                 } else {
@@ -144,7 +151,8 @@ impl Shards {
                     cx.wake(until, "grace");
                 }
             }
-            Phase::Grace { until } if now >= *until => arbiter.phase = Phase::Granting,
+            Phase::Grace { for_silent_until, .. } if awaits_silent_nodes && now < *for_silent_until => return,
+            Phase::Grace { until, .. } if now >= *until => arbiter.phase = Phase::Granting,
             _ => return,
         }
         self.fail_over_budget(cx, jobs, id);

@@ -11,7 +11,7 @@
 use core::time::Duration;
 
 use super::Arbiter;
-use super::leases::Lease;
+use super::leases::{Continuation, Lease};
 use crate::jobs::Jobs;
 use crate::shards::{Shard, Shards};
 use crate::swarm::Context;
@@ -88,7 +88,13 @@ impl Shards {
             None => (tasks.to_vec(), None),
         };
         let continued = arbiter.pending.take(&claimed);
-        self.send_grant(cx, old.shard, from, continued, Some((old, until)));
+        self.send_grant(
+            cx,
+            old.shard,
+            from,
+            continued,
+            Some(Continuation { lease: old, until, run_time: Duration::ZERO }),
+        );
         self.granting.grants_changed = true;
     }
 

@@ -50,6 +50,12 @@ impl World {
 
     fn pause(&mut self, fault: Fault, wait: Duration) -> bool {
         let Some(node) = self.some_node(fault, Machine::is_awake) else { return false };
+        self.pause_node(fault, node, wait);
+        true
+    }
+
+    /// Suspends the process of a node. Its tasks run on, as after SIGSTOP.
+    pub(crate) fn pause_node(&mut self, fault: Fault, node: usize, wait: Duration) {
         self.note_at(node, format_args!("stands still for {wait:?}"));
         self.census.hit(fault);
         self.observe(&Fact::Disturbed);
@@ -61,7 +67,6 @@ impl World {
         }
         let boot = self.machines[node].boot;
         self.after(wait, Happening::Resume { node, boot });
-        true
     }
 
     pub(crate) fn resume(&mut self, node: usize) {

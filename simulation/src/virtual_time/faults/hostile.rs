@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use swarm_protocol::lattice::{AttemptId, Counts, End, Failure, Results, Segment, Span, TaskState};
-use swarm_protocol::message::{FRAME_BYTES_MAX, Grant, Heartbeat, ShardPromise, StageRate, Wants};
+use swarm_protocol::message::{FRAME_BYTES_MAX, Grant, Heartbeat, LeaseProgress, ShardPromise, StageRate, Wants};
 use swarm_protocol::modules::{ModuleFact, ModuleVersion, SignedModule};
 use swarm_protocol::{
     Answer, Content, Ending, Epoch, Gossip, Hash, JobId, JobSpec, JobStatus, LeaseId, Message, NODE_NAME_BYTES_MAX,
@@ -383,7 +383,7 @@ impl Liar {
                 let (lease, tasks) = (self.lease(), self.list(Self::range));
                 [
                     Message::Release { lease, tasks: tasks.clone() },
-                    Message::Resume { lease, tasks: tasks.clone() },
+                    resume_with_invented_progress(lease, tasks.clone()),
                     Message::Recall { lease, tasks },
                 ][self.rng.usize(0..3)]
                 .clone()
@@ -408,7 +408,7 @@ impl Liar {
     /// A claim to run all tasks of a shard already.
     fn false_resume(&mut self) -> Message {
         let lease = LeaseId { shard: self.shard(), epoch: self.epoch(), number: self.number() };
-        Message::Resume { lease, tasks: vec![Range { first: 0, count: STAGE_TASKS_MAX }] }
+        resume_with_invented_progress(lease, vec![Range { first: 0, count: STAGE_TASKS_MAX }])
     }
 
     fn gossip(&mut self) -> Gossip {
@@ -537,4 +537,11 @@ impl World {
             self.observe(&Fact::Remembers { node, sizes: &sizes, shards });
         }
     }
+}
+
+/// An offer of tasks that have run for any time, and may have succeeded at the same time.
+fn resume_with_invented_progress(lease: LeaseId, tasks: Vec<Range>) -> Message {
+    let succeeded = if lease.number.is_multiple_of(3) { tasks.clone() } else { Vec::new() };
+    let progress = LeaseProgress { run_ms: lease.number, running: tasks.clone(), succeeded };
+    Message::Resume { lease, tasks, progress }
 }

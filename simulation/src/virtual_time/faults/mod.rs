@@ -8,6 +8,7 @@
 pub(super) mod after_ack;
 mod disks;
 mod drains;
+pub(super) mod gaps;
 mod halts;
 pub(super) mod hostile;
 pub(super) mod outsiders;
@@ -98,6 +99,8 @@ pub enum Fault {
     GuestVaries,
     /// Every other machine cannot begin the tasks of some stages: it lacks a program.
     NodeLacks,
+    /// A node with long tasks is cut off or suspended for 3 s to 160 s. Some of these tasks have side effects or a parallel limit.
+    Gap,
 }
 
 impl Fault {
@@ -115,7 +118,7 @@ impl Fault {
     /// Within how many seconds it strikes again; `None` for faults that are not repeated strikes.
     const fn again_within(self) -> Option<u64> {
         match self {
-            Self::LinkCut => Some(4),
+            Self::LinkCut | Self::Gap => Some(4),
             Self::Crash | Self::CrashInWrite | Self::Pause | Self::Stall | Self::ClockJump => Some(8),
             Self::Wipe | Self::OldDisk | Self::FullDisk | Self::Twin | Self::Drain => Some(10),
             Self::Partition | Self::OneWay | Self::Bridge | Self::HalfOpen | Self::SlowReader => Some(12),
@@ -234,7 +237,7 @@ const SHARES: [u32; 8] = [0, 10, 20, 20, 35, 35, 50, 70];
 
 impl Faults {
     /// What this seed switches on of what is allowed.
-    pub(crate) fn choose(seed: u64, allowed: &FaultSet) -> Self {
+    pub fn choose(seed: u64, allowed: &FaultSet) -> Self {
         let share = SHARES[dice::fork(seed, "faults").usize(..SHARES.len())];
         let is_on = |fault: &Fault| dice::fork(seed, &fault.name()).u32(0..100 * fault.rarity()) < share;
         let mut on: FaultSet = allowed.iter().filter(is_on).collect();
@@ -278,7 +281,7 @@ impl Faults {
         };
         let all =
             [Crash, CrashInWrite, FullDisk, GuestKills, LongPause, OldDisk, Pause, PowerCut, ReadError, Stall, Wipe];
-        all.into_iter().any(|fault| self.has(fault))
+        all.into_iter().chain([Fault::Gap]).any(|fault| self.has(fault))
     }
 
     /// The strikes that are switched on, each with the seconds within which it comes again.

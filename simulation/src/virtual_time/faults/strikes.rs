@@ -59,6 +59,7 @@ impl World {
             Fault::PowerCut => self.strike_power_cut(),
             Fault::Pause => self.strike_pause(),
             Fault::LongPause => self.strike_long_pause(),
+            Fault::Gap => self.strike_gap(),
             Fault::Stall => self.strike_stall(),
             Fault::ClockJump => self.strike_clock(),
             Fault::Wipe => self.strike_wipe(),

@@ -11,6 +11,8 @@ use crate::virtual_time::world::{Happening, World};
 
 /// What the newer program speaks.
 const NEWER: u16 = PROTOCOL + 1;
+/// What other jobs need. It does not follow [`PROTOCOL`]: it is part of a job's id, and so decides the custodians in every seed.
+const JOB_VERSION: u16 = 5;
 /// Milliseconds from one upgrade to the next, and for which a machine is down.
 const EVERY_MS: std::ops::RangeInclusive<u64> = 500..=4000;
 const DOWN_MS: std::ops::RangeInclusive<u64> = 50..=2000;
@@ -66,6 +68,6 @@ impl World {
 
     /// What a job of a user needs.
     pub(crate) fn version_of(&self, nonce: u64) -> u16 {
-        if self.scenario.upgrades && nonce.is_multiple_of(2) { NEWER } else { PROTOCOL }
+        if self.scenario.upgrades && nonce.is_multiple_of(2) { NEWER } else { JOB_VERSION }
     }
 }

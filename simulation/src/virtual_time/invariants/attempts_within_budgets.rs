@@ -166,7 +166,9 @@ impl Invariant for Judge {
     fn judge(&mut self, history: &History, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Said { node, message: Message::Grant(grant), .. } => self.on_grant(history, *node, grant),
-            Fact::Said { message: Message::Resume { lease, tasks } | Message::Release { lease, tasks }, .. } => {
+            Fact::Said {
+                message: Message::Resume { lease, tasks, .. } | Message::Release { lease, tasks }, ..
+            } => {
                 let tasks = tasks.iter().flat_map(|range| tasks_of(*range));
                 self.free.extend(tasks.map(|task| (lease.shard, task, AttemptId::from(*lease))));
                 Ok(())
@@ -234,7 +236,8 @@ mod tests {
         let more = grant(job.lease(1, 9), 0);
         tale().says(1, 3, &more).breaks("grants task 0");
         let tasks = vec![Range { first: 0, count: 1 }];
-        tale().says(3, 1, &Message::Resume { lease: job.lease(1, 1), tasks }).says(1, 3, &more).passes();
+        let resume = Message::Resume { lease: job.lease(1, 1), tasks, progress: Default::default() };
+        tale().says(3, 1, &resume).says(1, 3, &more).passes();
     }
 
     #[test]

@@ -9,7 +9,7 @@ use swarm_protocol::message::Grant;
 use swarm_protocol::{Epoch, LeaseId, Message, NodeId, ShardId};
 
 use super::Invariant;
-use crate::virtual_time::history::{Fact, History};
+use crate::virtual_time::history::{Fact, History, tasks_of};
 
 #[derive(Default)]
 pub(super) struct Judge {
@@ -50,7 +50,7 @@ impl Judge {
     fn on_grant(&mut self, node: NodeId, to: NodeId, grant: &Grant) -> Result<(), String> {
         let LeaseId { shard, epoch, .. } = grant.lease;
         let (first, known) = self.grants.entry(grant.lease).or_insert_with(|| (to, grant.clone()));
-        if (*first, &*known) != (to, grant) {
+        if *first != to || !repeats(grant, known) {
             return Err(format!("{node:?} grants {grant:?} to {to:?}, but granted {known:?} to {first:?}"));
         }
         self.obey(node, shard, epoch, "grants")?;
@@ -61,6 +61,13 @@ impl Judge {
             Err(format!("{arbiter:?} and {node:?} both grant in {epoch:?} of {shard:?}"))
         }
     }
+}
+
+/// Whether `grant` is `first` again. One that continues a lease is repeated without the tasks that have left the lease since.
+fn repeats(grant: &Grant, first: &Grant) -> bool {
+    let was_granted = |task| first.tasks.iter().any(|(range, _)| tasks_of(*range).contains(&task));
+    let adds_no_task = || grant.tasks.iter().flat_map(|(range, _)| tasks_of(*range)).all(was_granted);
+    grant == first || (grant.continues.is_some() && grant.continues == first.continues && adds_no_task())
 }
 
 impl Invariant for Judge {

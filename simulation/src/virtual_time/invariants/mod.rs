@@ -13,6 +13,7 @@ mod custodians_converge;
 mod done_was_executed;
 mod drained_node_owes_nothing;
 mod expired_jobs_were_over;
+mod gaps_spare_attempts;
 mod grants_obey_promises;
 mod grown_once;
 mod latest_counts;
@@ -82,6 +83,7 @@ impl Auditor {
             Box::new(drained_node_owes_nothing::Judge::default()),
             Box::new(latest_counts::Judge::default()),
             Box::new(expired_jobs_were_over::Judge::default()),
+            Box::new(gaps_spare_attempts::Judge::default()),
             Box::new(grants_obey_promises::Judge::default()),
             Box::new(grown_once::Judge::default()),
             Box::new(leases_within_credits::Judge::default()),

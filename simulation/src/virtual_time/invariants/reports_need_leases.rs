@@ -37,8 +37,9 @@ struct Lease {
 
 impl Judge {
     fn on_grant(&mut self, arbiter: NodeId, executor: NodeId, grant: &Grant) {
-        let tasks = grant.tasks.iter().flat_map(|(range, _)| tasks_of(*range)).collect();
-        self.leases.insert(grant.lease, Lease { arbiter, executor, tasks });
+        // A grant that is repeated lacks the tasks that were reported meanwhile.
+        let lease = self.leases.entry(grant.lease).or_insert(Lease { arbiter, executor, tasks: BTreeSet::new() });
+        lease.tasks.extend(grant.tasks.iter().flat_map(|(range, _)| tasks_of(*range)));
     }
 
     fn is_granted(&self, arbiter: NodeId, executor: NodeId, id: LeaseId, task: u32) -> bool {

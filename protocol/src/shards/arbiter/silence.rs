@@ -1,0 +1,84 @@
+//! Workers that fell silent, and may still be running tasks with side effects.
+//!
+//! Always true: a peer whose connection closed while it was being heard is not silent. Its process has ended, and its tasks with it.
+//!
+//! Elsewhere: `leases` extends the leases of such workers, and `takeover` the grace period of a new arbiter.
+//!
+//! Source: decision 0136.
+
+use core::time::Duration;
+use std::collections::BTreeMap;
+
+use crate::swarm::Context;
+use crate::{LINK_SILENCE_MAX, NodeId, Time};
+
+/// How long a task with side effects waits for a silent worker before it is granted again.
+pub(super) const SIDE_EFFECT_HOLD: Duration = Duration::from_secs(60);
+/// How long a worker that can be heard needs to renew or resume its leases: five heartbeats.
+pub(super) const RESUME_WINDOW: Duration = Duration::from_millis(2500);
+
+/// Peers that are silent, or were a moment ago.
+#[derive(Debug, Default)]
+pub(super) struct SilentPeers {
+    peers: BTreeMap<NodeId, Silence>,
+    /// The last update; `None` before the first.
+    updated: Option<Time>,
+}
+
+#[derive(Debug)]
+struct Silence {
+    /// When the peer was last seen to be heard, or first seen not to be.
+    heard: Time,
+    /// When it was last seen not to be heard.
+    missed: Time,
+}
+
+impl SilentPeers {
+    /// Called every heartbeat.
+    pub(super) fn update(&mut self, cx: &Context) {
+        let now = cx.now;
+        // After this node was suspended, it reads old messages and finds closed connections. Neither says anything about its peers now.
+        let was_suspended = self.updated.replace(now).is_some_and(|at| now.since(at) > LINK_SILENCE_MAX);
+        for peer in cx.linked().into_iter().chain([cx.me()]) {
+            if was_suspended || !cx.reaches(peer) {
+                self.note_missed(peer, now);
+            }
+        }
+        self.peers.retain(|peer, silence| {
+            if *peer == cx.me() || cx.is_heard(*peer) {
+                silence.heard = now;
+                return now.since(silence.missed) < RESUME_WINDOW;
+            }
+            silence.missed = now;
+            cx.links().contains(*peer) || now.since(silence.heard) < SIDE_EFFECT_HOLD
+        });
+    }
+
+    /// Called before the link to `peer` is removed. A connection that ends after a silence has timed out: the peer may be alive.
+    pub(super) fn on_link_closing(&mut self, cx: &Context, peer: NodeId) {
+        self.update(cx);
+        if cx.links().contains(peer) && !cx.is_punctual(peer) {
+            self.note_missed(peer, cx.now);
+        }
+    }
+
+    fn note_missed(&mut self, peer: NodeId, now: Time) {
+        self.peers.entry(peer).or_insert(Silence { heard: now, missed: now }).missed = now;
+    }
+
+    /// Whether `peer` may be running attempts that it has had no chance to report.
+    pub(super) fn contains(&self, cx: &Context, peer: NodeId) -> bool {
+        let is_silent = match self.peers.get(&peer) {
+            Some(silence) => cx.now.since(silence.heard) < SIDE_EFFECT_HOLD,
+            // It may have become late since the last update.
+            None => cx.links().contains(peer) && !cx.is_punctual(peer),
+        };
+        is_silent && cx.is_admitted(peer)
+    }
+
+    /// Whether that is true of any trusted node. A volunteer must not be able to delay tasks that it was not granted.
+    pub(super) fn contains_trusted(&self, cx: &Context) -> bool {
+        let mut candidates = self.peers.keys().copied().chain(cx.linked());
+        candidates.any(|peer| cx.is_trusted(peer) && self.contains(cx, peer))
+    }
+}
