@@ -3,6 +3,7 @@
 # make test   everything that CI checks; lists skipped tests at its end, and with CI=true fails if a prerequisite is missing
 # make bench  measures throughput and latency, and fails if no-op tasks are too slow
 # make soak   ten minutes of kills and stops in a closed swarm of five real nodes; SOAK_TIME=1h changes that
+# make test-gaps  real nodes are stopped or cut off for up to 150 s while they run tasks; needs root and bubblewrap
 # make fix    formats
 # make fuzz   fuzzes the wire decoder and the handshake, each for FUZZ_SECONDS; needs cargo-fuzz
 # make deny   checks the dependencies for advisories, licences and duplicates; needs cargo-deny
@@ -25,7 +26,7 @@ SKIPPED_LOG = $(abspath $(or $(CARGO_TARGET_DIR),target))/skipped-tests.log
 
 DASHBOARD = command -v node >/dev/null || exec .ci/skip missing dashboard "there is no Node.js"; node node/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
 
-.PHONY: setup build demo test test-others bench soak ui fix fuzz deny dist
+.PHONY: setup build demo test test-others test-gaps bench soak ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -60,6 +61,10 @@ bench: build
 
 soak: build
 	$${CARGO_TARGET_DIR:-target}/release/swarm-sim cluster --duration $(SOAK_TIME) --chaos kill,stop --tasks-per-second 60
+
+test-gaps: setup
+	$(QUICK) build --release --locked --workspace --bins
+	$(QUICK) test --release --locked --workspace --test real -- gaps:: --include-ignored --test-threads 7
 
 ui: build
 	@$(DASHBOARD) $(if $(SCREENSHOTS),--screenshots docs)

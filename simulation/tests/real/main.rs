@@ -5,6 +5,7 @@
 
 mod blobs;
 mod cluster;
+mod gaps;
 mod logs;
 mod order;
 mod room;

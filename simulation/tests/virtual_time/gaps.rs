@@ -107,7 +107,7 @@ fn assert_delivers(mut swarm: Swarm, kind: TaskKind, gap: Gap, length: Duration)
     jobs.iter().for_each(|job| swarm.ask(0, *job));
     swarm.pass(SECOND);
     assert!(jobs.iter().all(|job| swarm.is_over(*job) && swarm.failed(*job) == 0), "{case}");
-    swarm.heal_and_settle().unwrap();
+    assert_eq!(swarm.heal_and_settle(), Ok(()), "{case}");
     assert_eq!(
         swarm.census().of("task run") - ended_before,
         u64::from(JOBS),

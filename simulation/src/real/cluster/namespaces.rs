@@ -14,6 +14,7 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::ClusterError;
 
@@ -23,6 +24,9 @@ const PREFIX: &str = "swarm-sim-";
 const NODES_MAX: usize = 250;
 /// Nothing else listens in a namespace of our own.
 const PORT: u16 = 4100;
+
+/// Numbers the clusters of this process, of which tests run several at once.
+static CLUSTERS: AtomicUsize = AtomicUsize::new(0);
 
 /// Rules of a firewall, for `nft`.
 const ONLY_ANSWERS: &str = r#"table inet router { chain in {
@@ -46,8 +50,9 @@ impl Home {
         match self {
             Self::Here => Command::new(program),
             Self::Apart { namespace, .. } => {
-                let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace]).arg(program);
+                // `ip netns exec` would mount another /sys, without the cgroups that the sandbox of commands needs.
+                let mut command = Command::new("nsenter");
+                command.arg(format!("--net={NAMED}/{namespace}")).arg(program);
                 command
             }
         }
@@ -86,7 +91,8 @@ impl Namespaces {
             return Err(ClusterError::Options(format!("partitions are for at most {NODES_MAX} nodes")));
         }
         remove_left_behind();
-        let namespaces = Self { prefix: format!("{PREFIX}{}-", std::process::id()), nodes };
+        let cluster = CLUSTERS.fetch_add(1, Ordering::Relaxed);
+        let namespaces = Self { prefix: format!("{PREFIX}{}-{cluster}-", std::process::id()), nodes };
         batch(&[], &namespaces.add_namespaces())?;
         let hub = namespaces.hub();
         batch(&["-n", &hub], &namespaces.build_hub())?;

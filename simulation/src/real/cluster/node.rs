@@ -189,12 +189,12 @@ impl Node {
     }
 
     /// Suspends it (SIGSTOP), as a machine that stalls would.
-    pub(super) fn pause(&self) -> Result<(), ClusterError> {
+    pub fn pause(&self) -> Result<(), ClusterError> {
         self.signal(Signal::STOP)
     }
 
     /// Lets it go on (SIGCONT).
-    pub(super) fn resume(&self) -> Result<(), ClusterError> {
+    pub fn resume(&self) -> Result<(), ClusterError> {
         self.signal(Signal::CONT)
     }
 
@@ -221,6 +221,20 @@ impl Node {
         let Some(child) = &self.child else { return Ok(()) };
         kill_process(Pid::from_child(child), signal)
             .map_err(|errno| ClusterError::io("signal the process of", self.dir())(errno.into()))
+    }
+
+    /// The ids of all processes that it has started, directly or through others, in ascending order.
+    pub fn descendants(&self) -> Result<Vec<i32>, ClusterError> {
+        let Some(child) = &self.child else { return Ok(Vec::new()) };
+        let processes = fs::read_dir("/proc").map_err(ClusterError::io("read", "/proc"))?;
+        let pids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let parents: BTreeMap<i32, u32> = pids.filter_map(|pid| Some((pid, parent(pid)?))).collect();
+        let is_descendant = |pid: &i32| {
+            let ancestors = std::iter::successors(parents.get(pid), |pid| parents.get(&pid.cast_signed()));
+            // The table is not read atomically, so a reused id could form a cycle.
+            ancestors.take(parents.len()).any(|ancestor| *ancestor == child.id())
+        };
+        Ok(parents.keys().copied().filter(is_descendant).collect())
     }
 
     /// Kills a process in which its tasks run, as the system does when memory runs out.

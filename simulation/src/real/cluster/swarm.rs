@@ -29,7 +29,7 @@ impl Cluster {
     }
 
     /// Gives each of the next `count` nodes a network namespace of its own, so that they can be cut off from each other.
-    pub(super) fn isolate(&mut self, count: usize) -> Result<(), ClusterError> {
+    pub fn isolate(&mut self, count: usize) -> Result<(), ClusterError> {
         self.namespaces = Some(Namespaces::create(count)?);
         Ok(())
     }
@@ -100,12 +100,12 @@ impl Cluster {
     }
 
     /// Cuts these nodes off from all others, when the nodes were started apart.
-    pub(super) fn cut(&self, side: &[usize]) -> Result<(), ClusterError> {
+    pub fn cut(&self, side: &[usize]) -> Result<(), ClusterError> {
         self.namespaces.as_ref().map_or(Ok(()), |namespaces| namespaces.cut(side))
     }
 
     /// Ends every cut.
-    pub(super) fn heal(&self) -> Result<(), ClusterError> {
+    pub fn heal(&self) -> Result<(), ClusterError> {
         self.namespaces.as_ref().map_or(Ok(()), Namespaces::heal)
     }
 

@@ -1,0 +1,206 @@
+//! Attempts of commands that must survive: a gap of their node, and being much slower than the others.
+//!
+//! The long gaps take three minutes, so only `make test-gaps` runs them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, Instant, SystemTime};
+
+use rustix::process::{Pid, Signal, kill_process};
+use swarm_simulation::cluster::{Cluster, DEADLINE, Node, find_swarm, wait_until};
+
+const NAMES: [&str; 3] = ["desk", "server", "laptop"];
+const DESK: usize = 0;
+const LAPTOP: usize = 2;
+/// Jobs of one task each, so that the laptop is the arbiter of some and not of others.
+const JOBS: usize = 8;
+const SLOTS: usize = JOBS + 1;
+
+/// Arguments of `sleep`, by which the test finds the attempts of each task. An attempt succeeds when the test ends its `sleep`.
+const OUTLAST_GAP: [u32; JOBS] = [3601, 3602, 3603, 3604, 3605, 3606, 3607, 3608];
+const ENDS_ELSEWHERE: u32 = 3700;
+const OCCUPY_NODES: [u32; 2] = [3801, 3802];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Gap {
+    /// SIGSTOP of the node's process. Its tasks run on.
+    Stopped,
+    /// No packets pass.
+    CutOff,
+}
+
+#[test]
+fn tasks_outlast_a_stop_of_5_seconds() {
+    assert_attempts_outlast(Gap::Stopped, Duration::from_secs(5));
+}
+
+#[test]
+#[ignore = "run by `make test-gaps`"]
+fn tasks_outlast_a_stop_of_25_seconds() {
+    assert_attempts_outlast(Gap::Stopped, Duration::from_secs(25));
+}
+
+#[test]
+#[ignore = "run by `make test-gaps`"]
+fn tasks_outlast_a_stop_of_150_seconds() {
+    assert_attempts_outlast(Gap::Stopped, Duration::from_secs(150));
+}
+
+#[test]
+#[ignore = "run by `make test-gaps`"]
+fn tasks_outlast_a_cut_link_of_5_seconds() {
+    assert_attempts_outlast(Gap::CutOff, Duration::from_secs(5));
+}
+
+#[test]
+#[ignore = "run by `make test-gaps`"]
+fn tasks_outlast_a_cut_link_of_25_seconds() {
+    assert_attempts_outlast(Gap::CutOff, Duration::from_secs(25));
+}
+
+#[test]
+#[ignore = "run by `make test-gaps`"]
+fn tasks_outlast_a_cut_link_of_150_seconds() {
+    assert_attempts_outlast(Gap::CutOff, Duration::from_secs(150));
+}
+
+/// Like `ffmpeg`, the command refuses to replace a file.
+#[test]
+fn a_slow_command_that_writes_to_a_shared_directory_is_started_once() {
+    let shared = tempfile::tempdir().unwrap();
+    fs::set_permissions(shared.path(), fs::Permissions::from_mode(0o777)).unwrap();
+    let path = shared.path().display();
+    let mut cluster = Cluster::empty(&find_swarm(None).unwrap(), 1).unwrap();
+    for _ in 0..2 {
+        let node = cluster.add();
+        node.set_variable("SWARM_ALLOW_COMMANDS", "sh");
+        node.set_variable("SWARM_ALLOW_FOLDER", format!("{path}:rw"));
+    }
+    cluster.start_all().unwrap();
+    cluster.wait_members(2, DEADLINE).unwrap();
+
+    let script = format!("cd {path}; echo $0 >> starts; mkdir film-$0 || exit 1; [ $0 != 7 ] || sleep 12");
+    let keys = format!("command = ['sh', '-c', '{script}', '{{{{ index }}}}']\narray = '0..8'\nfolders = ['{path}']");
+    let job = submit(cluster.node(0), &keys);
+
+    assert_succeeds(cluster.node(0), &job);
+    let starts = fs::read_to_string(shared.path().join("starts")).unwrap();
+    assert_eq!(starts.lines().count(), 8, "{starts}");
+}
+
+fn assert_attempts_outlast(gap: Gap, length: Duration) {
+    let cluster = start(gap);
+    let (desk, laptop) = (cluster.node(DESK), cluster.node(LAPTOP));
+    let (others, only_laptop) = cluster.nodes().split_at(LAPTOP);
+
+    // The other nodes are full at first, so that every task starts on the laptop.
+    for (seconds, name) in OCCUPY_NODES.into_iter().zip(NAMES) {
+        submit(desk, &format!("{}\nresources.slots = {SLOTS}\nwhere.require = ['node = {name}']", sleeping(seconds)));
+    }
+    let occupying = wait_for_attempts(others, &OCCUPY_NODES);
+    let outlasting = OUTLAST_GAP.map(|seconds| submit(desk, &sleeping(seconds)));
+    let ending_elsewhere = submit(desk, &sleeping(ENDS_ELSEWHERE));
+    let first_attempts = wait_for_attempts(only_laptop, &OUTLAST_GAP);
+    wait_for_attempts(only_laptop, &[ENDS_ELSEWHERE]);
+    finish(&occupying);
+
+    let (began, began_unix) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap());
+    match gap {
+        Gap::Stopped => laptop.pause().unwrap(),
+        Gap::CutOff => cluster.cut(&[LAPTOP]).unwrap(),
+    }
+    wait_for_attempts(others, &OUTLAST_GAP);
+    finish(&wait_for_attempts(others, &[ENDS_ELSEWHERE]));
+    assert_succeeds(desk, &ending_elsewhere);
+    std::thread::sleep(length.saturating_sub(began.elapsed()));
+    match gap {
+        Gap::Stopped => laptop.resume().unwrap(),
+        Gap::CutOff => cluster.heal().unwrap(),
+    }
+
+    wait_until_stopped(only_laptop, &[ENDS_ELSEWHERE]);
+    assert_eq!(attempts(only_laptop, &OUTLAST_GAP), first_attempts, "the laptop's attempts were stopped");
+    finish(&first_attempts);
+    for node in cluster.nodes() {
+        let delivered = outlasting.iter().filter(|job| start_of_result(node, job) < began_unix).count();
+        assert_eq!(delivered, JOBS, "results of first attempts, according to node {}", node.number());
+        assert!(start_of_result(node, &ending_elsewhere) > began_unix, "according to node {}", node.number());
+    }
+    wait_until_stopped(others, &OUTLAST_GAP);
+    assert_eq!(cluster.panics(), 0);
+}
+
+fn start(gap: Gap) -> Cluster {
+    let program = find_swarm(None).unwrap();
+    let mut cluster = Cluster::empty(&program, SLOTS).unwrap();
+    if gap == Gap::CutOff {
+        cluster.isolate(NAMES.len()).unwrap();
+    }
+    for name in NAMES {
+        let node = cluster.add();
+        node.set_variable("SWARM_NAME", name);
+        node.set_variable("SWARM_ALLOW_COMMANDS", "sh");
+    }
+    cluster.start_all().unwrap();
+    cluster.wait_members(3, DEADLINE).unwrap();
+    cluster
+}
+
+/// The keys of a task that prints when it started, in nanoseconds since 1970, and sleeps. On an overloaded machine, leases of
+/// healthy nodes expire too, which must not use up its retries.
+fn sleeping(seconds: u32) -> String {
+    format!(
+        "command = ['sh', '-c', 'date +%s%N; sleep {seconds}; true']\nresources.memory = '32MiB'\nretry.lost_max = 100"
+    )
+}
+
+fn submit(node: &Node, task_keys: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("job.toml");
+    fs::write(&file, format!("name = 'gaps'\n[task.only]\n{task_keys}\n")).unwrap();
+    node.submit(&file).unwrap()
+}
+
+fn assert_succeeds(node: &Node, job: &str) {
+    let look = || Ok(Some(node.show(job)?).filter(|shown| shown.is_over()));
+    let shown = wait_until(&format!("the end of {job} on node {}", node.number()), DEADLINE, look).unwrap();
+    let explanation = || String::from_utf8(node.cli(&["explain", job]).unwrap().stdout).unwrap();
+    assert_eq!(shown.state, "done", "on node {}: {}", node.number(), explanation());
+}
+
+/// When the attempt started whose result was recorded, as the time since 1970.
+fn start_of_result(node: &Node, job: &str) -> Duration {
+    assert_succeeds(node, job);
+    let printed = wait_until("the output", DEADLINE, || node.logs(job).map(Some)).unwrap();
+    Duration::from_nanos(String::from_utf8(printed).unwrap().trim().parse().unwrap())
+}
+
+/// The `sleep` processes of these nodes with one of these arguments: process id → argument.
+fn attempts(nodes: &[Node], arguments: &[u32]) -> BTreeMap<i32, u32> {
+    let with_argument = |pid: i32| {
+        let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        let seconds = command_line.strip_prefix("sleep\0")?.trim_end_matches('\0').parse().ok()?;
+        arguments.contains(&seconds).then_some((pid, seconds))
+    };
+    nodes.iter().flat_map(|node| node.descendants().unwrap()).filter_map(with_argument).collect()
+}
+
+/// Waits until each of the tasks has an attempt on one of the nodes.
+fn wait_for_attempts(nodes: &[Node], arguments: &[u32]) -> BTreeMap<i32, u32> {
+    let has_all = |found: &BTreeMap<i32, u32>| arguments.iter().all(|wanted| found.values().any(|it| it == wanted));
+    let look = || Ok(Some(attempts(nodes, arguments)).filter(has_all));
+    wait_until(&format!("attempts of {arguments:?}"), DEADLINE, look).unwrap()
+}
+
+fn wait_until_stopped(nodes: &[Node], arguments: &[u32]) {
+    let look = || Ok(attempts(nodes, arguments).is_empty().then_some(()));
+    wait_until(&format!("the end of the attempts of {arguments:?}"), DEADLINE, look).unwrap();
+}
+
+fn finish(attempts: &BTreeMap<i32, u32>) {
+    for pid in attempts.keys() {
+        // It may have been stopped already, because another attempt of its task has succeeded.
+        let _ended = kill_process(Pid::from_raw(*pid).unwrap(), Signal::KILL);
+    }
+}
