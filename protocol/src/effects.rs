@@ -30,6 +30,9 @@ pub enum Event {
     LinkUp(NodeId),
     /// The last control stream to this peer is gone.
     LinkDown(NodeId),
+    /// Bytes from this linked peer have arrived since its last heartbeat: part of a blob, for example. The peer is alive, even if its
+    /// messages are delayed. To be reported at least once per [`HEARTBEAT`](crate::HEARTBEAT) while bytes arrive.
+    BytesReceived(NodeId),
     /// Gossip; `from` is its author, authenticated by the gossip layer.
     Gossip { from: NodeId, gossip: Gossip },
     /// A message from a linked peer.

@@ -26,7 +26,7 @@ pub use node::{Config, Node, RestoreError};
 pub use planted::PlantedBug;
 pub use questions::reasons;
 pub use shards::{recorded_in, shard_key};
-pub use swarm::{HEARTBEAT, LINK_SILENCE_MAX, LINKS_FULL_MAX, placement};
+pub use swarm::{HEARTBEAT, HEARTBEAT_DELAY_MAX, LINK_SILENCE_MAX, LINKS_FULL_MAX, placement};
 pub use types::{
     ANY_COMMAND, ApiClient, Argument, Attribute, Axis, BadCommand, BadLabel, BadLabels, BadName, BadOutputs, BadRecord,
     COMMAND_LABEL, CONDITIONS_MAX, CommandName, Comparison, Condition, Content, Edge, Elements, Ending, EnvName,

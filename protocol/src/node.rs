@@ -161,6 +161,7 @@ impl Node {
                 self.on_link_up(peer);
             }
             Event::LinkDown(peer) => self.on_link_down(peer),
+            Event::BytesReceived(peer) => self.cx.on_bytes_received(peer),
             Event::Gossip { from, gossip } if !self.may_gossip(from, &gossip) => {}
             Event::Received { from, message } if !self.takes(from, &message) => self.refuse(from, &message),
             Event::Gossip { from, gossip } => {

@@ -5,6 +5,7 @@
 //! - in a sparse swarm a node wants links to its neighbours ([`View::neighbours`](crate::placement::View)), and to its partners:
 //!   nodes that it shares work with;
 //! - partners get a heartbeat every [`HEARTBEAT`], others less often;
+//! - any bytes from a peer are a sign of life, for at most [`HEARTBEAT_DELAY_MAX`] without a heartbeat (decision 0134);
 //! - a node is dialled when there is a message for it; such messages are bounded in number and time;
 //! - a link is closed when neither end wants it.
 //!
@@ -28,6 +29,9 @@ pub const HEARTBEAT: Duration = Duration::from_millis(500);
 pub const LINK_SILENCE_MAX: Duration = Duration::from_millis(2000);
 /// The same limit for peers with rarer heartbeats, in heartbeats.
 const HEARTBEATS_MISSED_MAX: u32 = 4;
+/// How long other bytes from a peer stand in for its heartbeats, which may be queued behind them on a slow link. The limit detects a
+/// node whose core hangs while its network layer still sends.
+pub const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Longest interval of heartbeats that a peer may announce.
 const HEARTBEAT_EVERY_MAX: Duration = Duration::from_secs(5);
 /// Back-off after the first failed dial; it doubles.
@@ -54,9 +58,14 @@ const WAITING_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Link {
     since: Time,
+    /// When the last message arrived.
     heard: Time,
+    /// When bytes were last reported by [`Event::BytesReceived`](crate::Event::BytesReceived).
+    bytes_received: Option<Time>,
     /// The peer's last heartbeat.
     said: Heartbeat,
+    /// When it arrived.
+    heartbeat_received: Time,
     /// Longest silence that is expected of the peer.
     silence_max: Duration,
     /// Tasks that the last heartbeat to it offered.
@@ -93,6 +102,14 @@ pub(crate) struct Links {
     pub(crate) neighbours_changed: bool,
     /// Nodes that shared work with this one at the last heartbeat.
     partners: BTreeSet<NodeId>,
+}
+
+impl Link {
+    /// Whether a message arrived within `silence_max`, or other bytes did and the last heartbeat is younger than `delay_max`.
+    fn shows_life(&self, now: Time, silence_max: Duration, delay_max: Duration) -> bool {
+        let is_receiving = self.bytes_received.is_some_and(|at| now.since(at) < silence_max);
+        now.since(self.heard) < silence_max || (is_receiving && now.since(self.heartbeat_received) < delay_max)
+    }
 }
 
 impl Links {
@@ -168,14 +185,40 @@ impl Context {
     /// Whether there is a link, and its peer is not overdue.
     pub(crate) fn is_heard(&self, node: NodeId) -> bool {
         let link = self.membership.links.up.get(&node);
-        link.is_some_and(|link| self.now.since(link.heard) < link.silence_max)
+        link.is_some_and(|link| link.shows_life(self.now, link.silence_max, HEARTBEAT_DELAY_MAX))
+    }
+
+    /// Whether a message that the peer last sent at `last_arrival` and repeats with its heartbeats may be queued behind other data: the
+    /// link has lasted since then, and bytes arrived within `silence_max`. Never for longer than [`HEARTBEAT_DELAY_MAX`].
+    pub(crate) fn may_be_delayed(&self, node: NodeId, last_arrival: Time, silence_max: Duration) -> bool {
+        let bytes_received = self.link_since(node, last_arrival).and_then(|link| link.bytes_received);
+        let is_receiving = bytes_received.is_some_and(|at| self.now.since(at) < silence_max);
+        is_receiving && self.now.since(last_arrival) < HEARTBEAT_DELAY_MAX
+    }
+
+    /// Whether the link has lasted since `since`, and anything at all arrived on it lately.
+    pub(crate) fn makes_progress(&self, node: NodeId, since: Time) -> bool {
+        self.link_since(node, since).is_some_and(|link| link.shows_life(self.now, LINK_SILENCE_MAX, Duration::MAX))
+    }
+
+    /// For how long bytes have kept arriving from a linked peer since its last heartbeat; at most [`HEARTBEAT_DELAY_MAX`].
+    pub(crate) fn heartbeat_delay(&self, node: NodeId) -> Duration {
+        let link = self.membership.links.up.get(&node);
+        let delay = link.and_then(|link| Some(link.bytes_received?.since(link.heartbeat_received)));
+        delay.unwrap_or_default().min(HEARTBEAT_DELAY_MAX)
+    }
+
+    /// The link to a peer, unless it is newer than `since`: a new link may lead to a new process.
+    fn link_since(&self, node: NodeId, since: Time) -> Option<&Link> {
+        self.membership.links.up.get(&node).filter(|link| link.since <= since)
     }
 
     /// Whether nothing is wrong with the link yet: its peer is not even half as late as it may be. In a sparse swarm, whether one can be
     /// expected to come up.
     pub(crate) fn is_punctual(&self, node: NodeId) -> bool {
         let link = self.membership.links.up.get(&node);
-        link.map_or_else(|| self.reaches(node), |link| self.now.since(link.heard) < link.silence_max / 2)
+        let is_punctual = |link: &Link| link.shows_life(self.now, link.silence_max / 2, HEARTBEAT_DELAY_MAX / 2);
+        link.map_or_else(|| self.reaches(node), is_punctual)
     }
 
     /// Whether messages to `node` are likely to arrive: its link works, or in a sparse swarm it is not suspected and dialling has
@@ -197,7 +240,7 @@ impl Context {
     pub(super) fn is_missed(&self, node: NodeId) -> bool {
         let links = &self.membership.links;
         match links.up.get(&node) {
-            Some(link) => self.now.since(link.heard) >= link.silence_max + SILENCE_BEFORE_SUSPECT,
+            Some(link) => !link.shows_life(self.now, link.silence_max + SILENCE_BEFORE_SUSPECT, HEARTBEAT_DELAY_MAX),
             None => links.dials.get(&node).is_some_and(|dial| self.now.since(dial.since) >= SILENCE_BEFORE_SUSPECT),
         }
     }
@@ -244,7 +287,9 @@ impl Context {
         let link = Link {
             since: now,
             heard: now,
+            bytes_received: None,
             said: Heartbeat { claimable: 0, first: None, leases: Vec::new(), every_ms, wanted: true },
+            heartbeat_received: now,
             silence_max: LINK_SILENCE_MAX,
             offered: 0,
             used: now,
@@ -292,6 +337,16 @@ impl Context {
             let every = Duration::from_millis(said.every_ms.into()).min(expected);
             link.silence_max = LINK_SILENCE_MAX.max(every * HEARTBEATS_MISSED_MAX);
             link.said = said;
+            link.heartbeat_received = self.now;
+        }
+    }
+
+    /// Bytes came over this link, which need not be a message.
+    pub(crate) fn on_bytes_received(&mut self, from: NodeId) {
+        let Some(link) = self.membership.links.up.get_mut(&from) else { return };
+        link.bytes_received = Some(self.now);
+        if self.is_heard(from) {
+            self.on_heard(from);
         }
     }
 

@@ -11,4 +11,4 @@ mod rosters;
 
 pub(crate) use self::context::{COMPARE_EVERY, COMPARE_SOON, Context, NUMBERS_MAX};
 pub(crate) use self::copies::{Next, PendingCommand, REPEAT};
-pub use self::links::{HEARTBEAT, LINK_SILENCE_MAX, LINKS_FULL_MAX};
+pub use self::links::{HEARTBEAT, HEARTBEAT_DELAY_MAX, LINK_SILENCE_MAX, LINKS_FULL_MAX};

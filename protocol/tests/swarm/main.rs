@@ -14,6 +14,7 @@ mod records;
 mod rejecting;
 mod shelved;
 mod silence;
+mod slow_links;
 mod strategies;
 mod upgrades;
 mod volunteers;

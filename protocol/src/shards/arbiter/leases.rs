@@ -2,6 +2,7 @@
 //!
 //! Always true: a lease that is not renewed ends; its tasks are charged a lost attempt and may be granted again. The charge is taken back
 //! when the worker returns with the tasks. If they have side effects, the lease of a silent worker lasts a minute longer (`silence`).
+//! While the worker's bytes arrive, a lease lasts longer, and its expiry is not charged.
 //!
 //! Elsewhere: the side of the worker is `worker`; a second lease of one task is `stragglers` or `resumption`; leases of untrusted nodes are `volunteers`.
 
@@ -68,6 +69,25 @@ impl Lease {
     /// The charge to its tasks' budgets if their node is lost now.
     pub(super) fn ending_when_lost(&self, now: Time) -> Ending {
         if now.since(self.since) < DEADLY_WITHIN { Ending::Lost } else { Ending::Unreached }
+    }
+
+    /// The last renewal, or the grant.
+    fn last_confirmed(&self) -> Time {
+        self.renewed.unwrap_or(self.granted)
+    }
+
+    /// Whether its time is over, and no renewal may be queued behind other data from its worker.
+    fn has_expired(&self, cx: &Context) -> bool {
+        cx.now >= self.expires && !cx.may_be_delayed(self.worker, self.last_confirmed(), LEASE_TTL)
+    }
+
+    /// The charge to its tasks' budgets if it expires now. A worker whose connection makes progress is not lost.
+    fn ending_when_expired(&self, cx: &Context) -> Ending {
+        if cx.makes_progress(self.worker, self.last_confirmed()) {
+            Ending::Unreached
+        } else {
+            self.ending_when_lost(cx.now)
+        }
     }
 }
 
@@ -224,13 +244,13 @@ impl Shards {
         }
         let leases = self.arbiter(id).into_iter().flat_map(|arbiter| &arbiter.leases);
         let leases = leases.filter(|(_, lease)| !self.awaits_silent_worker(cx, id, lease));
-        let lost: Vec<_> = leases.filter(|(_, lease)| cx.now >= lease.expires).map(|(number, _)| *number).collect();
+        let lost: Vec<_> = leases.filter(|(_, lease)| lease.has_expired(cx)).map(|(number, _)| *number).collect();
         for number in lost {
             // The worker is gone: its tasks are charged a lost attempt and are pending again.
             let Some(arbiter) = self.arbiter_mut(id) else { return };
             let Some(lease) = arbiter.leases.remove(&number) else { continue };
             let lease_id = LeaseId { shard: id, epoch: arbiter.epoch, number };
-            let outcome = Outcome::bare(lease.ending_when_lost(cx.now));
+            let outcome = Outcome::bare(lease.ending_when_expired(cx));
             let outcomes = lease.tasks.ranges().map(|range| (range, outcome.clone())).collect();
             let facts = self.facts_from(cx, LeaseOutcomes { from: lease.worker, lease: lease_id, outcomes });
             self.record(cx, jobs, id, facts, Acks::new());

@@ -21,7 +21,8 @@ use crate::{JobId, Message, NodeId, Time};
 /// A new first custodian grants no larger shares for this long, until every arbiter has reported the share that it holds: two
 /// heartbeats.
 const LISTEN: Duration = Duration::from_secs(1);
-/// Silence after which an arbiter's share is free again: its leases have expired or were taken over.
+/// Silence after which an arbiter's share is free again: its leases have expired or were taken over. Time in which its
+/// heartbeats are delayed is added, since no node takes over then.
 const SILENT_MAX: Duration = Duration::from_secs(5);
 /// Arbiters with a share of one job.
 const HOLDERS_MAX: usize = 4096;
@@ -138,7 +139,7 @@ impl Shards {
             }
         }
         self.granting.shares.divided.retain(|job, given| {
-            given.holders.retain(|_, holder| cx.now.since(holder.at) < SILENT_MAX);
+            given.holders.retain(|node, holder| cx.now.since(holder.at) < SILENT_MAX + cx.heartbeat_delay(*node));
             !given.holders.is_empty() && cx.first_reachable(Key::of_job(*job)) == Some(cx.me())
         });
     }
