@@ -261,7 +261,14 @@ impl Driver {
 
     /// Gives the core this event and those queued after it.
     fn round(&self, node: &mut Node, first: Event, inbox: &mut Inbox) -> Effects {
-        let mut effects = self.handle(node, first, inbox);
+        let mut effects = Effects::default();
+        if first == Event::Tick {
+            // Timeouts expire at ticks, so reporting here is early enough, and wakes an idle node no more often.
+            for peer in self.network.take_active_peers() {
+                effects.append(self.handle(node, Event::BytesReceived(peer), inbox));
+            }
+        }
+        effects.append(self.handle(node, first, inbox));
         for _ in 1..ROUND_EVENTS_MAX {
             let Ok(event) = inbox.events.try_recv() else { break };
             effects.append(self.handle(node, event, inbox));

@@ -11,6 +11,7 @@ use libp2p::{StreamProtocol, Swarm, dcutr, identify, kad, mdns, ping, relay};
 use swarm_protocol::message::GOSSIP_BYTES_MAX;
 
 use super::NetworkError;
+use super::activity::Activities;
 use super::door::Door;
 use super::map::Map;
 use super::records::Records;
@@ -97,13 +98,14 @@ type SetupError = Box<dyn std::error::Error + Send + Sync>;
 pub(super) fn swarm(
     keypair: Keypair,
     door: &Door,
+    activities: &Activities,
     names: &Names,
     mdns: Option<bool>,
     records: Records,
 ) -> Result<Swarm<Behaviour>, NetworkError> {
     let setup = |error: &dyn std::fmt::Display| NetworkError::Setup { reason: error.to_string() };
     let (relays, relayed) = relay::client::new(keypair.public().to_peer_id());
-    let transport = transport::all(&keypair, door, relays).map_err(|error| setup(&error))?;
+    let transport = transport::all(&keypair, door, activities, relays).map_err(|error| setup(&error))?;
     let behaviour = Behaviour::new(&keypair, door, names, mdns, records, relayed).map_err(|error| setup(&error))?;
     let config = libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(IDLE_MAX);
     Ok(Swarm::new(transport, behaviour, keypair.public().to_peer_id(), config))

@@ -28,6 +28,7 @@ use super::dialer::{self, Dialer};
 use super::door::{self, Door, Refused};
 use super::fate::{Fate, Refuser, TurnedAway};
 use super::links::{Ended, Links, Transfer};
+use super::peer_stream::PeerStream;
 use super::queries::Queries;
 use super::questions::Answers;
 use super::relays::{self, Places, is_relayed};
@@ -60,7 +61,7 @@ const FORWARDED_MAX: usize = 4;
 pub(super) type Event = SwarmEvent<BehaviourEvent>;
 
 /// A stream with its [`Transfer`].
-pub(super) type BulkStream = (Stream, Transfer);
+pub(super) type BulkStream = (PeerStream, Transfer);
 
 /// Requests of [`super::Network`].
 pub(super) enum Command {
@@ -263,9 +264,9 @@ impl Driver {
                     }
                 }
             }
-            // A connection that cannot even open the ping stream in time fails with `Other`.
-            BehaviourEvent::Ping(ping::Event { connection, result: Err(failure), .. })
-                if !matches!(failure, ping::Failure::Unsupported) =>
+            // A connection that cannot even open the ping stream in time fails with `Other`. On a slow link a ping is only late.
+            BehaviourEvent::Ping(ping::Event { peer, connection, result: Err(failure) })
+                if !matches!(failure, ping::Failure::Unsupported) && !self.links.is_alive(peer, connection) =>
             {
                 self.swarm.close_connection(connection);
             }
@@ -514,6 +515,7 @@ impl Driver {
         // Beyond the limit, the stream is dropped, and the peer sees it break.
         if let Some(permit) = self.answers.permit(node) {
             let (answers, transfer) = (self.answers.clone(), self.links.transfer(peer));
+            let stream = self.links.stream_limits(peer, node)(stream);
             tokio::spawn(async move {
                 answers.serve(stream, node).await;
                 drop((permit, transfer));
@@ -527,11 +529,11 @@ impl Driver {
         match self.links.best_connection(peer) {
             Some(connection) => {
                 let stream = self.swarm.behaviour_mut().streams.open(peer, connection, Purpose::Ask);
-                let transfer = self.links.transfer(peer);
+                let (transfer, with_limits) = (self.links.transfer(peer), self.links.stream_limits(peer, node));
                 tokio::spawn(async move {
                     if let Ok(stream) = stream.await {
                         // The request may have been dropped.
-                        let _ = answer.send((stream, transfer));
+                        let _ = answer.send((with_limits(stream), transfer));
                     }
                 });
             }

@@ -5,7 +5,7 @@
 //! - a message that [`Outbox::push`] took is sent, or the link goes down;
 //! - whatever a peer sends costs at most one frame of memory, and ends at most this link;
 //!
-//! A frame is a length (4 bytes, big-endian, at most [`FRAME_BYTES_MAX`]) and an encoded `Message`.
+//! A frame is a length (4 bytes, big-endian, at most [`FRAME_BYTES_MAX`]) and an encoded `Message` or [`WindowFrame`].
 //!
 //! Elsewhere: `links` decides which streams become links; `transport` closes the connection of a silent peer.
 
@@ -14,15 +14,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, SinkExt, StreamExt};
 use libp2p::Stream;
+use serde::{Deserialize, Serialize};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::message::FRAME_BYTES_MAX;
-use swarm_protocol::{Event, NodeId, codec};
+use swarm_protocol::{Event, Message, NodeId, codec};
 use tokio::sync::mpsc;
 use tokio_util::bytes::Bytes;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec, LengthDelimitedCodecError};
 use tokio_util::compat::{FuturesAsyncReadCompatExt, FuturesAsyncWriteCompatExt};
 use tokio_util::sync::CancellationToken;
 
+use super::activity::PeerActivity;
+use super::window::SendWindow;
 use crate::core::commands::Commands;
 
 /// Bytes that may wait to be sent on one link. A peer that is this far behind counts as lost. When it returns, it gets everything again,
@@ -56,6 +59,15 @@ pub(super) enum LinkEnd {
     Stopping,
 }
 
+/// A frame for the [`SendWindow`], which the core never sees. Earlier versions skip it as an unknown message.
+#[derive(Debug, Serialize, Deserialize)]
+enum WindowFrame {
+    /// Asks for an echo.
+    WindowProbe,
+    /// Answers the oldest unanswered probe.
+    WindowEcho,
+}
+
 /// The sending end of a link.
 #[derive(Clone, Debug)]
 pub(super) struct Outbox {
@@ -72,6 +84,8 @@ struct Shared {
     slow: CancellationToken,
     /// Set when another stream takes the link's place.
     replaced: CancellationToken,
+    window: SendWindow,
+    activity: Arc<PeerActivity>,
 }
 
 impl Outbox {
@@ -85,6 +99,21 @@ impl Outbox {
         self.frames.send(frame).is_ok()
     }
 
+    /// Waits until some of `wanted` bytes of a blob may be written to the peer, and returns how many.
+    pub(super) async fn reserve_bulk(&self, wanted: usize) -> usize {
+        self.shared.window.reserve(wanted, || self.push_window_frame(&WindowFrame::WindowProbe)).await
+    }
+
+    /// When bytes last arrived from the peer.
+    pub(super) fn activity(&self) -> &PeerActivity {
+        &self.shared.activity
+    }
+
+    fn push_window_frame(&self, frame: &WindowFrame) {
+        // If this fails, the link ends, and its window with it.
+        let _queued = self.push(codec::encode(frame));
+    }
+
     /// Ends the link, because another one replaces it.
     pub(super) fn replace(&self) {
         self.shared.replaced.cancel();
@@ -95,19 +124,23 @@ impl Outbox {
 pub(super) struct Link {
     peer: NodeId,
     frames: mpsc::UnboundedReceiver<Vec<u8>>,
-    shared: Arc<Shared>,
+    outbox: Outbox,
     core: Commands,
 }
 
 /// Both ends of a new link to `peer`.
-pub(super) fn link(peer: NodeId, core: Commands) -> (Outbox, Link) {
+pub(super) fn link(peer: NodeId, activity: Arc<PeerActivity>, core: Commands) -> (Outbox, Link) {
     let (sender, frames) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
         waiting: AtomicUsize::new(0),
         slow: CancellationToken::new(),
         replaced: CancellationToken::new(),
+        window: SendWindow::new(),
+        activity,
     });
-    (Outbox { frames: sender, shared: shared.clone() }, Link { peer, frames, shared, core })
+    let outbox = Outbox { frames: sender, shared };
+    outbox.push_window_frame(&WindowFrame::WindowProbe);
+    (outbox.clone(), Link { peer, frames, outbox, core })
 }
 
 impl Link {
@@ -116,15 +149,16 @@ impl Link {
         let up = self.core.tell(Event::LinkUp(self.peer)).await.is_ok();
         let end = if up { self.exchange(stream, closing).await } else { LinkEnd::Stopping };
         down();
+        self.outbox.shared.window.close();
         let _stopping = self.core.tell(Event::LinkDown(self.peer)).await;
         end
     }
 
     async fn exchange(&mut self, stream: Stream, closing: CancellationToken) -> LinkEnd {
         let (reader, writer) = stream.split();
-        let shared = self.shared.clone();
+        let shared = self.outbox.shared.clone();
         tokio::select! {
-            end = receive(reader, self.peer, &self.core) => end,
+            end = receive(reader, self.peer, &self.outbox, &self.core) => end,
             end = transmit(writer, &mut self.frames, &shared, closing) => end,
             () = shared.slow.cancelled() => LinkEnd::Slow,
             () = shared.replaced.cancelled() => LinkEnd::Replaced,
@@ -133,7 +167,7 @@ impl Link {
 }
 
 /// Reads frames until the stream ends.
-async fn receive(stream: impl AsyncRead + Unpin, peer: NodeId, core: &Commands) -> LinkEnd {
+async fn receive(stream: impl AsyncRead + Unpin, peer: NodeId, outbox: &Outbox, core: &Commands) -> LinkEnd {
     let frames = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     let mut frames = FramedRead::with_capacity(stream.compat(), frames, READ_BYTES);
     while let Some(frame) = frames.next().await {
@@ -147,11 +181,18 @@ async fn receive(stream: impl AsyncRead + Unpin, peer: NodeId, core: &Commands) 
         let message = match codec::decode(&frame, FRAME_BYTES_MAX) {
             Ok(message) => message,
             Err(DecodeError::Unknown(what)) => {
-                tracing::debug!("a message of a later version is skipped: {what}");
+                match codec::decode(&frame, FRAME_BYTES_MAX) {
+                    Ok(WindowFrame::WindowProbe) => outbox.push_window_frame(&WindowFrame::WindowEcho),
+                    Ok(WindowFrame::WindowEcho) => outbox.shared.window.on_echo(),
+                    Err(_) => tracing::debug!("a message of a later version is skipped: {what}"),
+                }
                 continue;
             }
             Err(error) => return LinkEnd::Frame(error),
         };
+        if matches!(message, Message::Heartbeat(_)) {
+            outbox.activity().on_heartbeat();
+        }
         // Waits while the core is behind. This back-pressure reaches the peer, which closes the link if it lasts.
         if core.tell(Event::Received { from: peer, message }).await.is_err() {
             return LinkEnd::Stopping;
@@ -189,7 +230,7 @@ async fn transmit(
 #[cfg(test)]
 mod tests {
     use futures::io::Cursor;
-    use swarm_protocol::{JobId, Message};
+    use swarm_protocol::JobId;
     use tokio::sync::watch;
 
     use super::*;
@@ -199,7 +240,9 @@ mod tests {
     /// The events of the core when these bytes arrive, and how the link ends.
     async fn hears(bytes: &[&[u8]]) -> (Vec<Event>, LinkEnd) {
         let (core, mut events) = Commands::new(watch::Sender::new(None).subscribe());
-        let end = receive(Cursor::new(bytes.concat()), NodeId::from_bytes([2; 32]), &core).await;
+        let peer = NodeId::from_bytes([2; 32]);
+        let (outbox, _link) = link(peer, Arc::default(), core.clone());
+        let end = receive(Cursor::new(bytes.concat()), peer, &outbox, &core).await;
         let mut heard = Vec::new();
         while let Ok(event) = events.try_recv() {
             heard.push(event);

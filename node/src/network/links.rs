@@ -21,7 +21,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::Counters;
+use super::activity::Activities;
 use super::link::{self, LinkEnd, Outbox};
+use super::peer_stream::PeerStream;
 use crate::core::commands::Commands;
 
 /// After a link that lasted this long, the next one is opened at once.
@@ -42,6 +44,17 @@ impl Outboxes {
         let table = self.0.read();
         let Some(outbox) = table.get(&to) else { return false };
         encode().is_some_and(|frame| outbox.push(frame))
+    }
+
+    /// The sending end of the link to a peer.
+    pub(super) fn get(&self, node: NodeId) -> Option<Outbox> {
+        self.0.read().get(&node).cloned()
+    }
+
+    /// The linked peers from which bytes arrived since their last heartbeat and the last call.
+    pub(super) fn take_active_peers(&self) -> Vec<NodeId> {
+        let table = self.0.read();
+        table.iter().filter(|(_, outbox)| outbox.activity().take_unreported()).map(|(node, _)| *node).collect()
     }
 
     fn add(&self, node: NodeId, outbox: Outbox) {
@@ -65,6 +78,7 @@ pub(super) struct Links {
     mine: NodeId,
     peers: HashMap<PeerId, Peer>,
     outboxes: Outboxes,
+    activities: Activities,
     core: Commands,
     running: JoinSet<Ended>,
     /// The relays of relayed connections.
@@ -100,12 +114,19 @@ enum LinkState {
 }
 
 impl Links {
-    pub(super) fn new(mine: NodeId, outboxes: Outboxes, core: Commands, counters: Arc<Counters>) -> Self {
+    pub(super) fn new(
+        mine: NodeId,
+        outboxes: Outboxes,
+        activities: Activities,
+        core: Commands,
+        counters: Arc<Counters>,
+    ) -> Self {
         let closing = CancellationToken::new();
         Self {
             mine,
             peers: HashMap::new(),
             outboxes,
+            activities,
             core,
             running: JoinSet::new(),
             relays: HashMap::new(),
@@ -226,6 +247,20 @@ impl Links {
         }
     }
 
+    /// Whether this connection carries the link to `peer`, and the peer shows signs of life.
+    pub(super) fn is_alive(&self, peer: PeerId, connection: ConnectionId) -> bool {
+        match self.peers.get(&peer).map(|known| &known.link) {
+            Some(LinkState::Up { connection: on, outbox, .. }) => *on == connection && outbox.activity().shows_life(),
+            _ => false,
+        }
+    }
+
+    /// A function that applies the limits of this peer to one of its streams.
+    pub(super) fn stream_limits(&self, peer: PeerId, node: NodeId) -> impl FnOnce(Stream) -> PeerStream + use<> {
+        let (activity, outboxes) = (self.activities.of(peer), self.outboxes.clone());
+        move |stream| PeerStream::new(stream, node, activity, outboxes)
+    }
+
     /// Relayed connections to peers that also have a direct one.
     pub(super) fn superseded(&self) -> Vec<ConnectionId> {
         let is_relayed = |connection: &&ConnectionId| self.relays.contains_key(connection);
@@ -265,7 +300,7 @@ impl Links {
     fn start(&mut self, peer: PeerId, connection: ConnectionId, stream: Stream) {
         let Some(known) = self.peers.get_mut(&peer) else { return };
         let node = known.node;
-        let (outbox, link) = link::link(node, self.core.clone());
+        let (outbox, link) = link::link(node, self.activities.of(peer), self.core.clone());
         known.link = LinkState::Up { connection, outbox: outbox.clone(), since: Instant::now() };
         self.outboxes.add(node, outbox);
         let (outboxes, closing) = (self.outboxes.clone(), self.closing.clone());

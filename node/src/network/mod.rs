@@ -16,6 +16,7 @@
 //! | `ports` | the port of a node without a configured address |
 //! | `streams` | opening and accepting raw streams |
 //! | `links`, `link` | which stream is the link to a peer; the life of one link |
+//! | `activity`, `window`, `peer_stream` | slow links: signs of life; how much of blobs is in flight; streams that obey both |
 //! | `dialer`, `resolver` | which nodes this one keeps dialling; host names in bootstrap addresses |
 //! | `blobs` | moving blobs: conversations, uploads, rates |
 //! | `questions` | questions between nodes: what tasks print, what ran lately, which blobs are pinned |
@@ -27,6 +28,7 @@
 //!
 //! Elsewhere: `swarm_protocol` gives messages their meaning, and decides about membership.
 
+mod activity;
 mod addresses;
 mod behaviour;
 mod blobs;
@@ -40,6 +42,7 @@ mod link;
 mod links;
 mod map;
 mod metrics;
+mod peer_stream;
 mod ports;
 mod queries;
 mod questions;
@@ -51,6 +54,7 @@ mod streams;
 pub(crate) mod tests;
 mod transport;
 mod twins;
+mod window;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -84,6 +88,7 @@ pub(crate) use questions::PINS_ASKED_MAX;
 pub(crate) use questions::PinsAsked;
 pub(crate) use relays::relay_of;
 
+use activity::Activities;
 use addresses::{dialable, peer_of};
 use behaviour::Names;
 use blobs::{Limits, Uploads};
@@ -230,7 +235,8 @@ impl Network {
         // With mDNS, machines of a closed swarm find each other again after a new router has given them other addresses.
         let is_local = !listen.is_empty() && listen.iter().all(|(_, address)| addresses::is_loopback(address));
         let mdns = if config.lan || config.alone || is_local { config.lan.then_some(true) } else { Some(false) };
-        let mut swarm = behaviour::swarm(keypair, &door, &names, mdns, records)?;
+        let activities = Activities::default();
+        let mut swarm = behaviour::swarm(keypair, &door, &activities, &names, mdns, records)?;
         let (port, held, early) = match listen.is_empty() && !config.alone {
             true => {
                 let listening = ports::listen(&mut swarm, config.port).await?;
@@ -241,7 +247,7 @@ impl Network {
 
         let (commands, commands_receiver) = mpsc::channel(COMMANDS_MAX);
         let (outboxes, counters) = (Outboxes::default(), Arc::new(Counters::default()));
-        let links = Links::new(me, outboxes.clone(), config.core.clone(), counters.clone());
+        let links = Links::new(me, outboxes.clone(), activities, config.core.clone(), counters.clone());
         let downloads = Arc::new(Limits::new(config.download_rates));
         let may_be_elsewhere = match door.admission().is_copy() {
             // The original's peers do not know the copy.
@@ -339,6 +345,11 @@ impl Network {
             }
             Some(frame)
         })
+    }
+
+    /// The linked peers from which bytes arrived since their last heartbeat and the last call.
+    pub(crate) fn take_active_peers(&self) -> Vec<NodeId> {
+        self.outboxes.take_active_peers()
     }
 
     /// Sends a hint to all nodes, which may be lost.

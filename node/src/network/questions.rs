@@ -13,8 +13,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use libp2p::Stream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -25,8 +23,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::addresses::peer_of;
-use super::blobs::{FetchError, Uploads, fill, serve, serve_several, within};
+use super::blobs::{FetchError, Uploads, serve, serve_several};
 use super::door::Door;
+use super::peer_stream::PeerStream;
 use super::{transport, twins};
 use crate::common::board::{Board, NewsQuestion};
 use crate::common::runs::{RunItem, RunsQuestion};
@@ -101,32 +100,32 @@ pub(super) fn framed(value: &impl Serialize) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes()[..], &bytes].concat()
 }
 
-pub(super) async fn say(stream: &mut (impl AsyncWrite + Unpin), value: &impl Serialize) -> Result<(), FetchError> {
-    within(stream.write_all(&framed(value))).await?;
-    within(stream.flush()).await
+pub(super) async fn say(stream: &mut PeerStream, value: &impl Serialize) -> Result<(), FetchError> {
+    stream.write_all(&framed(value)).await?;
+    stream.flush().await
 }
 
 /// The next value; `None` at the end of the stream.
-pub(super) async fn hear<T>(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<Result<T, DecodeError>>, FetchError>
+pub(super) async fn hear<T>(stream: &mut PeerStream) -> Result<Option<Result<T, DecodeError>>, FetchError>
 where
     T: DeserializeOwned,
 {
     let mut len = [0; 4];
-    if within(stream.read(&mut len[..1])).await? == 0 {
+    if stream.read(&mut len[..1]).await? == 0 {
         return Ok(None);
     }
-    within(stream.read_exact(&mut len[1..])).await?;
+    stream.read_exact(&mut len[1..]).await?;
     let len = u32::from_be_bytes(len) as usize;
     if len > FRAME_BYTES_MAX {
         return Err(FetchError::TooMuch);
     }
     let mut bytes = vec![0; len];
-    fill(stream, &mut bytes, |_| {}).await?;
+    stream.read_exact(&mut bytes).await?;
     Ok(Some(codec::decode(&bytes, FRAME_BYTES_MAX)))
 }
 
 /// Asks, on a stream that was opened for it, and waits for an answer of one part.
-pub(super) async fn ask(mut stream: Stream, question: &Question) -> Result<Reply, FetchError> {
+pub(super) async fn ask(mut stream: PeerStream, question: &Question) -> Result<Reply, FetchError> {
     say(&mut stream, question).await?;
     loop {
         match hear(&mut stream).await? {
@@ -171,14 +170,14 @@ impl Answers {
     }
 
     /// Answers a peer.
-    pub(super) async fn serve(self, stream: Stream, peer: NodeId) {
+    pub(super) async fn serve(self, stream: PeerStream, peer: NodeId) {
         if let Err(error) = self.answer(stream, peer).await {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             tracing::debug!(cause, "no answer to a question: {error}");
         }
     }
 
-    async fn answer(&self, mut stream: Stream, peer: NodeId) -> Result<(), FetchError> {
+    async fn answer(&self, mut stream: PeerStream, peer: NodeId) -> Result<(), FetchError> {
         let is_trusted = self.door.is_trusted(&peer_of(peer));
         let uploads = &self.pool(peer).uploads;
         let reply = match hear(&mut stream).await? {
@@ -199,7 +198,7 @@ impl Answers {
             Some(Ok(Question::Blob(hash))) => return serve(&mut stream, peer, hash, uploads).await,
             Some(Ok(Question::Blobs(hashes))) => return serve_several(&mut stream, peer, hashes, uploads).await,
             Some(Ok(Question::Twin { begins })) => {
-                let meeting = transport::meet_twin(stream, begins, &self.door);
+                let meeting = transport::meet_twin(stream.into_inner(), begins, &self.door);
                 return timeout(twins::MEETING_MAX, meeting)
                     .await
                     .map_err(|_| FetchError::Timeout)?
@@ -209,13 +208,13 @@ impl Answers {
             None => return Ok(()),
         };
         say(&mut stream, &reply).await?;
-        within(stream.close()).await
+        stream.close().await
     }
 
     /// The collector's answer. Until it is ready, the peer receives [`Reply::Wait`].
     async fn pins(
         &self,
-        stream: &mut Stream,
+        stream: &mut PeerStream,
         by: NodeId,
         blobs: Vec<Hash>,
         keep: bool,

@@ -1,6 +1,7 @@
 //! Stories of two or three networks on loopback, over real sockets.
 
 pub(crate) mod faulty;
+mod slow_link;
 
 use std::time::{Duration, Instant};
 
@@ -538,7 +539,7 @@ async fn a_volunteer_that_never_finishes_its_questions_blocks_no_trusted_node() 
         for _ in 0..questions::VOLUNTEER_QUESTIONS_MAX / 4 {
             let Ok((mut stream, in_use)) = bert.network.open(hub.id()).await else { continue };
             // The node drops the stream once the pool is exhausted.
-            let _dropped = futures::AsyncWriteExt::write_all(&mut stream, &100_u32.to_be_bytes()).await;
+            let _dropped = stream.write_all(&100_u32.to_be_bytes()).await;
             unfinished.push((stream, in_use));
         }
     }

@@ -9,8 +9,7 @@ use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -29,6 +28,7 @@ use socket2::{SockRef, TcpKeepalive};
 use swarm_protocol::admission::APPEAL_BYTES_MAX;
 use tokio::net::{TcpSocket, TcpStream};
 
+use super::activity::{Activities, PeerActivity};
 use super::addresses::{ip, is_public, port};
 use super::door::Door;
 use super::handshakes::{HANDSHAKE_MAX, Handshakes};
@@ -59,15 +59,17 @@ type Connected = (PeerId, StreamMuxerBox);
 pub(super) fn all(
     keypair: &Keypair,
     door: &Door,
+    activities: &Activities,
     relays: relay::client::Transport,
 ) -> Result<Boxed<Connected>, noise::Error> {
-    let (noise, door) = (noise::Config::new(keypair)?, door.clone());
-    let (same_noise, same_door) = (noise.clone(), door.clone());
-    let relayed = relays.and_then(move |stream, end| set_up(stream, begins(&end), same_noise, same_door));
+    let (noise, door, activities) = (noise::Config::new(keypair)?, door.clone(), activities.clone());
+    let (same_noise, same_door, same_activities) = (noise.clone(), door.clone(), activities.clone());
+    let relayed =
+        relays.and_then(move |stream, end| set_up(stream, begins(&end), same_noise, same_door, same_activities));
     let tcp = Tcp { transport: tcp::tokio::Transport::new(tcp::Config::default().nodelay(true)), port: 0 };
     let tcp = tcp.and_then(move |socket, end| async move {
         end_when_silent(&socket.0)?;
-        set_up(socket, begins(&end), noise, door).await
+        set_up(socket, begins(&end), noise, door, activities).await
     });
     let any = relayed.map_err(io::Error::other).or_transport(tcp.map_err(|either| either.into_inner()));
     let any = any.map(|either, _| either.into_inner()).map_err(|either| either.into_inner()).boxed();
@@ -159,15 +161,21 @@ pub(super) fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item 
 }
 
 /// Encrypts a new connection, exchanges greetings, and only then divides it into streams.
-async fn set_up<T>(socket: T, dials: bool, noise: noise::Config, door: Door) -> io::Result<Connected>
+async fn set_up<T>(
+    socket: T,
+    dials: bool,
+    noise: noise::Config,
+    door: Door,
+    activities: Activities,
+) -> io::Result<Connected>
 where
     T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let let_in = Arc::new(AtomicBool::new(false));
-    let socket = BufReader::with_capacity(READ_BYTES, Guarded { socket, let_in: Arc::clone(&let_in), came: 0 });
+    let admitted = Arc::new(OnceLock::new());
+    let socket = BufReader::with_capacity(READ_BYTES, Guarded { socket, admitted: Arc::clone(&admitted), came: 0 });
     let (peer, mut stream) = encrypt(socket, dials, noise).await?;
     door.greet(&mut stream, &peer, dials).await?;
-    let_in.store(true, Ordering::Relaxed);
+    admitted.get_or_init(|| activities.of(peer));
     let (stream, yamux) = (SentTogether { stream, owes: false }, yamux::Config::default());
     let muxer = if dials { yamux.upgrade_outbound(stream, "").await } else { yamux.upgrade_inbound(stream, "").await }?;
     Ok((peer, StreamMuxerBox::new(muxer)))
@@ -204,18 +212,23 @@ pub(super) async fn meet_twin(stream: Stream, begins: bool, door: &Door) -> io::
     }
 }
 
-/// A socket that reads little until its peer is admitted.
+/// A socket that reads little until its peer is admitted, and then reports every read as the peer's activity.
 struct Guarded<T> {
     socket: T,
-    let_in: Arc<AtomicBool>,
+    admitted: Arc<OnceLock<Arc<PeerActivity>>>,
     /// Bytes that the peer sent before it was admitted.
     came: usize,
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for Guarded<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
-        if self.let_in.load(Ordering::Relaxed) {
-            return Pin::new(&mut self.socket).poll_read(cx, bytes);
+        let Self { socket, admitted, .. } = &mut *self;
+        if let Some(activity) = admitted.get() {
+            let read = ready!(Pin::new(socket).poll_read(cx, bytes))?;
+            if read > 0 {
+                activity.on_bytes();
+            }
+            return Poll::Ready(Ok(read));
         }
         let most = bytes.len().min(STRANGER_READ_BYTES);
         let read = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut bytes[..most]))?;

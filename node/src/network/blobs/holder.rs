@@ -7,19 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::{AsyncReadExt, AsyncWriteExt};
-use libp2p::Stream;
 use swarm_protocol::{Hash, NodeId};
 use swarm_store::{Groups, encoded_bytes, groups_in};
-use tokio::time::timeout;
 
 use super::limits::Limit;
 use super::{
     ALL_HERE, BLOB_BYTES_MAX, BUSY, FOUND, FetchError, GIVEN, Here, LACKING, LAST, NOT_FOUND, OTHERS_MAX, SOME_HERE,
-    bit_bytes, fill, from_bits, within,
+    bit_bytes, from_bits,
 };
 use crate::network::Counters;
 use crate::network::links::Transfer;
+use crate::network::peer_stream::PeerStream;
 use crate::network::questions::{Question, framed};
 
 /// How long to wait for the end of a conversation, after the last answer.
@@ -28,7 +26,7 @@ const END_MAX: Duration = Duration::from_secs(1);
 /// A conversation with a peer that has the blob, or a part of it.
 #[derive(Debug)]
 pub(crate) struct Holder {
-    stream: Stream,
+    stream: PeerStream,
     len: u64,
     here: Here,
     /// Requests without an answer.
@@ -45,7 +43,7 @@ pub(crate) struct Holder {
 impl Holder {
     /// Asks for a blob, on a stream that was opened for it. With `proof`, also requests its last group.
     pub(in crate::network) async fn open(
-        (mut stream, transfer): (Stream, Transfer),
+        (mut stream, transfer): (PeerStream, Transfer),
         hash: Hash,
         proof: bool,
         limit: Limit,
@@ -55,8 +53,8 @@ impl Holder {
         if proof {
             hello.extend(request(LAST, 1));
         }
-        within(stream.write_all(&hello)).await?;
-        within(stream.flush()).await?;
+        stream.write_all(&hello).await?;
+        stream.flush().await?;
         let [status, others] = read(&mut stream).await?;
         let others = read_nodes(&mut stream, usize::from(others)).await?;
         match status {
@@ -110,8 +108,8 @@ impl Holder {
                 self.moved.fetch_add(piece as u64, Ordering::Relaxed);
             }
         }
-        within(self.stream.write_all(&request(groups.start, groups.end - groups.start))).await?;
-        within(self.stream.flush()).await?;
+        self.stream.write_all(&request(groups.start, groups.end - groups.start)).await?;
+        self.stream.flush().await?;
         self.asked.push_back(groups);
         Ok(())
     }
@@ -128,25 +126,25 @@ impl Holder {
         }
         let mut encoded = vec![0; encoded_bytes(self.len, &groups)];
         let moved = &self.moved;
-        fill(&mut self.stream, &mut encoded, |got| _ = moved.fetch_add(got as u64, Ordering::Relaxed)).await?;
+        self.stream.fill(&mut encoded, |got| _ = moved.fetch_add(got as u64, Ordering::Relaxed)).await?;
         self.counters.own.lock().bytes_received += encoded.len() as u64;
         Ok((groups, encoded))
     }
 
     /// Asks again which groups the peer has. Call it only while no request is open.
     pub(crate) async fn refresh(&mut self) -> Result<(), FetchError> {
-        within(self.stream.write_all(&request(0, 0))).await?;
-        within(self.stream.flush()).await?;
+        self.stream.write_all(&request(0, 0)).await?;
+        self.stream.flush().await?;
         self.here = read_here(&mut self.stream, groups_in(self.len)).await?;
         Ok(())
     }
 
     /// Ends the conversation. An error if the peer sends anything that was not requested.
     pub(crate) async fn close(mut self) -> Result<(), FetchError> {
-        within(self.stream.close()).await?;
+        self.stream.close().await?;
         let mut byte = [0];
-        match timeout(END_MAX, self.stream.read(&mut byte)).await {
-            Ok(Ok(1)) if self.asked.is_empty() => Err(FetchError::TooMuch),
+        match self.stream.read_within(END_MAX, &mut byte).await {
+            Ok(1) if self.asked.is_empty() => Err(FetchError::TooMuch),
             _ => Ok(()),
         }
     }
@@ -159,13 +157,13 @@ fn request(first: u32, count: u32) -> [u8; 8] {
     bytes
 }
 
-async fn read<const BYTES: usize>(stream: &mut Stream) -> Result<[u8; BYTES], FetchError> {
+async fn read<const BYTES: usize>(stream: &mut PeerStream) -> Result<[u8; BYTES], FetchError> {
     let mut bytes = [0; BYTES];
-    within(stream.read_exact(&mut bytes)).await?;
+    stream.read_exact(&mut bytes).await?;
     Ok(bytes)
 }
 
-async fn read_nodes(stream: &mut Stream, count: usize) -> Result<Vec<NodeId>, FetchError> {
+async fn read_nodes(stream: &mut PeerStream, count: usize) -> Result<Vec<NodeId>, FetchError> {
     if count > OTHERS_MAX {
         return Err(FetchError::TooMuch);
     }
@@ -176,12 +174,12 @@ async fn read_nodes(stream: &mut Stream, count: usize) -> Result<Vec<NodeId>, Fe
     Ok(nodes)
 }
 
-async fn read_here(stream: &mut Stream, groups: u32) -> Result<Here, FetchError> {
+async fn read_here(stream: &mut PeerStream, groups: u32) -> Result<Here, FetchError> {
     match read(stream).await? {
         [ALL_HERE] => Ok(None),
         [SOME_HERE] => {
             let mut bits = vec![0; bit_bytes(groups)];
-            within(stream.read_exact(&mut bits)).await?;
+            stream.read_exact(&mut bits).await?;
             Ok(Some(from_bits(&bits, groups)))
         }
         _ => Err(FetchError::Damaged),

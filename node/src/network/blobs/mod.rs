@@ -10,7 +10,7 @@
 //! Numbers are big-endian. Groups are of 256 KiB; each answer has the hashes that prove them, in `bao-tree`'s form, so that a taker can use
 //! several holders at once and need not trust them.
 //!
-//! Always true: bytes are checked against their hash before they are stored or sent; a stalled peer is given up after [`STALL_MAX`]; at
+//! Always true: bytes are checked against their hash before they are stored or sent; a stalled peer is given up (`activity`); at
 //! most [`UPLOADS_MAX`] conversations of a kind upload at once, shared fairly among peers. Later takers get the names of earlier ones at
 //! once, so that a crowd becomes a tree.
 //!
@@ -22,11 +22,7 @@ mod limits;
 mod several;
 mod uploads;
 
-use std::time::Duration;
-
 use fixedbitset::FixedBitSet;
-use futures::{AsyncRead, AsyncReadExt};
-use tokio::time::timeout;
 
 use super::driver::OPEN_MAX;
 
@@ -42,8 +38,6 @@ const UPLOADS_MAX: usize = 48;
 /// Sources of one fetch at once: more would only share this node's link. Also the simultaneous uploads of one blob: with fewer, a few nodes
 /// of a crowd could take all places, and the others would wait for them.
 pub(crate) const SOURCES_MAX: usize = 4;
-/// How long a peer may make no progress.
-const STALL_MAX: Duration = Duration::from_secs(5);
 /// The longest blob that is fetched.
 const BLOB_BYTES_MAX: u64 = 16 << 30;
 /// The most groups of one request: these are in memory, and lost if the stream breaks.
@@ -96,35 +90,12 @@ pub(crate) enum FetchError {
     /// The peer claimed groups that it could not send.
     #[error("the peer lacks a part that it claimed to have")]
     Lacking,
-    /// No progress for some seconds.
-    #[error("the peer made no progress for {STALL_MAX:?}")]
+    /// The peer sent nothing for some seconds, or nothing on this stream for longer.
+    #[error("the transfer stalled")]
     Timeout,
     /// The stream broke.
     #[error("the stream from the peer broke")]
     Stream(#[source] std::io::Error),
-}
-
-pub(super) async fn within<T>(step: impl Future<Output = std::io::Result<T>>) -> Result<T, FetchError> {
-    timeout(STALL_MAX, step).await.map_err(|_| FetchError::Timeout)?.map_err(FetchError::Stream)
-}
-
-/// Fills the buffer, and reports the bytes of each read, so that a slow line does not count as stalled.
-pub(super) async fn fill(
-    stream: &mut (impl AsyncRead + Unpin),
-    buffer: &mut [u8],
-    mut came: impl FnMut(usize),
-) -> Result<(), FetchError> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match within(stream.read(&mut buffer[filled..])).await? {
-            0 => return Err(FetchError::Stream(std::io::ErrorKind::UnexpectedEof.into())),
-            got => {
-                filled += got;
-                came(got);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// The length of a bit set with a bit for each group.

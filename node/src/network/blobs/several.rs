@@ -3,17 +3,16 @@
 //! Always true: bytes are checked just before they are sent, and the receiver has to check them again; an answer covers at least one of the
 //! requested blobs, and has little more than [`ANSWER_BYTES`].
 
-use futures::AsyncWriteExt;
-use libp2p::Stream;
 use serde_bytes::ByteBuf;
 use swarm_protocol::{Hash, NodeId};
 use swarm_store::{Blobs, GROUP_BYTES};
 
+use super::FetchError;
 use super::limits::Limit;
 use super::uploads::{Kind, Uploads, send};
-use super::{FetchError, within};
 use crate::common::blocking;
 use crate::network::Counters;
+use crate::network::peer_stream::PeerStream;
 use crate::network::questions::{Question, Reply, framed, hear, say};
 
 /// Blobs of one question: read within a second or two even from a slow disk.
@@ -23,7 +22,7 @@ const ANSWER_BYTES: usize = 4 << 20;
 
 /// Asks, on a stream that was opened for it.
 pub(in crate::network) async fn ask_for_several(
-    mut stream: Stream,
+    mut stream: PeerStream,
     hashes: &[Hash],
     limit: &Limit,
     counters: &Counters,
@@ -49,7 +48,7 @@ pub(in crate::network) async fn ask_for_several(
 
 /// Answers a peer; if too many others are being served, with no blobs.
 pub(in crate::network) async fn serve_several(
-    stream: &mut Stream,
+    stream: &mut PeerStream,
     peer: NodeId,
     hashes: Vec<Hash>,
     uploads: &Uploads,
@@ -62,7 +61,7 @@ pub(in crate::network) async fn serve_several(
         let answer = blocking(move || gather(&blobs, hashes)).await;
         send(stream, &answer, &uploads.limits.of(peer), &uploads.counters).await?;
     }
-    within(stream.close()).await
+    stream.close().await
 }
 
 fn gather(blobs: &Blobs, hashes: Vec<Hash>) -> Vec<u8> {

@@ -7,21 +7,19 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use libp2p::Stream;
 use parking_lot::Mutex;
 use swarm_protocol::{Hash, NodeId};
 use swarm_store::{Blobs, Groups, Source};
-use tokio::time::timeout;
 
 use super::limits::Limit;
 use super::{
     ALL_HERE, BUSY, FOUND, FetchError, GIVEN, LACKING, LAST, Limits, NOT_FOUND, OTHERS_MAX, RUN_GROUPS_MAX, Rates,
-    SOME_HERE, SOURCES_MAX, UPLOADS_MAX, to_bits, within,
+    SOME_HERE, SOURCES_MAX, UPLOADS_MAX, to_bits,
 };
 use crate::common::blocking;
 use crate::common::shares::Shares;
 use crate::network::Counters;
+use crate::network::peer_stream::PeerStream;
 
 /// Conversations about several blobs at once: each may have [four mebibytes](super::several) in memory.
 const UPLOADS_OF_SEVERAL_MAX: usize = 12;
@@ -192,7 +190,7 @@ impl Crowds {
 
 /// Answers a peer that wants a blob.
 pub(in crate::network) async fn serve(
-    stream: &mut Stream,
+    stream: &mut PeerStream,
     peer: NodeId,
     hash: Hash,
     uploads: &Uploads,
@@ -212,8 +210,8 @@ pub(in crate::network) async fn serve(
     let mut header = named(FOUND, &giving.news());
     header.extend(source.len().to_be_bytes());
     header.extend(here(&source));
-    within(stream.write_all(&header)).await?;
-    within(stream.flush()).await?;
+    stream.write_all(&header).await?;
+    stream.flush().await?;
 
     let limit = uploads.limits.of(peer);
     while let Some(request) = next_request(stream, &mut giving, source.groups()).await? {
@@ -222,12 +220,12 @@ pub(in crate::network) async fn serve(
         (source, answer) = blocking(move || answer_to(source, request, &news)).await;
         send(stream, &answer, &limit, &uploads.counters).await?;
     }
-    within(stream.close()).await
+    stream.close().await
 }
 
-async fn refuse(stream: &mut Stream, status: u8, others: &[NodeId]) -> Result<(), FetchError> {
-    within(stream.write_all(&named(status, others))).await?;
-    within(stream.close()).await
+async fn refuse(stream: &mut PeerStream, status: u8, others: &[NodeId]) -> Result<(), FetchError> {
+    stream.write_all(&named(status, others)).await?;
+    stream.close().await
 }
 
 /// A status and the names of others.
@@ -247,22 +245,22 @@ fn here(source: &Source) -> Vec<u8> {
 
 /// The next request; `None` when the peer has finished.
 async fn next_request(
-    stream: &mut Stream,
+    stream: &mut PeerStream,
     giving: &mut Giving<'_>,
     groups: u32,
 ) -> Result<Option<Request>, FetchError> {
     let mut bytes = [0; 8];
-    let began = match timeout(KEEPS_UP, stream.read(&mut bytes[..1])).await {
-        Ok(began) => began,
-        Err(_) => {
+    let began = match stream.read_within(KEEPS_UP, &mut bytes[..1]).await {
+        Err(FetchError::Timeout) => {
             giving.step_aside();
-            timeout(QUIET_MAX, stream.read(&mut bytes[..1])).await.map_err(|_| FetchError::Timeout)?
+            stream.read_within(QUIET_MAX, &mut bytes[..1]).await
         }
+        began => began,
     };
-    if began.map_err(FetchError::Stream)? == 0 {
+    if began? == 0 {
         return Ok(None);
     }
-    within(stream.read_exact(&mut bytes[1..])).await?;
+    stream.read_exact(&mut bytes[1..]).await?;
     let number = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let (first, count) = match (number(0), number(4)) {
         (_, 0) => return Ok(Some(Request::Here)),
@@ -287,9 +285,9 @@ fn answer_to(mut source: Source, request: Request, news: &[NodeId]) -> (Source, 
     (source, answer)
 }
 
-/// Sends an answer within the rate limit.
+/// Sends an answer within the rate limit and the send window.
 pub(super) async fn send(
-    writer: &mut (impl AsyncWrite + Unpin),
+    stream: &mut PeerStream,
     answer: &[u8],
     limit: &Limit,
     counters: &Counters,
@@ -298,22 +296,11 @@ pub(super) async fn send(
     for piece in limit.pieces(answer.len()) {
         limit.take(piece).await;
         let (now, later) = rest.split_at(piece);
-        write(writer, now).await?;
+        stream.write_bulk(now).await?;
         rest = later;
         counters.own.lock().bytes_sent += piece as u64;
     }
-    within(writer.flush()).await
-}
-
-/// Writes all bytes. A slow line does not count as stalled.
-async fn write(writer: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> Result<(), FetchError> {
-    while !bytes.is_empty() {
-        match within(writer.write(bytes)).await? {
-            0 => return Err(FetchError::Stream(std::io::ErrorKind::WriteZero.into())),
-            written => bytes = &bytes[written..],
-        }
-    }
-    Ok(())
+    stream.flush().await
 }
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
 //! Peers that speak our protocols and misbehave when they are asked for blobs. They have the blob.
 
 use futures::{AsyncReadExt, AsyncWriteExt, StreamExt};
-use libp2p::Stream;
 use libp2p::swarm::SwarmEvent;
 use swarm_protocol::NodeId;
 use swarm_store::{Blobs, Groups, Source};
 
 use super::scratch;
+use crate::network::activity::Activities;
 use crate::network::behaviour::{self, BehaviourEvent, Names};
+use crate::network::links::Outboxes;
+use crate::network::peer_stream::PeerStream;
 use crate::network::questions::{Question, hear};
 use crate::network::records::Records;
 use crate::network::streams::{Incoming, Purpose};
@@ -50,7 +52,8 @@ impl Faulty {
         let (keypair, names) = (identity.keypair(), Names::new("test").unwrap());
         let me = keypair.public().to_peer_id();
         let records = Records::new(me);
-        let mut swarm = behaviour::swarm(keypair, &super::open_door(&identity), &names, None, records).unwrap();
+        let (id, door) = (identity.node(), super::open_door(&identity));
+        let mut swarm = behaviour::swarm(keypair, &door, &Activities::default(), &names, None, records).unwrap();
         swarm.listen_on(super::TCP.parse().unwrap()).unwrap();
         let address = loop {
             if let SwarmEvent::NewListenAddr { address, .. } = swarm.select_next_some().await {
@@ -64,6 +67,7 @@ impl Faulty {
                     SwarmEvent::Behaviour(BehaviourEvent::Streams(Incoming {
                         purpose: Purpose::Ask, stream, ..
                     })) => {
+                        let stream = PeerStream::new(stream, id, Default::default(), Outboxes::default());
                         tokio::spawn(misbehave(fault, stream, blobs.clone()));
                     }
                     SwarmEvent::Behaviour(BehaviourEvent::Streams(link)) => links.push(link),
@@ -71,13 +75,14 @@ impl Faulty {
                 }
             }
         });
-        Self { id: identity.node(), address }
+        Self { id, address }
     }
 }
 
 /// One conversation. Ends as soon as the other side does.
-async fn misbehave(fault: Fault, mut stream: Stream, blobs: Blobs) -> Option<()> {
+async fn misbehave(fault: Fault, mut stream: PeerStream, blobs: Blobs) -> Option<()> {
     let Some(Ok(Question::Blob(hash))) = hear(&mut stream).await.ok()? else { return None };
+    let mut stream = stream.into_inner();
     let mut source = blobs.source(hash).ok()?;
     let len = match fault {
         Fault::Endless => u64::MAX,

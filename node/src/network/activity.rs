@@ -1,0 +1,123 @@
+//! Activity: when bytes last arrived from each peer, on any connection and for any stream.
+//!
+//! On a slow link a heartbeat or an answer may be queued behind other data. The bytes that arrive meanwhile show that the peer is alive
+//! (decision 0134).
+//!
+//! Always true: only admitted peers have an entry, and it ends with their last connection and stream.
+//!
+//! Elsewhere: `transport` reports reads and `link` heartbeats; the core decides what they mean for leases and members.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use libp2p::PeerId;
+use parking_lot::Mutex;
+use swarm_protocol::HEARTBEAT_DELAY_MAX;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a peer may send nothing at all while a transfer waits for it.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(5);
+
+/// The activity of all connected peers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Activities(Arc<Mutex<HashMap<PeerId, Weak<PeerActivity>>>>);
+
+/// The activity of one peer.
+#[derive(Debug, Default)]
+pub(super) struct PeerActivity(Mutex<Arrivals>);
+
+#[derive(Debug, Default)]
+struct Arrivals {
+    bytes: Option<Instant>,
+    heartbeat: Option<Instant>,
+    /// Whether bytes arrived after the last heartbeat and the last [`PeerActivity::take_unreported`].
+    is_unreported: bool,
+}
+
+impl Activities {
+    /// The activity of a peer, which all its connections and streams share.
+    pub(super) fn of(&self, peer: PeerId) -> Arc<PeerActivity> {
+        let mut peers = self.0.lock();
+        if let Some(known) = peers.get(&peer).and_then(Weak::upgrade) {
+            return known;
+        }
+        peers.retain(|_, activity| activity.strong_count() > 0);
+        let activity = Arc::default();
+        peers.insert(peer, Arc::downgrade(&activity));
+        activity
+    }
+}
+
+impl PeerActivity {
+    pub(super) fn on_bytes(&self) {
+        let mut arrivals = self.0.lock();
+        arrivals.bytes = Some(Instant::now());
+        arrivals.is_unreported = true;
+    }
+
+    /// The core gets the heartbeat itself, so earlier bytes need no report.
+    pub(super) fn on_heartbeat(&self) {
+        let mut arrivals = self.0.lock();
+        arrivals.heartbeat = Some(Instant::now());
+        arrivals.is_unreported = false;
+    }
+
+    /// Whether bytes arrived since the last heartbeat and the last call.
+    pub(super) fn take_unreported(&self) -> bool {
+        std::mem::take(&mut self.0.lock().is_unreported)
+    }
+
+    /// Whether bytes arrived within [`STALL_MAX`], and a heartbeat within [`HEARTBEAT_DELAY_MAX`].
+    pub(super) fn shows_life(&self) -> bool {
+        let arrivals = self.0.lock();
+        let is_within = |arrival: Option<Instant>, limit| arrival.is_some_and(|at| at.elapsed() < limit);
+        is_within(arrivals.bytes, STALL_MAX) && is_within(arrivals.heartbeat, HEARTBEAT_DELAY_MAX)
+    }
+
+    /// Runs one step of a transfer. `None` if the peer sends nothing for [`STALL_MAX`] meanwhile, or the step takes
+    /// [`HEARTBEAT_DELAY_MAX`].
+    pub(super) async fn unless_stalled<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+        let (began, mut step) = (Instant::now(), pin!(step));
+        loop {
+            if let Ok(result) = timeout_at(self.stalls_at(began), &mut step).await {
+                return Some(result);
+            }
+            if Instant::now() >= self.stalls_at(began) {
+                return None;
+            }
+        }
+    }
+
+    /// When a step counts as stalled, unless more bytes arrive.
+    fn stalls_at(&self, began: Instant) -> Instant {
+        let silent_since = self.0.lock().bytes.map_or(began, |at| at.max(began));
+        (silent_since + STALL_MAX).min(began + HEARTBEAT_DELAY_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_bytes_postpone_a_stall_up_to_a_limit() {
+        let (activity, began) = (PeerActivity::default(), Instant::now());
+        assert_eq!(activity.stalls_at(began), began + STALL_MAX);
+        for (bytes_after, stalls_after) in [(4, 9), (20, 25), (29, 30), (100, 30)] {
+            activity.0.lock().bytes = Some(began + Duration::from_secs(bytes_after));
+            assert_eq!(activity.stalls_at(began), began + Duration::from_secs(stalls_after));
+        }
+    }
+
+    #[test]
+    fn bytes_are_reported_once_unless_a_heartbeat_follows_them() {
+        let activity = PeerActivity::default();
+        activity.on_bytes();
+        assert_eq!((activity.take_unreported(), activity.take_unreported()), (true, false));
+        activity.on_bytes();
+        activity.on_heartbeat();
+        assert!(!activity.take_unreported());
+    }
+}

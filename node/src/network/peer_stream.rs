@@ -1,0 +1,104 @@
+//! The stream of a question or a blob, with the limits that depend on its peer.
+//!
+//! Always true: every operation ends, with [`FetchError::Timeout`] if the peer stalls; bulk data is written within the link's send window.
+//!
+//! Elsewhere: `activity` defines a stall; `window` sizes the window.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{AsyncReadExt, AsyncWriteExt};
+use libp2p::Stream;
+use swarm_protocol::NodeId;
+use tokio::time::timeout;
+
+use super::activity::PeerActivity;
+use super::blobs::FetchError;
+use super::links::Outboxes;
+
+/// A stream to a peer, other than the control stream.
+#[derive(Debug)]
+pub(super) struct PeerStream {
+    stream: Stream,
+    peer: NodeId,
+    activity: Arc<PeerActivity>,
+    /// Asked for each write, since the link may begin or be replaced during a transfer.
+    outboxes: Outboxes,
+}
+
+impl PeerStream {
+    pub(super) const fn new(stream: Stream, peer: NodeId, activity: Arc<PeerActivity>, outboxes: Outboxes) -> Self {
+        Self { stream, peer, activity, outboxes }
+    }
+
+    /// The stream itself, for a caller with limits of its own.
+    pub(super) fn into_inner(self) -> Stream {
+        self.stream
+    }
+
+    /// Reads some bytes; none at the end of the stream.
+    pub(super) async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, FetchError> {
+        guarded(&self.activity, self.stream.read(buffer)).await
+    }
+
+    /// The same with a fixed time limit, for a peer that need not send anything.
+    pub(super) async fn read_within(&mut self, limit: Duration, buffer: &mut [u8]) -> Result<usize, FetchError> {
+        timeout(limit, self.stream.read(buffer)).await.map_err(|_| FetchError::Timeout)?.map_err(FetchError::Stream)
+    }
+
+    /// Fills the buffer.
+    pub(super) async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), FetchError> {
+        self.fill(buffer, |_| {}).await
+    }
+
+    /// Fills the buffer, and reports the number of bytes of each read.
+    pub(super) async fn fill(&mut self, buffer: &mut [u8], mut on_read: impl FnMut(usize)) -> Result<(), FetchError> {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            let read = self.read(&mut buffer[filled..]).await?;
+            if read == 0 {
+                return Err(FetchError::Stream(io::ErrorKind::UnexpectedEof.into()));
+            }
+            filled += read;
+            on_read(read);
+        }
+        Ok(())
+    }
+
+    /// Writes all bytes, however slowly the peer takes them.
+    pub(super) async fn write_all(&mut self, mut bytes: &[u8]) -> Result<(), FetchError> {
+        while !bytes.is_empty() {
+            match guarded(&self.activity, self.stream.write(bytes)).await? {
+                0 => return Err(FetchError::Stream(io::ErrorKind::WriteZero.into())),
+                written => bytes = &bytes[written..],
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes all bytes, no faster than the send window allows.
+    pub(super) async fn write_bulk(&mut self, mut bytes: &[u8]) -> Result<(), FetchError> {
+        while !bytes.is_empty() {
+            let Some(outbox) = self.outboxes.get(self.peer) else { return self.write_all(bytes).await };
+            let allowed = self.activity.unless_stalled(outbox.reserve_bulk(bytes.len())).await;
+            let (piece, rest) = bytes.split_at(allowed.ok_or(FetchError::Timeout)?);
+            self.write_all(piece).await?;
+            bytes = rest;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn flush(&mut self) -> Result<(), FetchError> {
+        guarded(&self.activity, self.stream.flush()).await
+    }
+
+    /// Closes the sending half.
+    pub(super) async fn close(&mut self) -> Result<(), FetchError> {
+        guarded(&self.activity, self.stream.close()).await
+    }
+}
+
+async fn guarded<T>(activity: &PeerActivity, step: impl Future<Output = io::Result<T>>) -> Result<T, FetchError> {
+    activity.unless_stalled(step).await.ok_or(FetchError::Timeout)?.map_err(FetchError::Stream)
+}

@@ -1,0 +1,209 @@
+//! The send window of a link: how many bytes of blobs may be in flight to a peer, so that they do not delay control messages.
+//!
+//! Blobs and control messages share one connection, and a message waits for everything that was written before it. So the sender puts
+//! probes on the control stream, which the peer echoes. An echo shows that the bytes before its probe have arrived, and how long a
+//! control message takes. The window follows that delay, as in FAST TCP (Jin, Wei, Low, 2004). See decision 0133.
+//!
+//! Always true:
+//! - the window is between [`WINDOW_BYTES_MIN`] and [`WINDOW_BYTES_MAX`];
+//! - uploads take turns in the order in which they asked;
+//! - nothing waits for a peer that has never echoed, such as one of an earlier version, or for a link that has ended.
+//!
+//! Elsewhere: `link` sends probes and echoes; the rate limits that a user sets are `blobs::limits`.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// The queueing delay that uploads may cause, besides the time that [`WINDOW_BYTES_MIN`] takes: a fifth of a heartbeat.
+const DELAY_TARGET: Duration = Duration::from_millis(100);
+/// The smallest window. It is also added to every estimate, so that transfers which share a bottleneck converge to equal shares.
+const WINDOW_BYTES_MIN: u64 = 64 << 10;
+/// The first window: one group of a blob needs no second round trip.
+const WINDOW_BYTES_FIRST: u64 = 256 << 10;
+/// The largest window: 1 Gbit/s at a round trip of 250 ms.
+const WINDOW_BYTES_MAX: u64 = 32 << 20;
+/// Probes for each window of bytes, so that the window reopens before the link runs idle.
+const PROBES_PER_WINDOW: u64 = 4;
+
+/// The send window of one link.
+#[derive(Debug)]
+pub(super) struct SendWindow {
+    state: Mutex<WindowState>,
+    /// Held by the upload that is next. Tokio's mutex is fair.
+    turn: tokio::sync::Mutex<()>,
+    opened: Notify,
+}
+
+/// Positions count the bytes of blobs since the link began.
+#[derive(Debug)]
+struct WindowState {
+    size: u64,
+    sent: u64,
+    /// The position of the last probe.
+    probed: u64,
+    /// The position of the last echoed probe.
+    delivered: u64,
+    /// Probes without an echo, the oldest first.
+    probes: VecDeque<Probe>,
+    /// The shortest round trip. `None` before the first echo and after the end of the link.
+    base_rtt: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct Probe {
+    position: u64,
+    /// Bytes that were in flight before it.
+    in_flight: u64,
+    sent_at: Instant,
+}
+
+impl SendWindow {
+    /// The window of a new link, on which the caller sends one probe now.
+    pub(super) fn new() -> Self {
+        Self { state: Mutex::new(WindowState::new(Instant::now())), turn: Default::default(), opened: Notify::new() }
+    }
+
+    /// Waits until some of `wanted` bytes may be written, and returns how many. Calls `send_probe` whenever a probe is due.
+    pub(super) async fn reserve(&self, wanted: usize, send_probe: impl Fn()) -> usize {
+        let _turn = self.turn.lock().await;
+        loop {
+            if self.state.lock().begin_probe(Instant::now()) {
+                send_probe();
+            }
+            if let Some(allowed) = self.state.lock().reserve(wanted) {
+                return allowed;
+            }
+            self.opened.notified().await;
+        }
+    }
+
+    /// The peer echoed the oldest probe.
+    pub(super) fn on_echo(&self) {
+        self.state.lock().on_echo(Instant::now());
+        self.opened.notify_one();
+    }
+
+    /// The link has ended, so no echo will come.
+    pub(super) fn close(&self) {
+        self.state.lock().base_rtt = None;
+        self.opened.notify_one();
+    }
+}
+
+impl WindowState {
+    fn new(now: Instant) -> Self {
+        let probes = VecDeque::from([Probe { position: 0, in_flight: 0, sent_at: now }]);
+        Self { size: WINDOW_BYTES_FIRST, sent: 0, probed: 0, delivered: 0, probes, base_rtt: None }
+    }
+
+    const fn in_flight(&self) -> u64 {
+        self.sent - self.delivered
+    }
+
+    const fn probe_interval(&self) -> u64 {
+        self.size / PROBES_PER_WINDOW
+    }
+
+    /// Notes a probe if one is due, and returns whether it was. A full window always has a probe without an echo afterwards.
+    fn begin_probe(&mut self, now: Instant) -> bool {
+        let is_due = self.sent - self.probed >= self.probe_interval();
+        if is_due {
+            self.probed = self.sent;
+            self.probes.push_back(Probe { position: self.sent, in_flight: self.in_flight(), sent_at: now });
+        }
+        is_due
+    }
+
+    /// How many of `wanted` bytes may be written now; `None` if the window is full.
+    fn reserve(&mut self, wanted: usize) -> Option<usize> {
+        if self.base_rtt.is_none() {
+            return Some(wanted);
+        }
+        if self.in_flight() >= self.size {
+            return None;
+        }
+        let allowed = self.probe_interval().min(wanted as u64);
+        self.sent += allowed;
+        Some(allowed as usize)
+    }
+
+    fn on_echo(&mut self, now: Instant) {
+        let Some(probe) = self.probes.pop_front() else { return };
+        let rtt = now.duration_since(probe.sent_at).max(Duration::from_micros(1));
+        let base_rtt = self.base_rtt.map_or(rtt, |shortest| shortest.min(rtt));
+        self.base_rtt = Some(base_rtt);
+        self.delivered = probe.position;
+
+        let target_rtt = base_rtt + DELAY_TARGET;
+        let delivered_within_target = (probe.in_flight as f64 * target_rtt.div_duration_f64(rtt)) as u64;
+        let estimate = delivered_within_target.saturating_add(WINDOW_BYTES_MIN);
+        let size = if rtt <= target_rtt {
+            // Only a window that is used grows, and it at most doubles in a round trip.
+            self.size.max(estimate.min(2 * probe.in_flight))
+        } else {
+            // One late echo may be due to a busy processor.
+            estimate.max(self.size / 2)
+        };
+        self.size = size.min(WINDOW_BYTES_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn uploads_fill_a_link_of_any_speed_and_keep_its_queue_short() {
+        for (megabits, rtt_ms) in [(2, 1), (4, 1), (4, 200), (20, 20), (1000, 1), (1000, 100)] {
+            let bytes_per_second = f64::from(megabits) * 125_000.0;
+            let (throughput, delay) = upload(bytes_per_second, Duration::from_millis(rtt_ms));
+            assert!(throughput > 0.9 * bytes_per_second, "{megabits} Mbit/s, {rtt_ms} ms: {throughput} bytes a second");
+            assert!(delay < SECOND * 2 / 3, "{megabits} Mbit/s, {rtt_ms} ms: messages wait for {delay:?}");
+        }
+    }
+
+    #[test]
+    fn a_peer_that_never_echoed_is_not_waited_for() {
+        let mut window = WindowState::new(Instant::now());
+        assert_eq!([window.reserve(1 << 30), window.reserve(1 << 30)], [Some(1 << 30); 2]);
+        assert!(!window.begin_probe(Instant::now()));
+    }
+
+    #[test]
+    fn an_echo_without_a_probe_opens_nothing() {
+        let now = Instant::now();
+        let mut window = WindowState::new(now);
+        window.on_echo(now);
+        while window.reserve(1 << 20).is_some() {}
+        window.on_echo(now);
+        assert_eq!(window.reserve(1), None);
+    }
+
+    /// Uploads for 20 s into an unbounded queue. Returns the bytes a second, and the longest queueing delay after the first 5 s.
+    fn upload(bytes_per_second: f64, rtt: Duration) -> (f64, Duration) {
+        let began = Instant::now();
+        let mut window = WindowState::new(began);
+        let mut echoes = VecDeque::from([began + rtt]);
+        let (mut queue_empty_at, mut delay_max) = (began, Duration::ZERO);
+        while let Some(now) = echoes.pop_front().filter(|at| *at < began + 20 * SECOND) {
+            window.on_echo(now);
+            queue_empty_at = queue_empty_at.max(now);
+            loop {
+                if window.begin_probe(now) {
+                    echoes.push_back(queue_empty_at + rtt);
+                }
+                let Some(bytes) = window.reserve(1 << 20) else { break };
+                queue_empty_at += Duration::from_secs_f64(bytes as f64 / bytes_per_second);
+            }
+            if now > began + 5 * SECOND {
+                delay_max = delay_max.max(queue_empty_at - now);
+            }
+        }
+        (window.delivered as f64 / 20.0, delay_max)
+    }
+}
