@@ -6,7 +6,8 @@
 //!
 //! Always true: at most a mebibyte of received bytes is unchecked or unwritten; a source that sends a wrong byte, too much or nothing, or
 //! lacks what it claimed, is dropped and counted, and the fetch continues with others; a fetch fails if no byte arrives for
-//! [`FETCH_DEADLINE`], or no complete group for [`GROUP_DEADLINE`].
+//! [`FETCH_DEADLINE`], or no complete group for [`GROUP_DEADLINE`]. A source that answers that it is busy has the blob and is alive, so the
+//! fetch waits for it, for up to [`BUSY_DEADLINE`].
 //!
 //! Elsewhere: `plan` chooses the groups for each source, `candidates` the nodes.
 
@@ -29,6 +30,8 @@ use crate::network::{FetchError, Holder, Network, SOURCES_MAX};
 
 /// How long a group may take from all sources: many transfers may share a slow line.
 const GROUP_DEADLINE: Duration = Duration::from_secs(300);
+/// The same if a trusted source is busy: on a slow link, each upload before this one may hold its place for minutes.
+const BUSY_DEADLINE: Duration = Duration::from_secs(3600);
 /// Conversations at once, slow ones included.
 const CONVERSATIONS_MAX: usize = 8;
 /// Open requests to one source: while one answer arrives, the next is prepared.
@@ -62,7 +65,7 @@ struct Fetch {
     hash: Hash,
     /// Bytes received in all conversations, checked or not.
     bytes: Arc<AtomicU64>,
-    /// Their number at the last change, and its time.
+    /// Their number at the last change, and the time of that change or of a later answer of a busy source.
     heard: (u64, Instant),
     candidates: Candidates,
     /// Set when the length of a blob with several groups is proven.
@@ -78,6 +81,8 @@ struct Fetch {
     look_wait: Duration,
     /// Missing groups at the last change, and its time.
     progress: (usize, Instant),
+    /// How long the next group may take.
+    group_deadline: Duration,
 }
 
 /// The state that the conversations of one fetch share.
@@ -99,9 +104,16 @@ enum Event {
     /// A conversation began.
     Found { node: NodeId, number: Number, holder: Box<Holder> },
     /// The same, with its first answer, which should prove the length.
-    Proof { node: NodeId, number: Number, holder: Box<Holder>, groups: Groups, encoded: Vec<u8> },
+    Proof { node: NodeId, number: Number, holder: Box<Holder>, proof: LengthProof },
     /// Nodes that may have it.
     Nodes(Vec<NodeId>),
+}
+
+/// The first answer of a conversation: the last group.
+struct LengthProof {
+    groups: Groups,
+    encoded: Vec<u8>,
+    took: Duration,
 }
 
 /// Fetches a blob. `named` gives nodes that may have it, also later ones.
@@ -150,6 +162,7 @@ impl Fetch {
             look_again: now,
             look_wait: LOOKUP_WAIT[0],
             progress: (usize::MAX, now),
+            group_deadline: GROUP_DEADLINE,
         }
     }
 
@@ -212,12 +225,13 @@ impl Fetch {
         };
         if missing != self.progress.0 {
             self.progress = (missing, Instant::now());
+            self.group_deadline = GROUP_DEADLINE;
         }
         let bytes = self.bytes.load(Ordering::Relaxed);
         if bytes != self.heard.0 {
             self.heard = (bytes, Instant::now());
         }
-        let late = self.heard.1.elapsed() > FETCH_DEADLINE || self.progress.1.elapsed() > GROUP_DEADLINE;
+        let late = self.heard.1.elapsed() > FETCH_DEADLINE || self.progress.1.elapsed() > self.group_deadline;
         if late && missing > 0 { Err(Ending::Nowhere) } else { Ok(missing == 0) }
     }
 
@@ -283,9 +297,7 @@ impl Fetch {
             }
             Event::Ended { node, number, end } => self.on_ended(node, number, end),
             Event::Found { node, number, holder } => self.on_found(node, number, *holder),
-            Event::Proof { node, number, holder, groups, encoded } => {
-                self.on_proof(node, number, *holder, groups, encoded).await?;
-            }
+            Event::Proof { node, number, holder, proof } => self.on_proof(node, number, *holder, proof).await?,
         }
         Ok(())
     }
@@ -301,7 +313,13 @@ impl Fetch {
         self.context.network.count_source(node, self.hash, &error);
         match error {
             FetchError::Damaged | FetchError::TooMuch => return self.candidates.bar(node),
-            FetchError::Busy { others } => self.candidates.add(&others, now),
+            FetchError::Busy { others } => {
+                self.candidates.add(&others, now);
+                self.heard.1 = now;
+                if self.context.network.is_trusted(node) {
+                    self.group_deadline = BUSY_DEADLINE;
+                }
+            }
             _ => {}
         }
         self.candidates.later(node, now);
@@ -328,8 +346,7 @@ impl Fetch {
         node: NodeId,
         number: Number,
         holder: Holder,
-        groups: Groups,
-        encoded: Vec<u8>,
+        LengthProof { groups, encoded, took }: LengthProof,
     ) -> Result<(), Ending> {
         let (blobs, hash, len) = (self.context.blobs.clone(), self.hash, holder.len());
         let known = self.download.as_ref().map(|download| download.arriving.clone());
@@ -339,6 +356,9 @@ impl Fetch {
                 match &self.download {
                     Some(download) => download.plan.lock().came(&(groups_in(len) - 1..groups_in(len))),
                     None => self.begin(arriving),
+                }
+                if let Some(download) = &self.download {
+                    download.plan.lock().answered(number, took);
                 }
                 self.on_found(node, number, holder);
             }
@@ -404,8 +424,11 @@ async fn open(
     if !proof {
         return Event::Found { node, number, holder };
     }
+    let began = Instant::now();
     match holder.receive().await {
-        Ok((groups, encoded)) => Event::Proof { node, number, holder, groups, encoded },
+        Ok((groups, encoded)) => {
+            Event::Proof { node, number, holder, proof: LengthProof { groups, encoded, took: began.elapsed() } }
+        }
         Err(error) => Event::Ended { node, number, end: Err(error) },
     }
 }
@@ -432,7 +455,9 @@ impl Download {
         loop {
             self.ask(number, &mut holder).await?;
             if holder.asked() > 0 {
+                let began = Instant::now();
                 let (groups, encoded) = holder.receive().await?;
+                self.plan.lock().answered(number, began.elapsed());
                 self.others.lock().extend(holder.take_others());
                 let this = Arc::clone(&self);
                 blocking(move || this.add(&groups, &encoded)).await?;

@@ -17,6 +17,9 @@ use crate::network::{Here, RUN_GROUPS_MAX};
 /// After this time without an answer, a group may be requested from a second source. It is many times the usual time on a local network,
 /// and longer than a pause of a busy machine.
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
+/// A source hedges only a request that has taken this many times as long as its own last answer. If this node's own link is the bottleneck,
+/// all sources are slow, and a hedge would only double the traffic. Four groups may be requested from a source at once.
+const HEDGE_FACTOR: u32 = 6;
 /// A source that does not answer for this long does not count as working.
 const SLOW_AFTER: Duration = Duration::from_millis(1000);
 
@@ -29,6 +32,10 @@ pub(super) struct Plan {
     here: FixedBitSet,
     sources: BTreeMap<Number, Here>,
     claims: Vec<Claim>,
+    /// How long the last answer of each source took.
+    answer_times: BTreeMap<Number, Duration>,
+    /// What is assumed of a source that has not answered yet: the time of the last answer of any.
+    last_answer_time: Duration,
     /// Where the next request begins if all groups are equally rare.
     next: usize,
 }
@@ -44,7 +51,8 @@ impl Plan {
     /// A plan with the present groups. `first` is random, so that fetches of one blob begin in different places.
     pub(super) fn new(here: FixedBitSet, first: usize) -> Self {
         let next = first.checked_rem(here.len()).unwrap_or(0);
-        Self { here, sources: BTreeMap::new(), claims: Vec::new(), next }
+        let (sources, answer_times) = Default::default();
+        Self { here, sources, claims: Vec::new(), answer_times, last_answer_time: Duration::ZERO, next }
     }
 
     /// A source has these groups, now.
@@ -55,7 +63,14 @@ impl Plan {
     /// A source is gone.
     pub(super) fn leave(&mut self, source: Number) {
         self.sources.remove(&source);
+        self.answer_times.remove(&source);
         self.claims.retain(|claim| claim.by != source);
+    }
+
+    /// An answer of a source took this long.
+    pub(super) fn answered(&mut self, source: Number, took: Duration) {
+        self.answer_times.insert(source, took);
+        self.last_answer_time = took;
     }
 
     /// Groups came and were checked.
@@ -137,7 +152,9 @@ impl Plan {
     fn late(&self, by: Number, now: Instant) -> Option<Groups> {
         let wanted = self.wanted_of(by)?;
         let asked = |group: &u32| self.claims.iter().filter(|claim| claim.groups.contains(group)).count();
-        let is_late = |claim: &&Claim| claim.by != by && now.duration_since(claim.since) > HEDGE_AFTER;
+        let answer_time = self.answer_times.get(&by).copied().unwrap_or(self.last_answer_time);
+        let hedge_after = HEDGE_AFTER.max(answer_time * HEDGE_FACTOR);
+        let is_late = |claim: &&Claim| claim.by != by && now.duration_since(claim.since) > hedge_after;
         let mut late: Vec<&Claim> = self.claims.iter().filter(is_late).collect();
         late.sort_by_key(|claim| claim.since);
         let may = |group: &u32| wanted.contains(*group as usize) && asked(group) == 1;
@@ -204,6 +221,17 @@ mod tests {
         assert_eq!(plan.working(now + SECOND * 3), 1);
         plan.came(&(0..1));
         assert_eq!((plan.is_complete(), plan.missing(), plan.working(now + SECOND * 3)), (true, 0, 3));
+    }
+
+    #[test]
+    fn only_a_much_faster_source_hedges() {
+        let (mut plan, now) = (plan(1), Instant::now());
+        (1..=3).for_each(|source| plan.has(source, None));
+        assert_eq!(plan.claim(1, now), Some(0..1));
+        plan.answered(2, SECOND * 4);
+        assert_eq!((plan.claim(2, now + SECOND * 10), plan.claim(3, now + SECOND * 10)), (None, None));
+        plan.answered(3, SECOND);
+        assert_eq!((plan.claim(2, now + SECOND * 10), plan.claim(3, now + SECOND * 10)), (None, Some(0..1)));
     }
 
     #[test]

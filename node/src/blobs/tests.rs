@@ -205,6 +205,31 @@ async fn takers_that_stand_still_keep_neither_this_blob_nor_another_from_a_quick
     }
 }
 
+/// On a slow link, earlier uploads hold all places of a peer for longer than a fetch waits for a blob that no node has.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fetch_waits_for_a_source_that_is_busy() {
+    let mut source = [Node::on(TCP).start(100).await];
+    let hash = put(&source, &random_bytes(600_000));
+    let taker = Taker::new(Node::on(TCP).knowing(&source[0]), 1).await;
+    source[0].links_to(&taker.node).await;
+    let mut earlier_uploads = Vec::new();
+    until(async || match taker.node.network.find_blob(source[0].id(), hash, false).await {
+        Err(error) => matches!(error, crate::network::FetchError::Busy { .. }),
+        Ok(holder) => {
+            earlier_uploads.push(holder);
+            false
+        }
+    })
+    .await;
+
+    let from = [source[0].id()];
+    let mut fetch = std::pin::pin!(taker.fetcher.ensure(vec![hash], &from));
+    let ended = tokio::time::timeout(FETCH_DEADLINE + Duration::from_secs(2), &mut fetch).await;
+    assert!(ended.is_err(), "{ended:?}");
+    drop(earlier_uploads);
+    tokio::time::timeout(DEADLINE, fetch).await.unwrap().unwrap();
+}
+
 /// A source that gives a few kilobytes a second to each of many transfers is slow, and no more.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_slowly_from_one_node_keeps_nothing_of_another_waiting() {
