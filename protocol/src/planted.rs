@@ -25,6 +25,8 @@ named! {
     IgnoresNeeds = "ignores-needs",
     /// A lease of a worker that is gone never ends.
     KeepsDeadLeases = "keeps-dead-leases",
+    /// Only messages are a sign of life, so a lease expires and is charged while its worker's bytes still arrive.
+    ChargesBusyWorkers = "charges-busy-workers",
     /// Tasks of a stopped job are granted.
     GrantsStopped = "grants-stopped",
     /// A grant that arrives twice is started twice.

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::context::Context;
 use super::membership::SILENCE_BEFORE_SUSPECT;
 use crate::message::Heartbeat;
-use crate::{Message, NodeId, Time, TopClaim};
+use crate::{Message, NodeId, PlantedBug, Time, TopClaim};
 
 /// Other members up to which every two nodes are linked: a busy node then sends about 5 kB of heartbeats a second. In larger
 /// swarms a node has about ten links, and those to nodes that it shares work with.
@@ -343,6 +343,9 @@ impl Context {
 
     /// Bytes came over this link, which need not be a message.
     pub(crate) fn on_bytes_received(&mut self, from: NodeId) {
+        if self.has_bug(PlantedBug::ChargesBusyWorkers) {
+            return;
+        }
         let Some(link) = self.membership.links.up.get_mut(&from) else { return };
         link.bytes_received = Some(self.now);
         if self.is_heard(from) {

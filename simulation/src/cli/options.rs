@@ -39,6 +39,9 @@ pub(crate) struct Shape {
     /// The tasks of some jobs hand over more work, which becomes further jobs.
     #[arg(long)]
     growth: bool,
+    /// Gives blobs sizes, and links a bandwidth of 1 to 100 Mbit/s and a queue in which messages wait behind blobs.
+    #[arg(long)]
+    slow_links: bool,
     /// Plants a bug in the machines or the cores, which must be found.
     #[arg(long, value_enum)]
     bug: Option<Bug>,
@@ -47,14 +50,15 @@ pub(crate) struct Shape {
 impl Shape {
     /// The run of a seed.
     pub(crate) fn of(&self, seed: u64) -> Scenario {
-        let Self { nodes, tasks, faults, storm, open, hostile, outsider, upgrades, growth, bug } = self.clone();
+        let Self { nodes, tasks, faults, storm, open, hostile, outsider, upgrades, growth, slow_links, bug } =
+            self.clone();
         let mode = match (open, hostile, outsider) {
             (true, _, _) => SwarmMode::Open,
             (_, true, _) => SwarmMode::OpenWithHostileMember,
             (_, _, true) => SwarmMode::ClosedWithOutsider,
             _ => SwarmMode::Closed,
         };
-        Scenario { seed, nodes: nodes.of(seed), tasks, faults, storm, mode, upgrades, growth, bug }
+        Scenario { seed, nodes: nodes.of(seed), tasks, faults, storm, mode, upgrades, growth, slow_links, bug }
     }
 
     /// The kinds of faults that may be switched on.

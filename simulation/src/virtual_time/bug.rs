@@ -67,7 +67,9 @@ impl Bug {
         let mode = if self.needs_outsider() { SwarmMode::ClosedWithOutsider } else { SwarmMode::Open };
         let upgrades = self == Self::Core(PlantedBug::IgnoresVersions);
         let growth = self == Self::GrowsAnew;
-        let scenario = |seed| Scenario { bug: Some(self), mode, upgrades, growth, ..Scenario::new(seed, size(seed)) };
+        let slow_links = self == Self::Core(PlantedBug::ChargesBusyWorkers);
+        let scenario =
+            |seed| Scenario { bug: Some(self), mode, upgrades, growth, slow_links, ..Scenario::new(seed, size(seed)) };
         let scenarios: Vec<_> = seeds.map(scenario).collect();
         let mut found = None;
         sweep(&scenarios, threads, |report| {

@@ -66,8 +66,12 @@ impl World {
 
     fn observe_heard(&mut self, node: usize, event: &Event) {
         let node = self.machines[node].id;
-        let Event::Received { from, message } = event else { return };
-        self.observe(&Fact::Heard { node, from: *from, message });
+        match event {
+            Event::Received { from, message } => self.observe(&Fact::Heard { node, from: *from, message }),
+            Event::BytesReceived(from) => self.observe(&Fact::BytesReceived { node, from: *from }),
+            Event::LinkUp(peer) | Event::LinkDown(peer) => self.observe(&Fact::LinkChanged { node, peer: *peer }),
+            _ => {}
+        }
     }
 
     /// Sends the requests at once; the other effects wait until the records are durable.
@@ -221,7 +225,8 @@ impl World {
             self.report_acknowledged(from);
         }
         let now = self.now();
-        let arrivals = self.network.carry(now, from, to, &mut self.census);
+        let sent_at = self.slow_links.as_mut().map_or(now, |links| links.send_message(now, from, to, &message));
+        let arrivals = self.network.carry(sent_at, from, to, &mut self.census);
         let fate = if arrivals.is_empty() { " ✗" } else { "" };
         self.tracer.note(now, Place::Way(from, to), format_args!("{}{fate}", Brief(&message)));
         let boot = self.machines[to].boot;
@@ -291,7 +296,7 @@ impl World {
     fn fetch(&mut self, node: usize, Fetch { number, wanted, from, .. }: Fetch) {
         let wanted = match wanted {
             WantedBlobs::Blobs(blobs) => blobs,
-            // Simulated blobs have no length.
+            // The size of a simulated blob only decides how long its transfer takes.
             WantedBlobs::WithLengths(blobs) => blobs.into_iter().map(|(hash, _)| hash).collect(),
             WantedBlobs::JobBlobs(list) => self.with_listed(list),
         };
@@ -321,32 +326,39 @@ impl World {
             return;
         }
         let complete = self.bring(node, &wanted);
-        if complete || tries == 0 {
+        let links = self.slow_links.as_ref();
+        let is_transferring = links.is_some_and(|links| wanted.iter().any(|blob| links.is_transferring(node, *blob)));
+        if complete || (tries == 0 && !is_transferring) {
             self.note_at(node, format_args!("fetched (number {number}): {complete}"));
             self.census.count(if complete { "fetch" } else { "fetch failed" });
             self.give(node, boot, Event::Fetched { fetch: number, complete });
             return;
         }
-        let again = Happening::Fetch { node, boot, number, wanted, from, tries: tries - 1 };
+        let tries = if is_transferring { FETCH_TRIES } else { tries - 1 };
+        let again = Happening::Fetch { node, boot, number, wanted, from, tries };
         self.after(Duration::from_millis(100), again);
     }
 
-    /// Copies what reachable nodes hold of these blobs; true when all are here.
+    /// Copies what reachable nodes hold of these blobs, which takes several calls on slow links; true when all are here.
     pub(crate) fn bring(&mut self, node: usize, wanted: &[Hash]) -> bool {
-        let held_by = |machine: usize, blob: &Hash| {
-            self.machines[machine].is_awake()
-                && !self.is_shut_out(machine)
-                && self.network.meets(node, machine)
-                && self.machines[machine].blobs.contains(blob)
-        };
         // What is here is relied on from now on, as what comes is.
-        let everybody = 0..self.machines.len();
-        let held = |blob: &&Hash| everybody.clone().any(|machine| held_by(machine, blob));
-        let found: Vec<_> = wanted.iter().filter(held).copied().collect();
+        let is_here = |blob: &Hash| self.transfer_blob(node, *blob, &self.reachable_holders(node, blob));
+        let found: Vec<_> = wanted.iter().copied().filter(is_here).collect();
         let complete = found.len() == wanted.len();
         let now = self.now();
         self.machines[node].claim(found, now);
         complete
+    }
+
+    /// The machines from which a node can get a blob now, itself included.
+    fn reachable_holders(&self, node: usize, blob: &Hash) -> Vec<usize> {
+        let holds = |machine: &usize| {
+            self.machines[*machine].blobs.contains(blob)
+                && self.machines[*machine].is_awake()
+                && !self.is_shut_out(*machine)
+                && self.network.meets(node, *machine)
+        };
+        (0..self.machines.len()).filter(holds).collect()
     }
 
     /// Releases the tasks that have not begun, so that a new job has its turn.

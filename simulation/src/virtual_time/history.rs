@@ -50,6 +50,10 @@ pub(crate) enum Fact<'a> {
     Said { node: NodeId, to: NodeId, message: &'a Message },
     /// A node takes in a message of a linked peer.
     Heard { node: NodeId, from: NodeId, message: &'a Message },
+    /// A node's core learns that bytes of a linked peer arrive.
+    BytesReceived { node: NodeId, from: NodeId },
+    /// A node's core learns that its link to a peer went up or down.
+    LinkChanged { node: NodeId, peer: NodeId },
     /// A node's core has decided something about a shard's tasks, to be written to its disk.
     Concluded { shard: ShardId, segment: &'a [Span] },
     /// A node's disk has a record about a shard's tasks.

@@ -76,7 +76,7 @@ impl World {
             self.give(node, self.machines[node].boot, Event::LinkUp(peer));
         }
         let nodes = self.by_id.len();
-        if self.network.links_all(nodes) && !self.faults.has(Fault::Delay) {
+        if self.network.links_all(nodes) && !self.faults.has(Fault::Delay) && self.slow_links.is_none() {
             self.observe(&Fact::Linked { nodes });
         }
     }

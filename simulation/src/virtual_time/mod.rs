@@ -4,6 +4,7 @@
 //! after which everything that was acknowledged must finish. A [`Report`] says what broke, if anything, and the
 //! scenario's command repeats it. [`Swarm`] tells one story at a time, for tests.
 
+mod bandwidth;
 mod bug;
 mod census;
 mod clients;

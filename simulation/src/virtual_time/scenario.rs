@@ -26,6 +26,8 @@ pub struct Scenario {
     pub upgrades: bool,
     /// Whether the tasks of some jobs hand over more work (`growth`).
     pub growth: bool,
+    /// Whether blobs have sizes, and links a bandwidth and a queue, until the storm is over (`bandwidth`).
+    pub slow_links: bool,
     /// A planted bug, which an invariant must notice.
     pub bug: Option<Bug>,
 }
@@ -77,6 +79,7 @@ impl Scenario {
             mode: SwarmMode::default(),
             upgrades: false,
             growth: false,
+            slow_links: false,
             bug: None,
         }
     }
@@ -114,6 +117,9 @@ impl Scenario {
         }
         if self.growth {
             command += " --growth";
+        }
+        if self.slow_links {
+            command += " --slow-links";
         }
         if let Some(bug) = self.bug {
             command += &format!(" --bug {}", bug.name());

@@ -16,6 +16,7 @@ use swarm_protocol::{
     Config, Event, Gossip, Hash, JobId, JobSpec, LeaseId, Message, Node, NodeId, NodeRecord, ShardId, Time,
 };
 
+use crate::virtual_time::bandwidth::SlowLinks;
 use crate::virtual_time::bug::Bug;
 use crate::virtual_time::census::Census;
 use crate::virtual_time::clients::Clients;
@@ -47,6 +48,8 @@ const FACTS_BYTES_MAX: [usize; 3] = [0, 8 << 10, usize::MAX];
 pub(crate) enum Happening {
     /// A message arrives.
     Arrive { to: usize, from: usize, boot: u64, link: Option<u64>, message: Message },
+    /// Bytes of blobs arrive over a slow link.
+    BytesArrive { from: usize, to: usize },
     /// Gossip arrives.
     Heard { to: usize, boot: u64, from: NodeId, gossip: Gossip },
     /// A dial ends.
@@ -136,6 +139,8 @@ pub(crate) struct World {
     /// Blobs of outcomes that were sent from node to node.
     pub(crate) recorded_blobs: BTreeSet<Hash>,
     pub(crate) network: Network,
+    /// `None` while bandwidth is unlimited.
+    pub(crate) slow_links: Option<SlowLinks>,
     pub(crate) clients: Clients,
     pub(crate) census: Census,
     pub(crate) tracer: Tracer,
@@ -207,6 +212,8 @@ impl World {
             recorded: Records::default(),
             recorded_blobs: BTreeSet::new(),
             network: Network::new(dice::fork(seed, "network"), faults.rates),
+            // That fault needs a network which delays no node.
+            slow_links: (scenario.slow_links && !faults.has(Fault::WipeAfterAck)).then(|| SlowLinks::new(seed)),
             clients,
             census: Census::default(),
             tracer: Tracer::new(trace),
@@ -279,6 +286,7 @@ impl World {
     fn happen(&mut self, what: Happening) {
         match what {
             Happening::Arrive { to, from, boot, link, message } => self.on_arrive(to, from, boot, link, message),
+            Happening::BytesArrive { from, to } => self.on_bytes_arrive(from, to),
             Happening::Heard { to, boot, from, gossip } => self.on_gossip_heard(to, boot, from, gossip),
             Happening::Dialled { from, boot, to } => self.on_dialled(from, boot, to),
             Happening::KeepLinked { node, boot, peer, wait } => self.on_keep_linked(node, boot, peer, wait),

@@ -427,6 +427,13 @@ fn machines_are_upgraded_while_jobs_run() {
     assert!(failed.is_empty(), "{}", explain(&failed));
 }
 
+/// Blobs take time to arrive, and messages wait behind them for up to 8 s.
+#[test]
+fn every_promise_holds_on_slow_links() {
+    let failed = failures(|seed| Scenario { slow_links: true, ..Scenario::new(seed, 5) }, 0..SEEDS_A_SIZE);
+    assert!(failed.is_empty(), "{}", explain(&failed));
+}
+
 /// Tasks return more work, which becomes new jobs.
 #[test]
 fn jobs_grow_while_machines_fail() {

@@ -166,6 +166,7 @@ impl World {
         self.note(format_args!("the storm is over"));
         self.faults = Faults::default();
         self.network.rates = self.faults.rates;
+        self.slow_links = None;
         for cause in self.network.walls() {
             self.heal(cause);
         }

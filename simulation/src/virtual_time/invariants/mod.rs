@@ -5,6 +5,7 @@
 mod acknowledged_jobs_are_kept;
 mod acknowledged_jobs_finish;
 mod attempts_within_budgets;
+mod busy_workers_are_not_charged;
 mod cancel_is_final;
 mod collections_spare_what_is_in_use;
 mod copies_before_words;
@@ -74,6 +75,7 @@ impl Auditor {
             Box::new(acknowledged_jobs_are_kept::Judge::default()),
             Box::new(acknowledged_jobs_finish::Judge::default()),
             Box::new(attempts_within_budgets::Judge::default()),
+            Box::new(busy_workers_are_not_charged::Judge::default()),
             Box::new(cancel_is_final::Judge::default()),
             Box::new(collections_spare_what_is_in_use::Judge::default()),
             Box::new(copies_before_words::Judge::default()),

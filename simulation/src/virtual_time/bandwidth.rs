@@ -1,0 +1,138 @@
+//! Slow links: blobs have sizes, machines have a bandwidth, and messages wait in a queue behind blobs.
+//!
+//! Each direction between two machines is a FIFO queue at the lower of their two rates. A blob takes its size divided by that rate, after
+//! the blobs before it. A message waits for the bytes before it, but for no more than the queue holds.
+//!
+//! Always true: nothing here draws from a generator, so the other choices of a seed are the same with and without slow links.
+//!
+//! Elsewhere: latency and the faults of single messages are `network`; which blobs a node wants is `driver`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use swarm_protocol::{Event, Hash, Message, Time, codec};
+
+use crate::virtual_time::dice;
+use crate::virtual_time::world::{Happening, World};
+
+/// The bandwidths of machines, in bytes a second: 1, 4, 20 and 100 Mbit/s.
+const RATES: [u64; 4] = [125_000, 500_000, 2_500_000, 12_500_000];
+/// Upper bounds of the sizes of blobs, in bytes, each equally likely: most blobs are small.
+const BLOB_BYTES_MAX: [u64; 5] = [1_000, 1_000, 20_000, 500_000, 6_000_000];
+/// The capacity of the queues of a run, as the time that they take to drain. The first is what the send window of a real node keeps.
+const QUEUE_MS: [u64; 4] = [300, 2_000, 4_000, 8_000];
+/// How often a core is told that bytes arrive.
+const REPORT_EVERY: Duration = Duration::from_millis(400);
+
+/// The queues and transfers of a run with slow links.
+pub(crate) struct SlowLinks {
+    seed: u64,
+    queue_max: Duration,
+    /// By sender and receiver.
+    queues: BTreeMap<(usize, usize), LinkQueue>,
+    /// By receiver and blob.
+    transfers: BTreeMap<(usize, Hash), BlobTransfer>,
+}
+
+#[derive(Default)]
+struct LinkQueue {
+    /// When everything that was given to it is sent.
+    empty_at: Time,
+    /// Whether a [`Happening::BytesArrive`] is scheduled.
+    is_reported: bool,
+}
+
+#[derive(Clone, Copy)]
+struct BlobTransfer {
+    source: usize,
+    complete_at: Time,
+}
+
+impl SlowLinks {
+    pub(crate) fn new(seed: u64) -> Self {
+        let seed = dice::fork(seed, "slow links").u64(..);
+        let queue_max = Duration::from_millis(choose(&QUEUE_MS, seed));
+        Self { seed, queue_max, queues: BTreeMap::new(), transfers: BTreeMap::new() }
+    }
+
+    /// Queues a message, and returns when it has been sent.
+    pub(crate) fn send_message(&mut self, now: Time, from: usize, to: usize, message: &Message) -> Time {
+        let duration = self.time_to_send(from, to, codec::encode(message).len() as u64);
+        let sent_at = self.enqueue(now, from, to, duration);
+        sent_at.min(now + self.queue_max + duration)
+    }
+
+    /// Whether a blob is on its way to a node.
+    pub(crate) fn is_transferring(&self, to: usize, blob: Hash) -> bool {
+        self.transfers.contains_key(&(to, blob))
+    }
+
+    fn enqueue(&mut self, now: Time, from: usize, to: usize, duration: Duration) -> Time {
+        let queue = self.queues.entry((from, to)).or_default();
+        queue.empty_at = queue.empty_at.max(now) + duration;
+        queue.empty_at
+    }
+
+    fn time_to_send(&self, from: usize, to: usize, bytes: u64) -> Duration {
+        let rate_of = |machine: usize| choose(&RATES, self.seed ^ dice::mix(machine as u64));
+        Duration::from_micros(bytes * 1_000_000 / rate_of(from).min(rate_of(to)))
+    }
+
+    fn size_of(&self, blob: Hash) -> u64 {
+        let number = blob.as_bytes().iter().fold(self.seed, |state, byte| dice::mix(state ^ u64::from(*byte)));
+        number % choose(&BLOB_BYTES_MAX, number)
+    }
+}
+
+/// The element that this number selects.
+fn choose(elements: &[u64], number: u64) -> u64 {
+    elements[(dice::mix(number) % elements.len() as u64) as usize]
+}
+
+impl World {
+    /// Begins or continues the transfer of a blob from one of its reachable holders, and returns whether it has arrived. A transfer
+    /// begins again if its source is lost.
+    pub(crate) fn transfer_blob(&mut self, to: usize, blob: Hash, holders: &[usize]) -> bool {
+        let now = self.now();
+        let Some(links) = &mut self.slow_links else { return !holders.is_empty() };
+        let running = links.transfers.remove(&(to, blob)).filter(|transfer| holders.contains(&transfer.source));
+        if holders.contains(&to) || running.is_some_and(|transfer| transfer.complete_at <= now) {
+            return true;
+        }
+        if let Some(transfer) = running {
+            links.transfers.insert((to, blob), transfer);
+            return false;
+        }
+        let size = links.size_of(blob);
+        let complete_at = |source: &usize| {
+            let empty_at = links.queues.get(&(*source, to)).map_or(now, |queue| queue.empty_at.max(now));
+            empty_at + links.time_to_send(*source, to, size)
+        };
+        let Some(source) = holders.iter().copied().min_by_key(complete_at) else { return false };
+        let complete_at = links.enqueue(now, source, to, links.time_to_send(source, to, size));
+        links.transfers.insert((to, blob), BlobTransfer { source, complete_at });
+        let queue = links.queues.entry((source, to)).or_default();
+        if !std::mem::replace(&mut queue.is_reported, true) {
+            self.after(REPORT_EVERY, Happening::BytesArrive { from: source, to });
+        }
+        self.census.count("blob sent over a slow link");
+        self.note_at(to, format_args!("receives {blob} ({size} bytes) from n{source} until {complete_at}"));
+        false
+    }
+
+    /// Tells a core that bytes of blobs arrive, for as long as some are queued.
+    pub(crate) fn on_bytes_arrive(&mut self, from: usize, to: usize) {
+        let now = self.now();
+        let Some(queue) = self.slow_links.as_mut().and_then(|links| links.queues.get_mut(&(from, to))) else { return };
+        queue.is_reported = queue.empty_at > now;
+        if queue.is_reported {
+            self.after(REPORT_EVERY, Happening::BytesArrive { from, to });
+        }
+        let is_linked = self.network.end(to, from).is_some_and(|link| self.network.end(from, to) == Some(link));
+        // A real driver reports at its ticks, so reports do not pile up while it is behind.
+        let keeps_up = self.machines[to].running.as_ref().is_some_and(|it| !it.is_still() && it.crawl.is_none());
+        if is_linked && keeps_up && self.machines[from].is_awake() && self.network.meets(from, to) {
+            self.give(to, self.machines[to].boot, Event::BytesReceived(self.machines[from].id));
+        }
+    }
+}
