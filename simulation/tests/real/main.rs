@@ -9,6 +9,7 @@ mod gaps;
 mod logs;
 mod order;
 mod room;
+mod slow_links;
 mod stores;
 
 use swarm_simulation::cluster::{Cluster, SwarmSetup, find_swarm};

@@ -121,6 +121,17 @@ impl Namespaces {
         })
     }
 
+    /// Limits a node's link to this many Mbit/s in each direction.
+    pub(super) fn throttle(&self, node: usize, megabits: u32) -> Result<(), ClusterError> {
+        [(self.name(node), "eth0".to_owned()), (self.hub(), format!("port{node}"))].iter().try_for_each(
+            |(space, device)| {
+                let mut tc = Command::new("tc");
+                tc.args(["-n", space, "-batch", "-"]);
+                feed(tc, &format!("qdisc add dev {device} root tbf rate {megabits}mbit burst 16k latency 100ms\n"))
+            },
+        )
+    }
+
     /// Ends every cut.
     pub(super) fn heal(&self) -> Result<(), ClusterError> {
         self.arrange(|_| false)

@@ -44,6 +44,15 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// As [`Self::empty`]; the nodes to come have links with these rates, in Mbit/s.
+    pub fn throttled(program: &Path, megabits: &[u32], slots: usize) -> Result<Self, ClusterError> {
+        let mut cluster = Self::empty(program, slots)?;
+        let namespaces = Namespaces::create(megabits.len())?;
+        megabits.iter().enumerate().try_for_each(|(node, rate)| namespaces.throttle(node, *rate))?;
+        cluster.namespaces = Some(namespaces);
+        Ok(cluster)
+    }
+
     pub(crate) fn add_and_start(&mut self, count: usize) -> Result<(), ClusterError> {
         for _ in 0..count {
             self.add();

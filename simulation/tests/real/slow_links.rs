@@ -1,0 +1,102 @@
+//! Real nodes on throttled links: files arrive slowly, and nothing else goes wrong. Needs network namespaces and `tc`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde::Deserialize;
+use swarm_simulation::cluster::{Cluster, ClusterError, DEADLINE, Node, find_swarm, wait_until};
+
+/// The links of the nodes, in Mbit/s. The user is at the first.
+const MEGABITS: [u32; 3] = [20, 20, 4];
+/// Enough simultaneous transfers to queue several seconds of data on the slow link, if nothing limits them.
+const JOBS: usize = 6;
+const FILES_PER_JOB: usize = 5;
+const FILE_BYTES: usize = 2_000_000;
+/// What the slow node receives during the test: about a minute of its link.
+const RECEIVED_BYTES: u64 = 25_000_000;
+/// Several times what that takes, in case the machine also builds something.
+const BUSY_DEADLINE: Duration = Duration::from_secs(300);
+const JOB_FILE: &str = r#"name = "films"
+[task.convert]
+command = ["sh", "-c", "sleep 2; head -c 1000000 /dev/urandom > out"]
+each = { files = "*.mov" }
+inputs.film = { item = true }
+"#;
+
+#[test]
+fn a_busy_slow_link_does_not_count_as_a_lost_machine() {
+    let program = find_swarm(None).unwrap();
+    let mut cluster = match Cluster::throttled(&program, &MEGABITS, 1) {
+        Err(ClusterError::Network { said, .. }) => {
+            return swarm_test_support::skip_missing_prerequisite(format!("no throttled links: {said}"));
+        }
+        created => created.unwrap(),
+    };
+    MEGABITS.iter().for_each(|_| cluster.add().set_variable("SWARM_ALLOW_COMMANDS", "any"));
+    cluster.start_all().unwrap();
+    cluster.wait_members(MEGABITS.len(), DEADLINE).unwrap();
+    let files = tempfile::tempdir().unwrap();
+
+    // A submission returns only when the slow node has all its files, which takes minutes.
+    let submit = |number: usize| {
+        let job_file = write_job(&files.path().join(number.to_string()));
+        let mut command = Command::new(&program);
+        command.arg("--node").arg(cluster.node(0).dir()).arg("submit").arg(job_file);
+        command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    };
+    let submissions: Vec<_> = (0..JOBS).map(submit).collect();
+    let slow_link_was_busy = || {
+        let has_enough = cluster.node(2).status()?.transfers.received_bytes >= RECEIVED_BYTES;
+        Ok((has_enough && changes_seen_by(cluster.node(0)).iter().any(|change| change == "tasks_done")).then_some(()))
+    };
+    let waited = wait_until("results, and a minute of files on the slow link", BUSY_DEADLINE, slow_link_was_busy);
+    for mut submission in submissions {
+        submission.kill().unwrap();
+        submission.wait().unwrap();
+    }
+    waited.unwrap();
+
+    for node in cluster.nodes() {
+        let changes = changes_seen_by(node);
+        assert!(changes.iter().any(|change| change == "node_alive"), "{changes:?}");
+        for unwanted in ["node_suspect", "node_down", "attempts_failed", "gap"] {
+            assert!(!changes.iter().any(|change| change == unwanted), "node {} saw {unwanted}", node.number());
+        }
+    }
+    assert_eq!(cluster.panics(), 0);
+}
+
+/// A line of `swarm events -o jsonl`.
+#[derive(Deserialize)]
+struct EventLine {
+    kind: String,
+    #[serde(default)]
+    tasks: Vec<TaskRange>,
+}
+
+#[derive(Deserialize)]
+struct TaskRange {
+    change: Option<String>,
+}
+
+/// The kinds of all events of a node, and of the changes of tasks in them.
+fn changes_seen_by(node: &Node) -> Vec<String> {
+    let printed = node.cli(&["events", "--since", "0", "-o", "jsonl"]).unwrap().good().unwrap().stdout;
+    let events = serde_json::Deserializer::from_slice(&printed).into_iter::<EventLine>().map(Result::unwrap);
+    events.flat_map(|event| event.tasks.into_iter().filter_map(|range| range.change).chain([event.kind])).collect()
+}
+
+/// Writes a job file and its random input files into a new directory.
+fn write_job(directory: &Path) -> PathBuf {
+    fs::create_dir(directory).unwrap();
+    for number in 0..FILES_PER_JOB {
+        let mut bytes = vec![0; FILE_BYTES];
+        fastrand::fill(&mut bytes);
+        fs::write(directory.join(format!("{number}.mov")), bytes).unwrap();
+    }
+    let job_file = directory.join("job.toml");
+    fs::write(&job_file, JOB_FILE).unwrap();
+    job_file
+}
