@@ -32,6 +32,13 @@ fn a_charge_that_was_taken_back_leaves_room_for_an_attempt() {
     assert_holds(902_211_822, 9);
 }
 
+/// A worker repeated its offer on a new link. The lease that continued its attempts was sent again but not renewed, and expired at once.
+#[test]
+fn a_grant_that_is_repeated_renews_its_lease() {
+    assert_holds(9_400_000_098, 7);
+    assert_holds(9_400_000_224, 8);
+}
+
 /// A node rejected a task, crashed, and after its restart reported the task as lost. That was charged to the wrong budget.
 #[test]
 fn an_attempt_whose_end_is_known_is_not_lost_with_its_node() {

@@ -38,6 +38,8 @@ impl Shards {
     ) {
         self.take_back_charges(cx, jobs, worker, old, tasks);
         if let Some(grant) = self.earlier_continuation(worker, old) {
+            // The worker cannot name this lease in its heartbeats before it has the grant.
+            self.renew(cx, worker, &[grant.lease]);
             return cx.send(worker, Message::Grant(grant));
         }
         let Some(shard) = self.shard_mut(old.shard) else { return };
