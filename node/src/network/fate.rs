@@ -22,8 +22,10 @@ pub struct TurnedAway {
 /// What a refusing peer is to this node. Any peer can claim any reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refuser {
-    /// A trusted node, or the inviter of this one.
+    /// The inviter of this node, or any node if the swarm is open.
     Trusted,
+    /// Another trusted node of this closed swarm.
+    Member,
     /// An unknown node at an address that the user gave.
     Named,
     /// A volunteer, a removed node, or any other stranger.
@@ -34,6 +36,7 @@ impl Refuser {
     /// Classifies an authenticated peer. `was_told` says whether a user gave its address.
     pub(super) fn of(peer: NodeId, admission: &Admission, was_told: bool) -> Self {
         match admission.role(peer) {
+            Some(Role::Trusted) if admission.roster().is_closed() && !admission.is_inviter(peer) => Self::Member,
             Some(Role::Trusted) => Self::Trusted,
             None if was_told && admission.roster().get(peer).is_none() => Self::Named,
             _ => Self::Untrusted,
@@ -67,6 +70,9 @@ impl Fate {
     pub(super) fn on_refused(&mut self, refusal: TurnedAway, refuser: Refuser, was_told: bool, is_alone: bool) {
         let is_believed = match refuser {
             Refuser::Trusted => true,
+            // A machine that was reinstalled at a bootstrap address says this until it has received its pass, which may be after the
+            // roster has arrived here.
+            Refuser::Member => refusal.why != NoEntry::OtherSwarm,
             // A new node has no other source, and its user waits for the reason.
             Refuser::Named => is_alone && !self.may_be_elsewhere,
             Refuser::Untrusted => false,
@@ -125,6 +131,16 @@ mod tests {
         }
         assert!(!can_be_stopped(Refuser::Named, false));
         assert!(can_be_stopped(Refuser::Named, true), "a new node is told why it cannot join");
+    }
+
+    #[test]
+    fn a_member_that_has_not_joined_yet_stops_no_other_by_naming_another_swarm() {
+        let stops = |why| {
+            let (mut fate, turned_away) = Fate::new(false);
+            fate.on_refused(TurnedAway { address: String::new(), why }, Refuser::Member, true, false);
+            turned_away.borrow().is_some()
+        };
+        assert_eq!([NoEntry::OtherSwarm, NoEntry::Removed].map(stops), [false, true]);
     }
 
     #[test]

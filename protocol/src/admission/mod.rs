@@ -228,7 +228,7 @@ impl Admission {
     }
 
     /// Whether this node was started with an invitation of `node`, or came in by one.
-    fn is_inviter(&self, node: NodeId) -> bool {
+    pub fn is_inviter(&self, node: NodeId) -> bool {
         self.code.is_some_and(|code| code.is_by(node)) || self.pass.as_ref().is_some_and(|pass| pass.by == node)
     }
 
