@@ -69,7 +69,7 @@ def judge(
     if not differences:
         return Judgement(Verdict.SAME)
     verdict = _classify_difference(reference, candidate)
-    damage = list(_find_damage(original, reference.tree, candidate.tree))
+    damage = list(find_damage(original, reference.tree, candidate.tree))
     if damage and verdict is not Verdict.SILENT:
         return Judgement(Verdict.DAMAGED, (*stderr, *damage, *differences))
     return Judgement(verdict, (*stderr, *differences))
@@ -89,12 +89,46 @@ def find_differences(
     if not has_ordered_output(line):
         expected, actual = _sort_lines(expected), _sort_lines(actual)
     if expected != actual:
-        differences += ["stdout:", *_diff_bytes(expected, actual)]
-    for path in sorted(reference.tree.keys() | candidate.tree.keys()):
+        differences += ["stdout:", *diff_bytes(expected, actual)]
+    return differences + diff_trees(original, reference.tree, candidate.tree)
+
+
+def diff_trees(original: Tree, reference: Tree, candidate: Tree) -> list[str]:
+    """Describe how the files that two runs made of `original` differ."""
+    differences = []
+    for path in sorted(reference.keys() | candidate.keys()):
         differences += _diff_entries(
-            path, original.get(path), reference.tree.get(path), candidate.tree.get(path)
+            path, original.get(path), reference.get(path), candidate.get(path)
         )
     return differences
+
+
+def diff_bytes(expected: bytes, actual: bytes) -> list[str]:
+    """Describe the lines in which two outputs or files differ."""
+    old, new = expected.splitlines(keepends=True), actual.splitlines(keepends=True)
+    lines = []
+    matcher = difflib.SequenceMatcher(a=old, b=new)
+    for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        if tag != "equal":
+            lines += [f"  - {text[:160]!r}" for text in old[old_start:old_end]]
+            lines += [f"  + {text[:160]!r}" for text in new[new_start:new_end]]
+    if len(lines) > DIFF_LINES_MAX:
+        lines[DIFF_LINES_MAX:] = [f"  and {len(lines) - DIFF_LINES_MAX} more lines"]
+    return lines
+
+
+def find_damage(original: Tree, reference: Tree, candidate: Tree) -> Iterator[str]:
+    """Name the original files that a failed run left neither unchanged nor finished."""
+    kept_by_reference = {entry.content for entry in reference.values()}
+    kept_by_candidate = {entry.content for entry in candidate.values()}
+    for path, before in original.items():
+        expected, actual = reference.get(path), candidate.get(path)
+        if before.kind is EntryKind.DIRECTORY or actual == before:
+            continue
+        if actual != expected and not _is_partial_append(before, expected, actual):
+            yield f"damaged: {path!a} is neither the original nor the expected result"
+        elif actual is None and before.content in kept_by_reference - kept_by_candidate:
+            yield f"damaged: {path!a} was removed, but did not arrive under its new name"
 
 
 def has_ordered_output(line: str) -> bool:
@@ -115,20 +149,6 @@ def _classify_difference(reference: Observation, candidate: Observation) -> Verd
         return Verdict.SILENT
     has_cause = any(not text.startswith(("error:", "hint:")) for text in messages)
     return Verdict.LOUD_WITHOUT_REMEDY if has_cause else Verdict.SILENT
-
-
-def _find_damage(original: Tree, reference: Tree, candidate: Tree) -> Iterator[str]:
-    """Name the original files that a failed run left neither unchanged nor finished."""
-    kept_by_reference = {entry.content for entry in reference.values()}
-    kept_by_candidate = {entry.content for entry in candidate.values()}
-    for path, before in original.items():
-        expected, actual = reference.get(path), candidate.get(path)
-        if before.kind is EntryKind.DIRECTORY or actual == before:
-            continue
-        if actual != expected and not _is_partial_append(before, expected, actual):
-            yield f"damaged: {path!a} is neither the original nor the expected result"
-        elif actual is None and before.content in kept_by_reference - kept_by_candidate:
-            yield f"damaged: {path!a} was removed, but did not arrive under its new name"
 
 
 def _is_partial_append(
@@ -172,7 +192,7 @@ def _diff_entries(
     if _describe(expected) != _describe(actual):
         lines += [f"  - {_describe(expected)}", f"  + {_describe(actual)}"]
     if expected and actual:
-        lines += _diff_bytes(expected.content, actual.content)
+        lines += diff_bytes(expected.content, actual.content)
     return lines
 
 
@@ -186,16 +206,3 @@ def _describe(entry: TreeEntry | None) -> str:
         modified = f"{date:%Y-%m-%d %H:%M:%S}.{nanoseconds:09}"
     size = f", {entry.size} bytes" if entry.kind is EntryKind.FILE else ""
     return f"{entry.kind.value}, mode {entry.mode:o}{size}, modified {modified}"
-
-
-def _diff_bytes(expected: bytes, actual: bytes) -> list[str]:
-    old, new = expected.splitlines(keepends=True), actual.splitlines(keepends=True)
-    lines = []
-    matcher = difflib.SequenceMatcher(a=old, b=new)
-    for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
-        if tag != "equal":
-            lines += [f"  - {text[:160]!r}" for text in old[old_start:old_end]]
-            lines += [f"  + {text[:160]!r}" for text in new[new_start:new_end]]
-    if len(lines) > DIFF_LINES_MAX:
-        lines[DIFF_LINES_MAX:] = [f"  and {len(lines) - DIFF_LINES_MAX} more lines"]
-    return lines
