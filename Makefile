@@ -5,6 +5,7 @@
 # make soak       kill and pause nodes of a closed five-node swarm for ten minutes, or for SOAK_TIME (such as 1h)
 # make test-gaps  pause or partition busy nodes for up to 150 s; needs root and bubblewrap
 # make test-differential  compare `swarm run` with GNU parallel on 2,000 generated lines, or on DIFFERENTIAL_SEEDS
+# make test-python  compare the Python SDK with loky on all programs and 1,000 generated sequences, or PYTHON_SEQUENCES
 # make test-environments  run real programs on minimal Debian systems that lack them; needs root and debootstrap
 # make bench-run  measure `swarm run` beside GNU parallel; needs ImageMagick
 # make fix        format the code
@@ -21,6 +22,7 @@ commit_seeds = $(shell first=$$((0x$$(git rev-parse --short=8 HEAD 2>/dev/null |
 NEW_SEEDS ?= $(call commit_seeds,50)
 NEW_DIFFERENTIAL_SEEDS ?= $(call commit_seeds,20)
 DIFFERENTIAL_SEEDS ?= 0..2000
+PYTHON_SEQUENCES ?= 1000
 # Minimum single-node no-op throughput, as a fraction of a bare wasmtime loop. Catches order-of-magnitude regressions.
 OF_BARE ?= 0.03
 SOAK_TIME ?= 10m
@@ -32,7 +34,7 @@ SKIPPED_LOG = $(abspath $(or $(CARGO_TARGET_DIR),target))/skipped-tests.log
 
 DASHBOARD = command -v node >/dev/null || exec .ci/skip missing dashboard "Node.js is not installed"; node node/cli/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
 
-.PHONY: setup build demo test test-others test-gaps test-differential test-environments bench bench-run soak ui fix fuzz deny dist
+.PHONY: setup build demo test test-others test-gaps test-differential test-python test-environments bench bench-run soak ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -81,6 +83,9 @@ test-gaps: setup
 
 test-differential: build
 	simulation/differential/check $${CARGO_TARGET_DIR:-target}/release/swarm --seeds $(DIFFERENTIAL_SEEDS)
+
+test-python: build
+	sdk/python/differential/check $${CARGO_TARGET_DIR:-target}/release/swarm --programs --sequences $(PYTHON_SEQUENCES)
 
 test-environments: build
 	simulation/environments/build-machines
