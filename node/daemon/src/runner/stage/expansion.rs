@@ -10,14 +10,15 @@ use std::iter::repeat_n;
 use serde::ser::SerializeSeq as _;
 use serde::{Serialize, Serializer};
 use swarm_jobfile::{LIST_BYTES_MAX, STRING_BYTES_MAX};
-use swarm_protocol::lattice::TerminalTaskState;
+use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
-    DYNAMIC_TASKS_FILE, Hash, JobId, LeasedTaskBatch, NodeId, OutputFile, StageSpec, TaskArray,
-    TaskArrayParameter, TaskIndexRange, codec, format_size,
+    DYNAMIC_TASKS_FILE, Hash, JobId, JobSpec, LeasedTaskBatch, NodeId, OutputFile, StageSpec,
+    TaskArray, TaskArrayParameter, TaskIndexRange, codec, format_size,
 };
 use swarm_store::{BlobError, BlobStore};
 
 use super::fetching::RequiredBlobs;
+use super::fork_join::GenerationReports;
 use super::{StagePrepareError, StagePreparer};
 use crate::blocking::blocking;
 
@@ -71,6 +72,8 @@ struct DynamicTasksFile {
 /// of all items, without building that list in memory.
 #[derive(Default)]
 struct SpawnedTaskParameterFiles {
+    /// The items of the tasks that run calls of a fork and join. They come first.
+    call_items: Vec<String>,
     files: Vec<(Vec<u8>, usize)>,
     size: SpawnedTaskListSize,
 }
@@ -113,11 +116,13 @@ impl StagePreparer {
         &self,
         batch: &LeasedTaskBatch,
     ) -> Result<Option<JobId>, StagePrepareError> {
-        let spec = &batch.spec;
+        let mut spec = JobSpec::clone(&batch.spec);
         let source_nodes = &batch.sources;
-        let files = self.spawn_files(batch).await?;
+        let spans = self.generation_spans(batch).await?;
+        let files = spawn_files(&spec.stages[0], &spans)?;
         let mut job_blobs: Vec<Hash> = self.fetch_list(spec.blobs, source_nodes).await?;
         let mut required = RequiredBlobs::default();
+        let reports = GenerationReports::collect(&spec, &spans, &mut required)?;
         files
             .iter()
             .for_each(|spawn_file| required.add(spawn_file.file.hash, &spawn_file.holders));
@@ -132,7 +137,10 @@ impl StagePreparer {
                 // The node that ran the task should have checked the file, but it is not trusted.
                 generation.add(blobs.read(file.hash, TASK_MAX.bytes)?, tasks)?;
             }
-            let count = generation.size.lines as usize;
+            let calls = reports.schedule_calls(&spec, &blobs)?;
+            calls.hand_over(&mut spec, &mut job_blobs);
+            generation.call_items = calls.items;
+            let count = generation.item_count();
             if count == 0 {
                 return Ok(None);
             }
@@ -142,9 +150,10 @@ impl StagePreparer {
             }
             job_blobs.push(list);
             job_blobs.sort_unstable();
-            Ok::<_, StagePrepareError>(Some((list, count, blobs.put(&codec::encode(&job_blobs))?)))
+            let blob_list = blobs.put(&codec::encode(&job_blobs))?;
+            Ok::<_, StagePrepareError>(Some((spec, list, count, blob_list)))
         });
-        let Some((items, count, blobs)) = next.await? else {
+        let Some((spec, items, count, blobs)) = next.await? else {
             return Ok(None);
         };
         let job = spec.next_generation(batch.lease.shard.job, items, count, blobs)?;
@@ -154,63 +163,69 @@ impl StagePreparer {
             .map_err(StagePrepareError::Submit)
     }
 
-    /// The `tasks.jsonl` of each task that wrote one, in task order, with the nodes that hold it.
-    /// Tasks whose results were reused from an earlier job are skipped, since that job has its own
-    /// next generation.
-    async fn spawn_files(
+    /// The states of all tasks of the job's first stage, in task order.
+    async fn generation_spans(
         &self,
         batch: &LeasedTaskBatch,
-    ) -> Result<Vec<DynamicTasksFile>, StagePrepareError> {
+    ) -> Result<Vec<Span>, StagePrepareError> {
         let stage = &batch.spec.stages[0];
-        let is_skipped = |task: u32| {
-            stage
-                .options
-                .skip
-                .iter()
-                .any(|range| range.indexes().contains(&task))
-        };
-        let mut files = Vec::new();
-        let mut bytes = 0u64;
-        for (_, span) in self
-            .query_results(
-                batch,
-                0,
-                stage,
-                &[TaskIndexRange {
-                    first: 0,
-                    count: stage.count,
-                }],
-            )
-            .await?
-        {
-            let Some(TerminalTaskState::Done(results)) = &span.state.terminal else {
-                continue;
-            };
-            let tasks = span
-                .range
-                .indexes()
-                .filter(|task| !is_skipped(*task))
-                .count();
-            for file in tasks_files(&results.outcome().outputs) {
-                // Check the reported lengths first, to avoid fetching files that exceed the limit.
-                bytes = bytes.saturating_add(file.len.saturating_mul(tasks as u64));
-                if bytes > GENERATION_MAX.bytes {
-                    return Err(ExpansionLimitError::GenerationBytes.into());
-                }
-                if tasks > 0 {
-                    files.push(DynamicTasksFile {
-                        file: file.clone(),
-                        holders: results.holders().collect(),
-                        tasks,
-                    });
-                }
-            }
-        }
-        Ok(files)
+        let all_tasks = [TaskIndexRange {
+            first: 0,
+            count: stage.count,
+        }];
+        let spans = self.query_results(batch, 0, stage, &all_tasks).await?;
+        Ok(spans.into_iter().map(|(_, span)| span).collect())
     }
 }
 
+/// The `tasks.jsonl` of each task that wrote one, in task order, with the nodes that hold it.
+/// Tasks whose results were reused from an earlier job are skipped, since that job has its own
+/// next generation.
+fn spawn_files(
+    stage: &StageSpec,
+    spans: &[Span],
+) -> Result<Vec<DynamicTasksFile>, ExpansionLimitError> {
+    let is_skipped = |task: u32| {
+        stage
+            .options
+            .skip
+            .iter()
+            .any(|range| range.indexes().contains(&task))
+    };
+    let mut files = Vec::new();
+    let mut bytes = 0u64;
+    for span in spans {
+        let Some(TerminalTaskState::Done(results)) = &span.state.terminal else {
+            continue;
+        };
+        let tasks = span
+            .range
+            .indexes()
+            .filter(|task| !is_skipped(*task))
+            .count();
+        for file in tasks_files(&results.outcome().outputs) {
+            // Check the reported lengths first, to avoid fetching files that exceed the limit.
+            bytes = bytes.saturating_add(file.len.saturating_mul(tasks as u64));
+            if bytes > GENERATION_MAX.bytes {
+                return Err(ExpansionLimitError::GenerationBytes);
+            }
+            if tasks > 0 {
+                files.push(DynamicTasksFile {
+                    file: file.clone(),
+                    holders: results.holders().collect(),
+                    tasks,
+                });
+            }
+        }
+    }
+    Ok(files)
+}
+
 impl SpawnedTaskParameterFiles {
+    fn item_count(&self) -> usize {
+        self.call_items.len() + self.size.lines as usize
+    }
+
     /// Adds a file that was written identically by this many tasks.
     fn add(&mut self, file: Vec<u8>, tasks: usize) -> Result<(), ExpansionLimitError> {
         // Neither product can overflow: a file has at most 2^24 bytes, and a stage at most 2^24
@@ -230,7 +245,10 @@ impl SpawnedTaskParameterFiles {
 
 impl Serialize for SpawnedTaskParameterFiles {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut list = serializer.serialize_seq(Some(self.size.lines as usize))?;
+        let mut list = serializer.serialize_seq(Some(self.item_count()))?;
+        for item in &self.call_items {
+            list.serialize_element(&TaskArrayParameter::text(item.as_str()))?;
+        }
         for file in self
             .files
             .iter()

@@ -6,7 +6,8 @@
 //! Once per stage: `files` finds its input files, `fetching` fetches blobs, and `code` (modules) or
 //! `command` (native processes, with `environment` and `workspace`) prepares its program for a backend. Once per
 //! task: `render` builds its action, `staging` puts its files in place, and `results` builds its
-//! outcome. `expansion` submits dynamic tasks, which needs no backend.
+//! outcome. `expansion` submits dynamic tasks, which needs no backend, and `fork_join` adds the
+//! calls that are runnable.
 
 mod code;
 mod command;
@@ -14,6 +15,7 @@ mod environment;
 mod expansion;
 mod fetching;
 mod files;
+mod fork_join;
 mod render;
 mod results;
 mod staging;
@@ -50,6 +52,7 @@ use self::environment::SystemFingerprintState;
 use self::expansion::ExpansionLimitError;
 use self::fetching::RequiredBlobs;
 use self::files::InvalidInputName;
+use self::fork_join::ForkJoinError;
 pub(super) use self::results::SpawnError;
 pub(super) use self::staging::TaskFiles;
 use self::workspace::PreparedWorkspace;
@@ -142,6 +145,8 @@ pub(super) enum StagePrepareError {
     Expansion(#[from] NextJobGenerationError),
     #[error(transparent)]
     ExpansionLimit(#[from] ExpansionLimitError),
+    #[error(transparent)]
+    ForkJoin(#[from] ForkJoinError),
     #[error("cannot submit the next generation of spawned tasks: {0}")]
     Submit(String),
     #[error("output `{path}` of stage `{stage}` is available for only {known} of {count} tasks")]
