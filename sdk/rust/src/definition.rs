@@ -2,14 +2,16 @@
 
 use serde_json::{Value, json};
 
+use crate::fork_join::report::REPORT_FILE;
 use crate::task::{DYNAMIC_TASKS_ENV, TaskEntry, WORKER_MODE_ENV};
 
 /// The job for calls of `entry`. Each task reads its calls from `/in/calls` and writes `results`.
+/// The calls that they gather are distributed over `tasks_max` tasks per generation.
 ///
 /// # Panics
 ///
 /// If `#[task(…)]` sets a key that the SDK needs for itself.
-pub(crate) fn job_definition(entry: &TaskEntry, is_module: bool) -> Value {
+pub(crate) fn job_definition(entry: &TaskEntry, is_module: bool, tasks_max: usize) -> Value {
     let mut task = (entry.keys)();
     // `more` is the deprecated alias of `dynamic`.
     let is_dynamic = task["dynamic"] == true || task["more"] == true;
@@ -30,10 +32,14 @@ pub(crate) fn job_definition(entry: &TaskEntry, is_module: bool) -> Value {
     }
     set_key(&mut task, &["each"], json!({ "files": "calls/*" }));
     set_key(&mut task, &["inputs", "calls"], json!({ "item": true }));
-    set_key(&mut task, &["outputs"], json!(["results"]));
     set_key(&mut task, &["env", WORKER_MODE_ENV], json!("1"));
     if is_dynamic {
         set_key(&mut task, &["env", DYNAMIC_TASKS_ENV], json!("1"));
+        let optional = json!({ "required": false });
+        let outputs = json!({ "results": optional, REPORT_FILE: optional });
+        set_key(&mut task, &["outputs"], outputs);
+    } else {
+        set_key(&mut task, &["outputs"], json!(["results"]));
     }
     let name = entry
         .name
@@ -42,7 +48,14 @@ pub(crate) fn job_definition(entry: &TaskEntry, is_module: bool) -> Value {
         .unwrap_or_default()
         .to_lowercase()
         .replace('_', "-");
-    json!({ "name": name.trim_matches('-'), "task": { "call": task } })
+    let mut job = json!({ "name": name.trim_matches('-'), "task": { "call": task } });
+    if is_dynamic {
+        job["labels"] = json!({ "tasks_per_generation": tasks_max.to_string() });
+        // A parent may handle the failures of its children, so they must not stop the job. A
+        // percentage would be relative to the first generation.
+        job["max_failures"] = json!(u32::MAX);
+    }
+    job
 }
 
 /// Builds a table from values and their dotted keys. Called by the code that `#[task(…)]`
@@ -96,7 +109,7 @@ mod tests {
                 (&["dynamic"], json!(true)),
             ])
         };
-        let job = job_definition(&entry(keys), true);
+        let job = job_definition(&entry(keys), true, 32);
         assert_eq!(job["name"], "count-words");
         assert_eq!(
             job["task"]["call"]["env"],
@@ -107,6 +120,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "`outputs` conflicts with another key")]
     fn attribute_cannot_override_a_key_of_the_sdk() {
-        job_definition(&entry(|| json!({ "outputs": ["log"] })), true);
+        job_definition(&entry(|| json!({ "outputs": ["log"] })), true, 32);
     }
 }

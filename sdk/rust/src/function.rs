@@ -52,6 +52,15 @@ pub(crate) enum CallOutcome<T, E> {
     Returned(T),
     Failed(E),
     Panicked(String),
+    Aborted(String),
+    Nondeterministic(String),
+}
+
+impl CallOutcome<(), ()> {
+    /// Serializes an outcome that has neither a value nor an error of the function.
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        crate::task::encode(&self).expect("a string always serializes")
+    }
 }
 
 /// The reason a remote function call failed.
@@ -67,6 +76,9 @@ pub enum CallError<E> {
     /// is the task's status.
     #[error("{0}")]
     Aborted(String),
+    /// The function asked [`gather`](crate::task::gather) for different calls when it was replayed.
+    #[error("{0}")]
+    Nondeterministic(String),
     /// The node rejected a request or is not responding.
     #[error(transparent)]
     Swarm(#[from] Error),
@@ -78,6 +90,8 @@ impl<T, E> From<CallOutcome<T, E>> for Result<T, CallError<E>> {
             CallOutcome::Returned(value) => Ok(value),
             CallOutcome::Failed(error) => Err(CallError::Failed(error)),
             CallOutcome::Panicked(text) => Err(CallError::Panicked(text)),
+            CallOutcome::Aborted(text) => Err(CallError::Aborted(text)),
+            CallOutcome::Nondeterministic(text) => Err(CallError::Nondeterministic(text)),
         }
     }
 }

@@ -15,6 +15,8 @@
 //! }
 //! ```
 //!
+//! A task can call other tasks and use their results with [`task::gather`].
+//!
 //! The program's own binary is sent to the machines that run its tasks. There it executes them
 //! inside [`Swarm::connect`], so call that before anything else. To support machines with a
 //! different CPU architecture or an older C library, run `cargo build --release --target
@@ -22,12 +24,14 @@
 #![warn(missing_docs)]
 
 mod definition;
+mod fork_join;
 mod function;
 #[cfg(not(target_family = "wasm"))]
 mod local;
 mod multipart;
 #[cfg_attr(target_family = "wasm", path = "node_stub.rs")]
 mod node;
+mod outcomes;
 mod swarm;
 pub mod task;
 

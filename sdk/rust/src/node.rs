@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_bytes::ByteBuf;
-use swarm_api::view::{TaskRangeListEntry, parse_hash};
+use swarm_api::view::{JobDetail, TaskRangeListEntry, parse_hash};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, default_node_dir};
 
 use crate::multipart::MultipartBody;
+use crate::outcomes::{CallRecord, GenerationResults};
 use crate::task;
 
 /// An error from the swarm, with a message and a hint on what to do next.
@@ -15,6 +15,10 @@ pub type Error = ApiError;
 
 /// The long-poll timeout of one request that waits for a job to finish.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The index of the built-in stage that submits the next generation of a dynamic job.
+const EXPANSION_STAGE: u16 = 1;
+/// The job label in which the node says how many tasks run calls that it scheduled.
+const FORK_JOIN_TASKS_LABEL: &str = "fork_join_tasks";
 
 /// A node's API client, and the tokio runtime that drives its requests.
 #[derive(Debug)]
@@ -23,9 +27,8 @@ pub(crate) struct NodeClient {
     runtime: tokio::runtime::Runtime,
 }
 
-/// The result of a task: the serialized outcome of each of its calls, or the task's status if it
-/// produced none.
-pub(crate) type TaskResult = Result<Vec<ByteBuf>, String>;
+/// The result of a task: the records of its calls, or its status if it produced none.
+type TaskResult = Result<Vec<CallRecord>, String>;
 
 /// Returns the default node directory, using the same lookup as the `swarm` CLI.
 fn resolve_node_dir() -> PathBuf {
@@ -89,26 +92,19 @@ impl NodeClient {
         self.client.cancel(id).await.map(drop)
     }
 
-    /// Waits up to `wait` for a job to finish. Returns `None` if it is still running, and otherwise
-    /// the id of the follow-up job that runs the calls it spawned, if any.
-    pub(crate) async fn poll_finished(
-        &self,
-        id: &str,
-        wait: Duration,
-    ) -> Result<Option<Option<String>>, Error> {
-        let job = self.client.wait_for_job(id, wait.as_millis()).await?;
+    /// Returns `None` if a job is still running, and otherwise the id of its next generation, if any.
+    pub(crate) async fn poll_finished(&self, id: &str) -> Result<Option<Option<String>>, Error> {
+        let job = self.client.wait_for_job(id, 0).await?;
         Ok(job.item.is_finished().then_some(job.next_generation))
     }
 
-    /// Waits for a job to finish, and returns its task results and the id of the follow-up job that
-    /// runs the calls it spawned, if any.
-    pub(crate) async fn wait_for_results(
-        &self,
-        id: &str,
-    ) -> Result<(Vec<TaskResult>, Option<String>), Error> {
-        let next = loop {
-            if let Some(next) = self.poll_finished(id, LONG_POLL_TIMEOUT).await? {
-                break next;
+    /// Waits for one generation of a job to finish, and returns its results.
+    pub(crate) async fn wait_for_results(&self, id: &str) -> Result<GenerationResults, Error> {
+        let wait_ms = LONG_POLL_TIMEOUT.as_millis();
+        let job = loop {
+            let job = self.client.wait_for_job(id, wait_ms).await?;
+            if job.item.is_finished() {
+                break job;
             }
         };
         let mut ranges = self.client.tasks(id, Some(0), 0).await?;
@@ -117,7 +113,33 @@ impl NodeClient {
             let result = self.fetch_result(&range).await?;
             tasks.extend(std::iter::repeat_n(result, range.count as usize));
         }
-        Ok((tasks, next))
+        let fork_join_tasks = job.item.labels.get(FORK_JOIN_TASKS_LABEL);
+        Ok(GenerationResults {
+            first_task: job.stages.first().map_or(0, |stage| stage.first_index),
+            fork_join_tasks: fork_join_tasks
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0),
+            tasks,
+            next: match self.expansion_failure(&job).await? {
+                Some(status) => Err(status),
+                None => Ok(job.next_generation),
+            },
+        })
+    }
+
+    /// The status of a finished job's expansion task, if it has one that did not succeed.
+    async fn expansion_failure(&self, job: &JobDetail) -> Result<Option<String>, Error> {
+        let expansion = job.stages.get(usize::from(EXPANSION_STAGE));
+        if job.next_generation.is_some() || expansion.is_none_or(|stage| stage.done > 0) {
+            return Ok(None);
+        }
+        let id = &job.item.job;
+        let mut ranges = self.client.tasks(id, Some(EXPANSION_STAGE), 0).await?;
+        let status = ranges.next().await?.map(|range| range.status);
+        Ok(Some(format!(
+            "the job did not continue: {}",
+            status.unwrap_or_default()
+        )))
     }
 
     async fn fetch_result(&self, range: &TaskRangeListEntry) -> Result<TaskResult, Error> {

@@ -2,11 +2,9 @@
 //! never calls these.
 
 use std::path::Path;
-use std::time::Duration;
-
-use serde_bytes::ByteBuf;
 
 use crate::multipart::MultipartBody;
+use crate::outcomes::GenerationResults;
 
 /// An error from the swarm.
 #[derive(Debug, thiserror::Error)]
@@ -15,8 +13,6 @@ pub struct Error;
 
 #[derive(Debug)]
 pub(crate) struct NodeClient;
-
-pub(crate) type TaskResult = Result<Vec<ByteBuf>, String>;
 
 #[expect(
     clippy::unused_async,
@@ -45,18 +41,11 @@ impl NodeClient {
         Err(Error)
     }
 
-    pub(crate) async fn poll_finished(
-        &self,
-        _: &str,
-        _: Duration,
-    ) -> Result<Option<Option<String>>, Error> {
+    pub(crate) async fn poll_finished(&self, _: &str) -> Result<Option<Option<String>>, Error> {
         Err(Error)
     }
 
-    pub(crate) async fn wait_for_results(
-        &self,
-        _: &str,
-    ) -> Result<(Vec<TaskResult>, Option<String>), Error> {
+    pub(crate) async fn wait_for_results(&self, _: &str) -> Result<GenerationResults, Error> {
         Err(Error)
     }
 }

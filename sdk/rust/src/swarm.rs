@@ -1,21 +1,19 @@
 //! The caller's API: submits function calls as jobs and collects their results.
 
-use std::any::type_name;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_bytes::ByteBuf;
 
 use crate::definition::job_definition;
 use crate::function::{CallError, CallOutcome, Function};
 use crate::multipart::MultipartBody;
 pub use crate::node::Error;
 use crate::node::NodeClient;
+use crate::outcomes::{EncodedOutcome, OutcomeCollector};
 use crate::task::{self, TaskEntry};
 
 /// The target number of tasks per slot when batching calls. With few calls, each gets its own task,
@@ -129,14 +127,11 @@ impl Swarm {
         F: Function<A>,
         A: Serialize,
     {
-        let entry = task::entry_of(function)
-            .unwrap_or_else(|| panic!("{} is not marked with #[task]", type_name::<F>()));
-        let call = |arguments: A| {
-            let bytes = task::encode(&arguments)
-                .unwrap_or_else(|error| panic!("invalid arguments for {}: {error}", entry.name));
-            (entry.name.to_owned(), ByteBuf::from(bytes))
-        };
-        let calls: Vec<task::EncodedCall> = arguments.into_iter().map(call).collect();
+        let entry = task::entry_of(function);
+        let calls: Vec<task::EncodedCall> = arguments
+            .into_iter()
+            .map(|arguments| task::encode_call(function, &arguments))
+            .collect();
         let id = self.node.block_on(self.submit(entry, &calls))?;
         Ok(self.calls(id))
     }
@@ -158,9 +153,8 @@ impl Swarm {
         if calls.is_empty() {
             return Ok(String::new());
         }
-        let calls_per_task = calls
-            .len()
-            .div_ceil(self.node.slots().await? * TASKS_PER_SLOT);
+        let tasks_max = self.node.slots().await? * TASKS_PER_SLOT;
+        let calls_per_task = calls.len().div_ceil(tasks_max);
         let mut form = MultipartBody::new();
         let (program, is_module) = program_to_upload();
         let program = std::fs::read(&program)
@@ -172,7 +166,7 @@ impl Swarm {
                 &task::encode(&calls).expect("strings and bytes always serialize"),
             );
         }
-        form.add_job(&job_definition(entry, is_module));
+        form.add_job(&job_definition(entry, is_module, tasks_max));
         self.node.submit(form).await
     }
 }
@@ -214,13 +208,17 @@ impl<T: DeserializeOwned, E: DeserializeOwned> BatchHandle<T, E> {
         &self.id
     }
 
-    /// Returns whether all calls have finished, not counting calls that they spawned.
+    /// Returns whether all calls have finished, including those that they spawned.
     pub fn is_finished(&self) -> Result<bool, Error> {
         let node = &self.swarm.node;
-        Ok(self.id.is_empty()
-            || node
-                .block_on(node.poll_finished(&self.id, Duration::ZERO))?
-                .is_some())
+        let mut next = Some(self.id.clone()).filter(|id| !id.is_empty());
+        while let Some(id) = next {
+            match node.block_on(node.poll_finished(&id))? {
+                Some(next_generation) => next = next_generation,
+                None => return Ok(false),
+            }
+        }
+        Ok(true)
     }
 
     /// Cancels the job. Pending calls do not start, and running calls are stopped.
@@ -235,21 +233,13 @@ impl<T: DeserializeOwned, E: DeserializeOwned> BatchHandle<T, E> {
 
     /// Waits for the outcome of each call.
     pub async fn outcomes(&self) -> Result<Vec<Result<T, CallError<E>>>, Error> {
-        let mut all = Vec::new();
+        let mut collector = OutcomeCollector::default();
         let mut next = Some(self.id.clone()).filter(|id| !id.is_empty());
         while let Some(id) = next {
-            let (tasks, next_generation) = self.swarm.node.wait_for_results(&id).await?;
-            for task in tasks {
-                match task {
-                    Ok(outcomes) => all.extend(outcomes.iter().map(|bytes| decode_outcome(bytes))),
-                    Err(status) => all.push(Err(CallError::Aborted(format!(
-                        "{status}\nhint: run `swarm explain {id}` to see why"
-                    )))),
-                }
-            }
-            next = next_generation;
+            next = collector.add(&id, self.swarm.node.wait_for_results(&id).await?);
         }
-        Ok(all)
+        let outcomes = collector.into_outcomes().into_iter();
+        Ok(outcomes.map(decode_outcome).collect())
     }
 
     /// Blocks until all calls have finished and returns their values, or the first error.
@@ -263,9 +253,9 @@ impl<T: DeserializeOwned, E: DeserializeOwned> BatchHandle<T, E> {
 }
 
 fn decode_outcome<T: DeserializeOwned, E: DeserializeOwned>(
-    bytes: &[u8],
+    outcome: EncodedOutcome,
 ) -> Result<T, CallError<E>> {
-    task::decode::<CallOutcome<T, E>>(bytes)
+    task::decode::<CallOutcome<T, E>>(&outcome.map_err(CallError::Aborted)?)
         .map_err(CallError::Panicked)?
         .into()
 }

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use swarm_sdk::task::GatherError;
 use swarm_sdk::{CallError, Swarm, task};
 
 const CALLS: u64 = 10_000;
@@ -16,6 +17,8 @@ const CALLS: u64 = 10_000;
 enum OddNumberTestError {
     #[error("{0} is odd")]
     Odd(u64),
+    #[error(transparent)]
+    Gather(#[from] GatherError),
 }
 
 #[task(retry = 2)]
@@ -39,6 +42,64 @@ fn count_down(from: u32) -> Result<u32, OddNumberTestError> {
         task::spawn(count_down, (from - 1,));
     }
     Ok(from)
+}
+
+/// Lists the numbers of a range by splitting it recursively.
+#[task(dynamic = true)]
+fn list(start: u32, end: u32) -> Result<Vec<u32>, String> {
+    if end - start < 2 {
+        return Ok((start..end).collect());
+    }
+    let split = start + (end - start).div_ceil(3);
+    let (left, right) = task::gather((
+        task::call(list, (start, split)),
+        task::call(list, (split, end)),
+    ))?;
+    Ok([left?, right?].concat())
+}
+
+#[task(dynamic = true)]
+fn quarter(x: u64) -> Result<u64, OddNumberTestError> {
+    let halved = task::gather(task::call(half, (x,)))??;
+    task::gather(task::call(half, (halved,)))?
+}
+
+#[task]
+fn crash_at_zero(x: u32) -> Result<(), String> {
+    if x == 0 {
+        std::process::exit(70);
+    }
+    Ok(())
+}
+
+/// Returns the errors of a crashing and of a panicking child.
+#[task(dynamic = true, retry = 0)]
+fn observe_failures(siblings: u32) -> Result<Vec<GatherError>, GatherError> {
+    let calls = (0..=siblings)
+        .rev()
+        .map(|x| task::call(crash_at_zero, (x,)));
+    let crash = task::gather(calls.collect::<Vec<_>>()).unwrap_err();
+    let panic = task::gather(task::call(fail, ("bert".into(), 1))).unwrap_err();
+    Ok(vec![crash, panic])
+}
+
+/// Gathers a different call each time, and ignores the error.
+#[task(dynamic = true)]
+fn halve_the_time(fallback: u64) -> Result<u64, String> {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
+    let halved = task::gather(task::call(half, (now & !1,)));
+    Ok(halved.map_or(fallback, Result::unwrap))
+}
+
+#[task(dynamic = true)]
+fn spawn_then_gather(x: u64) -> Result<u64, OddNumberTestError> {
+    task::spawn(quarter, (2 * x,));
+    task::gather(task::call(quarter, (x,)))?
+}
+
+#[task]
+fn static_quarter(x: u64) -> Result<u64, OddNumberTestError> {
+    quarter(x)
 }
 
 fn main() {
@@ -82,6 +143,12 @@ fn run_tests(program: &Path) {
     panic_message_includes_arguments(&swarm);
     calls_can_spawn_calls(&swarm);
     calls_outlive_their_caller(&swarm, program);
+    recursion_returns_results_in_order(&swarm);
+    error_of_a_child_keeps_its_type(&swarm);
+    crash_and_panic_of_a_child_reach_the_parent(&swarm);
+    replay_that_asks_for_other_calls_fails(&swarm);
+    replayed_call_spawns_once(&swarm);
+    gather_requires_a_dynamic_task(&swarm);
 }
 
 fn results_and_errors_keep_their_types(swarm: &Swarm) {
@@ -128,4 +195,55 @@ fn calls_outlive_their_caller(swarm: &Swarm, program: &Path) {
     caller.wait().unwrap();
     let halves = swarm.calls::<u64, OddNumberTestError>(id).wait().unwrap();
     assert_eq!(halves, (0..CALLS).collect::<Vec<_>>());
+}
+
+fn recursion_returns_results_in_order(swarm: &Swarm) {
+    let expected: [Vec<u32>; 3] = [(0..12).collect(), vec![5], vec![7, 8]];
+    assert_eq!(
+        swarm.map(list, [(0, 12), (5, 6), (7, 9)]).unwrap(),
+        expected
+    );
+    assert_eq!(list(0, 12).unwrap(), expected[0], "also in a direct call");
+}
+
+fn error_of_a_child_keeps_its_type(swarm: &Swarm) {
+    assert!(matches!(
+        swarm.call(quarter, (6,)),
+        Err(CallError::Failed(OddNumberTestError::Odd(3)))
+    ));
+}
+
+fn crash_and_panic_of_a_child_reach_the_parent(swarm: &Swarm) {
+    let errors = swarm.call(observe_failures, (2,)).unwrap();
+    let [GatherError::Aborted(crash), GatherError::Panicked(panic)] = &errors[..] else {
+        panic!("unexpected errors: {errors:?}")
+    };
+    let expected = "`functions::crash_at_zero` with [0] did not return";
+    assert!(
+        crash.starts_with(expected) && crash.contains("70"),
+        "{crash}"
+    );
+    assert!(panic.starts_with("no such name as bert"), "{panic}");
+}
+
+fn replay_that_asks_for_other_calls_fails(swarm: &Swarm) {
+    let Err(CallError::Nondeterministic(text)) = swarm.call(halve_the_time, (0,)) else {
+        panic!("expected the replay to be rejected")
+    };
+    assert!(
+        text.contains("`gather` 1 asked for `functions::half`"),
+        "{text}"
+    );
+}
+
+fn replayed_call_spawns_once(swarm: &Swarm) {
+    assert_eq!(swarm.map(spawn_then_gather, [(8,)]).unwrap(), [2, 4]);
+}
+
+fn gather_requires_a_dynamic_task(swarm: &Swarm) {
+    let error = swarm.call(static_quarter, (8,)).unwrap_err().to_string();
+    assert!(
+        error.contains("requires #[task(dynamic = true)]"),
+        "{error}"
+    );
 }
