@@ -7,6 +7,7 @@
 # make test-differential  compare `swarm run` with GNU parallel on 2,000 generated lines, or on DIFFERENTIAL_SEEDS
 # make test-python  compare the Python SDK with loky on all programs and 1,000 generated sequences, or PYTHON_SEQUENCES
 # make test-environments  run real programs on minimal Debian systems that lack them; needs root and debootstrap
+# make test-fork-join  run 13,529 recursive calls on one slot, and on five nodes while two are killed
 # make bench-run  measure `swarm run` beside GNU parallel; needs ImageMagick
 # make fix        format the code
 # make fuzz       run each fuzz target for FUZZ_SECONDS; needs cargo-fuzz
@@ -33,8 +34,9 @@ FUZZ_SECONDS ?= 600
 SKIPPED_LOG = $(abspath $(or $(CARGO_TARGET_DIR),target))/skipped-tests.log
 
 DASHBOARD = command -v node >/dev/null || exec .ci/skip missing dashboard "Node.js is not installed"; node node/cli/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
+FORK_JOIN_TRIAL = sdk/fork-join-trial $${CARGO_TARGET_DIR:-target}/release/swarm --rust $${CARGO_TARGET_DIR:-target}/release/swarm-fibonacci
 
-.PHONY: setup build demo test test-others test-gaps test-differential test-python test-environments bench bench-run soak ui fix fuzz deny dist
+.PHONY: setup build demo test test-others test-gaps test-differential test-python test-environments test-fork-join bench bench-run soak ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -60,6 +62,7 @@ test: setup
 	simulation/environments/check $${CARGO_TARGET_DIR:-target}/release/swarm
 	@$(MAKE) --no-print-directory -C examples check
 	@sdk/python/check $${CARGO_TARGET_DIR:-target}/release/swarm
+	@$(FORK_JOIN_TRIAL) -n 7
 	@sdk/snakemake/check $${CARGO_TARGET_DIR:-target}/release/swarm
 	@$(DASHBOARD) --quick
 	@if [ -s "$$SWARM_SKIPPED_LOG" ]; then echo "Skipped tests:"; sort -u "$$SWARM_SKIPPED_LOG" | sed 's/^/  /'; \
@@ -93,6 +96,9 @@ test-environments: build
 	simulation/environments/workflow-trials $${CARGO_TARGET_DIR:-target}/release/swarm
 	simulation/environments/python-trials $${CARGO_TARGET_DIR:-target}/release/swarm
 	simulation/environments/bench $${CARGO_TARGET_DIR:-target}/release/swarm
+
+test-fork-join: build
+	$(FORK_JOIN_TRIAL)
 
 ui: build
 	@$(DASHBOARD) $(if $(SCREENSHOTS),--screenshots docs)
