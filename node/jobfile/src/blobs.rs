@@ -344,7 +344,10 @@ impl<'a> JobBlobLoader<'a> {
             .collect()
     }
 
-    fn read_text(&self, task_path: PathWithTaskName<'_>) -> Result<String, JobFileErrorWithSpan> {
+    pub(super) fn read_text(
+        &self,
+        task_path: PathWithTaskName<'_>,
+    ) -> Result<String, JobFileErrorWithSpan> {
         let bytes = read_bounded(
             &self.resolve_path(task_path)?,
             LIST_BYTES_MAX as u64,

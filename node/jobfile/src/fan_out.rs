@@ -11,6 +11,7 @@ use swarm_protocol::{
     TaskParameterFiles,
 };
 
+use super::blob_sets::read_blob_sets;
 use super::blobs::{JobBlobLoader, MatchedFile, PathWithTaskName};
 use super::error::{
     JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan, suggestion,
@@ -315,6 +316,7 @@ fn expand_each(
                 .map(item_from_files)
                 .collect(),
         ),
+        Some(JobFileInputSource::BlobSets(path)) => (path, read_blob_sets(at(path), blobs)?),
         Some(JobFileInputSource::Items(listed)) => {
             let Some(first) = listed.first().and_then(|strings| strings.first()) else {
                 return Ok((TaskArray::One, Vec::new()));

@@ -245,6 +245,7 @@ pub(super) enum JobFileInputSource {
     Task(LocatedString),
     Lines(LocatedString),
     Json(LocatedString),
+    BlobSets(LocatedString),
     Items(Vec<Vec<LocatedString>>),
 }
 
@@ -641,11 +642,14 @@ fn each() -> JobFileValueSchema<InputSourceConfig> {
         /// Run one task for each of these strings or lists of strings. Strings that name a local
         /// file or directory cause it to be uploaded.
         items: list("strings", one_or_more(string())).with_len(1..=ITEMS_MAX).map_value(JobFileInputSource::Items).map_value(Some) => it.kind,
+        /// Run one task for each element of the JSON array in this file. An element maps the paths
+        /// of the task's files to {"blob": "blake3:…", "size": BYTES} or {"text": "…"}.
+        blobs: string().map_value(JobFileInputSource::BlobSets).map_value(Some) => it.kind,
         /// The number of lines or files per task. Defaults to 1. As an input, a batch of lines is
         /// one text and a batch of files is a directory.
         by: integer(1..=ITEMS_MAX as i64) => it.batch_size,
     }
-    .exactly_one_of(&["lines", "files", "json", "items"])
+    .exactly_one_of(&["lines", "files", "json", "items", "blobs"])
     .requires("by", &["lines", "files"])
     .requires("exclude", &["files"])
     .build()

@@ -14,6 +14,7 @@
 //!
 //! See also: the node signs and submits jobs; `template` is also used when a task runs.
 
+mod blob_sets;
 mod blobs;
 mod conditions;
 mod definition;

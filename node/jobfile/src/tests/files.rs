@@ -105,6 +105,46 @@ fn symlinks_are_followed_and_broken_ones_are_skipped() {
 }
 
 #[test]
+fn each_task_gets_its_own_stored_blobs() {
+    let base = temp_dir_with(&[]);
+    let stored = swarm_protocol::Hash::of(b"stored");
+    let reference = format!("blake3:{}", stored.to_hex());
+    let list = serde_json::json!([
+        { "table": { "blob": reference, "size": 6 }, "note": { "text": "first" } },
+        { "note": { "text": "second" } },
+    ]);
+    fs::write(base.path().join("tasks.json"), list.to_string()).unwrap();
+
+    let plan = parse_valid_task(&base, "each = { blobs = \"tasks.json\" }");
+
+    let TaskArray::List(list) = plan.spec.stages[0].elements else {
+        panic!("expected a list of items")
+    };
+    let items = decode_list::<TaskArrayParameter>(&plan, list);
+    let files: Vec<Vec<_>> = (items.iter())
+        .map(|item| item.files().iter().map(|it| (&*it.path, it.len)).collect())
+        .collect();
+    assert_eq!(files, [vec![("note", 5), ("table", 6)], vec![("note", 6)]]);
+    assert!(decode_list::<swarm_protocol::Hash>(&plan, plan.spec.blobs).contains(&stored));
+    assert!(plan.blobs.iter().all(|blob| blob.hash != stored));
+}
+
+#[test]
+fn invalid_list_of_blobs_is_rejected_with_the_cause() {
+    let base = temp_dir_with(&[]);
+    for (list, cause) in [
+        (r#"[{}]"#, "element 0: it has no files"),
+        (r#"[{"../a": {"text": ""}}]"#, "invalid element 0"),
+        (r#"[{"a": {"blob": "0", "size": 1}}]"#, "64 hexadecimal"),
+        (r#"[{"a": {"file": "a"}}]"#, "a file must be"),
+    ] {
+        fs::write(base.path().join("tasks.json"), list).unwrap();
+        let error = parse_task(base.path(), "each = { blobs = \"tasks.json\" }").unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+}
+
+#[test]
 fn symlink_loops_terminate() {
     let base = temp_dir_with(&["in/a.txt", "in/deep/b.txt"]);
     for (target, link) in [(".", "self"), ("..", "deep/up"), ("../..", "deep/far-up")] {
