@@ -6,9 +6,11 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 
 use serde::Deserialize;
+use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 use swarm_environment::{
     ExtraFiles, LayerContents, LayerEntry, NodePlatform, PortableFiles, ShipPolicy, UserShell,
+    withhold_credentials,
 };
 use swarm_jobfile::{ImageSelection, JobFileTable};
 use swarm_workspace::capture::InvokedPrograms;
@@ -57,6 +59,8 @@ struct PackLayer {
     name: String,
     /// The local file for each path in the sandbox.
     files: BTreeMap<PathBuf, PathBuf>,
+    /// The directory of the user's own code that `files` are from, unless a package installed them.
+    source_root: Option<PathBuf>,
 }
 
 /// What nodes get that use their own copies of `programs`.
@@ -161,17 +165,29 @@ impl PackRequest {
         for name in &self.programs {
             programs.insert(name, true);
         }
+        let mut withheld = BTreeSet::new();
+        let layers = shippable_layers(self.layers, &mut withheld);
+        let portable = self.portable.map(|files| PortableFiles {
+            programs: files.programs,
+            layers: shippable_layers(files.layers, &mut withheld),
+            mounts: files.mounts,
+            variables: files.variables.into_iter().collect(),
+        });
+        for path in withheld {
+            let path = sanitize(&path.to_string_lossy());
+            stderr_line!("warning: `{path}` is not shipped, because it may hold credentials");
+        }
         let software = LocalSoftwareRequest {
             programs: &programs,
             installed_programs: &BTreeSet::new(),
             with: &self.with,
             conda: conda.transpose()?,
             extra: ExtraFiles {
-                layers: self.layers.into_iter().map(Into::into).collect(),
+                layers,
                 mounts: self.mounts,
                 variables: self.variables.into_iter().collect(),
                 interpreter: self.interpreter,
-                portable: self.portable.map(Into::into),
+                portable,
             },
             variables: &variables,
             shell: &UserShell::new(&working_directory, &variables),
@@ -184,26 +200,25 @@ impl PackRequest {
     }
 }
 
-impl From<PackLayer> for LayerContents {
-    fn from(layer: PackLayer) -> Self {
+/// Converts the requested layers, and moves the files that may hold credentials to `withheld`.
+fn shippable_layers(
+    layers: Vec<PackLayer>,
+    withheld: &mut BTreeSet<PathBuf>,
+) -> Vec<LayerContents> {
+    let convert = |layer: PackLayer| {
         let files = layer.files.into_iter();
         let entries = files.map(|(path, source)| (path, LayerEntry::Local(source)));
-        Self {
+        let mut contents = LayerContents {
             name: layer.name,
             entries: entries.collect(),
-        }
-    }
-}
-
-impl From<PackPortableFiles> for PortableFiles {
-    fn from(files: PackPortableFiles) -> Self {
-        Self {
-            programs: files.programs,
-            layers: files.layers.into_iter().map(Into::into).collect(),
-            mounts: files.mounts,
-            variables: files.variables.into_iter().collect(),
-        }
-    }
+        };
+        withheld.extend(withhold_credentials(
+            &mut contents,
+            layer.source_root.as_deref(),
+        ));
+        contents
+    };
+    layers.into_iter().map(convert).collect()
 }
 
 #[cfg(test)]

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::capture::is_credential;
 
 use super::InstallationPrefix;
 use super::paths::name_of;
+use crate::{LayerContents, LayerEntry};
 
 /// Maximum size of a bundle of public certificates. Mozilla's has about 300 KB.
 const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
@@ -19,6 +20,41 @@ const CONDA_ACTIVATION_DIRECTORIES: [&str; 3] = [
     "etc/conda/deactivate.d",
     "etc/conda/env_vars.d",
 ];
+
+/// Removes the files that may hold credentials from a layer that a client has listed, and returns
+/// their paths. The client has already followed symbolic links.
+///
+/// `source_root` is the directory of the user's own code from which the files were collected.
+/// Without one, they belong to an installed package, which may have test keys and certificates, so
+/// only those that were reached through a link to a credential are removed.
+pub fn withhold_credentials(layer: &mut LayerContents, source_root: Option<&Path>) -> Vec<PathBuf> {
+    let mut withheld = Vec::new();
+    layer.entries.retain(|destination, entry| {
+        let LayerEntry::Local(source) = entry else {
+            return true;
+        };
+        let is_suspect = match source_root {
+            Some(root) => has_credential_name(destination) || is_private_source(source, root),
+            None => {
+                source != destination
+                    && is_within_credential(source)
+                    && !is_within_credential(destination)
+            }
+        };
+        let is_withheld = is_suspect && !has_no_secret(source);
+        withheld.extend(is_withheld.then(|| source.clone()));
+        !is_withheld
+    });
+    withheld
+}
+
+/// Whether a file of the package in `root` is within a credential, or was reached through a link
+/// to a hidden file or directory elsewhere.
+fn is_private_source(source: &Path, root: &Path) -> bool {
+    let is_outside = !source.starts_with(root);
+    let mut beyond_root = source.ancestors().take_while(|it| !root.starts_with(it));
+    beyond_root.any(|it| has_credential_name(it) || (is_outside && name_of(it).starts_with('.')))
+}
 
 /// Whether the last component of an absolute, normalized path is a usual name for a credential.
 pub(crate) fn has_credential_name(path: &Path) -> bool {
@@ -58,4 +94,51 @@ pub(super) fn is_activation_script(path: &Path, is_owned: impl Fn() -> bool) -> 
             .iter()
             .any(|it| directory.ends_with(it))
             && !is_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::prefix::test_tree::TestTree;
+
+    #[test]
+    fn credentials_of_own_code_and_linked_ones_are_withheld() {
+        let tree = TestTree::new();
+        let own = [
+            ("lab/__init__.py", "lab/__init__.py"),
+            ("lab/.style", "lab/.style"),
+            ("lab/.env", "lab/.env"),
+            ("lab/data.csv", "shared/data.csv"),
+            ("lab/hosts.yml", "home/.config/gh/hosts.yml"),
+            ("lab/tls/server.key", "lab/tls/server.key"),
+        ];
+        let installed = [
+            ("tool/deploy", "home/.ssh/id_rsa"),
+            ("tool/test.key", "tool/test.key"),
+        ];
+        let withheld = |files: &[(&str, &str)], root: Option<&Path>| {
+            let entry = |(path, source): &(&str, &str)| {
+                let source = LayerEntry::Local(tree.write(source, "content"));
+                (Path::new("/modules").join(path), source)
+            };
+            let mut layer = LayerContents {
+                name: "layer".to_owned(),
+                entries: files.iter().map(entry).collect(),
+            };
+            let withheld = withhold_credentials(&mut layer, root);
+            assert_eq!(layer.entries.len() + withheld.len(), files.len());
+            withheld
+        };
+
+        let private = [
+            "lab/.env",
+            "home/.config/gh/hosts.yml",
+            "lab/tls/server.key",
+        ];
+        assert_eq!(
+            withheld(&own, Some(&tree.path("lab"))),
+            private.map(|it| tree.path(it))
+        );
+        assert_eq!(withheld(&installed, None), [tree.path("home/.ssh/id_rsa")]);
+    }
 }
