@@ -20,10 +20,13 @@ def call_on(node, function, **options):
 
 
 def install(machine: Machine) -> None:
-    """Make `import swarm` work in every Python of the machine that has cloudpickle."""
-    sources = SOURCE_DIRECTORY.glob("swarm/*.py")
+    """Make `import swarm` work in every Python of the machine that has its dependencies."""
+    sources = SOURCE_DIRECTORY.glob("swarm/**/*.py")
     machine.write(
-        {f"{INSTALLED_DIRECTORY}/swarm/{it.name}": it.read_text() for it in sources}
+        {
+            f"{INSTALLED_DIRECTORY}/{it.relative_to(SOURCE_DIRECTORY)}": it.read_text()
+            for it in sources
+        }
     )
     machine.variables["PYTHONPATH"] = INSTALLED_DIRECTORY
 

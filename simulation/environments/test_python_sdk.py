@@ -11,7 +11,8 @@ from environment_scenario import EnvironmentScenario
 from fixture import HOME
 
 PYTHON = "/usr/bin/python3"
-CLOUDPICKLE = pathlib.Path("/usr/lib/python3/dist-packages/cloudpickle")
+SYSTEM_SITE = pathlib.Path("/usr/lib/python3/dist-packages")
+DEPENDENCIES = ["cloudpickle", "packaging"]
 # The compressed size of a large package's data.
 TABLE_BYTES = 3_000_000
 SMALL_CHANGE_BYTES_MAX = 1_000_000
@@ -20,8 +21,8 @@ SMALL_CHANGE_BYTES_MAX = 1_000_000
 class PythonSdk(EnvironmentScenario):
     def setUp(self):
         super().setUp()
-        if not CLOUDPICKLE.is_dir():
-            reason = "not found: python3-cloudpickle"
+        if missing := [it for it in DEPENDENCIES if not (SYSTEM_SITE / it).is_dir()]:
+            reason = f"not found: python3-{missing[0]}"
             subprocess.run([SKIP_SCRIPT, "missing", self.id(), reason], check=True)
             self.skipTest(reason)
         python_sdk.install(self.machine)

@@ -5,7 +5,6 @@ import partd
 import pytest
 
 import swarm
-from swarm._pickle import serialize
 
 
 def word_counts(shuffle: str) -> dict[str, int]:
@@ -31,4 +30,4 @@ def test_nested_or_captured_partd_store_is_rejected() -> None:
     store = partd.Buffer(partd.Dict(), partd.File())
     for value in ({"nested": [store]}, lambda: store):
         with pytest.raises(TypeError, match="partd"):
-            serialize(value, "arguments")
+            swarm.map(id, [value])

@@ -1,18 +1,22 @@
 """Which files are shipped, how they are divided into layers, and when they are packed."""
 
+import functools
 import json
 import os
 import py_compile
 import subprocess
 import sys
+import textwrap
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support import script_result
 
 import swarm
-from swarm import _client, _command, _environment, _job, _managers, _packages
+from swarm import _command, _environment, _managers, _node, _packages, _remote
+from swarm._options import JobOptions
 
 
 @pytest.fixture
@@ -30,9 +34,9 @@ def pack_requests(monkeypatch: pytest.MonkeyPatch) -> list[Mapping[str, Any]]:
     requests: list[Mapping[str, Any]] = []
     pack = _command.pack
 
-    def record(request: Mapping[str, Any]) -> dict[str, Any]:
+    def record(node: Path, request: Mapping[str, Any]) -> dict[str, Any]:
         requests.append(request)
-        return pack(request)
+        return pack(node, request)
 
     monkeypatch.setattr(_command, "pack", record)
     return requests
@@ -174,7 +178,7 @@ def test_native_package_from_macos_needs_the_same_version_on_the_node(
     assert "interpreter" not in request
 
     worker = subprocess.run(
-        [sys.executable, "-c", "from swarm import _task; _task.main()"],
+        [sys.executable, "-c", "from swarm._worker import main; main()"],
         env=os.environ | request["portable"]["variables"],
         capture_output=True,
         text=True,
@@ -202,7 +206,7 @@ def test_environment_is_packed_again_only_after_an_edit(
 
 
 def test_pack_is_told_about_volunteers() -> None:
-    options = _environment.take_software_options({"volunteers": True})
+    options = _environment.SoftwareOptions((), "auto", volunteers=True)
 
     assert _environment.pack_request(_packages.select(set()), options)["volunteers"]
 
@@ -210,19 +214,98 @@ def test_pack_is_told_about_volunteers() -> None:
 def test_environment_is_packed_again_for_a_new_node_or_a_lost_layer(
     monkeypatch: pytest.MonkeyPatch, pack_requests: list[Any]
 ) -> None:
-    options = _environment.SoftwareOptions((), "auto")
-    nodes = _client.list_nodes(volunteers=False)
-    _environment.prepare(set(), options, nodes)
+    client = _node.connect().client
+    nodes = client.list_nodes(volunteers=False)
+    monkeypatch.setattr(client, "list_nodes", lambda volunteers: nodes)
+    prepare = functools.partial(_environment.prepare, client, frozenset(), JobOptions())
+    prepare()
     pack_requests.clear()
 
     monkeypatch.setattr(_environment, "CONFIRMATION_TTL_SECONDS", -1)
-    environment = _environment.prepare(set(), options, nodes)
+    environment = prepare()
     assert not pack_requests
-    environment["layers"].append(f"blake3:{'0' * 64}")
-    _environment.prepare(set(), options, nodes)
+    environment.value["layers"].append(f"blake3:{'0' * 64}")
+    prepare()
     assert len(pack_requests) == 1
-    _environment.prepare(set(), options, [*nodes, {**nodes[0], "id": "new"}])
+    nodes.append({**nodes[0], "id": "new"})
+    prepare()
     assert len(pack_requests) == 2
+
+
+def test_imported_copy_of_an_installed_package_is_sent(
+    site: Path, tmp_path: Path
+) -> None:
+    source = "def which(_): return {!r}"
+    install(site, "shapes", {"shapes/__init__.py": source.format("installed")})
+    edited = {
+        "shapes/__init__.py": source.format("edited"),
+        "v2.py": source.format("v2"),
+    }
+    write(tmp_path / "work", edited)
+    script = f"""
+        import importlib.util, sys, shapes
+        sys.path[0] = {str(site)!r}
+        spec = importlib.util.spec_from_file_location("plugin", "v2.py")
+        plugin = sys.modules["plugin"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(plugin)
+        result = [*swarm.map(lambda f: f(0), [shapes.which, plugin.which])]
+    """
+    assert script_result(script, tmp_path / "work") == ["edited", "v2"]
+
+
+def test_only_real_imports_are_followed(
+    site: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("needed", "helpers", "annotations", "cli"):
+        install(site, name, {f"{name}.py": ""})
+    source = """
+        from .helpers import something
+        if TYPE_CHECKING:
+            import annotations
+        def load():
+            import needed
+        if __name__ == "__main__":
+            import cli
+    """
+    write(site.parent, {"project/__init__.py": textwrap.dedent(source)})
+    monkeypatch.syspath_prepend(site.parent)
+
+    assert package_names("project") == {"needed", "cloudpickle"}
+
+
+def test_credentials_in_a_package_are_not_shipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    names = ["__init__.py", "table.csv", ".env", "tls/server.key"]
+    write(tmp_path, {f"vault/{name}": "1" for name in names})
+    write(tmp_path, {".config/gh/hosts.yml": "token"})
+    (tmp_path / "vault/hosts.yml").symlink_to(tmp_path / ".config/gh/hosts.yml")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def shipped_files(_: object) -> list[str]:
+        import vault  # type: ignore[import-not-found]
+
+        return sorted(path.name for path in Path(vault.__path__[0]).rglob("*"))
+
+    assert list(swarm.map(shipped_files, [0])) == [["__init__.py", "table.csv"]]
+    assert capsys.readouterr().err.count("may hold credentials") == 3
+
+
+def test_placement_note_is_printed_when_it_changes(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    job = _remote.RemoteJob(_node.connect().client, "job", task_count=1)
+    notes = iter([None, "ben is old", "ben is old", "add `--with cc`"])
+    monkeypatch.setattr(job, "details", lambda: {"placement_note": next(notes)})
+    monkeypatch.setattr(_remote, "PLACEMENT_CHECK_SECONDS", 0)
+    printer = _remote.PlacementNotes()
+    for _ in range(4):
+        printer.check(job)
+
+    assert capsys.readouterr().err.splitlines() == [
+        "swarm: note: ben is old",
+        'swarm: note: add `with_=["cc"]`',
+    ]
 
 
 def test_program_runs_only_if_it_is_named(
@@ -248,27 +331,9 @@ def test_packing_error_names_the_cause() -> None:
         swarm.map(abs, [1], with_=["no-such-program"])
 
 
-def test_options_that_replace_the_environment_are_rejected() -> None:
-    with pytest.raises(TypeError, match="`image`"):
-        swarm.map(abs, [1], image="docker://python")
+def test_search_path_cannot_be_replaced() -> None:
     with pytest.raises(TypeError, match="PYTHONPATH"):
         swarm.map(abs, [1], env={"PYTHONPATH": "/opt"})
-
-
-def test_placement_note_is_printed_when_it_changes(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    notes = iter([None, "ben is old", "ben is old", "add `--with cc`"])
-    monkeypatch.setattr(
-        _client, "get_with_retry", lambda _: json.dumps({"placement_note": next(notes)})
-    )
-    for _ in range(4):
-        _job.Job("job", calls=1, calls_per_task=1)._print_placement_note()
-
-    assert capsys.readouterr().err.splitlines() == [
-        "swarm: note: ben is old",
-        'swarm: note: add `with_=["cc"]`',
-    ]
 
 
 def test_command_is_found_through_the_running_node(

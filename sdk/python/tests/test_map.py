@@ -1,7 +1,6 @@
 import functools
 import importlib
 import itertools
-import json
 import os
 import subprocess
 import sys
@@ -13,13 +12,11 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-import numpy
 import pytest
+from support import SLOTS, run_script
 
 import swarm
-from swarm import _client, _local
-from swarm._pickle import serialize
-from swarm._submit import total_slots
+from swarm import _local, _node
 
 
 def test_results_are_in_input_order() -> None:
@@ -46,7 +43,7 @@ def test_failed_call_does_not_affect_its_chunk() -> None:
 def test_failed_call_marks_its_task_as_failed() -> None:
     job = swarm.map(lambda x: 1 // x, [1, 0, -1], chunksize=1)
     assert {result.index for result in job.as_completed() if result.error} == {1}
-    found = json.loads(_client.request("GET", f"/v1/jobs/{job.id}?wait_ms=10000"))
+    found = _node.connect().client.get(f"/v1/jobs/{job.id}?wait_ms=60000")
     assert (found["state"], found["done"], found["failed"]) == ("failed", 2, 1)
 
 
@@ -65,84 +62,6 @@ def test_slow_call_does_not_block_others() -> None:
     job.cancel()
 
 
-def test_remote_error_has_traceback_arguments_and_output() -> None:
-    def check(name: str, limit: int) -> None:
-        print("looking at", name)
-        raise KeyError(limit)
-
-    with pytest.raises(KeyError, match="7") as raised:
-        list(swarm.map(check, ["a.csv"], [7]))
-    details = str(raised.value.__cause__)
-    assert "in check\n    raise KeyError(limit)" in details
-    assert "called with 'a.csv', 7" in details
-    assert "looking at a.csv" in details
-
-
-def test_exceptions_appear_in_job_logs() -> None:
-    job = swarm.map(lambda x: 1 // x, [0])
-    assert [type(result.error) for result in job.as_completed()] == [ZeroDivisionError]
-    logs = subprocess.run(
-        ["swarm", "logs", "--stderr", job.id], capture_output=True, text=True
-    )
-    assert "ZeroDivisionError" in logs.stdout
-
-
-def test_unpicklable_exception_keeps_its_name_and_message() -> None:
-    class TwoArgumentError(Exception):
-        def __init__(self, one: int, two: int) -> None:
-            super().__init__(f"{one} and {two}")
-
-    def fail(_: int) -> None:
-        raise TwoArgumentError(1, 2)
-
-    with pytest.raises(RuntimeError, match="TwoArgumentError: 1 and 2"):
-        list(swarm.map(fail, [0]))
-
-
-def test_worker_exit_reports_the_exit_code() -> None:
-    with pytest.raises(swarm.Error, match="exited 9"):
-        list(swarm.map(os._exit, [9]))
-
-
-def test_escape_sequences_in_errors_are_sanitized() -> None:
-    def die(text: str) -> None:
-        os.write(2, text.encode())
-        os._exit(1)
-
-    def fail(text: str) -> None:
-        raise ValueError(text)
-
-    [died] = swarm.map(die, ["\x1b[2Jcleared"]).as_completed()
-    [failed] = swarm.map(fail, ["\x1b[2Jcleared"]).as_completed()
-    assert failed.error
-    assert "\ufffd[2Jcleared" in str(died.error)
-    assert "\ufffd[2Jcleared" in str(failed.error.__cause__)
-
-
-def test_call_receives_only_requested_secrets(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setenv("TOKEN", "value")
-    monkeypatch.setenv("SWARM_NODE", str(tmp_path / "node"))
-    options = [
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "off",
-        "--slots",
-        "1",
-        "--secret",
-        "TOKEN",
-    ]
-    with _local.run_node(tmp_path / "node", *options) as node:
-        _local.wait_until_ready(node, tmp_path / "node")
-        assert list(swarm.map(os.getenv, ["TOKEN"], secrets=["TOKEN"])) == ["value"]
-        # The persistent worker of the first job does not serve this one.
-        assert list(swarm.map(os.getenv, ["TOKEN"])) == [None]
-        with pytest.raises(swarm.Error, match="lacks the secret `OTHER`"):
-            list(swarm.map(os.getenv, ["OTHER"], secrets=["OTHER"]))
-
-
 def test_function_state_is_initialized_once_per_slot() -> None:
     models: list[str] = []
 
@@ -151,34 +70,7 @@ def test_function_state_is_initialized_once_per_slot() -> None:
             models.append(uuid.uuid4().hex)
         return models[0]
 
-    assert len(set(swarm.map(use, range(50), chunksize=1))) <= total_slots()
-
-
-def test_pickling_error_names_the_variable() -> None:
-    model: dict[str, Any] = {"guard": threading.Lock()}
-    with pytest.raises(TypeError, match=r"`model\['guard'\]` cannot be sent"):
-        swarm.map(lambda x: model[x], ["guard"])
-
-
-def test_shared_array_is_sent_once() -> None:
-    table = numpy.zeros((1000, 100))
-    for array in (table, table[:, 1:], table.T):
-        calls = [serialize((number, array), "arguments") for number in range(2)]
-        assert all(len(call.data) < 1000 for call in calls)
-        assert calls[0].attachments == calls[1].attachments
-
-
-def test_file_arguments_are_sent(tmp_path: Path) -> None:
-    for name in ("a", "b"):
-        Path(tmp_path, f"{name}.txt").write_text(name * 3)
-    assert list(
-        swarm.map(
-            lambda path: (path.name, path.read_text()), swarm.files(f"{tmp_path}/*.txt")
-        )
-    ) == [
-        ("a.txt", "aaa"),
-        ("b.txt", "bbb"),
-    ]
+    assert len(set(swarm.map(use, range(50), chunksize=1))) <= SLOTS
 
 
 def test_local_modules_are_sent_transitively(
@@ -218,7 +110,7 @@ def test_packages_option_adds_undetected_modules() -> None:
 def test_results_outlive_the_submitting_process() -> None:
     script = """
         import os, swarm
-        print(swarm.map(lambda x: x + 1, range(5)).id, flush=True)
+        print(swarm.map(lambda x: x + 1, range(5), detach=True).id, flush=True)
         os._exit(1)
     """
     submitter = subprocess.run(
@@ -229,20 +121,15 @@ def test_results_outlive_the_submitting_process() -> None:
     assert list(swarm.job(submitter.stdout.strip()).results()) == [1, 2, 3, 4, 5]
 
 
-def test_cancelled_job_raises(tmp_path: Path) -> None:
+def test_cancelled_job_raises() -> None:
     job = swarm.map(lambda _: threading.Event().wait(), [0])
     job.cancel()
-    with pytest.raises(swarm.Error, match="cancelled"):
+    with pytest.raises(swarm.CallCancelledError):
         list(job)
 
 
-def test_missing_interpreter_is_named_in_the_error() -> None:
-    with pytest.raises(swarm.Error, match=r"python9\.9"):
-        list(swarm.map(abs, [1], command=["python9.9"]))
-
-
 def test_node_failure_loses_no_results() -> None:
-    with swarm.local(nodes=3) as processes:
+    with swarm.local(nodes=3, disk="1GiB") as processes:
         results = swarm.map(
             lambda x: sum(range(x)), [10**6] * 6, chunksize=1
         ).as_completed()
@@ -273,7 +160,6 @@ def test_spawned_calls_run_recursively() -> None:
         return 0
 
     job = swarm.map(place, [[]], dynamic=True)
-    assert job.dynamic and job.grows
     assert sum(job) == 4
     results = list(swarm.job(job.id).as_completed())
     assert sum(result.value for result in results) == 4
@@ -303,3 +189,29 @@ def test_lru_cache_is_sent_without_its_entries() -> None:
 
     local_namespace, _ = model()
     assert local_namespace not in set(swarm.map(lambda _: model()[0], range(4)))
+
+
+def test_call_receives_only_requested_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TOKEN", "value")
+    with _local.temporary_swarm(1, ["--slots", "1", "--secret", "TOKEN"]) as (node, _):
+        monkeypatch.setenv("SWARM_NODE", str(node))
+        assert list(swarm.map(os.getenv, ["TOKEN"], secrets=["TOKEN"])) == ["value"]
+        # The persistent worker of the first job does not serve this one.
+        assert list(swarm.map(os.getenv, ["TOKEN"])) == [None]
+        with pytest.raises(swarm.Error, match="lacks the secret `OTHER`"):
+            list(swarm.map(os.getenv, ["OTHER"], secrets=["OTHER"]))
+
+
+def test_job_shows_its_progress(capsys: pytest.CaptureFixture[str]) -> None:
+    job = swarm.map(lambda x: 1 // x, [1, 0, 2], name="divide", progress=True)
+    assert len(list(job.as_completed())) == 3
+    assert "divide: 100%" in capsys.readouterr().err
+    assert repr(job) == f"<swarm.Job {job.id}: 3 of 3 calls finished, 1 failed>"
+
+
+def test_process_waits_for_its_calls_and_reports_unread_failures(
+    tmp_path: Path,
+) -> None:
+    run = run_script("swarm.map(lambda x: print(6 // x), [2, 0])", tmp_path)
+    assert run.stdout == "3\n"
+    assert "1 of 2 calls failed" in run.stderr

@@ -1,15 +1,14 @@
 """Calls see the caller's state at submission, and none from other jobs or processes."""
 
-import json
-import subprocess
-import sys
-import textwrap
+import collections
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy
 import pytest
+from support import script_result
 
 import swarm
 
@@ -20,7 +19,7 @@ ARRAY_LENGTH = 20_000
 @pytest.fixture(scope="module", autouse=True)
 def one_slot() -> Iterator[None]:
     """Use one slot, so that consecutive jobs share a persistent worker if allowed."""
-    with swarm.local():
+    with swarm.local(disk="1GiB"):
         yield
 
 
@@ -40,7 +39,7 @@ def test_array_snapshot_is_not_aliased_by_in_place_updates(
             return means
         result = [simulate() for _ in range(3)]
     """
-    assert run_script(script, tmp_path) == [[0, 1, 2]] * 3
+    assert script_result(script, tmp_path) == [[0, 1, 2]] * 3
 
 
 def test_generator_may_reuse_its_array() -> None:
@@ -55,11 +54,12 @@ def test_generator_may_reuse_its_array() -> None:
 
 def test_array_may_be_modified_after_submit() -> None:
     state = numpy.zeros(ARRAY_LENGTH)
+    futures = []
     with swarm.Executor() as pool:
-        pool.pause_seconds = 3600  # calls are sent at the end of the block
-        future = pool.submit(numpy.mean, state)
-        state += 1
-    assert future.result() == 0
+        for _ in range(3):
+            futures.append(pool.submit(numpy.sum, state))
+            state[1] += 1
+    assert [future.result() for future in futures] == [0, 1, 2]
 
 
 def test_reverted_global_variable_is_seen(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_reverted_global_variable_is_seen(tmp_path: Path) -> None:
         for dt in (1, 5, 1, 5):
             result += swarm.map(run, [1])
     """
-    assert run_script(script, tmp_path) == [1, 5, 1, 5]
+    assert script_result(script, tmp_path) == [1, 5, 1, 5]
 
 
 @pytest.mark.parametrize("statement", ["return", "raise"])
@@ -88,24 +88,28 @@ def test_returned_instance_does_not_modify_the_local_class(
             model = call.error or call.value
             result.append([model.args[0], Model().step(1), isinstance(model, Model)])
     """
-    assert run_script(script, tmp_path) == [[1, 1, True], [5, 5, True], [1, 1, True]]
+    assert script_result(script, tmp_path) == [[1, 1, True], [5, 5, True], [1, 1, True]]
 
 
-def test_script_runs_do_not_share_worker_state(tmp_path: Path) -> None:
+def test_script_runs_and_executors_do_not_share_worker_state(tmp_path: Path) -> None:
     (tmp_path / "reader.py").write_text(
-        "import functools\n@functools.cache\ndef text(path): return path.read_text()"
+        "import functools\n@functools.cache\ndef remember(_): return []"
     )
     script = """
         import reader
         seen = []
-        def work(path):
-            seen.append(path)
-            return reader.text(path), len(seen)
-        [result] = swarm.map(work, swarm.files("input.txt"))
+        def work(x):
+            seen.append(x)
+            reader.remember(0).append(x)
+            return len(reader.remember(0)), len(seen)
+        [first] = swarm.map(work, [0])
+        result = [first]
+        for _ in range(2):
+            with swarm.Executor() as pool:
+                result.append(pool.submit(work, 0).result())
     """
-    for text in ("old", "new"):
-        (tmp_path / "input.txt").write_text(text)
-        assert run_script(script, tmp_path) == [text, 1]
+    for _ in range(2):
+        assert script_result(script, tmp_path) == [[1, 1]] * 3
 
 
 def test_forked_process_does_not_share_workers(
@@ -123,7 +127,7 @@ def test_forked_process_does_not_share_workers(
         assert os.wait()[1] == 0
         result = list(swarm.map(count, [0]))
     """
-    assert run_script(script, tmp_path) == [1]
+    assert script_result(script, tmp_path) == [1]
 
 
 def test_spawn_does_not_reload_the_function() -> None:
@@ -138,12 +142,73 @@ def test_spawn_does_not_reload_the_function() -> None:
     assert list(swarm.map(descend, [0, 0], dynamic=True, chunksize=2))[:2] == [1, 2]
 
 
-def run_script(script: str, directory: Path) -> Any:
-    """Run a script in a new process, and return its variable `result`."""
-    (directory / "main.py").write_text(
-        f"import json, swarm\n{textwrap.dedent(script)}\nprint(json.dumps(result))"
-    )
-    stdout = subprocess.check_output(
-        [sys.executable, "main.py"], cwd=directory, timeout=300
-    )
-    return json.loads(stdout)
+def test_model_is_loaded_once_by_map_executor_and_joblib(tmp_path: Path) -> None:
+    script = """
+        import functools, joblib, uuid
+        @functools.cache
+        def model(): return uuid.uuid4().hex
+        def work(_): return model()
+        def other(x): return x
+        with swarm.Executor() as pool, joblib.parallel_config("swarm"):
+            runs = [
+                [*swarm.map(work, range(10)), *swarm.map(work, range(10))],
+                pool.map(work, range(20)),
+                [pool.submit(other, pool.submit(work, 0)).result() for _ in range(3)],
+                joblib.Parallel()(map(joblib.delayed(work), range(20))),
+            ]
+            result = [len(set(run)) for run in runs]
+    """
+    assert script_result(script, tmp_path) == [1, 1, 1, 1]
+
+
+def test_initializer_sets_the_globals_of_later_calls(tmp_path: Path) -> None:
+    script = """
+        import threading
+        lock = None
+        settings = {}
+        class Limits:
+            size = 0
+        def initialize(size):
+            global lock
+            lock = threading.Lock()
+            settings["starts"] = settings.get("starts", 0) + 1
+            Limits.size = size
+        def first(): return [lock.locked(), settings["starts"], Limits.size]
+        def second(): return [settings["starts"], offset]
+        result = []
+        with swarm.Executor(initializer=initialize, initargs=(7,)) as pool:
+            for offset in (1, 2, 1):
+                result += [pool.submit(it).result() for it in (first, second)]
+    """
+    first = [False, 1, 7]
+    assert script_result(script, tmp_path) == [
+        first,
+        [1, 1],
+        first,
+        [1, 2],
+        first,
+        [1, 1],
+    ]
+
+
+def test_calls_may_modify_their_shared_arguments() -> None:
+    def modify(array: Any, items: list[int]) -> tuple[float, int]:
+        array += 1
+        items.append(0)
+        return float(array[0]), len(items)
+
+    array = numpy.zeros(500_000)
+    items = list(range(50_000))
+    results = swarm.map(modify, [array] * 3, [items] * 3, chunksize=3)
+    assert list(results) == [(1, 50_001)] * 3
+
+
+def test_bound_method_starts_from_a_fresh_copy() -> None:
+    with swarm.Executor() as pool:
+        assert list(pool.map([1, 2].pop, [0, 0, 0])) == [1, 1, 1]
+
+
+def test_worker_is_replaced_after_max_tasks_per_child() -> None:
+    with swarm.Executor(1, max_tasks_per_child=2) as pool:
+        pids = list(pool.map(lambda _: os.getpid(), range(6)))
+    assert list(collections.Counter(pids).values()) == [2, 2, 2]

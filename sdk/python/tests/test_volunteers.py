@@ -4,7 +4,6 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -18,41 +17,23 @@ def nice_value(_: object) -> int:
 
 
 @pytest.fixture
-def volunteer_niceness(tmp_path: Path) -> Iterator[int]:
+def volunteer_niceness() -> Iterator[int]:
     """Add a volunteer node, whose processes are identified by their niceness."""
     swarm_command = _command.find_binary()
     invite = [swarm_command, "invite", "--volunteer", "-o", "id"]
     invitation = subprocess.run(
         invite, check=True, capture_output=True, text=True
     ).stdout.strip()
-    data = tmp_path / "volunteer"
-    niceness = os.nice(0) + 1
-    options = [
-        "--listen",
-        "127.0.0.1:0",
-        "--http",
-        "off",
-        "--slots",
-        "1",
-        "--name",
-        "volunteer",
-        "--allow-commands",
-    ]
-    command = ["nice", "-n", "1", swarm_command, "start", "--data", str(data), *options]
-    environment = {**os.environ, "SWARM_BOOTSTRAP": invitation}
-    with data.with_suffix(".log").open("w") as log:
-        node = subprocess.Popen(
-            command, stdout=log, stderr=log, text=True, env=environment
-        )
-    try:
-        _local.wait_until_ready(node, data)
-        yield niceness
-    finally:
-        subprocess.run(
-            [swarm_command, "remove", "volunteer"], check=False, capture_output=True
-        )
-        node.kill()
-        node.wait()
+    options = ["--slots", "1", "--name", "volunteer", "--allow-commands"]
+    with _local.TemporaryNode(options, invitation) as node:
+        try:
+            node.wait_until_ready()
+            niceness = os.nice(0) + 1
+            os.setpriority(os.PRIO_PGRP, node.process.pid, niceness)
+            yield niceness
+        finally:
+            remove = [swarm_command, "remove", "volunteer"]
+            subprocess.run(remove, check=False, capture_output=True)
 
 
 def test_calls_reach_a_volunteer_only_on_request(volunteer_niceness: int) -> None:

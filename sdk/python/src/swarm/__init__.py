@@ -1,45 +1,73 @@
 """Run Python functions on all machines of a swarm.
 
-Example::
+Use `map` to call a function on many items, or an `Executor` in place of a
+`concurrent.futures.ProcessPoolExecutor`. Importing this package also registers the joblib
+backend ``"swarm"``.
 
-    import swarm
-
-    scores = list(swarm.map(score, items))
+Example:
+    >>> import swarm
+    >>> list(swarm.map(len, ["one", "three"]))
+    [3, 5]
 """
 
-import contextlib
+import importlib
 import os
+import typing
 
-from ._client import Error, MissingProgramError
-from ._executor import Executor
-from ._job import Job, RemoteError, Result, job
-from ._local import local
-from ._pickle import File, files
-from ._submit import map, spawn
+from . import _joblib_hook, _wire
+
+if typing.TYPE_CHECKING:
+    from ._errors import (
+        CallCancelledError,
+        CallTimeoutError,
+        Error,
+        MissingProgramError,
+        RemoteError,
+        SerializationError,
+        WorkerCrashError,
+    )
+    from ._executor import Executor
+    from ._future import Future
+    from ._job import Job, Result, job
+    from ._local import local
+    from ._map import map
+    from ._spawn import spawn
 
 __all__ = [
+    "CallCancelledError",
+    "CallTimeoutError",
     "Error",
     "Executor",
-    "File",
+    "Future",
     "Job",
     "MissingProgramError",
     "RemoteError",
     "Result",
-    "files",
+    "SerializationError",
+    "WorkerCrashError",
     "job",
     "local",
     "map",
     "spawn",
 ]
 
-then = spawn  # deprecated alias
+# Searched in this order for a public name. They are imported on first use, so that a worker
+# starts without the caller's modules.
+_MODULES = ["_errors", "_spawn", "_local", "_future", "_job", "_map", "_executor"]
 
-# Tracebacks show `swarm.Error` instead of the private module.
-Error.__module__ = __name__
-MissingProgramError.__module__ = __name__
-RemoteError.__module__ = __name__
+if not typing.TYPE_CHECKING:
 
-# Register the joblib backend, except inside a task, which cannot submit jobs.
-if "SWARM_JOB" not in os.environ:
-    with contextlib.suppress(ImportError):
-        from . import _joblib  # noqa: F401
+    def __getattr__(name: str) -> object:
+        for module_name in _MODULES if name in __all__ else ():
+            module = importlib.import_module(f".{module_name}", __name__)
+            if name in vars(module):
+                globals()[name] = value = vars(module)[name]
+                return value
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return __all__
+
+
+if _wire.CALLER_VARIABLE not in os.environ:
+    _joblib_hook.install()

@@ -2,79 +2,53 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
+import math
 import os
-import re
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import Any, TypeVar
 
+from ._errors import Error, NodeUnavailableError, with_keyword_arguments
+
+T = TypeVar("T")
 # The API's description of a node.
 NodeRecord = dict[str, Any]
+# A request body, as consecutive pieces.
+Body = Sequence[bytes | memoryview]
 
 REQUEST_TIMEOUT_SECONDS = 120
-# The node replicates a job's files before it responds to the submission.
-SUBMIT_TIMEOUT_SECONDS = 24 * 3600
 # The API's limit on the number of blobs in one request.
 BATCH_BLOBS_MAX = 1024
 # A node that is restarting or has a busy disk responds again within this time.
 RETRY_TIMEOUT_SECONDS = 30
 RETRY_INTERVAL_SECONDS = 0.2
+# The list of nodes is reused for this long, because an executor submits many small jobs.
+NODE_LIST_TTL_SECONDS = 1
 # Where a node that runs as a system service exposes its socket to its Unix group.
 SYSTEM_SOCKET_DIR = Path("/run/swarm")
-# Control characters other than tab and newline.
-CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
-def sanitize(text: str) -> str:
-    """Return untrusted text with its terminal control characters replaced by U+FFFD."""
-    return CONTROL_CHARACTERS.sub("\ufffd", text.replace("\r\n", "\n"))
-
-
-class Error(Exception):
-    """The node rejected a request or is unavailable, or a task failed to run.
-
-    The last line of the message usually suggests a command to run next.
-    """
-
-    def __str__(self) -> str:
-        return sanitize(super().__str__())
-
-
-class NodeUnavailableError(Error):
-    """No node is running in the data directory, or it stopped during the request."""
-
-
-class MissingProgramError(Error):
-    """A call started a program that was not sent with the job.
-
-    All calls of its task fail, even if the function handled the program's failure, because
-    their results could differ from those on this machine.
+class RequestRejectedError(Error):
+    """The node responded with an error.
 
     Attributes:
-        program: The program's name.
+        diagnostics: For an invalid job, the message and key path of each mistake.
     """
 
-    def __init__(self, program: str) -> None:
-        super().__init__(program)
-        self.program = program
-
-    def __str__(self) -> str:
-        return sanitize(
-            f"a call started `{self.program}`, which was not shipped\n"
-            f'hint: pass `with_=["{self.program}"]`'
-        )
+    diagnostics: Sequence[dict[str, Any]] = ()
 
 
 class UnixConnection(http.client.HTTPConnection):
     """An HTTP connection over a Unix socket."""
 
-    def __init__(self, path: Path, timeout_seconds: int) -> None:
-        super().__init__("swarm", timeout=timeout_seconds, blocksize=1 << 20)
-        self.path = str(path)
+    def __init__(self, path: str, timeout: float | None) -> None:
+        super().__init__("swarm", timeout=timeout)
+        self.path = path
 
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX)
@@ -82,10 +56,120 @@ class UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self.path)
 
 
+class NodeClient:
+    """Sends requests to the node in one data directory. Threads may share it.
+
+    Requests raise `NodeUnavailableError` if the node does not respond, and
+    `RequestRejectedError` if it responds with an error.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.socket_path = str(directory / "api.sock")
+        self._nodes: list[NodeRecord] = []
+        self._nodes_listed_at = -math.inf
+
+    @contextlib.contextmanager
+    def open(
+        self,
+        method: str,
+        path: str,
+        body: Body = (),
+        *,
+        content_type: str = "application/json",
+        timeout: float | None = REQUEST_TIMEOUT_SECONDS,
+    ) -> Iterator[http.client.HTTPResponse]:
+        """Send a request, and yield the response before its body has been read."""
+        length = str(sum(map(len, body)))
+        headers = {"Content-Type": content_type, "Content-Length": length}
+        connection = UnixConnection(self.socket_path, timeout)
+        try:
+            connection.request(method, path, body or None, headers)
+            with connection.getresponse() as response:
+                if response.status >= http.client.BAD_REQUEST:
+                    raise parse_error(json.load(response))
+                yield response
+        except (OSError, http.client.HTTPException) as error:
+            raise NodeUnavailableError(
+                f"cannot connect to a node in {self.directory}: {error}\n"
+                "hint: run `swarm start` to start a node"
+            ) from error
+        finally:
+            connection.close()
+
+    def get(self, path: str) -> Any:
+        """Fetch a JSON document."""
+        with self.open("GET", path) as response:
+            return json.load(response)
+
+    def post(self, path: str, document: Any = None) -> Any:
+        """Send a JSON document, and return the one in the response, if any."""
+        body = [] if document is None else [json.dumps(document).encode()]
+        with self.open("POST", path, body) as response:
+            return json.loads(response.read() or "null")
+
+    def retry(self, request: Callable[[], T]) -> T:
+        """Repeat an idempotent request for up to 30 seconds, while the node restarts."""
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
+        while True:
+            try:
+                return request()
+            except NodeUnavailableError:
+                if time.monotonic() > deadline or not self.directory.exists():
+                    raise
+                time.sleep(RETRY_INTERVAL_SECONDS)
+
+    def list_nodes(self, *, volunteers: bool) -> list[NodeRecord]:
+        """Return the trusted nodes, and optionally the volunteers, whatever their state."""
+        is_stale = time.monotonic() - self._nodes_listed_at > NODE_LIST_TTL_SECONDS
+        if is_stale or volunteers:
+            self._nodes = self.get("/v1/nodes")["items"]
+            self._nodes_listed_at = time.monotonic()
+        return [
+            node
+            for node in self._nodes
+            if volunteers or node.get("role") != "volunteer"
+        ]
+
+    def count_slots(self, *, volunteers: bool) -> int:
+        """Count the slots of the live nodes that may run calls. Returns at least 1."""
+        nodes = self.list_nodes(volunteers=volunteers)
+        return max(1, sum(node["slots"] for node in nodes if node["state"] == "alive"))
+
+    def missing_blobs(self, hashes: Sequence[str]) -> set[str]:
+        """Return those of the blobs that the node lacks. It retains the others a while."""
+        missing: set[str] = set()
+        for start in range(0, len(hashes), BATCH_BLOBS_MAX):
+            batch = {"blobs": hashes[start : start + BATCH_BLOBS_MAX]}
+            missing.update(self.post("/v1/blobs/missing", batch)["blobs"])
+        return missing
+
+    def upload_blob(self, content: bytes) -> str:
+        """Store a blob on the node, and return its hash."""
+        with self.open(
+            "POST", "/v1/blobs", [content], content_type="application/octet-stream"
+        ) as response:
+            return str(json.load(response)["hash"])
+
+    def download_blob(self, hash: str, size: int, holders: Iterable[str]) -> bytearray:
+        """Read a blob, which the node fetches from `holders` if necessary."""
+        path = f"/v1/blobs/{hash}?from={','.join(holders)}"
+        content = bytearray(size)
+
+        def download() -> None:
+            # The response starts only when the node has the whole blob.
+            with self.open("GET", path, timeout=None) as response:
+                if response.readinto(content) != size:
+                    raise ConnectionError("the response is truncated")
+
+        self.retry(download)
+        return content
+
+
 def data_dir() -> Path:
     """Locate the local node's directory in the same way as the `swarm` command."""
     if configured := os.environ.get("SWARM_NODE"):
-        return Path(configured).expanduser()
+        return Path(configured).expanduser().absolute()
     data_home = os.environ.get("XDG_DATA_HOME") or "~/.local/share"
     user_dir = Path(data_home, "swarm").expanduser()
     for directory in (user_dir, SYSTEM_SOCKET_DIR):
@@ -94,90 +178,11 @@ def data_dir() -> Path:
     return user_dir
 
 
-def request(
-    method: str,
-    path: str,
-    body: bytes | IO[bytes] | None = None,
-    *,
-    headers: Mapping[str, str] | None = None,
-) -> bytes:
-    """Send one request to the local node.
-
-    Args:
-        method: The HTTP method.
-        path: The path and query string, such as ``/v1/status``.
-        body: The request body. A file is streamed.
-        headers: Additional request headers.
-
-    Returns:
-        The response body.
-
-    Raises:
-        NodeUnavailableError: If the node does not respond.
-        Error: If the node responds with an error status.
-    """
-    is_submission = method == "POST" and path == "/v1/jobs"
-    timeout = SUBMIT_TIMEOUT_SECONDS if is_submission else REQUEST_TIMEOUT_SECONDS
-    connection = UnixConnection(data_dir() / "api.sock", timeout)
-    try:
-        connection.request(method, path, body, dict(headers or {}))
-        response = connection.getresponse()
-        content = response.read()
-    except (OSError, http.client.HTTPException) as error:
-        raise NodeUnavailableError(
-            f"cannot connect to a node in {data_dir()}: {error}\n"
-            "hint: run `swarm start` to start a node"
-        ) from error
-    finally:
-        connection.close()
-    if response.status >= http.client.BAD_REQUEST:
-        raise parse_error(content)
-    return content
-
-
-def get_with_retry(path: str) -> bytes:
-    """Send a GET request, retrying while the node may be restarting.
-
-    Args:
-        path: The path and query string.
-
-    Returns:
-        The response body.
-
-    Raises:
-        NodeUnavailableError: If the node is still unavailable after 30 seconds.
-        Error: If the node responds with an error status.
-    """
-    deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
-    while True:
-        try:
-            return request("GET", path)
-        except NodeUnavailableError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(RETRY_INTERVAL_SECONDS)
-
-
-def list_nodes(*, volunteers: bool) -> list[NodeRecord]:
-    """Return the trusted nodes, and optionally the volunteers, whatever their state."""
-    nodes = json.loads(request("GET", "/v1/nodes"))["items"]
-    return [node for node in nodes if volunteers or node.get("role") != "volunteer"]
-
-
-def is_any_blob_missing(hashes: list[str]) -> bool:
-    """Return whether the node lacks one of these blobs. It retains those that it has."""
-    headers = {"Content-Type": "application/json"}
-    for start in range(0, len(hashes), BATCH_BLOBS_MAX):
-        body = json.dumps({"blobs": hashes[start : start + BATCH_BLOBS_MAX]}).encode()
-        response = request("POST", "/v1/blobs/missing", body, headers=headers)
-        if json.loads(response)["blobs"]:
-            return True
-    return False
-
-
-def parse_error(body: bytes) -> Error:
-    """Convert the body of an error response to an exception."""
-    problem: dict[str, Any] = json.loads(body)
+def parse_error(problem: dict[str, Any]) -> RequestRejectedError:
+    """Convert an error response to an exception."""
+    message = problem["detail"]
     if hint := problem.get("hint"):
-        return Error(f"{problem['detail']}\nhint: {hint}")
-    return Error(problem["detail"])
+        message += f"\nhint: {hint}"
+    error = RequestRejectedError(with_keyword_arguments(message))
+    error.diagnostics = problem.get("errors", ())
+    return error

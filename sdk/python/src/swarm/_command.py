@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import socket
 import struct
@@ -13,20 +12,23 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from . import _client
+from ._errors import Error, print_message, with_keyword_arguments
 
 # Linux's `struct ucred`: the process, user and group ids.
 PEER_CREDENTIALS = struct.Struct("3i")
 
 
-def pack(request: Mapping[str, Any]) -> dict[str, Any]:
+def pack(node_directory: Path, request: Mapping[str, Any]) -> dict[str, Any]:
     """Build an environment with `swarm pack`, and upload the layers that the node lacks.
 
     Progress and warnings are printed on standard error.
 
     Args:
+        node_directory: The node's data directory.
         request: The fields that ``swarm pack --help`` describes.
 
     Returns:
@@ -35,7 +37,7 @@ def pack(request: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         Error: If the `swarm` command is missing or fails.
     """
-    command = [find_binary(), "--node", str(_client.data_dir()), "pack"]
+    command = [find_binary(), "--node", str(node_directory), "pack"]
     with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stdout:
         stdin.write(json.dumps(request).encode())
         stdin.seek(0)
@@ -55,22 +57,11 @@ def pack(request: Mapping[str, Any]) -> dict[str, Any]:
                     print_message(line.rstrip())
         if process.returncode != 0:
             message = "".join(error_lines).removeprefix("error: ").strip()
-            cause = with_python_options(message) or f"status {process.returncode}"
-            raise _client.Error(f"`{command[0]} pack` failed: {cause}")
+            cause = with_keyword_arguments(message) or f"status {process.returncode}"
+            raise Error(f"`{command[0]} pack` failed: {cause}")
         stdout.seek(0)
         environment: dict[str, Any] = json.load(stdout)["environment"]
         return environment
-
-
-def print_message(text: str) -> None:
-    """Print a message of the `swarm` command or the node on standard error."""
-    print(f"swarm: {_client.sanitize(with_python_options(text))}", file=sys.stderr)
-
-
-def with_python_options(text: str) -> str:
-    """Replace the command's options in a message with those of `swarm.map`."""
-    text = re.sub(r"`--with ([^`]+)`", r'`with_=["\1"]`', text)
-    return re.sub(r"`--ship (\w+)`", r'`ship="\1"`', text)
 
 
 def find_binary() -> str:
@@ -82,7 +73,7 @@ def find_binary() -> str:
     search_path = os.pathsep.join([*directories, *os.get_exec_path()])
     binary = shutil.which("swarm", path=search_path) or node_executable()
     if not binary:
-        raise _client.Error(
+        raise Error(
             "cannot find the `swarm` command in this Python environment or on the PATH\n"
             "hint: add its directory to the PATH, or run `pip install ./swarm_compute-*.whl`"
         )

@@ -24,7 +24,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _client, _command, _managers, _packages, _task
+from . import _command, _managers, _packages, _wire
+from ._client import NodeClient, NodeRecord
+from ._errors import Error
 from ._installation import (
     NATIVE_FILE,
     SITE_DIRECTORY_NAMES,
@@ -34,16 +36,15 @@ from ._installation import (
     follow_link,
     tree_files,
 )
+from ._options import JobOptions, as_strings
 from ._packages import Selection
+from ._wire import OWN_MODULES_DIRECTORY, RELOCATED_DIRECTORY
 
 # A layer in a request to `swarm pack`.
 Layer = dict[str, Any]
 
 # Functions are sent as bytecode, so tasks must run the same minor version of Python.
 PYTHON_COMMAND = f"python{sys.version_info.major}.{sys.version_info.minor}"
-# Holds the files that do not keep their paths.
-RELOCATED_DIRECTORY = os.path.dirname(_task.PORTABLE_SITE)
-OWN_MODULES_DIRECTORY = f"{RELOCATED_DIRECTORY}/modules"
 # The labels of a node that determine which variant of an environment it needs.
 PLATFORM_LABELS = ("system-fingerprint=", "command.any=")
 # One of these changes when system software is installed. The local node then no longer matches
@@ -64,19 +65,38 @@ class SoftwareOptions(NamedTuple):
     volunteers: bool = False
 
 
+class Environment(NamedTuple):
+    """What a job ships.
+
+    Attributes:
+        value: The job's `environment` key.
+        has_own_modules: Whether it has modules that no package manager has installed.
+        module_files: The paths of those that are in the working directory, by name.
+    """
+
+    value: dict[str, Any]
+    has_own_modules: bool
+    module_files: dict[str, str]
+
+    @property
+    def id(self) -> Hashable:
+        """A value that differs between environments."""
+        return tuple(variant["manifest"] for variant in self.value["variants"])
+
+
 @dataclass
 class CachedEnvironment:
     value: dict[str, Any]
     # The `time.monotonic()` at which the node last confirmed that it has the blobs.
     confirmed_at: float
 
-    def confirm(self) -> bool:
+    def confirm(self, client: NodeClient) -> bool:
         """Return whether the node still has the blobs, asking it only now and then."""
         if time.monotonic() - self.confirmed_at > CONFIRMATION_TTL_SECONDS:
             manifests = [variant["manifest"] for variant in self.value["variants"]]
             references = [*manifests, *self.value["layers"]]
             hashes = [reference.removeprefix("blake3:") for reference in references]
-            if _client.is_any_blob_missing(hashes):
+            if client.missing_blobs(hashes):
                 return False
             self.confirmed_at = time.monotonic()
         return True
@@ -95,9 +115,9 @@ class EnvironmentCache:
         # Keeps an executor's threads from packing the same environment at once.
         self.lock = threading.Lock()
 
-    def get(self, key: Hashable) -> dict[str, Any] | None:
+    def get(self, key: Hashable, client: NodeClient) -> dict[str, Any] | None:
         entry = self.entries.get(key)
-        return entry.value if entry and entry.confirm() else None
+        return entry.value if entry and entry.confirm(client) else None
 
     def put(self, key: Hashable, value: dict[str, Any]) -> None:
         self.entries[key] = CachedEnvironment(value, time.monotonic())
@@ -114,45 +134,21 @@ class EnvironmentCache:
 cache = EnvironmentCache()
 
 
-def take_software_options(options: dict[str, Any]) -> SoftwareOptions:
-    """Return the options that affect the environment, removing those that do nothing else.
-
-    Raises:
-        TypeError: If an option would replace the environment.
-    """
-    for name in ("conda", "environment", "image"):
-        if name in options:
-            raise TypeError(
-                f"`{name}` is not supported, because calls run in this Python environment"
-            )
-    if "PYTHONPATH" in options.get("env", {}):
-        raise TypeError("`env` cannot set `PYTHONPATH`; send modules with `packages`")
-    extra: list[str] = []
-    for name in ("with", "with_"):
-        value = options.pop(name, ())
-        is_single = isinstance(value, (str, os.PathLike))
-        extra += map(os.fspath, [value] if is_single else value)
-    volunteers = bool(options.get("volunteers"))
-    return SoftwareOptions(tuple(extra), options.pop("ship", "auto"), volunteers)
-
-
 def prepare(
-    modules: set[str], options: SoftwareOptions, nodes: list[_client.NodeRecord]
-) -> dict[str, Any]:
-    """Return the `environment` key for calls that import some top-level modules.
-
-    Args:
-        modules: The modules' names.
-        options: What else to ship.
-        nodes: The nodes that may run the calls.
+    client: NodeClient, modules: frozenset[str], job_options: JobOptions
+) -> Environment:
+    """Return the environment for calls that import some top-level modules.
 
     Raises:
         Error: If the environment cannot be packed or uploaded.
     """
+    extra = as_strings(job_options.with_)
+    options = SoftwareOptions(extra, job_options.ship, job_options.volunteers)
+    nodes = client.list_nodes(volunteers=options.volunteers)
     with cache.lock:
         selection = _packages.select(modules)
         key = (
-            _client.data_dir(),
+            client.directory,
             system_stamp(),
             frozenset((node["id"], platform(node)) for node in nodes),
             frozenset((it, needs_tests(it)) for it in selection.packages),
@@ -160,10 +156,16 @@ def prepare(
             options,
             tuple(map(extra_stamp, options.extra)),
         )
-        if not (environment := cache.get(key)):
-            environment = _command.pack(pack_request(selection, options))
-            cache.put(key, environment)
-        return environment
+        if not (value := cache.get(key, client)):
+            value = _command.pack(client.directory, pack_request(selection, options))
+            cache.put(key, value)
+    working_directory = os.path.join(os.getcwd(), "")
+    module_files = {
+        name: location
+        for name, location in selection.own_locations.items()
+        if location.startswith(working_directory)
+    }
+    return Environment(value, bool(selection.own_modules), module_files)
 
 
 @functools.cache
@@ -177,7 +179,7 @@ def interpreter() -> Path:
     return versioned if is_same else executable
 
 
-def platform(node: _client.NodeRecord) -> Hashable:
+def platform(node: NodeRecord) -> Hashable:
     labels = frozenset(it for it in node["labels"] if it.startswith(PLATFORM_LABELS))
     return node["arch"], labels, node["slots"] > 0, node["state"] == "left"
 
@@ -220,7 +222,7 @@ def pack_request(selection: Selection, options: SoftwareOptions) -> dict[str, An
     if portable := portable_files(selection):
         request["portable"] = portable
     elif sys.platform != "linux":
-        raise _client.Error(
+        raise Error(
             "nodes run Linux, so they cannot run this interpreter or your compiled modules\n"
             "hint: use CPython and pure Python modules, or submit the job from Linux"
         )
@@ -271,8 +273,8 @@ def portable_files(selection: Selection) -> dict[str, Any] | None:
         "layers": [*layers, *own_layers(selection)],
         "mounts": [RELOCATED_DIRECTORY],
         "variables": {
-            "PYTHONPATH": f"{OWN_MODULES_DIRECTORY}:{_task.PORTABLE_SITE}",
-            _task.NODE_PACKAGES_VARIABLE: json.dumps(versions),
+            "PYTHONPATH": f"{OWN_MODULES_DIRECTORY}:{_wire.PORTABLE_SITE}",
+            _wire.NODE_PACKAGES_VARIABLE: json.dumps(versions),
         },
     }
 
@@ -290,21 +292,29 @@ def package_layers(package: Package) -> Iterator[Layer]:
 
 
 def own_layers(selection: Selection) -> Iterator[Layer]:
-    """Yield the layers of the user's modules, keeping data apart from the edited code."""
-    worker = {"swarm_task": {"swarm_task.py": follow_link(_task.__file__)}}
-    for name, files in sorted((selection.own_modules | worker).items()):
+    """Yield the layers of this package, and of the user's modules.
+
+    A module's data is kept apart from its code, which is edited more often.
+    """
+    this_package = os.path.dirname(__file__)
+    modules = selection.own_modules | {_packages.THIS_PACKAGE: tree_files(this_package)}
+    for name, files in sorted(modules.items()):
         parts: dict[str, Files] = {}
         for path, source in files.items():
             part = name if path.endswith(".py") else f"{name} (data)"
             parts.setdefault(part, {})[f"{OWN_MODULES_DIRECTORY}/{path}"] = source
         for part in sorted(parts):
-            yield {"name": part, "files": parts[part]}
+            layer: Layer = {"name": part, "files": parts[part]}
+            # This makes `swarm pack` leave out the files that may hold credentials.
+            if location := selection.own_locations.get(name):
+                layer["source_root"] = os.path.realpath(location)
+            yield layer
 
 
 def relocate(layer: Layer, site_directory: str) -> Layer:
     """Move a layer's modules to the directory for portable packages."""
     files = {
-        _task.PORTABLE_SITE + path.removeprefix(site_directory): follow_link(source)
+        _wire.PORTABLE_SITE + path.removeprefix(site_directory): follow_link(source)
         for path, source in layer["files"].items()
         if path.startswith(f"{site_directory}/") and os.path.isfile(source)
     }

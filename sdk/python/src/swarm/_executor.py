@@ -1,183 +1,344 @@
-"""A `concurrent.futures` executor that batches calls into jobs."""
+"""A `concurrent.futures` executor for the swarm.
+
+See also: `_dispatch` decides when calls are sent, and in which batches.
+"""
 
 from __future__ import annotations
 
+import collections
+import itertools
+import multiprocessing.context
 import sys
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from concurrent import futures
-from dataclasses import dataclass
-from typing import Any
+from types import TracebackType
+from typing import Any, Generic, TypeVar
 
-from ._job import Job, Result, T
-from ._pickle import Pickled, serialize
-from ._submit import submit_calls, total_slots
+from . import _node
+from ._capture import CallCapturer, CapturePass
+from ._dispatch import BATCH_SECONDS_MAX, Dispatcher, QueuedCall, dependency_error
+from ._errors import SerializationError, warn
+from ._future import Future
+from ._options import JobOptions, ShipPolicy, StrPath
+from ._submit import JobSubmitter
+from ._wire import function_name
 
-# With this many jobs running, further calls wait and are then submitted as one batch.
-CONCURRENT_JOBS_MAX = 32
+T = TypeVar("T")
 
-
-@dataclass
-class PendingCall:
-    """A call that has not been submitted to the node yet."""
-
-    future: futures.Future[Any]
-    payload: Pickled
+# `Executor.map` reads this many items of an input of unknown length before it returns.
+READ_AHEAD_CALLS_MAX = 20_000
+# Dask keeps this many calls per slot in flight.
+DASK_CALLS_PER_SLOT = 8
 
 
 class Executor(futures.Executor):
     """A `concurrent.futures.Executor` that runs calls on all machines of the swarm.
 
-    Calls that are submitted in quick succession are batched into one job.
+    It replaces a `concurrent.futures.ProcessPoolExecutor`. Calls wait in this process,
+    where they can be cancelled, until the swarm has room for them. An exception that leaves
+    the ``with`` block cancels those, and Ctrl-C also kills the running ones.
+
+    The keyword arguments from ``timeout`` on are those of `swarm.map`, and apply to each call.
 
     Args:
-        max_workers: The maximum number of concurrent tasks per job. Unlimited by default.
-        chunksize: The number of calls per task. Chosen automatically if 0.
-        **options: Job options, as for `swarm.map`.
-
-    Attributes:
-        pause_seconds: A batch is submitted once no call has been added for this long.
+        max_workers: The maximum number of calls that run at once. Unlimited by default.
+        mp_context: Accepted for compatibility. Workers always start like those of the
+            ``"spawn"`` method, so ``"fork"`` causes a warning.
+        initializer: A function that each worker process runs before its first call. If it
+            raises, all calls fail with `concurrent.futures.process.BrokenProcessPool`.
+        initargs: The arguments of the initializer.
+        max_tasks_per_child: The number of calls after which a worker process is replaced.
+        timeout: The time limit of each call.
+        memory: The memory limit of each worker.
+        cpus: The slots that each call reserves.
+        gpus: The GPUs that each call reserves.
+        resources: Other resources that each call reserves.
+        where: Conditions that a node must meet.
+        packages: Modules to send in addition to the detected ones.
+        with_: Programs and other software to send.
+        ship: When to send system software.
+        env: Environment variables to set.
+        secrets: Secrets to expose in ``os.environ``.
+        network: Give calls network access.
+        folders: Shared directories of the nodes that calls can access.
+        volunteers: Also run calls on untrusted nodes, which can then run code here.
+        name: The name of the executor's jobs.
+        labels: The labels of its jobs.
+        priority: The priority of its jobs.
+        keep: How long the swarm retains the results.
 
     Raises:
-        ValueError: If `max_workers` is not positive.
-        Error: If `max_workers` is omitted and the local node is unavailable.
+        ValueError: If `max_workers`, `max_tasks_per_child` or `timeout` is not positive.
+        TypeError: If the initializer is not callable or cannot be sent.
+        Error: If the local node is unavailable.
+
+    Example:
+        >>> with swarm.Executor() as pool:
+        ...     pool.submit(divmod, 17, 5).result()
+        (3, 2)
     """
 
-    pause_seconds = 0.02
-
     def __init__(
-        self, max_workers: int | None = None, chunksize: int = 0, **options: Any
+        self,
+        max_workers: int | None = None,
+        mp_context: multiprocessing.context.BaseContext | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Sequence[Any] = (),
+        *,
+        max_tasks_per_child: int | None = None,
+        timeout: float | str | None = None,
+        memory: int | str | None = None,
+        cpus: int | None = None,
+        gpus: int | None = None,
+        resources: Mapping[str, int] | None = None,
+        where: str | Sequence[str] | Mapping[str, Any] | None = None,
+        packages: Sequence[str] = (),
+        with_: Sequence[StrPath] = (),
+        ship: ShipPolicy = "auto",
+        env: Mapping[str, str] | None = None,
+        secrets: Sequence[str] = (),
+        network: bool = False,
+        folders: Sequence[StrPath] = (),
+        volunteers: bool = False,
+        name: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        priority: int | None = None,
+        keep: str | None = None,
     ) -> None:
-        if max_workers is not None and max_workers <= 0:
-            raise ValueError("max_workers must be greater than 0")
+        options = JobOptions.from_arguments(locals())
+        check_pool_arguments(mp_context, initializer, max_tasks_per_child)
         if dask := sys.modules.get("dask"):
             # The default shuffle uses a local directory, which other machines lack.
             dask.config.set({"dataframe.shuffle.method": "tasks"})
-        limit = {"max_parallel": max_workers} if max_workers else {}
-        self._chunksize = chunksize
-        self._options = {"name": "calls", **limit, **options}
-        # Dask reads this attribute to decide how many calls to keep in flight.
-        self._max_workers = max_workers or 8 * total_slots(
-            volunteers=bool(options.get("volunteers"))
+        connection = _node.connect()
+        self._capturer = CallCapturer(connection.pool)
+        submitter = JobSubmitter(
+            connection,
+            options,
+            batch_seconds_max=BATCH_SECONDS_MAX,
+            calls_per_process_max=max_tasks_per_child,
+            needs_fresh_modules=True,
         )
-        self._lock = threading.Lock()
-        self._job_permits = threading.Semaphore(CONCURRENT_JOBS_MAX)
-        self._pending: list[PendingCall] = []
-        self._flush_requested = threading.Event()
-        self._threads: set[threading.Thread] = set()
-        self._running_jobs: set[Job[Any]] = set()
+        if initializer is not None:
+            # Its own capturer keeps a generator in `initargs` apart from those of calls.
+            initializer_pass = CallCapturer(connection.pool).start_pass()
+            submitter.initializer = initializer_pass.capture(initializer, initargs, {})
+            if (error := dependency_error(submitter.initializer)) is not None:
+                raise error
+        self._dispatcher = Dispatcher(submitter)
+        slots = submitter.count_slots()
+        # Dask reads this attribute to decide how many calls to keep in flight.
+        self._max_workers = max_workers or DASK_CALLS_PER_SLOT * slots
+        self._shutdown_lock = threading.RLock()
         self._is_shut_down = False
-        self._is_cancelled = False
+        self._unread_maps: set[MapFeeder[Any]] = set()
 
-    def submit(
-        self, fn: Callable[..., T], /, *args: Any, **kwargs: Any
-    ) -> futures.Future[T]:
+    def __repr__(self) -> str:
+        state = "shut down, " if self._is_shut_down else ""
+        running, waiting = self._dispatcher.count_calls()
+        return f"<swarm.Executor: {state}{running} calls running, {waiting} waiting>"
+
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc_val: BaseException | None,
+        exc_tb: TracebackType | None,
+    ) -> None:
+        if isinstance(exc_val, KeyboardInterrupt):
+            self.cancel()
+        else:
+            # `sys.exit` and a closed generator leave the block without a failure.
+            self.shutdown(cancel_futures=isinstance(exc_val, Exception))
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)``.
 
-        The function and its arguments are pickled immediately, so later changes to them
-        do not affect the call.
+        The function and its arguments are captured now, so later changes to them do not
+        affect the call.
+
+        Args:
+            fn: The function to call.
+            *args: Its positional arguments. A `Future` stands for its result.
+            **kwargs: Its keyword arguments.
 
         Returns:
-            A future for the result. It fails with `TypeError` if pickling fails.
+            The call's future. It fails with `SerializationError` if the function or an
+            argument cannot be sent.
 
         Raises:
             RuntimeError: If the executor has been shut down.
+            concurrent.futures.process.BrokenProcessPool: If the initializer has raised.
         """
-        future: futures.Future[T] = futures.Future()
-        try:
-            payload = serialize(((fn, *args), kwargs), "arguments")
-        except TypeError as error:
-            future.set_exception(error)
-            return future
-        with self._lock:
-            if self._is_shut_down:
-                raise RuntimeError("cannot schedule new futures after shutdown")
-            self._pending.append(PendingCall(future, payload))
-            if len(self._pending) == 1:
-                self._flush_requested.clear()
-                thread = threading.Thread(target=self._run_batch)
-                self._threads.add(thread)
-                thread.start()
-        return future
+        self._check_usable()
+        return self._submit(self._capturer.start_pass(), fn, args, kwargs)
 
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Stop accepting calls, and submit the pending ones.
+    def map(
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
+    ) -> Iterator[T]:
+        """Apply a function to every item.
 
         Args:
-            wait: Whether to block until all calls have finished.
-            cancel_futures: Whether to cancel pending calls instead of submitting them.
-        """
-        with self._lock:
-            self._is_shut_down = True
-            threads = list(self._threads)
-            if cancel_futures:
-                for call in self._pending:
-                    call.future.cancel()
-        self.send_now()
-        if wait:
-            for thread in threads:
-                thread.join()
+            fn: The function to call.
+            *iterables: One per positional parameter, as for the built-in `map`.
+            timeout: Seconds from now after which the iterator stops waiting for results.
+            chunksize: Accepted for compatibility. Short calls are batched automatically.
+            buffersize: Read the input lazily, at most this many items ahead of the results
+                that you have taken. By default, it is read now. Only an iterator with more
+                than 20,000 items is read lazily beyond those, with a warning.
 
-    def send_now(self) -> None:
-        """Submit the pending calls without waiting for more to join the batch."""
-        self._flush_requested.set()
+        Returns:
+            An iterator over the return values, in input order. It raises what a call has
+            raised, or `concurrent.futures.TimeoutError`. Closing it cancels the waiting calls.
+
+        Raises:
+            ValueError: If `chunksize` or `buffersize` is not positive.
+            RuntimeError: If the executor has been shut down.
+
+        Example:
+            >>> import itertools
+            >>> with swarm.Executor() as pool:
+            ...     powers = pool.map(pow, itertools.repeat(2), itertools.count(), buffersize=8)
+            ...     next(power for power in powers if power > 1000)
+            1024
+        """
+        if chunksize < 1:
+            raise ValueError("chunksize must be >= 1.")
+        if buffersize is not None and buffersize < 1:
+            raise ValueError("buffersize must be None or > 0")
+        deadline = None if timeout is None else time.monotonic() + timeout
+        self._check_usable()
+        feeder = MapFeeder(self, fn, iterables)
+        is_finite = any(isinstance(iterable, Sized) for iterable in iterables)
+        feeder.feed(buffersize or (None if is_finite else READ_AHEAD_CALLS_MAX))
+        if not (buffersize or feeder.is_exhausted):
+            warn(
+                f"the input has {READ_AHEAD_CALLS_MAX} items or more, so the rest is read "
+                "later, as you take results\n"
+                "hint: pass a list to read it now, or `buffersize` to read it lazily"
+            )
+            self._unread_maps.add(feeder)
+        return feeder.results(deadline)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Stop accepting calls.
+
+        Args:
+            wait: Whether to block until all calls have finished. Otherwise, your program
+                waits for them before it exits.
+            cancel_futures: Whether to cancel the calls that have not started.
+        """
+        try:
+            while self._unread_maps and not cancel_futures:
+                self._unread_maps.pop().feed(None)
+            with self._shutdown_lock:
+                self._is_shut_down = True
+            if cancel_futures:
+                self._dispatcher.cancel_waiting(is_final=True)
+            if wait:
+                self._dispatcher.wait()
+        except KeyboardInterrupt:
+            self.cancel()
+            raise
 
     def cancel(self) -> None:
-        """Shut down without waiting, and cancel both pending and running calls."""
-        self.shutdown(wait=False, cancel_futures=True)
-        self._is_cancelled = True
-        for job in list(self._running_jobs):
-            job.cancel()
+        """Shut down without waiting, cancel the waiting calls, and kill the running ones.
 
-    def _run_batch(self) -> None:
-        """Submit the pending calls as one job, and resolve their futures."""
-        with self._job_permits:
-            batch = self._take_batch()
-            unresolved = {index: call.future for index, call in enumerate(batch)}
-            try:
-                self._run_job([call.payload for call in batch], unresolved)
-            except Exception as error:
-                for future in unresolved.values():
-                    future.set_exception(error)
-        with self._lock:
-            self._threads.discard(threading.current_thread())
+        The futures of the running calls fail with `CallCancelledError`.
+        """
+        with self._shutdown_lock:
+            self._is_shut_down = True
+        self._dispatcher.cancel()
 
-    def _take_batch(self) -> list[PendingCall]:
-        """Wait for a pause in submissions, then take the calls that are not cancelled."""
-        seen = 0
-        while seen < len(self._pending):
-            seen = len(self._pending)
-            if self._flush_requested.wait(self.pause_seconds):
-                break
-        with self._lock:
-            batch = self._pending
-            self._pending = []
-        return [call for call in batch if call.future.set_running_or_notify_cancel()]
+    def _check_usable(self) -> None:
+        if self._dispatcher.broken:
+            raise self._dispatcher.broken
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        if _node.state.is_exiting:
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-    def _run_job(
-        self, calls: list[Pickled], unresolved: dict[int, futures.Future[Any]]
+    def _submit(
+        self,
+        capture_pass: CapturePass,
+        function: Callable[..., T],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> Future[T]:
+        future: Future[T] = Future(function_name(function), self._dispatcher.cancel)
+        try:
+            call = capture_pass.capture(function, args, kwargs)
+        except SerializationError as error:
+            future.set_exception(error)
+            return future
+        with self._shutdown_lock:
+            self._check_usable()
+            self._dispatcher.add(QueuedCall(call, future))
+        return future
+
+
+class MapFeeder(Generic[T]):
+    """Submits the calls of one `Executor.map` as its results are taken."""
+
+    def __init__(
+        self,
+        executor: Executor,
+        function: Callable[..., T],
+        iterables: Sequence[Iterable[Any]],
     ) -> None:
-        """Run the calls, removing each future from `unresolved` as its result arrives."""
+        self.executor = executor
+        self.function = function
+        self.capture_pass = executor._capturer.start_pass()
+        self.arguments = self.capture_pass.zip(iterables)
+        self.futures: collections.deque[Future[T]] = collections.deque()
+        self.is_exhausted = False
 
-        # A nested function is pickled by value, so tasks need not import this package.
-        def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            return function(*args, **kwargs)
+    def feed(self, count: int | None) -> None:
+        """Submit this many more calls, or all that remain."""
+        queued_before = len(self.futures)
+        for args in itertools.islice(self.arguments, count):
+            future = self.executor._submit(self.capture_pass, self.function, args, {})
+            self.futures.append(future)
+        self.is_exhausted = len(self.futures) - queued_before != count
+        # User code runs before the next time.
+        self.capture_pass.forget_arguments()
 
-        job = submit_calls(
-            serialize(invoke, "call"), calls, self._chunksize, self._options
+    def results(self, deadline: float | None) -> Iterator[T]:
+        self.executor._unread_maps.discard(self)
+        try:
+            while self.futures:
+                timeout = None if deadline is None else deadline - time.monotonic()
+                # Only the caller may keep the value alive, so no variable refers to it.
+                values = [self.futures[0].result(timeout)]
+                self.futures.popleft()
+                if not self.is_exhausted:
+                    self.feed(1)
+                yield values.pop()
+        finally:
+            for future in self.futures:
+                future.cancel()
+
+
+def check_pool_arguments(
+    mp_context: multiprocessing.context.BaseContext | None,
+    initializer: object,
+    max_tasks_per_child: object,
+) -> None:
+    if initializer is not None and not callable(initializer):
+        raise TypeError("initializer must be a callable")
+    if max_tasks_per_child is not None:
+        if not isinstance(max_tasks_per_child, int):
+            raise TypeError("max_tasks_per_child must be an integer")
+        if max_tasks_per_child <= 0:
+            raise ValueError("max_tasks_per_child must be >= 1")
+    if mp_context is not None and mp_context.get_start_method() == "fork":
+        warn(
+            "workers cannot be forked from this process, so they do not inherit changes "
+            "to imported modules\nhint: pass such state to an `initializer`"
         )
-        self._running_jobs.add(job)
-        if self._is_cancelled:  # `cancel` ran during the submission and missed this job
-            job.cancel()
-        for result in job.as_completed():
-            resolve_future(unresolved.pop(result.index), result)
-        self._running_jobs.discard(job)
-
-
-def resolve_future(future: futures.Future[Any], result: Result[Any]) -> None:
-    try:
-        value = result.value
-    except BaseException as error:
-        future.set_exception(error)
-    else:
-        future.set_result(value)

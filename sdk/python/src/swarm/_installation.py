@@ -16,11 +16,18 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING
+
 
 from . import _managers
+from ._errors import print_message
+from ._wire import CALLER_VARIABLE
 
-if sys.version_info >= (3, 11):
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
+
+# Workers lack this package's dependencies, but may import this module.
+if sys.version_info >= (3, 11) or CALLER_VARIABLE in os.environ:
     from importlib import metadata
 else:
     import importlib_metadata as metadata
@@ -35,16 +42,6 @@ METADATA_DIRECTORY = re.compile(r"([^-]+)(-.*)?\.(dist|egg)-info$")
 NATIVE_FILE = re.compile(r"\.(so(\.\d+)*|dylib)$")
 TEST_FILE = re.compile(r"/tests?/(.*/)?test_[^/]*$")
 HIDDEN_DIRECTORY = re.compile(r"\..*|__pycache__")
-
-
-class Requirement(NamedTuple):
-    """A dependency that a distribution declares."""
-
-    name: str
-    # The extras of the dependency that are requested.
-    extras: list[str]
-    # The extras of the declaring distribution that enable it. Empty if unconditional.
-    enabled_by: list[str]
 
 
 @dataclass(frozen=True, eq=False)
@@ -117,6 +114,8 @@ class Installation:
         self._owners = index_site_entries(self.records)
         # Caching by instance frees the results together with an outdated installation.
         self.requirements = functools.cache(self._requirements)
+        self.extras = functools.cache(self._extras)
+        self.enabled_requirements = functools.cache(self._enabled_requirements)
         self.site = functools.cache(self._site)
         self.source_directory = functools.cache(self._source_directory)
         self.owners_of_distribution = functools.cache(self._owners_of_distribution)
@@ -156,15 +155,34 @@ class Installation:
         return None
 
     def _requirements(self, name: str) -> list[Requirement]:
+        """Return the declared dependencies that are installed, including optional ones."""
+        from packaging.requirements import InvalidRequirement, Requirement
+
         requirements = []
-        # A normalized line looks like `cuda-toolkit[cudart,nvrtc]==13-2; extra == "gpu"`.
-        for line in map(normalize_name, self.distributions[name].requires or []):
-            name_and_extras = re.split("[;(<>=!~@]", line)[0]
-            required, *extras = re.findall(r"[\w-]+", name_and_extras)
-            enabled_by = re.findall(r"""extra == ["'](.+?)["']""", line)
-            if required in self.distributions:  # others are for other platforms
-                requirements.append(Requirement(required, extras, enabled_by))
-        return requirements
+        for line in self.distributions[name].requires or []:
+            try:
+                requirements.append(Requirement(line))
+            except InvalidRequirement:
+                print_message(
+                    f"warning: ignoring the invalid requirement `{line}` of {name}"
+                )
+        return [
+            it for it in requirements if normalize_name(it.name) in self.distributions
+        ]
+
+    def _extras(self, name: str) -> list[str]:
+        return list(self.distributions[name].metadata.get_all("Provides-Extra") or [])
+
+    def _enabled_requirements(
+        self, name: str, extras: tuple[str, ...]
+    ) -> set[Requirement]:
+        """Return the dependencies that apply to this platform with one of some extras."""
+        return {
+            requirement
+            for requirement in self.requirements(name)
+            if not (marker := requirement.marker)
+            or any(marker.evaluate({"extra": extra}) for extra in extras)
+        }
 
     def _owners_of_distribution(self, name: str) -> set[str]:
         site = self.site(name)

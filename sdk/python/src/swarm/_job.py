@@ -1,126 +1,136 @@
-"""Handles for submitted jobs, and retrieval of their results.
-
-Each task runs a chunk of calls and writes their results, in order, to the output file
-`results`.
-"""
+"""The handle of a `swarm.map`, which collects the results of its job in the background."""
 
 from __future__ import annotations
 
-import itertools
-import json
-import linecache
-import math
-import pickle
-import re
-import time
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+import contextlib
+import functools
+import threading
+import urllib.parse
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
 
-from . import _client
-from ._command import print_message
-from ._pickle import deserialize_result
+from . import _node, _progress, _wire
+from ._capture import CapturedCall
+from ._errors import Error, print_message
+from ._remote import RemoteJob, TaskResult
+from ._results import RemoteValue
+from ._submit import JobSubmitter
 
 T = TypeVar("T")
-# The API's description of consecutive tasks that have the same state.
-TaskRecord = dict[str, Any]
 
-# The long-poll timeout doubles from the minimum to the maximum while no task finishes.
-POLL_MS_MIN = 50
-POLL_MS_MAX = 1000
-FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
-MISSING_PROGRAM_STATUS = re.compile(r"started `(.*)`, which was not shipped")
-# The interval at which a waiting process asks which nodes are left out of its job.
-PLACEMENT_CHECK_SECONDS = 2
-
-# Shared by all jobs, because an executor submits many that leave out the same nodes.
-printed_placement_notes: set[str] = set()
+# The labels from which `job` restores a handle.
+FORMAT_LABEL = "python-format"
+CALLS_LABEL = "calls"
+CALLS_PER_TASK_LABEL = "calls_per_task"
 
 
-class RemoteError(Exception):
-    """The remote traceback, arguments and recent output of a call that raised.
-
-    It is attached as the ``__cause__`` of the exception that is re-raised locally.
-    """
-
-    def __str__(self) -> str:
-        return _client.sanitize(f"\n{self.args[0]}\n")
-
-
-@dataclass(frozen=True)
 class Result(Generic[T]):
-    """The result of one call.
+    """The result of one call of a `Job`.
 
     Attributes:
-        job: The job that the call belongs to.
         index: The call's position in the input. Spawned calls are numbered after those.
-        error: The exception if the call failed, otherwise ``None``.
+
+    Example:
+        >>> [result] = swarm.map(int, ["ten"]).as_completed()
+        >>> result.index, type(result.error).__name__
+        (0, 'ValueError')
     """
 
-    job: Job[T]
-    index: int
-    error: BaseException | None
-    _value: bytes = b""
+    def __init__(self, index: int, outcome: RemoteValue | BaseException) -> None:
+        self.index = index
+        self._outcome = outcome
+
+    def __repr__(self) -> str:
+        state = "finished" if self.error is None else f"raised {self.error!r}"
+        return f"<swarm.Result of call {self.index}: {state}>"
+
+    @property
+    def error(self) -> BaseException | None:
+        """The exception if the call failed, otherwise ``None``."""
+        return None if isinstance(self._outcome, RemoteValue) else self._outcome
 
     @property
     def value(self) -> T:
-        """The call's return value. Raises `error` if the call failed."""
-        if self.error:
-            raise self.error
-        value: T = deserialize_result(self._value)
+        """The call's return value. A large one is downloaded on first use.
+
+        Raises:
+            Error: If the call could not run, or its value cannot be downloaded.
+            BaseException: Whatever the call raised.
+        """
+        if not isinstance(self._outcome, RemoteValue):
+            raise self._outcome
+        value: T = self._outcome.load()
         return value
 
 
-@dataclass(frozen=True)
-class Job(Generic[T]):
-    """A handle to a submitted job, which keeps running if this process exits.
-
-    Iterating over a job is equivalent to `results`. Its length is `calls`.
+class Batch(NamedTuple):
+    """The calls of one task.
 
     Attributes:
-        id: The job's id, for `swarm.job` and the command line.
-        calls: The number of calls, not counting spawned ones.
-        calls_per_task: The number of calls that each task runs.
-        dynamic: Whether calls may add more calls with `swarm.spawn`.
+        indexes: Their positions in the input.
+        calls: Empty if another process has submitted them.
     """
 
-    id: str
-    calls: int
-    calls_per_task: int
-    dynamic: bool = False
+    indexes: range
+    calls: Sequence[CapturedCall] = ()
 
-    @property
-    def grows(self) -> bool:
-        """Deprecated alias of `dynamic`.
 
-        :meta private:
-        """
-        return self.dynamic
+class Job(Generic[T]):
+    """The calls of one `swarm.map`.
+
+    Iterating over a job is equivalent to `results`, and its length is the number of calls
+    in the input. It can be iterated more than once. Ctrl-C during an iteration cancels the
+    job, unless it is detached.
+
+    Attributes:
+        id: The job's id, for `swarm.job` and the command line. Empty if it has no calls.
+
+    Example:
+        >>> job = swarm.map(pow, [2, 3], [10, 2])
+        >>> len(job), list(job)
+        (2, [1024, 9])
+    """
+
+    def __init__(
+        self, id: str, collector: ResultCollector, progress: bool | None = None
+    ) -> None:
+        self.id = id
+        self._collector = collector
+        self._progress = progress
 
     def __len__(self) -> int:
-        return self.calls
+        return self._collector.call_count
 
     def __iter__(self) -> Iterator[T]:
         return self.results()
 
+    def __repr__(self) -> str:
+        results = list(self._collector.results)
+        failed = sum(result.error is not None for result in results)
+        total = "" if self._collector.is_dynamic else f" of {len(self)}"
+        counts = f"{len(results)}{total} calls finished"
+        return (
+            f"<swarm.Job {self.id}: {counts}{f', {failed} failed' if failed else ''}>"
+        )
+
     def results(self) -> Iterator[T]:
-        """Iterate over the return values in input order, blocking until each is ready.
+        """Iterate over the return values in input order, waiting for each.
 
         Yields:
             Each call's return value. Those of spawned calls come last.
 
         Raises:
-            Error: If a task failed to run, the job was cancelled or cannot be scheduled,
-                or the local node is unavailable.
+            Error: If a call could not run, or the local node is unavailable.
             BaseException: Whatever a call raised, once the iteration reaches that call.
         """
-        buffered: dict[int, Result[T]] = {}
+        buffered: dict[int, RemoteValue | BaseException] = {}
         next_index = 0
-        for result in self.as_completed():
-            buffered[result.index] = result
-            while next_index in buffered:
-                yield buffered.pop(next_index).value
-                next_index += 1
+        with contextlib.closing(self._arrivals()) as arrivals:
+            for result in arrivals:
+                buffered[result.index] = result._outcome
+                while next_index in buffered:
+                    yield Result[T](next_index, buffered.pop(next_index)).value
+                    next_index += 1
 
     def as_completed(self) -> Iterator[Result[T]]:
         """Iterate over the results in order of completion.
@@ -129,149 +139,202 @@ class Job(Generic[T]):
             A `Result` for each call, whether it succeeded or failed.
 
         Raises:
-            Error: If no node can run the job, or the local node is unavailable.
+            Error: If the local node is unavailable.
         """
-        for task, record in self._finished_tasks():
-            start = task * self.calls_per_task
-            stop = min(start + self.calls_per_task, self.calls)
-            yield from self._task_results(record, range(start, stop))
-        if self.dynamic:
-            yield from self._spawned_results()
+        yield from self._arrivals()
+
+    def done(self) -> bool:
+        """Check for completion without waiting.
+
+        Returns:
+            Whether all calls have finished, failed or been cancelled.
+        """
+        return self._collector.wait(timeout=0)
 
     def cancel(self) -> None:
-        """Cancel the job, including its running calls.
+        """Cancel the job. Its running calls are killed.
+
+        The calls that have not finished fail with `CallCancelledError`.
 
         Raises:
             Error: If the node rejects the request or is unavailable.
         """
-        _client.request("POST", f"/v1/jobs/{self.id}/cancel")
+        self._collector.cancel()
 
-    def _spawned_results(self) -> Iterator[Result[T]]:
-        """Yield the results of spawned calls, numbered in order of arrival."""
-        next_index = self.calls
-        job_id = self.id
-        while successor_id := wait_for_successor(job_id):
-            job_id = successor_id
-            details = json.loads(_client.get_with_retry(f"/v1/jobs/{job_id}"))
-            task_count = details["stages"][0]["tasks"]
-            generation = Job[T](job_id, calls=task_count, calls_per_task=1)
-            for _, record in generation._finished_tasks():
-                for result in self._task_results(record, itertools.count(next_index)):
-                    next_index = result.index + 1
-                    yield result
+    def _arrivals(self) -> Generator[Result[T], None, None]:
+        collector = self._collector
+        collector.is_read = True
+        total = None if collector.is_dynamic else len(self)
+        position = 0
+        name = self.id.rpartition("-")[0]
+        with _progress.progress_bar(name, total, self._progress) as show_progress:
+            while True:
+                try:
+                    arrived = collector.wait_for_results(position)
+                except KeyboardInterrupt:
+                    if not collector.is_detached:
+                        self.cancel()
+                    raise
+                if not arrived:
+                    return
+                position += len(arrived)
+                show_progress(position)
+                # Copies keep the loaded values from accumulating in the collector.
+                yield from (Result(it.index, unloaded(it._outcome)) for it in arrived)
 
-    def _finished_tasks(self) -> Iterator[tuple[int, TaskRecord]]:
-        """Yield the index and record of each task once, when it finishes."""
-        task_count = math.ceil(self.calls / self.calls_per_task)
-        remaining = set(range(task_count))
-        wait_ms = POLL_MS_MIN
-        checked_at = -math.inf
-        while remaining:
-            finished = self._poll_tasks(remaining, wait_ms)
-            is_last_poll = len(finished) == len(remaining)
-            if is_last_poll or time.monotonic() - checked_at > PLACEMENT_CHECK_SECONDS:
-                self._print_placement_note()
-                checked_at = time.monotonic()
-            wait_ms = POLL_MS_MIN if finished else min(2 * wait_ms, POLL_MS_MAX)
-            if len(remaining) == task_count and wait_ms == POLL_MS_MAX:
-                self._raise_if_unschedulable()
-            remaining.difference_update(finished)
-            yield from finished.items()
 
-    def _poll_tasks(self, tasks: set[int], wait_ms: int) -> dict[int, TaskRecord]:
-        """Return the records of those of `tasks` that have finished."""
-        query = f"stage=0&from={min(tasks)}&wait_ms={wait_ms}"
-        response = _client.get_with_retry(f"/v1/jobs/{self.id}/tasks?{query}")
-        finished = {}
-        for record in map(json.loads, response.splitlines()):
-            if record.get("state"):
-                covered = range(record["first"], record["first"] + record["count"])
-                finished.update({task: record for task in covered if task in tasks})
-        return finished
+class ResultCollector:
+    """Follows a job, and the jobs that derive from it, on background threads.
 
-    def _print_placement_note(self) -> None:
-        """Tell the user which nodes cannot run the job, unless they already know."""
-        details = json.loads(_client.get_with_retry(f"/v1/jobs/{self.id}"))
-        note = details.get("placement_note")
-        if note and note not in printed_placement_notes:
-            printed_placement_notes.add(note)
-            print_message(f"note: {note}")
+    Attributes:
+        results: In order of arrival.
+        is_read: Whether the user has looked at the results, or has cancelled the calls.
+    """
 
-    def _raise_if_unschedulable(self) -> None:
-        explanation = json.loads(_client.get_with_retry(f"/v1/jobs/{self.id}/explain"))
-        for reason in explanation["reasons"]:
-            if reason["cause"] == "no_node":
-                raise _client.Error(
-                    f"{reason['text']}\n"
-                    f"hint: run `swarm cancel {self.id}` to cancel the job"
-                )
+    def __init__(
+        self,
+        call_count: int,
+        submitter: JobSubmitter | None = None,
+        *,
+        is_dynamic: bool = False,
+        is_detached: bool = False,
+    ) -> None:
+        self.call_count = call_count
+        self.is_dynamic = is_dynamic
+        self.is_detached = is_detached
+        self.results: list[Result[Any]] = []
+        self.is_read = False
+        self._submitter = submitter
+        self._changed = threading.Condition()
+        self._jobs: dict[str, RemoteJob] = {}
+        self._failure: Exception | None = None
+        self._is_cancelled = False
+        self._spawned_count = 0
 
-    def _task_results(
-        self, record: TaskRecord, indexes: Iterable[int]
-    ) -> Iterator[Result[T]]:
-        """Download and yield the results of one task.
+    def follow(self, job: RemoteJob, batches: Sequence[Batch]) -> None:
+        """Start collecting the results of a job that has a task for each batch."""
+        with self._changed:
+            self._jobs[job.id] = job
+            if not self.is_detached:
+                _node.state.unfinished.add(self)
+        run = functools.partial(self._run, job, dict(enumerate(batches)))
+        if not _node.start_thread(run):
+            run()
 
-        `indexes` is unbounded for a task of spawned calls, whose number is unknown.
-        """
-        is_count_known = isinstance(indexes, range)
-        outputs = [*record["outputs"], *record.get("failed_outputs", [])]
-        output = next(
-            (output for output in outputs if output["path"] == "results"), None
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until all results have arrived, and return whether they have."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._jobs, timeout)
+
+    def wait_for_results(self, start: int) -> list[Result[Any]]:
+        """Return the results from a position on. The list is empty only at the end."""
+        with self._changed:
+            self._changed.wait_for(lambda: len(self.results) > start or not self._jobs)
+            if len(self.results) == start and self._failure:
+                raise self._failure
+            return self.results[start:]
+
+    def cancel(self) -> None:
+        """Cancel all jobs."""
+        with self._changed:
+            self.is_read = self._is_cancelled = True
+            jobs = list(self._jobs.values())
+        for job in jobs:
+            job.cancel()
+
+    def _run(self, job: RemoteJob, batches: dict[int, Batch]) -> None:
+        try:
+            for index, record in job.finished_tasks():
+                batch = batches.pop(index)
+                can_repeat = self._submitter is not None and not self.is_dynamic
+                call_count = len(batch.calls) if can_repeat else 1
+                task = job.read_task(record, call_count)
+                if task.needs_isolation(call_count) and not self._is_cancelled:
+                    self._repeat_singly(batch)
+                else:
+                    self._add(batch.indexes, task)
+            if self.is_dynamic:
+                self._follow_generations(job)
+        except Exception as error:
+            self._failure = error
+            if not self.is_detached:
+                with contextlib.suppress(Error):
+                    job.cancel()
+        finally:
+            self._finish(job)
+
+    def _repeat_singly(self, batch: Batch) -> None:
+        assert self._submitter
+        job = self._submitter.submit(
+            [[call] for call in batch.calls],
+            max_parallel=self._submitter.options.max_workers,
         )
-        if not output or MISSING_PROGRAM_STATUS.search(record["status"]):
-            error = self._task_error(record)
-            failed = indexes if is_count_known else itertools.islice(indexes, 1)
-            for index in failed:
-                yield Result(self, index, error)
-            return
-        holders = ",".join(record["holders"])
-        blob = _client.get_with_retry(f"/v1/blobs/{output['hash']}?from={holders}")
-        for index, outcome in zip(indexes, pickle.loads(blob), strict=is_count_known):
-            succeeded, payload, details = outcome
-            if succeeded:
-                yield Result(self, index, None, payload)
-            else:
-                yield Result(self, index, restore_exception(payload, details))
+        self.follow(job, [Batch(range(index, index + 1)) for index in batch.indexes])
+        if self._is_cancelled:
+            job.cancel()
 
-    def _task_error(self, record: TaskRecord) -> _client.Error:
-        """Describe a failure that affects all calls of a task."""
-        if missing := MISSING_PROGRAM_STATUS.search(record["status"]):
-            return _client.MissingProgramError(missing[1])
-        stderr = record["stderr"].get("text", "").strip()
-        hint = f"hint: run `swarm explain {self.id}` to see why"
-        return _client.Error("\n".join(filter(None, [record["status"], stderr, hint])))
+    def _follow_generations(self, first: RemoteJob) -> None:
+        """Collect the results of spawned calls, numbered in order of arrival."""
+        generation = first
+        while successor := generation.next_generation():
+            generation = successor
+            for _, record in generation.finished_tasks():
+                task = generation.read_task(record)
+                start = self.call_count + self._spawned_count
+                # The number of calls in a task that failed as a whole is unknown.
+                count = len(task.calls) or 1
+                self._spawned_count += count
+                self._add(range(start, start + count), task)
+
+    def _add(self, indexes: range, task: TaskResult) -> None:
+        outcomes: list[RemoteValue | BaseException] = [it.result for it in task.calls]
+        if task.error:
+            outcomes = [task.error] * len(indexes)
+        results = [Result[Any](*pair) for pair in zip(indexes, outcomes, strict=True)]
+        with self._changed:
+            self.results += results
+            self._changed.notify_all()
+
+    def _finish(self, job: RemoteJob) -> None:
+        with self._changed:
+            del self._jobs[job.id]
+            if not self._jobs:
+                errors = [it.error for it in self.results if it.error is not None]
+                errors += [self._failure] if self._failure else []
+                if errors and not (self.is_read or self.is_detached):
+                    report = functools.partial(self._report_unread, errors)
+                    _node.state.exit_callbacks.append(report)
+                _node.state.unfinished.discard(self)
+            self._changed.notify_all()
+
+    def _report_unread(self, errors: Sequence[BaseException]) -> None:
+        if not self.is_read:
+            print_message(
+                f"warning: {len(errors)} of {self.call_count} calls failed, and their "
+                f"results were never read; the first raised {errors[0]!r}"
+            )
 
 
-def wait_for_successor(job_id: str) -> str | None:
-    """Wait for a job to finish, and return the id of the job with its spawned calls."""
-    while True:
-        response = _client.get_with_retry(f"/v1/jobs/{job_id}?wait_ms={POLL_MS_MAX}")
-        details = json.loads(response)
-        if details["state"] not in ("running", "stopping"):
-            successor_id: str | None = details.get("next_generation")
-            return successor_id
+def unloaded(outcome: RemoteValue | BaseException) -> RemoteValue | BaseException:
+    if isinstance(outcome, RemoteValue):
+        return RemoteValue(outcome.payload, outcome.outputs)
+    return outcome
 
 
-def restore_exception(payload: bytes, details: str) -> BaseException:
-    """Unpickle a call's exception, and attach the remote details as its cause."""
-    try:
-        error: BaseException = deserialize_result(payload)
-    except Exception as cause:  # for example, its class cannot be imported here
-        error = _client.Error(f"cannot unpickle the call's exception: {cause}")
-    if "ImportError: " in details or "ModuleNotFoundError: " in details:
-        details += '\nSend a missing module with `packages=["NAME"]`, or a library with `with_=["PATH"]`.'
-    error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
-    return error
-
-
-def add_source_line(frame: re.Match[str]) -> str:
-    """Complete a traceback frame with its source line, which only this machine has."""
-    source = linecache.getline(frame[1], int(frame[2])).strip()
-    return f"{frame[0]}    {source}\n"
+def split_into_batches(
+    call_count: int, calls_per_task: int, calls: Sequence[CapturedCall] = ()
+) -> list[Batch]:
+    """Return the batch of each task of a job."""
+    everything = range(call_count)
+    starts = range(0, call_count, calls_per_task)
+    slices = (slice(start, start + calls_per_task) for start in starts)
+    return [Batch(everything[part], calls[part]) for part in slices]
 
 
 def job(id: str) -> Job[Any]:
     """Reconnect to a job that was submitted earlier, possibly from another machine.
+
+    What the calls printed is shown again. Ctrl-C does not cancel such a job.
 
     Args:
         id: The job's id, as in `Job.id`.
@@ -280,20 +343,26 @@ def job(id: str) -> Job[Any]:
         A handle for reading the job's results or cancelling it.
 
     Raises:
-        Error: If the job does not exist or was not submitted by this package, or the
-            local node is unavailable.
+        Error: If the job does not exist or was not submitted by `swarm.map`, or the local
+            node is unavailable.
+
+    Example:
+        >>> job_id = swarm.map(abs, [-1, -2], detach=True).id
+        >>> list(swarm.job(job_id))
+        [1, 2]
     """
-    details = json.loads(_client.request("GET", f"/v1/jobs/{id}"))
+    client = _node.connect().client
+    details = client.get(f"/v1/jobs/{urllib.parse.quote(id, safe='')}")
     job_id = details["id"]
     labels = details["labels"]
-    if "calls" not in labels:
-        raise _client.Error(
-            f"{job_id} is not a job of Python functions\n"
+    if labels.get(FORMAT_LABEL) != _wire.FORMAT_VERSION:
+        raise Error(
+            f"{job_id} was not submitted by `swarm.map` of this version\n"
             f"hint: run `swarm get {job_id}` to download its outputs"
         )
-    return Job(
-        job_id,
-        calls=int(labels["calls"]),
-        calls_per_task=int(labels["calls_per_task"]),
-        dynamic=len(details["stages"]) > 1,
-    )
+    call_count = int(labels[CALLS_LABEL])
+    batches = split_into_batches(call_count, int(labels[CALLS_PER_TASK_LABEL]))
+    is_dynamic = len(details["stages"]) > 1
+    collector = ResultCollector(call_count, is_dynamic=is_dynamic, is_detached=True)
+    collector.follow(RemoteJob(client, job_id, len(batches)), batches)
+    return Job(job_id, collector)

@@ -1,79 +1,149 @@
-"""The "swarm" backend for joblib, and thereby for libraries such as scikit-learn."""
+"""The "swarm" backend for joblib, and thereby for libraries such as scikit-learn.
+
+joblib decides how far ahead it reads its input. Its batches are unpacked into single calls,
+so that options apply to each call, and calls share their large arguments.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import sys
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+import threading
+from collections.abc import Callable
 from typing import Any
 
-from joblib import register_parallel_backend
-from joblib.parallel import ParallelBackendBase
+import joblib
+from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase
 
+from . import _node
+from ._capture import CapturePass
 from ._executor import Executor
-from ._submit import total_slots
+from ._future import Future
+from ._worker.joblib_call import NestedCall
+
+# The arguments of `joblib.Parallel` that only concern local backends.
+LOCAL_ARGUMENTS = {
+    "context",
+    "idle_worker_timeout",
+    "max_nbytes",
+    "mmap_mode",
+    "prefer",
+    "require",
+    "temp_folder",
+    "verbose",
+}
 
 
-class JoblibExecutor(Executor):
-    """An executor that waits longer before it submits a batch.
+class BatchCompletion:
+    """Runs joblib's callback once all calls of a batch are done."""
 
-    A generator may produce calls slowly, and joblib signals when it has submitted all.
-    """
+    def __init__(
+        self, futures: list[Future[Any]], callback: Callable[[Any], None]
+    ) -> None:
+        self.futures = futures
+        self.callback = callback
+        self.remaining = len(futures)
+        self.lock = threading.Lock()
 
-    pause_seconds = 0.5
+    def on_call_done(self) -> None:
+        with self.lock:
+            self.remaining -= 1
+            is_complete = self.remaining == 0
+        if is_complete:
+            self.callback(self)
 
 
-class SwarmBackend(ParallelBackendBase):
+class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
     """Runs joblib's calls on the swarm.
 
-    Accepts the options of `swarm.map`: ``joblib.parallel_config("swarm", memory="4GiB")``.
+    Args:
+        is_exclusive: Whether it belongs to one `joblib.Parallel` object.
+        **kwargs: The arguments of `swarm.Executor`, as in
+            ``parallel_config("swarm", memory="4GiB")``.
     """
 
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
     default_n_jobs = -1
 
-    def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
+    def __init__(self, *, is_exclusive: bool = False, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self.is_exclusive = is_exclusive
+        self.capture_pass: CapturePass | None = None
+
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **kwargs: Any) -> int:
+        if not self.is_exclusive:
+            # `parallel_config` gives one backend to all loops, which may overlap.
+            raise FallbackToBackend(
+                SwarmBackend(
+                    is_exclusive=True,
+                    nesting_level=self.nesting_level,
+                    inner_max_num_threads=self.inner_max_num_threads,
+                    **self.backend_kwargs,
+                )
+            )
         self.parallel = parallel
-        # Dispatch all calls at once, so that they form one job. With "all", joblib
-        # would swallow an exception raised while it generates the first call.
-        parallel.pre_dispatch = sys.maxsize
+        arguments = {**self.backend_kwargs, **kwargs}
         self.options = {
-            "name": "joblib",
             "max_workers": n_jobs if n_jobs > 0 else None,
-            **self.backend_kwargs,
+            **{
+                name: it
+                for name, it in arguments.items()
+                if name not in LOCAL_ARGUMENTS
+            },
         }
-        self.executor = JoblibExecutor(**self.options)
+        if threads := self.inner_max_num_threads:
+            limits = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads))
+            self.options["env"] = {**limits, **self.options.get("env", {})}
+        self.start_executor()
         return self.effective_n_jobs(n_jobs)
+
+    def start_executor(self) -> None:
+        self.executor = Executor(**self.options)
+        # loky also reuses its workers from one loop to the next.
+        self.executor._dispatcher.submitter.needs_fresh_modules = False
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        if n_jobs is not None and n_jobs > 0:
+            return n_jobs
+        volunteers = bool(self.backend_kwargs.get("volunteers"))
         # With 1, joblib would bypass the backend and run the calls sequentially.
-        return n_jobs if n_jobs is not None and n_jobs > 0 else max(2, total_slots())
+        return max(2, _node.connect().client.count_slots(volunteers=volunteers))
 
-    def submit(
-        self, func: Callable[[], Any], callback: Callable[[Any], None]
-    ) -> Future[Any]:
-        future = self.executor.submit(func)
-        future.add_done_callback(callback)
-        return future
+    def start_call(self) -> None:
+        self.capture_pass = self.executor._capturer.start_pass()
 
-    @contextlib.contextmanager
-    def retrieval_context(self) -> Iterator[None]:
-        self.executor.send_now()
-        yield
+    def stop_call(self) -> None:
+        self.capture_pass = None
 
-    def retrieve_result_callback(self, out: Future[Any]) -> Any:
-        return out.result()
+    def submit(self, func: Any, callback: Callable[[Any], None]) -> BatchCompletion:
+        capture_pass = self.capture_pass or self.executor._capturer.start_pass()
+        # Like loky, assume that a large array does not change during one loop.
+        capture_pass.forget_arguments(keep_large_arrays=True)
+        backend, _ = self.get_nested_backend()
+        nesting = (type(backend), backend.nesting_level)
+        wrappers = {id(it): NestedCall(it, *nesting) for it, _, _ in func.items}
+        futures = [
+            self.executor._submit(capture_pass, wrappers[id(function)], args, kwargs)
+            for function, args, kwargs in func.items
+        ]
+        batch = BatchCompletion(futures, callback)
+        for future in futures:
+            future._when_done(batch.on_call_done)
+        return batch
+
+    def retrieve_result_callback(self, out: BatchCompletion) -> list[Any]:
+        return [future.result() for future in out.futures]
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         self.executor.cancel()
         if ensure_ready:
-            self.executor = JoblibExecutor(**self.options)
+            self.start_executor()
 
     def terminate(self) -> None:
-        self.executor.shutdown(wait=False)
+        if self.is_exclusive:
+            self.executor.shutdown(wait=False)
+        self.reset_batch_stats()
 
 
-register_parallel_backend("swarm", SwarmBackend)
+joblib.register_parallel_backend("swarm", SwarmBackend)

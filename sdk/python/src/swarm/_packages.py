@@ -5,13 +5,13 @@ This runs for every job, so it reads only the user's modules again.
 
 from __future__ import annotations
 
+import ast
 import functools
 import importlib.util
 import os
 import re
 import sys
-import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -21,19 +21,22 @@ from ._installation import (
     Files,
     Installation,
     Package,
-    Requirement,
     current_installation,
+    normalize_name,
     tree_files,
 )
-from ._pickle import required_modules
 
 T = TypeVar("T")
 
+# Workers get this package without its dependencies, which only the caller needs.
+THIS_PACKAGE = "swarm"
 NO_EXTRA = ""
 # Selects every extra that is not for development. Packages import optional dependencies
 # lazily: pandas, for example, imports the reader of a file format on first use.
 ALL_USER_EXTRAS = "*"
 DEVELOPMENT_EXTRA = re.compile("dev|test|doc|lint|typ|bench|build|example|quality")
+# The conditions of code that never runs in an imported module.
+DEAD_CONDITION = re.compile(r"(\w+\.)?TYPE_CHECKING|__name__ == '__main__'")
 
 
 @dataclass(frozen=True)
@@ -68,16 +71,18 @@ class Selection:
     Attributes:
         own_modules: The files of each module that is not installed, or only as an editable
             install. Their paths are relative to a directory on `sys.path`.
+        own_locations: The file or directory of each of those modules.
         packages: The installed packages.
         interpreter_packages: The other packages that the interpreter needs.
     """
 
     own_modules: dict[str, Files] = field(default_factory=dict)
+    own_locations: dict[str, str] = field(default_factory=dict)
     packages: set[Package] = field(default_factory=set)
     interpreter_packages: set[Package] = field(default_factory=set)
 
 
-def select(modules: set[str]) -> Selection:
+def select(modules: Set[str]) -> Selection:
     """Follow the imports and declared dependencies of some top-level modules."""
     selector = Selector(current_installation())
     roots: set[Node] = set(map(ModuleName, modules | {"cloudpickle"}))
@@ -113,7 +118,7 @@ class Selector:
         self.selection.interpreter_packages = packages - self.selection.packages
 
     def visit_module(self, name: str) -> set[Node]:
-        if name in sys.stdlib_module_names or name == "__main__":
+        if name in sys.stdlib_module_names or name in ("__main__", THIS_PACKAGE):
             return set()
         locations = module_locations(name)
         if not locations:  # an installed module may replace itself with another object
@@ -141,11 +146,15 @@ class Selector:
 
     def add_own_module(self, name: str, location: str) -> set[Node]:
         files = self.selection.own_modules.setdefault(name, {})
+        self.selection.own_locations.setdefault(name, location)
         is_package = os.path.isdir(location)
         found: set[Node] = set()
         for path, source in tree_files(location).items():
-            # An editable install may import a directory under another name.
-            renamed = f"{name}/{path.partition('/')[2]}" if is_package else path
+            # An editable install or `importlib` may import a path under another name.
+            if is_package:
+                renamed = f"{name}/{path.partition('/')[2]}"
+            else:
+                renamed = f"{name}.py" if path.endswith(".py") else path
             files.setdefault(renamed, source)
             if path.endswith(".py"):
                 found.update(map(ModuleName, source_imports(Path(source))))
@@ -177,13 +186,23 @@ class Selector:
 
     def requirements(self, package: PackageExtra) -> set[Node]:
         """Return the direct dependencies, plus optional ones that this process imported."""
+        installation = self.installation
+        extras = [package.extra]
+        if package.extra == ALL_USER_EXTRAS:
+            declared = installation.extras(package.name)
+            extras = [
+                NO_EXTRA,
+                *(it for it in declared if not DEVELOPMENT_EXTRA.match(it)),
+            ]
+        enabled = installation.enabled_requirements(package.name, tuple(extras))
         selected: set[Node] = set()
-        for requirement in self.installation.requirements(package.name):
-            if is_enabled(requirement, package.extra):
-                for extra in (NO_EXTRA, *requirement.extras):
-                    selected.add(PackageExtra(requirement.name, extra))
-            elif requirement.name in self.imported:
-                selected.add(PackageExtra(requirement.name, NO_EXTRA))
+        for requirement in installation.requirements(package.name):
+            name = normalize_name(requirement.name)
+            if requirement in enabled:
+                requested = map(normalize_name, requirement.extras)
+                selected.update(PackageExtra(name, it) for it in (NO_EXTRA, *requested))
+            elif name in self.imported:
+                selected.add(PackageExtra(name, NO_EXTRA))
         return selected
 
     def managed_dependencies(self, name: str) -> set[str]:
@@ -200,23 +219,19 @@ def transitive_closure(roots: set[T], successors: Callable[[T], set[T]]) -> set[
     return visited
 
 
-def is_enabled(requirement: Requirement, extra: str) -> bool:
-    if not requirement.enabled_by or extra in requirement.enabled_by:
-        return True
-    is_for_development = all(map(DEVELOPMENT_EXTRA.match, requirement.enabled_by))
-    return extra == ALL_USER_EXTRAS and not is_for_development
-
-
 def module_locations(name: str) -> list[str]:
-    """Return a module's file or directories."""
-    if name in sys.modules and not getattr(sys.modules[name], "__spec__", None):
-        return []  # created at run time, for example by Cython
-    spec = importlib.util.find_spec(name)
-    if not spec:
+    """Return a module's file or directories. An imported module is not looked up again."""
+    locations: list[str | None]
+    if module := sys.modules.get(name):
+        # Attribute access could run the code of a lazy module.
+        attributes = getattr(module, "__dict__", {})
+        locations = list(attributes.get("__path__") or [attributes.get("__file__")])
+    elif name not in sys.modules and (spec := importlib.util.find_spec(name)):
+        locations = list(spec.submodule_search_locations or [spec.origin or ""])
+    else:
         return []
-    locations = list(spec.submodule_search_locations or [spec.origin or ""])
-    # The origin may be a placeholder such as "built-in".
-    return [os.path.abspath(it) for it in locations if os.path.exists(it)]
+    # A module may have no file, or a placeholder such as "built-in".
+    return [os.path.abspath(it) for it in locations if it and os.path.exists(it)]
 
 
 def source_imports(source: Path) -> set[str]:
@@ -233,18 +248,26 @@ def source_imports(source: Path) -> set[str]:
 
 @functools.cache
 def scan_imports(source: Path, _mtime_ns: int) -> set[str]:
-    """Scan a file's bytecode. The modification time is only part of the cache key."""
+    """The modification time is only part of the cache key."""
     try:
-        pending = [compile(source.read_bytes(), source, "exec", dont_inherit=True)]
+        tree = ast.parse(source.read_bytes())
     except (SyntaxError, ValueError):
         return set()
-    modules: set[str] = set()
-    while pending:
-        code = pending.pop()
-        modules |= required_modules(code)
-        pending += [
-            constant
-            for constant in code.co_consts
-            if isinstance(constant, types.CodeType)
-        ]
-    return modules - {""}  # `from . import x` has an empty module name
+    return {name.partition(".")[0] for name in imported_names(tree)}
+
+
+def imported_names(node: ast.AST) -> Iterator[str]:
+    """Yield the absolute imports in the code that can run once a module is imported."""
+    if isinstance(node, ast.Import):
+        yield from (alias.name for alias in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        if node.module and node.level == 0:
+            yield node.module
+    elif not isinstance(node, ast.expr):
+        children = list(ast.iter_child_nodes(node))
+        if isinstance(node, ast.If) and DEAD_CONDITION.fullmatch(
+            ast.unparse(node.test)
+        ):
+            children = list(node.orelse)
+        for child in children:
+            yield from imported_names(child)

@@ -1,70 +1,77 @@
-"""Pickles objects, recording the files, arrays and modules that they depend on."""
+"""Pickles one object for a worker, and records what the pickle depends on.
+
+See also: `_capture` decides which objects of a call are pickled together.
+"""
 
 from __future__ import annotations
 
 import dis
+import enum
 import functools
-import glob
-import hashlib
 import inspect
 import io
-import os
-import pathlib
+import logging
+import operator
 import pickle
+import random
 import sys
 import types
 import weakref
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import cloudpickle
 
+from . import _wire
+from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
+from ._errors import Error, SerializationError
+from ._future import Future
+from ._results import classes_sent_by_value
+
 IMPORT_OPCODE = dis.opmap["IMPORT_NAME"]
-# Smaller buffers stay inside the pickle.
-OUT_OF_BAND_BYTES_MIN = 64 << 10
-# Immutable copies of the arrays of unsent calls, deduplicated by content hash.
-array_snapshots: weakref.WeakValueDictionary[str, memoryview] = (
-    weakref.WeakValueDictionary()
-)
-# Local classes that were pickled by value, because workers cannot import them.
-classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
+CACHED_FUNCTION = type(functools.cache(abs))
+# The depth to which the culprit of a pickling error is searched.
+CULPRIT_DEPTH_MAX = 8
+# joblib assumes that an array above this size does not change during a `Parallel` call.
+STABLE_ARRAY_BYTES_MIN = 1 << 20
+# The number of such arrays that are remembered.
+STABLE_ARRAYS_MAX = 64
+# Shared state that stops being shared on another machine: its module, class and remedy.
+MACHINE_LOCAL_CLASSES = [
+    (
+        "partd.core",
+        "Interface",
+        "Dask's disk-based shuffle with `partd` would lose rows; create the "
+        '`swarm.Executor` before the collection, or pass `shuffle="tasks"` to a bag '
+        'and `shuffle_method="tasks"` to a data frame',
+    ),
+    ("multiprocessing.managers", "BaseProxy", "return the data from the call instead"),
+    (
+        "multiprocessing.connection",
+        "Connection",
+        "return the data from the call instead",
+    ),
+    (
+        "multiprocessing.shared_memory",
+        "SharedMemory",
+        "pass an array, and return changes",
+    ),
+    (
+        "multiprocessing.shared_memory",
+        "ShareableList",
+        "pass a list, and return changes",
+    ),
+]
+RANDOM_GENERATOR_CLASSES = [
+    ("random", "Random"),
+    ("numpy.random", "Generator"),
+    ("numpy.random", "RandomState"),
+]
 
 
-class LocalShuffleError(TypeError):
-    """A Dask graph shuffles through a directory, which the machines do not share."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "a `partd` store cannot be sent to another machine: Dask's disk-based shuffle would lose rows\n"
-            'Create the `swarm.Executor` before the Dask collection, or pass `shuffle="tasks"` to a bag '
-            'and `shuffle_method="tasks"` to a data frame.'
-        )
-
-
-class File(pathlib.PosixPath):
-    """The path of a local file that is sent along with the calls that use it.
-
-    Inside a call, it is replaced by the `pathlib.Path` of a copy on that machine.
-    """
-
-
-def files(pattern: str) -> list[File]:
-    """Find local files to pass as arguments to remote calls.
-
-    Args:
-        pattern: A glob pattern such as ``audio/**/*.wav``.
-
-    Returns:
-        The matching files, sorted by path. Directories are ignored.
-
-    Raises:
-        FileNotFoundError: If no file matches.
-    """
-    paths = sorted(glob.glob(pattern, recursive=True))
-    matches = [File(path) for path in paths if pathlib.Path(path).is_file()]
-    if not matches:
-        raise FileNotFoundError(f"no file matches {pattern!r} in {pathlib.Path.cwd()}")
-    return matches
+class MachineLocalStateError(SerializationError):
+    """An object refers to state that only the processes of this machine share."""
 
 
 @dataclass
@@ -72,167 +79,330 @@ class Pickled:
     """A serialized object and its dependencies.
 
     Attributes:
-        data: The input for `_task.deserialize`.
-        attachments: Files and array buffers, by their paths under the task's `/tmp`.
-        modules: The top-level modules that the task must be able to import.
+        data: The pickle.
+        buffers: Its out-of-band buffers.
+        modules: The top-level modules that the worker must be able to import.
+        futures: The futures that it refers to, by their ids.
     """
 
-    data: bytes = b""
-    attachments: dict[str, pathlib.Path | memoryview] = field(default_factory=dict)
+    data: bytes | CapturedBlob = b""
+    buffers: list[CapturedBlob] = field(default_factory=list)
     modules: set[str] = field(default_factory=set)
+    futures: dict[int, Future[Any]] = field(default_factory=dict)
+
+    @property
+    def blobs(self) -> list[CapturedBlob]:
+        """The parts that are blobs."""
+        return (
+            self.buffers if isinstance(self.data, bytes) else [self.data, *self.buffers]
+        )
+
+    @property
+    def size(self) -> int:
+        """The size of the pickle, without the buffers."""
+        return len(self.data) if isinstance(self.data, bytes) else self.data.size
+
+
+class StableArrays:
+    """The blobs of large arrays that are not expected to change, found by identity."""
+
+    def __init__(self) -> None:
+        self._entries: dict[
+            int, tuple[weakref.ref[Any], Fingerprint, CapturedBlob]
+        ] = {}
+
+    def capture(self, array: Any, view: memoryview, pool: BlobPool) -> CapturedBlob:
+        """Return the blob of an array whose buffer is `view`."""
+        key = id(array)
+        # The fingerprint still notices a buffer that is refilled for each call.
+        sample = fingerprint(view)
+        entry = self._entries.get(key)
+        if not entry or entry[0]() is not array or entry[1] != sample:
+            entry = (weakref.ref(array), sample, pool.capture(view))
+        self._entries.pop(key, None)
+        self._entries[key] = entry
+        if len(self._entries) > STABLE_ARRAYS_MAX:
+            del self._entries[next(iter(self._entries))]
+        return entry[2]
 
 
 class DependencyPickler(cloudpickle.Pickler):
-    """A pickler that records attachments and required modules in a `Pickled`."""
+    """Pickles one object, and records its dependencies in a `Pickled`.
 
-    def __init__(self, file: io.BytesIO, output: Pickled) -> None:
-        super().__init__(file, buffer_callback=self.handle_buffer)
-        self.output = output
-        self.buffer_paths: list[str] = []
+    Args:
+        pool: Takes the large buffers.
+        stable_arrays: The large arrays that need not be compared again.
+        is_self_contained: Whether to include definitions instead of referring to them.
+        function: The called function, which is a definition even if it is local.
 
-    def handle_buffer(self, buffer: pickle.PickleBuffer) -> bool:
-        """Move a large buffer out of band, so that calls that share it send it once.
+    Attributes:
+        definitions: The functions and classes that the pickle refers to, by their ids.
+        generators: The random number generators that the object contains.
+        has_cache: Whether it contains a function with `functools.cache`.
+    """
 
-        Returns:
-            Whether the buffer stays in the pickle.
-        """
-        view = buffer.raw()
-        if len(view) < OUT_OF_BAND_BYTES_MIN:
+    def __init__(
+        self,
+        pool: BlobPool,
+        stable_arrays: StableArrays,
+        *,
+        is_self_contained: bool = False,
+        function: object = None,
+    ) -> None:
+        self.file = io.BytesIO()
+        self.buffers = BufferCollector(pool, stable_arrays)
+        super().__init__(self.file, buffer_callback=self.buffers.add)
+        self.is_self_contained = is_self_contained
+        self.function = function
+        self.output = Pickled(buffers=self.buffers.blobs)
+        self.definitions: dict[int, Any] = {}
+        self.generators: list[Any] = []
+        self.has_cache = False
+
+    def serialize(self, value: Any) -> Pickled:
+        """Pickle the object. A pickler serves only once."""
+        self.dump(value)
+        data = self.file.getvalue()
+        self.file.close()
+        is_large = len(data) >= _wire.BLOB_BYTES_MIN
+        self.output.data = self.buffers.pool.capture(data) if is_large else data
+        return self.output
+
+    @functools.cached_property
+    def mutable_objects(self) -> dict[int, Any]:
+        """The pickled objects whose identity matters, by their ids."""
+        return {
+            key: value
+            for key, (_, value) in self.memo.copy().items()
+            if type(value) is not str and has_identity(value)
+        }
+
+    def shares_objects(self, other: DependencyPickler) -> bool:
+        """Return whether both pickles have a copy of the same mutable object."""
+        # The objects of the larger pickle are listed only if necessary.
+        small, large = sorted((self, other), key=lambda pickler: pickler.output.size)
+        if not small.mutable_objects or other in self.unrelated:
+            return False
+        if not small.mutable_objects.keys().isdisjoint(large.mutable_objects.keys()):
             return True
-        path, snapshot = snapshot_array(view)
-        self.buffer_paths.append(path)
-        self.output.attachments[path] = snapshot
+        self.unrelated.add(other)
         return False
 
+    @functools.cached_property
+    def unrelated(self) -> weakref.WeakSet[DependencyPickler]:
+        """The picklers with which this one is known to share no objects."""
+        return weakref.WeakSet()
+
     def reducer_override(self, value: Any) -> Any:
-        if is_partd_store(value):
-            raise LocalShuffleError
-        if isinstance(value, File) and value.is_file():
-            path = f"files{os.path.abspath(value)}"
-            self.output.attachments[path] = value
-            return pathlib.Path, (f"/tmp/{path}",)
-        if isinstance(value, functools._lru_cache_wrapper) and not is_importable(value):
-            return functools.lru_cache(**value.cache_parameters()), (value.__wrapped__,)
-        if type(value).__name__ == "ndarray" and not value.flags.forc:
-            # NumPy pickles a non-contiguous array in band, so each call would copy it.
-            return value.copy().__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        reduced = super().reducer_override(value)
-        if reduced is NotImplemented:
-            # The object or its class is pickled by reference, so the task must import it.
-            self.output.modules |= required_modules(value)
-        elif isinstance(value, type):
-            classes_sent_by_value.add(value)
+        if value is _wire.reference:
+            return NotImplemented
+        if isinstance(value, (types.FunctionType, type, CACHED_FUNCTION)):
+            return self.reduce_definition(value)
+        self.output.modules |= required_modules(value)
         if isinstance(value, types.CodeType):
-            # Restore the file name that cloudpickle drops: tracebacks need it for source.
-            constructor, fields = self.dispatch_table[types.CodeType](value)
-            restored = (
-                value.co_filename if item == "<dynamic-code>" else item
-                for item in fields
-            )
-            return constructor, tuple(restored)
+            return self.reduce_code(value)
+        if isinstance(value, Future):
+            self.output.futures[id(value)] = value
+            return _wire.reference, (id(value),)
+        if is_instance(value, "numpy", "ndarray"):
+            return self.reduce_array(value)
+        return self.reduce_stateful(value)
+
+    def reduce_definition(self, value: Any) -> Any:
+        """Reduce a function or class."""
+        is_function = isinstance(value, types.FunctionType)
+        is_loaded_once = not is_function or value is self.function or is_global(value)
+        is_referenced = is_loaded_once and not self.is_self_contained
+        # This saves building a reduction that would be discarded.
+        if not (is_referenced and value.__module__ == "__main__"):
+            reduced = self.reduce_by_value(value)
+            if reduced is NotImplemented:
+                self.output.modules |= required_modules(value)
+            if reduced is NotImplemented or not is_referenced:
+                return reduced
+        self.definitions[id(value)] = value
+        return _wire.reference, (id(value),)
+
+    def reduce_by_value(self, value: Any) -> Any:
+        """Reduce a function or class, unless the worker can import it."""
+        if isinstance(value, CACHED_FUNCTION):
+            if value.__module__ != "__main__" and is_global(value):
+                return NotImplemented
+            self.has_cache = True
+            return functools.lru_cache(**value.cache_parameters()), (value.__wrapped__,)
+        reduced = super().reducer_override(value)
+        if reduced is not NotImplemented and isinstance(value, type):
+            classes_sent_by_value.add(value)
         return reduced
 
+    def reduce_code(self, code: types.CodeType) -> Any:
+        # Restore the file name that cloudpickle drops: tracebacks need it for source.
+        constructor, fields = self.dispatch_table[types.CodeType](code)
+        restored = (
+            code.co_filename if item == "<dynamic-code>" else item for item in fields
+        )
+        return constructor, tuple(restored)
 
-class ResultUnpickler(pickle.Unpickler):
-    """Unpickles a call's result without modifying this process's classes.
+    def reduce_array(self, array: Any) -> Any:
+        if is_writable_memmap(array):
+            raise MachineLocalStateError(
+                "a writable `numpy.memmap` cannot be sent to another machine, because "
+                "writes to it would be lost\n"
+                'hint: return the values from the call, or open it with `mode="r"`'
+            )
+        numpy = sys.modules["numpy"]
+        is_plain = type(array) in (numpy.ndarray, numpy.memmap)
+        if not is_plain or array.nbytes < _wire.BLOB_BYTES_MIN:
+            return NotImplemented
+        # NumPy pickles subclasses and non-contiguous arrays in band.
+        contiguous = numpy.asarray(array if array.flags.forc else array.copy())
+        reduced = contiguous.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        if isinstance(reduced[1][0], pickle.PickleBuffer):
+            self.buffers.next_owner = array
+        return reduced
 
-    An instance of a class in `classes_sent_by_value` comes back with the worker's copy of
-    that class. cloudpickle would install the copied methods in the original class, where
-    they would keep the old job's global variables forever.
+    def reduce_stateful(self, value: Any) -> Any:
+        """Check an object for state that must not simply be copied."""
+        for module, name, remedy in MACHINE_LOCAL_CLASSES:
+            if is_instance(value, module, name):
+                raise MachineLocalStateError(
+                    f"a `{type(value).__name__}` of `{module}` cannot be sent to another "
+                    f"machine, because it refers to state on this one\nhint: {remedy}"
+                )
+        if any(is_instance(value, *names) for names in RANDOM_GENERATOR_CLASSES):
+            # `from random import gauss` imports a method of the module's generator.
+            if value is vars(random)["_inst"]:
+                return operator.attrgetter("_inst"), (random,)
+            legacy = sys.modules.get("numpy.random.mtrand")
+            if legacy and value is legacy._rand:
+                return operator.attrgetter("_rand"), (legacy,)
+            self.generators.append(value)
+        return NotImplemented
+
+
+class BodyPickler(DependencyPickler):
+    """A pickler that refers to some objects by their ids, instead of including them."""
+
+    separate_ids: Container[int]
+
+    def persistent_id(self, value: Any) -> int | None:
+        return id(value) if id(value) in self.separate_ids else None
+
+
+class BufferCollector:
+    """Moves the large buffers of a pickle into blobs.
+
+    Attributes:
+        next_owner: The array that the next buffer belongs to, if that is known.
     """
 
-    def find_class(self, module: str, name: str) -> Any:
-        original = super().find_class(module, name)
-        if module.partition(".")[0] != "cloudpickle" or name != "_class_setstate":
-            return original
+    def __init__(self, pool: BlobPool, stable_arrays: StableArrays) -> None:
+        self.pool = pool
+        self.stable_arrays = stable_arrays
+        self.blobs: list[CapturedBlob] = []
+        self.next_owner: Any = None
 
-        def set_state_unless_local(cls: type, state: Any) -> Any:
-            return cls if cls in classes_sent_by_value else original(cls, state)
-
-        return set_state_unless_local
-
-
-def deserialize_result(data: bytes) -> Any:
-    """Unpickle the return value or exception of a call."""
-    return ResultUnpickler(io.BytesIO(data)).load()
-
-
-def snapshot_array(view: memoryview) -> tuple[str, memoryview]:
-    """Copy an array, which its owner may modify before the call is sent.
-
-    Returns:
-        The copy's attachment path, and the copy.
-    """
-    path = array_path(view)
-    if (existing := array_snapshots.get(path)) is not None:
-        return path, existing
-    snapshot = memoryview(view.tobytes())
-    path = array_path(snapshot)  # another thread may have modified the array meanwhile
-    return path, array_snapshots.setdefault(path, snapshot)
+    def add(self, buffer: pickle.PickleBuffer) -> bool:
+        """Take a buffer if it is large. Returns whether it stays in the pickle."""
+        owner, self.next_owner = self.next_owner, None
+        view = buffer.raw()
+        if len(view) < _wire.BLOB_BYTES_MIN:
+            return True
+        if owner is not None and len(view) > STABLE_ARRAY_BYTES_MIN:
+            self.blobs.append(self.stable_arrays.capture(owner, view, self.pool))
+        else:
+            self.blobs.append(self.pool.capture(view))
+        return False
 
 
-def array_path(array: memoryview) -> str:
-    return f"arrays/{hashlib.sha256(array).hexdigest()}"
+def is_instance(value: Any, module: str, name: str) -> bool:
+    """Like `isinstance`, for a class whose module may not have been imported."""
+    cls = getattr(sys.modules.get(module), name, None)
+    return cls is not None and isinstance(value, cls)
 
 
-def is_partd_store(value: Any) -> bool:
-    interface = getattr(sys.modules.get("partd.core"), "Interface", None)
-    return interface is not None and isinstance(value, interface)
+def is_global(definition: Any) -> bool:
+    """Return whether a function or class can be found under its name in its module."""
+    found: Any = sys.modules.get(definition.__module__)
+    for name in getattr(definition, "__qualname__", "").split("."):
+        found = getattr(found, name, None)
+    return found is definition
 
 
-def is_importable(function: Any) -> bool:
-    """Return whether another process can import the function by name."""
-    return function.__module__ != "__main__" and "<locals>" not in function.__qualname__
+def is_writable_memmap(array: Any) -> bool:
+    owner = array
+    while owner is not None:
+        if is_instance(owner, "numpy", "memmap") and owner.mode in ("r+", "w+"):
+            return bool(array.flags.writeable)
+        owner = getattr(owner, "base", None)
+    return False
+
+
+def has_identity(value: Any) -> bool:
+    """Return whether a program could tell an object from a copy of it."""
+    hash_method: object = type(value).__hash__
+    if hash_method is None:
+        return True
+    is_singleton = isinstance(
+        value, (types.ModuleType, logging.Logger, enum.Enum, Future)
+    )
+    return hash_method is object.__hash__ and not (is_singleton or callable(value))
 
 
 def required_modules(value: Any) -> set[str]:
     """Return the top-level modules that are needed to unpickle and call an object."""
     if isinstance(value, types.CodeType):
         # Disassembling every code object would take seconds.
-        if IMPORT_OPCODE not in value.co_code[::2]:
-            return set()
-        names = [
-            instruction.argval
-            for instruction in dis.get_instructions(value)
-            if instruction.opcode == IMPORT_OPCODE
-        ]
+        has_imports = IMPORT_OPCODE in value.co_code[::2]
+        names: list[Any] = absolute_imports(value) if has_imports else []
     elif isinstance(value, types.ModuleType):
         names = [value.__name__]
     else:
-        names = [getattr(value, "__module__", None), type(value).__module__]
+        names = [type(value).__module__]
+        if callable(value):
+            names.append(getattr(value, "__module__", None))
     return {name.partition(".")[0] for name in names if isinstance(name, str)}
 
 
-def serialize(value: Any, name: str) -> Pickled:
-    """Pickle a value for a task. `name` identifies the value in error messages.
-
-    Raises:
-        TypeError: If the value cannot be pickled.
-    """
-    output = Pickled()
-    file = io.BytesIO()
-    pickler = DependencyPickler(file, output)
-    try:
-        pickler.dump(value)
-    except LocalShuffleError:
-        raise
-    except Exception as error:
-        expression, culprit = find_unpicklable(value, name)
-        raise TypeError(
-            f"`{expression}` cannot be sent to another machine: it is {culprit!r}"
-        ) from error
-    output.data = pickle.dumps((file.getvalue(), pickler.buffer_paths))
-    return output
+@functools.lru_cache(maxsize=1024)
+def absolute_imports(code: types.CodeType) -> list[str]:
+    instructions = [
+        instruction
+        for instruction in dis.get_instructions(code)
+        if instruction.opname != "EXTENDED_ARG"
+    ]
+    # An import is preceded by its level, and then by the names that it imports.
+    return [
+        instruction.argval
+        for level, instruction in zip(instructions, instructions[2:], strict=False)
+        if instruction.opcode == IMPORT_OPCODE and level.argval == 0
+    ]
 
 
-def find_unpicklable(value: Any, name: str, depth: int = 8) -> tuple[str, Any]:
+def pickling_error(cause: Exception, roots: Mapping[str, Any]) -> Error:
+    """Return an error that names the part of some named objects that cannot be pickled."""
+    if isinstance(cause, Error):
+        return cause
+    name, culprit = find_unpicklable(next(iter(roots)), None, list(roots.items()))
+    error = SerializationError(
+        f"`{name}` cannot be sent to another machine: it is {culprit!r} ({cause})\n"
+        "hint: create it inside the function, or in the executor's `initializer`"
+    )
+    error.__cause__ = cause
+    return error
+
+
+def find_unpicklable(
+    name: str, value: Any, children: list[tuple[str, Any]], depth: int = 0
+) -> tuple[str, Any]:
     """Return an expression for the innermost unpicklable object, and that object."""
-    if depth > 0:
-        for child_name, child in named_children(value, name):
-            try:
+    for child_name, child in children if depth < CULPRIT_DEPTH_MAX else ():
+        try:
+            if not isinstance(child, Future):
                 cloudpickle.dumps(child)
-            except Exception:
-                return find_unpicklable(child, child_name, depth - 1)
+        except Exception:
+            grandchildren = named_children(child, child_name)
+            return find_unpicklable(child_name, child, grandchildren, depth + 1)
     return name, value
 
 
@@ -241,6 +411,8 @@ def named_children(value: Any, name: str) -> list[tuple[str, Any]]:
     if isinstance(value, types.FunctionType):
         variables = inspect.getclosurevars(value)
         return [*variables.globals.items(), *variables.nonlocals.items()]
+    if isinstance(value, types.MethodType):
+        return [("self", value.__self__)]
     if isinstance(value, dict):
         return [(f"{name}[{key!r}]", child) for key, child in value.items()]
     if isinstance(value, (list, tuple)):

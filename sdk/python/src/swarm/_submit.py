@@ -1,205 +1,304 @@
-"""Submits function calls as a job.
+"""Builds a job from captured calls, and submits it.
 
-Each task runs a chunk of calls, and each persistent worker process runs many tasks.
+A task runs a batch of calls. It gets their small payloads in one file, and each large one
+as a blob, so a node fetches only what its own tasks need.
 """
 
 from __future__ import annotations
 
+import base64
 import functools
-import math
+import json
 import os
 import pickle
 import re
 import sys
 import uuid
-from collections import Counter
-from collections.abc import Callable, Iterable
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-from . import _client, _environment
-from ._job import Job, T
-from ._multipart import MultipartRequest
-from ._pickle import Pickled, serialize
-from ._task import DYNAMIC_VARIABLE
+from . import _environment, _wire
+from ._blobs import CapturedBlob
+from ._capture import CapturedCall
+from ._client import RequestRejectedError
+from ._errors import Error, SerializationError
+from ._future import Future
+from ._node import Connection
+from ._options import JobOptions, as_strings, option_of_key
+from ._pickle import Pickled
+from ._remote import RemoteJob
 
-Attachments = dict[str, Path | memoryview]
+# The calls of one task.
+Batch = Sequence[CapturedCall]
+# The files of one task, as an element of `each.blobs`.
+TaskFiles = dict[str, dict[str, Any]]
 
-# The default chunk size aims for this many tasks per slot. A small job then has one call
-# per task, so a slow call delays no other. Each task has about 4 ms of overhead.
-TASKS_PER_SLOT = 32
-# A function up to this size is sent with each task instead of as a shared input, so
-# that persistent workers from earlier jobs can run it.
-INLINE_FUNCTION_BYTES_MAX = 16 * 1024
-# Options that are keys of the job. All others are keys of its task.
-JOB_KEYS = {
-    "description",
-    "keep",
-    "max_failures",
-    "max_parallel",
-    "namespace",
-    "priority",
-    "volunteers",
-}
-# Old option names that are still accepted, and their replacements.
-DEPRECATED_OPTIONS = {"more": "dynamic", "stays": "persistent"}
-WORKER_ENTRY_POINT = "import swarm_task; swarm_task.main()"
+# `python -c` puts the working directory first on `sys.path`, where it could shadow the worker.
+WORKER_ENTRY_POINT = (
+    "import sys; sys.path[:] = filter(None, sys.path); "
+    "from swarm._worker import main; main()"
+)
+INHERITED_X_OPTIONS = {"dev", "int_max_str_digits", "utf8"}
 JOB_NAME_LENGTH_MAX = 63
+# The API's limit on what one task prints.
+OUTPUT_LIMIT = "64MiB"
+# The API's limit on the inputs of a stage, less those that every job has.
+SHARED_BLOBS_MAX = 254
+# The calls of a job's tasks are sent with it up to this total, and as separate blobs beyond.
+INLINE_BYTES_MAX = 8 << 20
 
 
-def map(
-    function: Callable[..., T],
-    *arguments: Iterable[Any],
-    chunksize: int = 0,
-    **options: Any,
-) -> Job[T]:
-    """Apply a function to every item, in parallel on the machines of the swarm.
+@dataclass
+class JobSubmitter:
+    """Submits the jobs of one executor or one `swarm.map`.
 
-    The function is sent along with the variables, modules and packages that it uses, and
-    with this Python interpreter.
-
-    Args:
-        function: The function to call.
-        *arguments: One iterable per positional parameter, as for the built-in `map`.
-            They are consumed before this function returns.
-        chunksize: The number of calls per task. Chosen automatically if 0.
-        **options: The options below, or any other key of a job file or its tasks.
-
-    Keyword Args:
-        memory (str): The memory for each task, such as ``"4GiB"``.
-        packages (list[str]): Modules to send in addition to the detected ones.
-        with_ (list[str]): Programs that the function starts, and paths of other files and
-            directories that it reads. They are sent too.
-        ship (str): When to send system software to nodes with other installed software:
-            ``"auto"`` (up to 2 GB), ``"always"`` or ``"never"``.
-        secrets (list[str]): Secrets to expose in ``os.environ``. Calls run only on nodes
-            that have them.
-        dynamic (bool): Allow calls to add more calls with `swarm.spawn`.
-        volunteers (bool): Also run calls on untrusted nodes. Results are pickles, so this
-            lets every volunteer run arbitrary code in this process, as your user.
-
-    Returns:
-        The submitted job. Iterate over it to get the return values in input order.
-
-    Raises:
-        TypeError: If the function or an argument cannot be pickled, or an option is invalid.
-        Error: If the environment cannot be packed, or the node rejects the job or is
-            unavailable.
+    Attributes:
+        initializer: The call that each worker process runs first.
+        batch_seconds_max: After this time, a worker hands back the rest of its batch.
+        calls_per_process_max: After this many calls, a worker process is replaced.
+        dynamic: Whether calls may spawn more calls.
+        needs_fresh_modules: Whether the user's modules must not have state from other calls.
+        modules: The modules of all calls so far. Adding to them instead of replacing them
+            keeps the environment, and so the workers, from alternating.
     """
-    calls = [
-        serialize((args, {}), "arguments") for args in zip(*arguments, strict=False)
-    ]
-    name = getattr(function, "__name__", type(function).__name__)
-    return submit_calls(
-        serialize(function, name), calls, chunksize, {"name": name, **options}
-    )
 
+    connection: Connection
+    options: JobOptions
+    initializer: CapturedCall | None = None
+    batch_seconds_max: float | None = None
+    calls_per_process_max: int | None = None
+    dynamic: bool = False
+    needs_fresh_modules: bool = False
+    modules: set[str] = field(default_factory=set)
+    private_worker_id: str = field(default_factory=lambda: uuid.uuid4().hex)
 
-def spawn(function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-    """Add a call to the running job, from inside one of its calls.
+    def count_slots(self) -> int:
+        """Return how many calls the swarm can run at once."""
+        slots = self.connection.client.count_slots(volunteers=self.options.volunteers)
+        return max(1, slots // (self.options.cpus or 1))
 
-    The new call may run on any machine, and its result becomes one of the job's results.
-    It is discarded if the current call raises an exception.
+    def submit(
+        self,
+        batches: Sequence[Batch],
+        *,
+        labels: Mapping[str, str] | None = None,
+        max_parallel: int | None = None,
+    ) -> RemoteJob:
+        """Submit one job with a task for each batch. The calls' futures must be done.
 
-    Args:
-        function: The function to call.
-        *args: Its positional arguments.
-        **kwargs: Its keyword arguments.
+        Raises:
+            ValueError: If the node finds an option invalid.
+            Error: If the environment cannot be packed, or the node rejects the job or is
+                unavailable.
+        """
+        client = self.connection.client
+        calls = [call for batch in batches for call in batch]
+        self._upload([*calls, self.initializer] if self.initializer else calls)
+        modules = frozenset(self.modules)
+        environment = _environment.prepare(client, modules, self.options)
+        task = self._task_definition(environment)
+        encode = functools.partial(self._encode_task, environment.module_files)
+        if self.dynamic:
+            task["inputs"] |= self._shared_inputs(encode(calls[:1]))
+        files = self._store_calls(list(map(encode, batches)))
+        definition = self._job_definition(calls[0].name, task, labels or {})
+        if max_parallel:
+            definition["max_parallel"] = max_parallel
+        try:
+            job_id = self._post(definition, files)
+        except RequestRejectedError as error:
+            # A node with a full disk deletes unused layers early.
+            _environment.cache.expire()
+            raise explain_rejection(error) from None
+        placement = (environment.id, repr(self.options.task_keys()))
+        return RemoteJob(client, job_id, len(batches), modules, placement)
 
-    Raises:
-        Error: If the caller was not started by ``swarm.map(..., dynamic=True)``.
-    """
-    worker = sys.modules.get("swarm_task")
-    if not worker or DYNAMIC_VARIABLE not in os.environ:
-        raise _client.Error(
-            "`swarm.spawn` works only in a function called by `swarm.map(…, dynamic=True)`"
+    def _upload(self, calls: Sequence[CapturedCall]) -> None:
+        """Upload the blobs of some calls, and add their modules to `modules`."""
+        blobs: set[CapturedBlob] = set()
+        self.modules.update(as_strings(self.options.packages))
+        for call in calls:
+            for part in call.parts:
+                self.modules |= part.modules
+                blobs.update(part.blobs)
+            for future in call.futures.values():
+                self.modules |= future._remote_value().outputs.modules
+        self.connection.pool.upload(blobs)
+
+    def _encode_task(self, module_files: dict[str, str], batch: Batch) -> EncodedTask:
+        encoder = TaskEncoder()
+        settings = _wire.WorkerSettings(
+            timeout=self.options.timeout_seconds,
+            batch_seconds_max=self.batch_seconds_max,
+            calls_per_process_max=self.calls_per_process_max,
+            initializer=encoder.encode_call(self.initializer)
+            if self.initializer
+            else None,
+            dynamic=self.dynamic,
+            module_files=module_files,
         )
-    worker.spawn(function, args, kwargs)
+        task = _wire.WireTask(settings, list(map(encoder.encode_call, batch)))
+        return EncodedTask(pickle.dumps(task, pickle.HIGHEST_PROTOCOL), encoder.files)
+
+    def _store_calls(self, tasks: Sequence[EncodedTask]) -> list[TaskFiles]:
+        """Return the files of each task. Calls that do not fit in the job are uploaded."""
+        inline_bytes = 0
+        all_files = []
+        for task in tasks:
+            inline_bytes += len(task.calls)
+            if inline_bytes <= INLINE_BYTES_MAX:
+                entry = {"text": base64.b64encode(task.calls).decode()}
+            else:
+                hash = self.connection.client.upload_blob(task.calls)
+                entry = blob_entry(hash, len(task.calls))
+            all_files.append({_wire.CALLS_FILE: entry, **task.files})
+        return all_files
+
+    def _shared_inputs(self, first_call: EncodedTask) -> dict[str, Any]:
+        """Return the inputs from which spawned calls get the job's function and settings."""
+        if len(first_call.files) > SHARED_BLOBS_MAX:
+            raise SerializationError(
+                f"with `dynamic=True`, a call can have at most {SHARED_BLOBS_MAX} large "
+                "arrays or arguments\nhint: combine them into fewer arrays"
+            )
+        calls_hash = self.connection.client.upload_blob(first_call.calls)
+        hashes = {_wire.CALLS_FILE: calls_hash, **{it: it for it in first_call.files}}
+        return {
+            f"{_wire.SHARED_INPUT}/{name}": {"blob": f"blake3:{hash}"}
+            for name, hash in hashes.items()
+        }
+
+    def _task_definition(self, environment: _environment.Environment) -> dict[str, Any]:
+        # Jobs share a worker only if their variables are equal. This keeps the state of
+        # one process or executor out of the calls of another.
+        is_private = (
+            self.initializer
+            or self.calls_per_process_max
+            or (self.needs_fresh_modules and environment.has_own_modules)
+        )
+        caller = self.private_worker_id if is_private else caller_id(os.getpid())
+        variables = {
+            name: value.replace("{{", '{{ "{{" }}')  # the node expands templates
+            for name, value in (self.options.env or {}).items()
+        }
+        outputs = {
+            _wire.RESULTS_FILE: {"required": True},
+            _wire.BLOBS_DIRECTORY: {"required": False},
+        }
+        return {
+            "command": worker_command(),
+            "persistent": True,
+            "environment": environment.value,
+            "env": {**variables, _wire.CALLER_VARIABLE: caller},
+            "each": {"blobs": "tasks.json"},
+            "inputs": {_wire.TASK_INPUT: {"item": True}},
+            "outputs": outputs,
+            "limits": {"stdout": OUTPUT_LIMIT},
+            **({"dynamic": True} if self.dynamic else {}),
+            **self.options.task_keys(),
+        }
+
+    def _job_definition(
+        self, function_name: str, task: dict[str, Any], labels: Mapping[str, str]
+    ) -> dict[str, Any]:
+        name = re.sub("[^a-z0-9]+", "-", (self.options.name or function_name).lower())
+        return {
+            "name": name[:JOB_NAME_LENGTH_MAX].strip("-") or "python",
+            "labels": {**(self.options.labels or {}), **labels},
+            "max_failures": "100%",
+            **self.options.job_keys(),
+            "task": {"call": task},
+        }
+
+    def _post(self, definition: Mapping[str, Any], files: list[TaskFiles]) -> str:
+        """Send the job and the list of its tasks, and return the job's id."""
+        boundary = uuid.uuid4().hex
+        body = []
+        for name, document in {"tasks.json": files, "job": definition}.items():
+            header = (
+                f'--{boundary}\r\nContent-Disposition: form-data; name="{name}"\r\n'
+                "Content-Type: application/json\r\n\r\n"
+            )
+            body += [header, json.dumps(document, default=mapping_as_dict), "\r\n"]
+        with self.connection.client.open(
+            "POST",
+            "/v1/jobs",
+            [f"{''.join(body)}--{boundary}--\r\n".encode()],
+            content_type=f"multipart/form-data; boundary={boundary}",
+            # The node may replicate the job's blobs before it responds.
+            timeout=None,
+        ) as response:
+            return str(json.load(response)["id"])
 
 
-def submit_calls(
-    function: Pickled, calls: list[Pickled], chunksize: int, options: dict[str, Any]
-) -> Job[Any]:
-    """Submit pickled calls as one job. Nothing is submitted if there are no calls."""
-    if not calls:
-        return Job("", calls=0, calls_per_task=1)
-    options = rename_deprecated(options)
-    dynamic = bool(options.get("dynamic"))
-    volunteers = bool(options.get("volunteers"))
-    nodes = _client.list_nodes(volunteers=volunteers)
-    if not chunksize:
-        slots = count_slots(nodes)
-        chunksize = math.ceil(len(calls) / (TASKS_PER_SLOT * slots))
+@dataclass
+class EncodedTask:
+    """A pickled `_wire.WireTask`, and the blobs that it names."""
 
-    modules = function.modules.union(options.pop("packages", ()))
-    for call in calls:
-        modules |= call.modules
-    labels = {"calls": str(len(calls)), "calls_per_task": str(chunksize)}
-    software = _environment.take_software_options(options)
-    environment = _environment.prepare(modules, software, nodes)
-    definition = job_definition(options, environment, labels)
-
-    request = MultipartRequest()
-    shared = shared_attachments(function, calls)
-    inline = {"function": function.data}
-    if dynamic or shared or len(function.data) > INLINE_FUNCTION_BYTES_MAX:
-        request.add_archive("function", {"function": function.data, **shared})
-        definition["task"]["call"]["inputs"]["function"] = {"file": "function"}
-        inline = {}
-    for start in range(0, len(calls), chunksize):
-        members = chunk_members(calls[start : start + chunksize], shared)
-        request.add_archive(f"calls/{start:09}", {**members, **inline})
-    try:
-        job_id = request.submit(definition)
-    except _client.Error:
-        # A node with a full disk deletes unused layers early.
-        _environment.cache.expire()
-        raise
-    return Job(job_id, calls=len(calls), calls_per_task=chunksize, dynamic=dynamic)
+    calls: bytes
+    files: TaskFiles
 
 
-def rename_deprecated(options: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of the options with old names replaced by the current ones."""
-    for old, new in DEPRECATED_OPTIONS.items():
-        if old in options and new in options:
-            raise TypeError(f"`{old}` is the old name of `{new}`; pass only `{new}`")
-    return {
-        DEPRECATED_OPTIONS.get(name, name): value for name, value in options.items()
-    }
+class TaskEncoder:
+    """Converts the calls of one task, whose blobs have been uploaded, to the wire format."""
+
+    def __init__(self) -> None:
+        self.files: TaskFiles = {}
+        # Equal payloads become one object, which the task's pickle then has only once.
+        self.payloads: dict[_wire.Payload, _wire.Payload] = {}
+
+    def encode_call(self, call: CapturedCall) -> _wire.WireCall:
+        definitions = None
+        if call.definitions:
+            scope, keys, pickled = call.definitions
+            definitions = _wire.Definitions(scope, keys, self.encode(pickled))
+        return _wire.WireCall(
+            body=self.encode(call.body),
+            definitions=definitions,
+            arguments={key: self.encode(it) for key, it in call.arguments.items()},
+            results={key: self.encode_result(it) for key, it in call.futures.items()},
+            context=call.context,
+        )
+
+    def encode(self, pickled: Pickled) -> _wire.Payload:
+        def encode_part(part: bytes | CapturedBlob) -> _wire.Part:
+            if isinstance(part, bytes):
+                return part
+            assert part.hash
+            return self.add_blob(part.hash, part.size)
+
+        buffers = tuple(map(encode_part, pickled.buffers))
+        payload = _wire.Payload(encode_part(pickled.data), buffers)
+        return self.payloads.setdefault(payload, payload)
+
+    def encode_result(self, future: Future[Any]) -> _wire.Payload:
+        value = future._remote_value()
+
+        def encode_part(part: _wire.Part) -> _wire.Part:
+            if isinstance(part, bytes):
+                return part
+            return self.add_blob(*value.outputs.blobs[part])
+
+        buffers = tuple(map(encode_part, value.payload.buffers))
+        return _wire.Payload(encode_part(value.payload.data), buffers)
+
+    def add_blob(self, hash: str, size: int) -> str:
+        self.files[hash] = blob_entry(hash, size)
+        return hash
 
 
-def shared_attachments(function: Pickled, calls: list[Pickled]) -> Attachments:
-    """Return the attachments of the function, and those that several calls use."""
-    use_counts = Counter(path for call in calls for path in call.attachments)
-    shared = {
-        path: content
-        for call in calls
-        for path, content in call.attachments.items()
-        if use_counts[path] > 1
-    }
-    return shared | function.attachments
+def worker_command() -> list[str]:
+    """Return the worker's command line, with the flags that change what code does."""
+    flags = ["-O"] * sys.flags.optimize + ["-b"] * sys.flags.bytes_warning
+    for name in INHERITED_X_OPTIONS & sys._xoptions.keys():
+        value = sys._xoptions[name]
+        flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
+    return [_environment.interpreter().name, *sorted(flags), "-c", WORKER_ENTRY_POINT]
 
 
-def chunk_members(
-    calls: list[Pickled], shared: Attachments
-) -> dict[str, bytes | memoryview | Path]:
-    """Return the contents of one task's archive: its calls and unshared attachments."""
-    unshared = {
-        path: content
-        for call in calls
-        for path, content in call.attachments.items()
-        if path not in shared
-    }
-    return {"calls": pickle.dumps([call.data for call in calls]), **unshared}
-
-
-def total_slots(*, volunteers: bool = False) -> int:
-    """Count the slots of the live nodes that may run calls. Returns at least 1."""
-    return count_slots(_client.list_nodes(volunteers=volunteers))
-
-
-def count_slots(nodes: list[_client.NodeRecord]) -> int:
-    return max(1, sum(node["slots"] for node in nodes if node["state"] == "alive"))
+def blob_entry(hash: str, size: int) -> dict[str, Any]:
+    return {"blob": f"blake3:{hash}", "size": size}
 
 
 @functools.cache
@@ -208,40 +307,25 @@ def caller_id(pid: int) -> str:
     return uuid.uuid4().hex
 
 
-def job_definition(
-    options: dict[str, Any], environment: dict[str, Any], labels: dict[str, str]
-) -> dict[str, Any]:
-    """Build the job definition. The node validates options that are unknown here."""
-    options = dict(options)
-    name = re.sub("[^a-z0-9]+", "-", options.pop("name").lower()).strip("-")
-    definition = {
-        "name": name[:JOB_NAME_LENGTH_MAX] or "python",
-        "labels": {**options.pop("labels", {}), **labels},
-        "max_failures": "100%",
-    }
-    for key in JOB_KEYS & options.keys():
-        definition[key] = options.pop(key)
-    definition["task"] = {"call": task_definition(options, environment)}
-    return definition
+def mapping_as_dict(value: Any) -> dict[Any, Any]:
+    """Convert a mapping that is not a `dict`, which `json` cannot serialize by itself."""
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise TypeError(f"a job option cannot be of type {type(value).__name__}")
 
 
-def task_definition(
-    options: dict[str, Any], environment: dict[str, Any]
-) -> dict[str, Any]:
-    command = [_environment.interpreter().name, "-c", WORKER_ENTRY_POINT]
-    task = {"command": command, "persistent": True, **options}
-    task["each"] = {"files": "calls/*"}
-    task["environment"] = environment
-    task["env"] = {
-        **options.get("env", {}),
-        # Jobs share a persistent worker only if their environments are equal, so this
-        # keeps one process's state from leaking into another's calls.
-        "CALLER_ID": caller_id(os.getpid()),
-    }
-    task["inputs"] = {**options.get("inputs", {}), "calls": {"item": True}}
-    task["outputs"] = [*options.get("outputs", []), "results"]
-    if options.get("dynamic"):
-        task["env"][DYNAMIC_VARIABLE] = "1"
-    if memory := task.pop("memory", None):
-        task["resources"] = {**options.get("resources", {}), "memory": memory}
-    return task
+def explain_rejection(error: RequestRejectedError) -> Exception:
+    """Describe an invalid job in terms of the options that the user has passed."""
+    if not error.diagnostics:
+        return error
+    options = [option_of_key(it.get("key_path", ())) for it in error.diagnostics]
+    messages = [it["message"] for it in error.diagnostics]
+    if all(options):
+        pairs = zip(options, messages, strict=True)
+        return ValueError(
+            "\n".join(f"invalid `{name}`: {text}" for name, text in pairs)
+        )
+    return Error(
+        f"the node rejected the calls: {'; '.join(messages)}\n"
+        "hint: check that the node and this package have the same version"
+    )

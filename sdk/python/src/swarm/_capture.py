@@ -1,0 +1,319 @@
+"""Captures a call at its submission, as payloads that calls can share.
+
+A call is split into its definitions (functions and classes that the worker cannot import),
+its large arguments, and a small body that refers to both.
+
+Invariants:
+- A captured call does not change when the caller modifies its function or arguments.
+- Splitting preserves identity: if two parts share a mutable object, the call is not split.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import logging
+import site
+import sys
+import sysconfig
+import types
+import uuid
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+import cloudpickle
+
+from . import _wire
+from ._blobs import BlobPool
+from ._errors import warn
+from ._future import Future
+from ._pickle import (
+    BodyPickler,
+    DependencyPickler,
+    Pickled,
+    StableArrays,
+    is_instance,
+    pickling_error,
+)
+
+K = TypeVar("K")
+# The function, the positional arguments, and the items of the keyword arguments.
+CallBody = tuple[Any, tuple[Any, ...], tuple[tuple[str, Any], ...]]
+
+# An argument of at least this size is pickled separately. If it is too small for a blob, it
+# is still sent only once per task.
+SEPARATE_BYTES_MIN = 4 << 10
+# Large arguments are also found inside tuples, lists and dicts up to this length and depth.
+CONTAINER_ITEMS_MAX = 8
+CONTAINER_DEPTH_MAX = 2
+# The number of large arguments, and of sets of definitions, whose pickles a pass reuses.
+CACHED_PICKLES_MAX = 32
+# The number of random number generators whose state is remembered.
+GENERATORS_MAX = 256
+INERT_ITERABLES = {list, tuple, range, set, frozenset, dict, str, itertools.repeat}
+
+
+class CapturedDefinitions(NamedTuple):
+    """The caller's side of `_wire.Definitions`."""
+
+    scope: str
+    keys: tuple[int, ...]
+    pickled: Pickled
+
+
+@dataclass
+class CapturedCall:
+    """The caller's side of `_wire.WireCall`.
+
+    Attributes:
+        name: The function's name.
+    """
+
+    name: str
+    body: Pickled
+    definitions: CapturedDefinitions | None
+    arguments: dict[int, Pickled]
+    context: _wire.CallerContext
+
+    @property
+    def parts(self) -> list[Pickled]:
+        """All pickles of the call."""
+        definitions = [self.definitions.pickled] if self.definitions else []
+        return [self.body, *self.arguments.values(), *definitions]
+
+    @functools.cached_property
+    def futures(self) -> dict[int, Future[Any]]:
+        """The futures whose results the call needs, by their ids."""
+        return {
+            key: value for part in self.parts for key, value in part.futures.items()
+        }
+
+
+class CallCapturer:
+    """Captures the calls of one executor or one `swarm.map`.
+
+    Args:
+        pool: Takes the large values.
+        shares_caches: Whether a function with `functools.cache` keeps its state on a
+            worker for the calls of other capturers.
+
+    Attributes:
+        expects_large_arguments: Whether the last call had any, so the next probably has.
+    """
+
+    def __init__(self, pool: BlobPool, *, shares_caches: bool = False) -> None:
+        self.pool = pool
+        self.scope = uuid.uuid4().hex
+        self.shares_caches = shares_caches
+        self.expects_large_arguments = False
+        self._context = current_context()
+        self._generators: dict[int, tuple[Any, bytes]] = {}
+        self._has_warned = False
+
+    def start_pass(self) -> CapturePass:
+        """Start capturing calls during which their functions do not change."""
+        context = current_context()
+        # Keeping the old object lets a task's pickle have one copy for all of its calls.
+        if context != self._context:
+            self._context = context
+        return CapturePass(self, self._context)
+
+    def check_generator(self, generator: Any) -> None:
+        """Warn if a random number generator was sent in the same state before."""
+        if self._has_warned:
+            return
+        if len(self._generators) >= GENERATORS_MAX:
+            self._generators.clear()
+        entry = (generator, cloudpickle.dumps(generator))
+        previous = self._generators.get(id(generator))
+        self._generators[id(generator)] = entry
+        if entry == previous:
+            self._has_warned = True
+            warn(
+                f"several calls get a copy of the same `{type(generator).__name__}`, so "
+                "they draw the same random numbers\n"
+                "hint: pass each call its own seed, or a generator from `rng.spawn(n)`"
+            )
+
+
+class CapturePass:
+    """Captures a series of calls, and pickles each object that they share only once."""
+
+    def __init__(self, capturer: CallCapturer, context: _wire.CallerContext) -> None:
+        self._capturer = capturer
+        self._context = context
+        self._stable_arrays = StableArrays()
+        # Each pickler keeps its objects alive, so the ids in these keys stay unique.
+        self._definitions: dict[tuple[int, ...], DependencyPickler] = {}
+        self._arguments: dict[int, DependencyPickler] = {}
+
+    def forget_arguments(self, *, keep_large_arrays: bool = False) -> None:
+        """Note that user code has run, which may have modified the arguments."""
+        self._arguments.clear()
+        if not keep_large_arrays:
+            self._stable_arrays = StableArrays()
+
+    def zip(self, iterables: Sequence[Iterable[Any]]) -> Iterator[tuple[Any, ...]]:
+        """Like the built-in `zip`, but note whether producing each item ran user code."""
+        runs_user_code = not all(map(is_inert, iterables))
+        for args in zip(*iterables, strict=False):
+            if runs_user_code:
+                self.forget_arguments()
+            yield args
+
+    def capture(
+        self,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> CapturedCall:
+        """Capture the next call.
+
+        Raises:
+            SerializationError: If the function or an argument cannot be sent.
+        """
+        name = _wire.function_name(function)
+        body = (function, tuple(args), tuple(kwargs.items()))
+        try:
+            call, picklers = self._split(name, body)
+            pairs = itertools.combinations(picklers, 2)
+            if any(one.shares_objects(other) for one, other in pairs):
+                picklers = [self._pickle(body, is_self_contained=True)]
+                call = CapturedCall(name, picklers[0].output, None, {}, self._context)
+        except Exception as cause:
+            positional = {f"args[{index}]": value for index, value in enumerate(args)}
+            error = pickling_error(cause, {name: function, **positional, **kwargs})
+            raise error from error.__cause__
+        generators = {id(it): it for pickler in picklers for it in pickler.generators}
+        for generator in generators.values():
+            self._capturer.check_generator(generator)
+        return call
+
+    def _split(
+        self, name: str, body: CallBody
+    ) -> tuple[CapturedCall, list[DependencyPickler]]:
+        """Pickle the parts of a call. Returns the call, and their picklers."""
+        main, arguments = self._pickle_body(body)
+        picklers = [main, *arguments.values()]
+        referenced = {
+            key: it for part in picklers for key, it in part.definitions.items()
+        }
+        definitions = None
+        if keys := tuple(referenced):
+            pickler = self._definitions.get(keys) or self._pickle(
+                list(referenced.values()), is_self_contained=True
+            )
+            remember(self._definitions, keys, pickler)
+            is_shared = pickler.has_cache and self._capturer.shares_caches
+            scope = "" if is_shared else self._capturer.scope
+            definitions = CapturedDefinitions(scope, keys, pickler.output)
+            picklers.append(pickler)
+        pickles = {key: pickler.output for key, pickler in arguments.items()}
+        call = CapturedCall(name, main.output, definitions, pickles, self._context)
+        return call, picklers
+
+    def _pickle_body(
+        self, body: CallBody
+    ) -> tuple[DependencyPickler, dict[int, DependencyPickler]]:
+        """Pickle a call without its definitions. Large arguments get their own pickles."""
+        function, args, keyword_items = body
+        if not self._capturer.expects_large_arguments:
+            whole = self._pickle(body, function=function)
+            if whole.output.size < SEPARATE_BYTES_MIN:
+                return whole, {}
+        arguments = {}
+        roots = [function, *args, *(value for _, value in keyword_items)]
+        for value in separable_objects(roots):
+            pickler = self._arguments.get(id(value)) or self._pickle(value, function)
+            if pickler.output.size >= SEPARATE_BYTES_MIN:
+                arguments[id(value)] = pickler
+                remember(self._arguments, id(value), pickler)
+        self._capturer.expects_large_arguments = bool(arguments)
+        pool = self._capturer.pool
+        main = BodyPickler(pool, self._stable_arrays, function=function)
+        main.separate_ids = arguments.keys()
+        main.serialize(body)
+        return main, arguments
+
+    def _pickle(
+        self, value: Any, function: object = None, *, is_self_contained: bool = False
+    ) -> DependencyPickler:
+        pickler = DependencyPickler(
+            self._capturer.pool,
+            self._stable_arrays,
+            function=function,
+            is_self_contained=is_self_contained,
+        )
+        pickler.serialize(value)
+        return pickler
+
+
+def remember(
+    cache: dict[K, DependencyPickler], key: K, value: DependencyPickler
+) -> None:
+    """Add an entry to a cache, and evict the least recently added one if it is full."""
+    cache.pop(key, None)
+    cache[key] = value
+    if len(cache) > CACHED_PICKLES_MAX:
+        del cache[next(iter(cache))]
+
+
+def separable_objects(values: Iterable[Any], depth: int = 0) -> Iterator[Any]:
+    """Yield the objects that may be large, looking into small containers."""
+    for value in values:
+        kind = type(value)
+        is_container = kind in (tuple, list, dict) and len(value) <= CONTAINER_ITEMS_MAX
+        is_short = kind in (str, bytes) and len(value) < SEPARATE_BYTES_MIN
+        if is_container and depth < CONTAINER_DEPTH_MAX:
+            items = value.values() if kind is dict else value
+            yield from separable_objects(items, depth + 1)
+        elif not (is_short or kind in (int, float, bool, types.NoneType)):
+            yield value
+
+
+def is_inert(iterable: Iterable[Any]) -> bool:
+    """Return whether iterating over an object runs no user code."""
+    return type(iterable) in INERT_ITERABLES or is_instance(
+        iterable, "numpy", "ndarray"
+    )
+
+
+def current_context() -> _wire.CallerContext:
+    """Return the state that a spawned child process would inherit from this one."""
+    loggers = list(logging.root.manager.loggerDict.items())
+    levels = [(name, it.level) for name, it in loggers if getattr(it, "level", 0)]  # type: ignore[union-attr]
+    filters: tuple[Any, ...] = tuple(warnings.filters)
+    return _wire.CallerContext(
+        argv=tuple(map(str, sys.argv)),
+        path=own_search_path(tuple(sys.path)),
+        warning_filters=describe_filters(filters),
+        log_levels=(("", logging.root.level), *levels),
+    )
+
+
+@functools.lru_cache(maxsize=1)
+def own_search_path(entries: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the entries of `sys.path` that do not belong to the Python installation."""
+    installation = (
+        sysconfig.get_path("stdlib"),
+        *site.getsitepackages(),
+        site.getusersitepackages(),
+    )
+    return tuple(
+        entry
+        for entry in entries
+        if isinstance(entry, str) and not entry.startswith(installation)
+    )
+
+
+@functools.lru_cache(maxsize=1)
+def describe_filters(filters: tuple[Any, ...]) -> tuple[_wire.WarningFilter, ...]:
+    described = []
+    for action, message, categories, module, line in filters:
+        # `warnings.simplefilter` accepts a tuple, as `issubclass` does.
+        for category in categories if isinstance(categories, tuple) else [categories]:
+            names = (category.__module__, category.__qualname__)
+            described.append(_wire.WarningFilter(action, message, *names, module, line))
+    return tuple(described)

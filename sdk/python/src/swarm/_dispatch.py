@@ -1,0 +1,374 @@
+"""An executor's queue: holds calls until the swarm has room, and sends them in batches.
+
+Invariants:
+- A call stays here, where it can be cancelled, until it is about to start.
+- Only the dispatcher's thread submits jobs, so calls are sent in order.
+- No future is completed while the lock is held, because its callbacks may submit calls.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import math
+import threading
+from collections.abc import Iterable
+from concurrent.futures import CancelledError
+from dataclasses import dataclass
+from typing import Any
+
+from . import _node
+from ._capture import CapturedCall
+from ._errors import CallCancelledError, Error
+from ._future import Future
+from ._remote import RemoteJob, TaskResult
+from ._results import InitializerError
+from ._submit import JobSubmitter
+
+# A slot has a task waiting behind the one that it runs.
+TASKS_PER_SLOT = 2
+# More tasks are sent if they are short: up to this many, and this much work, per slot.
+SHORT_TASKS_PER_SLOT = 16
+LOOKAHEAD_SECONDS = 1
+# Short calls are batched into tasks of about this duration. A task has 4 ms of overhead.
+TARGET_BATCH_SECONDS = 0.15
+BATCH_CALLS_MAX = 2000
+# Calls are batched only while this many batches per slot remain, so that a call that is
+# unexpectedly slow holds up few others.
+QUEUED_BATCHES_PER_SLOT = 6
+# A worker hands back the rest of a batch that has taken this long.
+BATCH_SECONDS_MAX = 1
+# Each job in flight has a connection to the node, which accepts 512.
+JOBS_IN_FLIGHT_MAX = 128
+# How long a cancellation waits for a submission in progress. That job is cancelled in any
+# case, unless the process exits first.
+SUBMISSION_WAIT_SECONDS = 2
+# The weight of the latest call in the estimated duration of a function's calls.
+ESTIMATE_WEIGHT = 0.2
+
+
+@dataclass(eq=False)
+class QueuedCall:
+    """A call with its future.
+
+    Attributes:
+        runs_alone: Whether it was in a batch that failed as a whole.
+    """
+
+    call: CapturedCall
+    future: Future[Any]
+    runs_alone: bool = False
+
+
+@dataclass(eq=False)
+class Task:
+    """A batch of calls, and how long it is expected to take."""
+
+    calls: list[QueuedCall]
+    seconds: float
+
+
+class Dispatcher:
+    """Runs the calls of one executor. Threads may share it."""
+
+    def __init__(self, submitter: JobSubmitter) -> None:
+        self.submitter = submitter
+        self.broken: InitializerError | None = None
+        self._changed = threading.Condition()
+        self._ready: collections.deque[QueuedCall] = collections.deque()
+        # The calls that wait for futures among their arguments, and for how many.
+        self._blocked: dict[QueuedCall, int] = {}
+        self._in_flight: set[Task] = set()
+        self._jobs: dict[str, RemoteJob] = {}
+        self._seconds_by_function: dict[str, float] = {}
+        self._is_dispatching = False
+        self._is_submitting = False
+        # Counts the calls of `cancel`, so that a job that it missed is noticed.
+        self._cancellations = 0
+        self._accepts_returns = True
+
+    def add(self, queued: QueuedCall) -> None:
+        """Queue a call. It waits until the futures among its arguments are done."""
+        dependencies = queued.call.futures.values()
+        with self._changed:
+            _node.state.unfinished.add(self)
+            if dependencies:
+                self._blocked[queued] = len(dependencies)
+            else:
+                self._ready.append(queued)
+                if self._is_dispatching:
+                    return
+        if dependencies:
+            queued.future._when_done(functools.partial(self._on_blocked_done, queued))
+        for dependency in dependencies:
+            dependency._when_done(functools.partial(self._on_dependency, queued))
+        self._wake()
+
+    def count_calls(self) -> tuple[int, int]:
+        """Return how many calls are in flight, and how many are waiting."""
+        with self._changed:
+            running = sum(len(task.calls) for task in self._in_flight)
+            return running, len(self._ready) + len(self._blocked)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until all futures are done, and return whether they are."""
+        with self._changed:
+            return self._changed.wait_for(self._is_idle, timeout)
+
+    def cancel_waiting(self, *, is_final: bool = False) -> None:
+        """Cancel the calls that have not started. If `is_final`, also those handed back."""
+        with self._changed:
+            waiting = [*self._blocked, *self._ready]
+            self._blocked.clear()
+            self._ready.clear()
+            self._accepts_returns &= not is_final
+        cancel_all(waiting)
+        self._wake()
+
+    def cancel(self) -> None:
+        """Cancel the waiting calls, and stop the running ones."""
+        self.cancel_waiting()
+        with self._changed:
+            self._cancellations += 1
+            # Otherwise the process could exit while the node is accepting a job.
+            self._changed.wait_for(
+                lambda: not self._is_submitting, SUBMISSION_WAIT_SECONDS
+            )
+            jobs = list(self._jobs.values())
+        for job in jobs:
+            with contextlib.suppress(Error):
+                job.cancel()
+
+    def _is_idle(self) -> bool:
+        return not (self._ready or self._blocked or self._jobs or self._is_dispatching)
+
+    def _on_blocked_done(self, queued: QueuedCall) -> None:
+        with self._changed:
+            was_blocked = self._blocked.pop(queued, None)
+        if was_blocked:
+            cancel_all([queued])
+            self._wake()
+
+    def _on_dependency(self, queued: QueuedCall) -> None:
+        # A failed dependency is handled on the dispatcher's thread. Doing it here would
+        # recurse through a long chain of calls.
+        with self._changed:
+            if queued not in self._blocked:
+                return
+            self._blocked[queued] -= 1
+            if self._blocked[queued] == 0:
+                del self._blocked[queued]
+                self._ready.append(queued)
+        self._wake()
+
+    def _wake(self) -> None:
+        """Start the dispatcher's thread if there is work for it, and notify all waiters."""
+        with self._changed:
+            must_start = bool(self._ready) and not self._is_dispatching
+            self._is_dispatching |= must_start
+            if self._is_idle():
+                _node.state.unfinished.discard(self)
+            self._changed.notify_all()
+        if must_start and not _node.start_thread(self._dispatch):
+            self._dispatch()
+
+    def _dispatch(self) -> None:
+        """Submit jobs until no call is ready."""
+        while True:
+            with self._changed:
+                if not self._ready:
+                    self._is_dispatching = False
+                    break
+            try:
+                self._dispatch_once()
+            except Exception as error:
+                self._fail_ready(error)
+        self._wake()
+
+    def _dispatch_once(self) -> None:
+        client = self.submitter.connection.client
+        slots = client.retry(self.submitter.count_slots)
+        failed: list[tuple[QueuedCall, BaseException]] = []
+        with self._changed:
+            if self._ready and not self._has_room(slots):
+                # The timeout lets new nodes be noticed.
+                self._changed.wait(LOOKAHEAD_SECONDS)
+                return
+            tasks = self._take_tasks(slots, failed)
+            cancellations = self._cancellations
+            self._is_submitting = bool(tasks)
+        if tasks:
+            self._start_job(tasks, cancellations)
+        for queued, error in failed:
+            queued.future._resolve(error)
+
+    def _task_limits(self, slots: int) -> tuple[int, int]:
+        """Return how many tasks may be in flight: of any duration, and of short ones."""
+        max_workers = self.submitter.options.max_workers
+        if max_workers and max_workers < slots:
+            return max_workers, max_workers
+        # Tasks do not always start in order, which a single worker must guarantee.
+        if max_workers == 1:
+            return 1, 1
+        return TASKS_PER_SLOT * slots, SHORT_TASKS_PER_SLOT * slots
+
+    def _has_room(self, slots: int) -> bool:
+        limit, _ = self._task_limits(slots)
+        # In a large swarm, waiting for more room yields fewer and larger jobs.
+        job_size_min = limit * len(self._jobs) // JOBS_IN_FLIGHT_MAX
+        is_room = limit - len(self._in_flight) > job_size_min
+        return is_room and len(self._jobs) < JOBS_IN_FLIGHT_MAX
+
+    def _take_tasks(
+        self, slots: int, failed: list[tuple[QueuedCall, BaseException]]
+    ) -> list[Task]:
+        """Move calls in flight. Those that cannot run are added to `failed` instead."""
+        limit, short_limit = self._task_limits(slots)
+        batches = QUEUED_BATCHES_PER_SLOT * min(slots, limit)
+        size_max = min(BATCH_CALLS_MAX, max(1, len(self._ready) // batches))
+        seconds = sum(task.seconds for task in self._in_flight)
+        tasks = []
+        while self._ready and len(self._in_flight) < short_limit:
+            is_short = (
+                seconds + self._estimate(self._ready[0]) <= slots * LOOKAHEAD_SECONDS
+            )
+            if len(self._in_flight) >= limit and not is_short:
+                break
+            task = self._take_batch(size_max, failed)
+            if task.calls:
+                tasks.append(task)
+                self._in_flight.add(task)
+                seconds += task.seconds
+        return tasks
+
+    def _take_batch(
+        self, size_max: int, failed: list[tuple[QueuedCall, BaseException]]
+    ) -> Task:
+        task = Task([], seconds=0)
+        while self._ready and len(task.calls) < size_max:
+            queued = self._ready[0]
+            estimate = self._estimate(queued)
+            if task.calls and task.seconds + estimate > TARGET_BATCH_SECONDS:
+                break
+            self._ready.popleft()
+            if not queued.future.set_running_or_notify_cancel():
+                continue
+            if (error := self.broken or dependency_error(queued.call)) is not None:
+                failed.append((queued, error))
+            else:
+                task.calls.append(queued)
+                task.seconds += estimate
+        return task
+
+    def _estimate(self, queued: QueuedCall) -> float:
+        """Return the expected seconds of a call. Infinity keeps it out of any batch."""
+        if queued.runs_alone:
+            return math.inf
+        return self._seconds_by_function.get(queued.call.name, math.inf)
+
+    def _start_job(self, tasks: list[Task], cancellations: int) -> None:
+        batches = [[queued.call for queued in task.calls] for task in tasks]
+        try:
+            job = self.submitter.submit(batches)
+        except Exception as error:
+            with self._changed:
+                self._is_submitting = False
+            self._fail_tasks(tasks, error)
+            return
+        with self._changed:
+            self._jobs[job.id] = job
+            self._is_submitting = False
+            is_cancelled = cancellations != self._cancellations
+            self._changed.notify_all()
+        if is_cancelled:
+            with contextlib.suppress(Error):
+                job.cancel()
+        follow = functools.partial(
+            self._follow, job, dict(enumerate(tasks)), cancellations
+        )
+        if not _node.start_thread(follow):
+            follow()
+
+    def _follow(
+        self, job: RemoteJob, tasks: dict[int, Task], cancellations: int
+    ) -> None:
+        try:
+            for index, record in job.finished_tasks():
+                result = job.read_task(record, len(tasks[index].calls))
+                self._finish_task(tasks.pop(index), result, cancellations)
+        except Exception as error:
+            with contextlib.suppress(Error):
+                job.cancel()
+            self._fail_tasks(list(tasks.values()), error)
+        finally:
+            with self._changed:
+                del self._jobs[job.id]
+            self._wake()
+
+    def _finish_task(self, task: Task, result: TaskResult, cancellations: int) -> None:
+        finished = list(zip(task.calls, result.calls, strict=False))
+        unfinished = task.calls[len(finished) :]
+        if result.error and not result.needs_isolation(len(task.calls)):
+            self._fail_tasks([task], result.error)
+            return
+        for queued in unfinished:
+            queued.runs_alone |= bool(result.error)
+            queued.future._return_to_pending()
+        with self._changed:
+            self._in_flight.remove(task)
+            for queued, call in finished:
+                self._record_duration(queued.call.name, call.seconds)
+                if isinstance(call.result, InitializerError):
+                    self.broken = call.result
+            is_accepted = self._accepts_returns and cancellations == self._cancellations
+            if is_accepted:
+                self._ready.extendleft(reversed(unfinished))
+        self._wake()
+        for queued, call in finished:
+            queued.future._resolve(call.result)
+        if not is_accepted:
+            cancel_all(unfinished)
+
+    def _record_duration(self, name: str, seconds: float) -> None:
+        previous = self._seconds_by_function.get(name, seconds)
+        self._seconds_by_function[name] = previous + ESTIMATE_WEIGHT * (
+            seconds - previous
+        )
+
+    def _fail_tasks(self, tasks: list[Task], error: Exception) -> None:
+        with self._changed:
+            self._in_flight.difference_update(tasks)
+        self._wake()
+        for task in tasks:
+            for queued in task.calls:
+                queued.future._resolve(error)
+
+    def _fail_ready(self, error: Exception) -> None:
+        with self._changed:
+            calls = list(self._ready)
+            self._ready.clear()
+        for queued in calls:
+            if queued.future.set_running_or_notify_cancel():
+                queued.future._resolve(error)
+
+
+def cancel_all(calls: Iterable[QueuedCall]) -> None:
+    """Cancel calls that have left the queue, and wake `concurrent.futures.wait`."""
+    for queued in calls:
+        if queued.future.cancel():
+            queued.future.set_running_or_notify_cancel()
+
+
+def dependency_error(call: CapturedCall) -> BaseException | None:
+    """Wait for the futures among a call's arguments, and return the first one's error."""
+    for future in call.futures.values():
+        try:
+            error = future._error()
+        except CancelledError:
+            return CallCancelledError(
+                "a future among the call's arguments was cancelled"
+            )
+        if error is not None:
+            return error
+    return None

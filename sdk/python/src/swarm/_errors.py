@@ -1,0 +1,128 @@
+"""The exceptions of this package, and the messages that it prints."""
+
+from __future__ import annotations
+
+import pickle
+import re
+import sys
+import types
+import warnings
+from concurrent.futures.process import BrokenProcessPool
+
+# Control characters other than tab and newline.
+CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+# Options of the `swarm` command in a message, and the keyword arguments that replace them.
+KEYWORD_ARGUMENTS = {
+    r"`--with ([^`]+)`": r'`with_=["\1"]`',
+    r"`--ship (\w+)`": r'`ship="\1"`',
+    r'`resources\.memory`|`--memory SIZE`|resources\.memory(?= = ")': "`memory`",
+}
+
+
+class Error(Exception):
+    """The base class of errors that come from the swarm instead of your function.
+
+    The last line of the message usually suggests a remedy.
+    """
+
+    def __str__(self) -> str:
+        return sanitize(super().__str__())
+
+
+class SerializationError(Error, TypeError, pickle.PicklingError):
+    """A function, argument or result cannot be sent to another machine.
+
+    The message names the offending object. This is also a `TypeError` and a
+    `pickle.PicklingError`, which local process pools raise in this case.
+    """
+
+
+class WorkerCrashError(Error, BrokenProcessPool):
+    """The worker process died during a call, for example of a segmentation fault.
+
+    Only that call fails, and an executor remains usable. This is also a
+    `concurrent.futures.process.BrokenProcessPool`.
+    """
+
+
+class CallTimeoutError(Error, TimeoutError):
+    """A call ran for longer than the ``timeout`` option allows, and was killed."""
+
+
+class CallCancelledError(Error):
+    """A call was stopped by `Job.cancel`, `Executor.cancel`, Ctrl-C or ``swarm cancel``."""
+
+
+class MissingProgramError(Error):
+    """A call started a program that was not sent with the job.
+
+    The call fails even if the function handled the program's failure, because its result
+    could differ from the one on this machine.
+
+    Attributes:
+        program: The program's name.
+    """
+
+    def __init__(self, program: str) -> None:
+        super().__init__(program)
+        self.program = program
+
+    def __str__(self) -> str:
+        return sanitize(
+            f"a call started `{self.program}`, which was not shipped\n"
+            f'hint: pass `with_=["{self.program}"]`'
+        )
+
+
+class RemoteError(Exception):
+    """The remote traceback and the arguments of a call that raised.
+
+    It is the ``__cause__`` of the exception that is raised again locally.
+    """
+
+    def __str__(self) -> str:
+        return sanitize(f"\n{self.args[0]}\n")
+
+
+class NodeUnavailableError(Error):
+    """No node is running in the data directory, or it stopped during the request."""
+
+
+def sanitize(text: str) -> str:
+    """Return untrusted text with its terminal control characters replaced by U+FFFD."""
+    return CONTROL_CHARACTERS.sub("\ufffd", text.replace("\r\n", "\n"))
+
+
+def with_keyword_arguments(text: str) -> str:
+    """Replace the command's options in a message with the arguments of `swarm.map`."""
+    for pattern, replacement in KEYWORD_ARGUMENTS.items():
+        text = re.sub(pattern, replacement, text)
+    return text
+
+
+def print_message(text: str) -> None:
+    """Print a message of this package, the `swarm` command or the node on standard error."""
+    print(f"swarm: {sanitize(with_keyword_arguments(text))}", file=sys.stderr)
+
+
+def warn(message: str) -> None:
+    """Issue a `RuntimeWarning` that points at the user's code."""
+    frame: types.FrameType | None = sys._getframe()
+    level = 1
+    while frame and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)
+
+
+# Tracebacks show `swarm.Error` instead of the private module.
+for public_class in (
+    CallCancelledError,
+    CallTimeoutError,
+    Error,
+    MissingProgramError,
+    RemoteError,
+    SerializationError,
+    WorkerCrashError,
+):
+    public_class.__module__ = "swarm"

@@ -1,0 +1,147 @@
+"""`swarm.map`: all calls of one function, submitted as one job."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from . import _job, _node, _progress, _wire
+from ._capture import CallCapturer
+from ._dispatch import dependency_error
+from ._errors import Error
+from ._job import Job, ResultCollector
+from ._options import JobOptions, ShipPolicy, StrPath
+from ._submit import JobSubmitter
+
+T = TypeVar("T")
+
+# The default chunk size aims for this many tasks per slot. A small job then has one call
+# per task, so a slow call delays no other. Each task has about 4 ms of overhead.
+TASKS_PER_SLOT = 32
+
+
+def map(
+    function: Callable[..., T],
+    /,
+    *iterables: Iterable[Any],
+    chunksize: int | None = None,
+    detach: bool = False,
+    dynamic: bool = False,
+    progress: bool | None = None,
+    max_workers: int | None = None,
+    timeout: float | str | None = None,
+    memory: int | str | None = None,
+    cpus: int | None = None,
+    gpus: int | None = None,
+    resources: Mapping[str, int] | None = None,
+    where: str | Sequence[str] | Mapping[str, Any] | None = None,
+    packages: Sequence[str] = (),
+    with_: Sequence[StrPath] = (),
+    ship: ShipPolicy = "auto",
+    env: Mapping[str, str] | None = None,
+    secrets: Sequence[str] = (),
+    network: bool = False,
+    folders: Sequence[StrPath] = (),
+    volunteers: bool = False,
+    name: str | None = None,
+    labels: Mapping[str, str] | None = None,
+    priority: int | None = None,
+    keep: str | None = None,
+) -> Job[T]:
+    """Apply a function to every item, in parallel on the machines of the swarm.
+
+    The function is sent with the variables, modules and packages that it uses, and with
+    this Python interpreter. All calls are submitted as one job before this function
+    returns. Your program waits for them before it exits, unless it fails or is interrupted,
+    which cancels them.
+
+    Args:
+        function: The function to call.
+        *iterables: One per positional parameter, as for the built-in `map`. For an endless
+            input, use `Executor.map`.
+        chunksize: The number of calls per task. By default, there are 32 tasks per slot.
+        detach: Keep the job running if this process exits or is interrupted. `swarm.job`
+            gets its results later.
+        dynamic: Allow calls to add more calls with `swarm.spawn`.
+        progress: Whether to show a progress bar while you wait for results. By default,
+            there is one on a terminal and in a notebook if tqdm is installed.
+        max_workers: The maximum number of calls that run at once. Unlimited by default.
+        timeout: The time limit of each call, in seconds or as in ``"2h"``. A call that
+            exceeds it fails with `CallTimeoutError`.
+        memory: The memory limit of each worker, in bytes or as in ``"4GiB"``. By default,
+            a worker may use what its node offers.
+        cpus: The slots that each call reserves, which is also its ``OMP_NUM_THREADS``.
+        gpus: The GPUs that each call reserves.
+        resources: Other resources that each call reserves, such as ``{"licence": 1}``.
+        where: Conditions that a node must meet, such as ``"arch = x86_64"``, or a table
+            like the ``where`` of a job file.
+        packages: Modules to send in addition to the detected ones.
+        with_: Programs that the function starts, and paths of libraries and other software
+            that it needs. They are sent too.
+        ship: When to send system software to nodes with other installed software:
+            ``"auto"`` (up to 2 GB), ``"always"`` or ``"never"``.
+        env: Environment variables to set. They are stored with the job.
+        secrets: Secrets to expose in ``os.environ``. Calls run only on nodes that have them.
+        network: Give calls network access. They run only on nodes that allow it.
+        folders: Shared directories of the nodes that calls can access.
+        volunteers: Also run calls on untrusted nodes. Results are pickles, so this lets
+            every volunteer run arbitrary code in this process, as your user.
+        name: The job's name in ``swarm ls``. By default, that of the function.
+        labels: Labels for ``swarm ls --label``.
+        priority: From -100 to 100. Jobs with a higher priority run first.
+        keep: How long the swarm retains the results, such as ``"7d"``.
+
+    Returns:
+        The submitted job. Iterate over it to get the return values in input order.
+
+    Raises:
+        SerializationError: If the function or an argument cannot be sent.
+        ValueError: If an option is invalid.
+        Error: If the environment cannot be packed, or the node rejects the job or is
+            unavailable.
+
+    Example:
+        >>> list(swarm.map(pow, [2, 3, 4], [10, 2, 1]))
+        [1024, 9, 4]
+    """
+    options = JobOptions.from_arguments(locals())
+    if not iterables:
+        raise TypeError("swarm.map() needs at least one iterable")
+    if chunksize is not None and chunksize < 1:
+        raise ValueError("chunksize must be >= 1")
+    _progress.is_enabled(progress)
+    connection = _node.connect()
+    if detach and connection.is_temporary:
+        raise Error(
+            "a job cannot be detached, because no node is running that would keep it\n"
+            "hint: run `swarm start` to start a node"
+        )
+    capturer = CallCapturer(connection.pool, shares_caches=True)
+    capture_pass = capturer.start_pass()
+    calls = [
+        capture_pass.capture(function, args, {}) for args in capture_pass.zip(iterables)
+    ]
+    submitter = JobSubmitter(connection, options, dynamic=dynamic)
+    collector = ResultCollector(
+        len(calls), submitter, is_dynamic=dynamic, is_detached=detach
+    )
+    if not calls:
+        return Job("", collector)
+    for call in calls:
+        if (error := dependency_error(call)) is not None:
+            raise error
+    task_count = TASKS_PER_SLOT * submitter.count_slots()
+    calls_per_task = chunksize or math.ceil(len(calls) / task_count)
+    batches = _job.split_into_batches(len(calls), calls_per_task, calls)
+    remote_job = submitter.submit(
+        [batch.calls for batch in batches],
+        labels={
+            _job.FORMAT_LABEL: _wire.FORMAT_VERSION,
+            _job.CALLS_LABEL: str(len(calls)),
+            _job.CALLS_PER_TASK_LABEL: str(calls_per_task),
+        },
+        max_parallel=max_workers,
+    )
+    collector.follow(remote_job, batches)
+    return Job(remote_job.id, collector, progress)

@@ -1,0 +1,154 @@
+"""This process's connection to its node, and what happens to unfinished work at exit.
+
+Invariant: when the process exits normally, each call has finished, is part of a detached
+job, or has been cancelled with a message.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+from . import _local, _wire
+from ._blobs import BlobPool
+from ._client import NodeClient, data_dir
+from ._errors import Error, print_message
+
+# A process that exits says what it is waiting for after this time.
+EXIT_NOTICE_SECONDS = 5
+
+
+class Work(Protocol):
+    """Calls that the process waits for before it exits."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait for the calls to finish, and return whether they have."""
+
+    def cancel(self) -> None:
+        """Stop the calls."""
+
+
+class Connection:
+    """A node, with the state that all jobs of this process on that node share."""
+
+    def __init__(self, directory: Path, *, is_temporary: bool = False) -> None:
+        self.client = NodeClient(directory)
+        self.pool = BlobPool(self.client)
+        self.is_temporary = is_temporary
+
+
+class ProcessState:
+    """What belongs to one process, and is not inherited by a fork."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.connection: Connection | None = None
+        self.temporary_connection: Connection | None = None
+        self.temporary_node = contextlib.ExitStack()
+        self.unfinished: set[Work] = set()
+        # These run at exit, once all work has finished.
+        self.exit_callbacks: list[Callable[[], None]] = []
+        self.is_exiting = False
+
+
+state = ProcessState()
+# The states that this process inherited. Collecting one would stop the parent's node.
+inherited_states: list[ProcessState] = []
+
+
+def connect() -> Connection:
+    """Return the connection to the selected node, or else to a temporary one.
+
+    Raises:
+        Error: If this is a worker, or the temporary node cannot start.
+    """
+    if _wire.CALLER_VARIABLE in os.environ:
+        raise Error(
+            "a call cannot submit a job, because its sandbox has no access to a node\n"
+            "hint: use `swarm.gather` or `swarm.spawn` to make further calls"
+        )
+    directory = data_dir()
+    with state.lock:
+        if not os.environ.get("SWARM_NODE") and is_stopped(directory):
+            return temporary_connection()
+        if not state.connection or state.connection.client.directory != directory:
+            state.connection = Connection(directory)
+        return state.connection
+
+
+def is_stopped(directory: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        try:
+            probe.connect(str(directory / "api.sock"))
+        except OSError as error:
+            return isinstance(error, (FileNotFoundError, ConnectionRefusedError))
+    return False
+
+
+def temporary_connection() -> Connection:
+    if not state.temporary_connection:
+        print_message(
+            "warning: no node is running, so calls run only on this machine\n"
+            "hint: run `swarm start` to start a node that other machines can join"
+        )
+        swarm = _local.temporary_swarm(nodes=1, options=[])
+        directory, _ = state.temporary_node.enter_context(swarm)
+        state.temporary_connection = Connection(directory, is_temporary=True)
+    return state.temporary_connection
+
+
+def start_thread(target: Callable[[], None]) -> bool:
+    """Run a function on a background thread, and return whether that was possible.
+
+    Early releases of Python 3.12 cannot start threads once the main module has ended.
+    """
+    try:
+        threading.Thread(target=target, name="swarm", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
+
+
+@atexit.register
+def finish() -> None:
+    """Wait for the unfinished work, or cancel it after an uncaught exception or Ctrl-C."""
+    state.is_exiting = True
+    with state.temporary_node:
+        try:
+            if not hasattr(sys, "last_value"):
+                wait_for_unfinished()
+        except KeyboardInterrupt:
+            pass
+        if unfinished := list(state.unfinished):
+            print_message("cancelling the unfinished calls")
+            for work in unfinished:
+                with contextlib.suppress(Error):
+                    work.cancel()
+        for callback in state.exit_callbacks:
+            callback()
+
+
+def wait_for_unfinished() -> None:
+    timeout: float | None = EXIT_NOTICE_SECONDS
+    while unfinished := list(state.unfinished):
+        if unfinished[0].wait(timeout):
+            state.unfinished.discard(unfinished[0])
+        else:
+            print_message("waiting for unfinished calls; press Ctrl-C to cancel them")
+            timeout = None
+
+
+def reset_after_fork() -> None:
+    global state
+    inherited_states.append(state)
+    state = ProcessState()
+
+
+os.register_at_fork(after_in_child=reset_after_fork)

@@ -1,0 +1,255 @@
+"""Follows a submitted job, and reads the results of its tasks as they finish.
+
+Invariant: what a task printed, warned and logged is passed on before its results are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import pickle
+import re
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TextIO
+
+from . import _node, _progress, _wire
+from ._blobs import StoredBlob
+from ._client import NodeClient, parse_error
+from ._errors import (
+    CallCancelledError,
+    Error,
+    MissingProgramError,
+    NodeUnavailableError,
+    WorkerCrashError,
+    print_message,
+    with_keyword_arguments,
+)
+from ._results import RemoteValue, TaskOutputs, interpret, replay_event
+
+# The API's description of consecutive tasks that have the same state.
+TaskRecord = dict[str, Any]
+
+MISSING_PROGRAM_STATUS = re.compile(r"started `(.*)`, which was not shipped")
+# The interval at which a waiting process asks which nodes can run its job.
+PLACEMENT_CHECK_SECONDS = 2
+# How long one request waits for a generation of a dynamic job to finish.
+GENERATION_WAIT_MS = 10_000
+# The error of a task whose worker died ends with this many lines of its standard error.
+ERROR_OUTPUT_LINES = 20
+
+
+class CallResult(NamedTuple):
+    """The value or exception of a call, and the seconds that it took."""
+
+    result: RemoteValue | BaseException
+    seconds: float = 0
+
+
+class TaskResult(NamedTuple):
+    """How a task ended.
+
+    Attributes:
+        calls: The results of its calls, without those that the worker handed back.
+        error: What kept the task from reporting on any of its calls.
+    """
+
+    calls: Sequence[CallResult] = ()
+    error: Error | None = None
+
+    def needs_isolation(self, call_count: int) -> bool:
+        """Return whether to repeat each call alone, to find the one that caused `error`."""
+        is_failure = self.error and not isinstance(self.error, CallCancelledError)
+        return bool(is_failure) and call_count > 1
+
+
+class PlacementNotes:
+    """Tells the user once which nodes cannot run the calls of this process."""
+
+    def __init__(self) -> None:
+        self.printed: set[str] = set()
+        self.checked_at: dict[object, float] = {}
+
+    def check(self, job: RemoteJob) -> None:
+        """Print the job's note, unless that of a similar job has just been read."""
+        now = time.monotonic()
+        if (
+            now - self.checked_at.get(job.placement, -math.inf)
+            < PLACEMENT_CHECK_SECONDS
+        ):
+            return
+        self.checked_at[job.placement] = now
+        note = job.details().get("placement_note")
+        if note and note not in self.printed:
+            self.printed.add(note)
+            print_message(f"note: {note}")
+
+
+placement_notes = PlacementNotes()
+
+
+@dataclass
+class RemoteJob:
+    """A job on the node.
+
+    Attributes:
+        task_count: The number of tasks.
+        modules: The top-level modules that its calls can import.
+        placement: Equal for jobs that the same nodes can run.
+        unschedulable: Why it was cancelled, if no node can run it.
+    """
+
+    client: NodeClient
+    id: str
+    task_count: int
+    modules: frozenset[str] = frozenset()
+    placement: object = None
+    unschedulable: Error | None = None
+
+    def details(self, wait_ms: int = 0) -> dict[str, Any]:
+        """Return the API's description of the job, once it has finished or after a wait."""
+        path = f"/v1/jobs/{self.id}?wait_ms={wait_ms}"
+        details: dict[str, Any] = self.client.retry(lambda: self.client.get(path))
+        return details
+
+    def cancel(self) -> None:
+        """Cancel the job and its later generations."""
+        self.client.post(f"/v1/jobs/{self.id}/cancel")
+
+    def next_generation(self) -> RemoteJob | None:
+        """Wait for a dynamic job to finish, and return the job with its spawned calls."""
+        details = self.details()
+        while details["state"] in ("running", "stopping"):
+            details = self.details(GENERATION_WAIT_MS)
+        if not (successor_id := details.get("next_generation")):
+            return None
+        successor = RemoteJob(
+            self.client, successor_id, 0, self.modules, self.placement
+        )
+        successor.task_count = successor.details()["stages"][0]["tasks"]
+        return successor
+
+    def finished_tasks(self) -> Iterator[tuple[int, TaskRecord]]:
+        """Yield the index and record of each task once, when it finishes.
+
+        Raises:
+            Error: If the job has expired, or the node is unavailable for 30 seconds.
+        """
+        remaining = set(range(self.task_count))
+        finished = threading.Event()
+        _node.start_thread(lambda: self._watch_placement(finished))
+        try:
+            while remaining:
+                # The node closes the stream if it restarts, or if a callback is slow.
+                with contextlib.suppress(NodeUnavailableError):
+                    yield from self._stream_tasks(remaining)
+                if remaining:
+                    self.details(wait_ms=100)
+        finally:
+            finished.set()
+
+    def read_task(self, record: TaskRecord, call_count: int = 1) -> TaskResult:
+        """Download the results of a finished task, and pass on its output."""
+        files = [*record["outputs"], *record.get("failed_outputs", [])]
+        blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
+        outputs = TaskOutputs(self.client, blobs, record["holders"], self.modules)
+        stdout, stderr = (self._read_stream(record, it) for it in ("stdout", "stderr"))
+        missing_program = MISSING_PROGRAM_STATUS.search(record["status"])
+        if missing_program or _wire.RESULTS_FILE not in blobs:
+            failure = TaskResult(error=self._task_error(record, stderr))
+            if not failure.needs_isolation(call_count):
+                write_output(sys.stdout, stdout)
+            return failure
+        report: _wire.TaskReport = pickle.loads(outputs.read(_wire.RESULTS_FILE))
+        write_output(sys.stdout, stdout)
+        write_output(sys.stderr, stderr[: len(stderr) - report.log_bytes])
+        if truncation := record.get("truncation"):
+            print_message(f"warning: {truncation}")
+        for outcome in report.outcomes:
+            for event in outcome.events:
+                replay_event(event)
+        return TaskResult(
+            [CallResult(interpret(it, outputs), it.seconds) for it in report.outcomes]
+        )
+
+    def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
+        path = f"/v1/jobs/{self.id}/tasks?stage=0&follow=true&from={min(remaining)}"
+        with self.client.open("GET", path, timeout=None) as response:
+            for line in response:
+                if not line.endswith(b"\n"):
+                    return
+                record = json.loads(line)
+                if "detail" in record:
+                    raise parse_error(record)
+                covered = range(record["first"], record["first"] + record["count"])
+                for index in filter(remaining.__contains__, covered):
+                    if len(remaining) == 1:
+                        placement_notes.check(self)
+                    remaining.remove(index)
+                    yield index, record
+
+    def _watch_placement(self, finished: threading.Event) -> None:
+        """Name the nodes that are left out, and cancel the job if none remains."""
+        while not finished.wait(PLACEMENT_CHECK_SECONDS):
+            # If the node stays unavailable, `finished_tasks` reports that.
+            with contextlib.suppress(Error):
+                placement_notes.check(self)
+                self._cancel_if_unschedulable()
+
+    def _cancel_if_unschedulable(self) -> None:
+        details = self.details()
+        # A job that has made progress waits for its nodes to return.
+        if details["done"] or details["failed"]:
+            return
+        for reason in self.client.get(f"/v1/jobs/{self.id}/explain")["reasons"]:
+            if reason["cause"] == "no_node":
+                self.unschedulable = Error(
+                    f"no node can run the calls: {with_keyword_arguments(reason['text'])}\n"
+                    "hint: run `swarm nodes` to see what the nodes offer"
+                )
+                self.cancel()
+
+    def _read_stream(self, record: TaskRecord, name: str) -> bytes:
+        match record[name]:
+            case {"text": str(text)}:
+                return text.encode()
+            case {"hex": str(digits)}:
+                return bytes.fromhex(digits)
+        blob = record[name]["blob"]
+        size = blob["len_bytes"]
+        return bytes(self.client.download_blob(blob["hash"], size, record["holders"]))
+
+    def _task_error(self, record: TaskRecord, stderr: bytes) -> Error:
+        """Describe a failure that affects all calls of a task."""
+        status = with_keyword_arguments(record["status"])
+        if record["state"] == "cancelled":
+            return self.unschedulable or CallCancelledError("the call was cancelled")
+        if missing := MISSING_PROGRAM_STATUS.search(status):
+            return MissingProgramError(missing[1])
+        last_lines = stderr.decode(errors="replace").splitlines()[-ERROR_OUTPUT_LINES:]
+        if "memory" in status:
+            hint = 'hint: allow each call more memory, as in `memory="8GiB"`'
+            return WorkerCrashError("\n".join([status, *last_lines, hint]))
+        hint = f"hint: run `swarm explain {self.id}` to see why"
+        return Error("\n".join([status, *last_lines, hint]))
+
+
+def write_output(stream: TextIO | None, content: bytes) -> None:
+    """Write a task's output to `sys.stdout` or `sys.stderr`, which may be a notebook's."""
+    if not content or stream is None:
+        return
+    # A closed or broken stream is no reason to lose the results.
+    with _progress.suspended(), contextlib.suppress(OSError, ValueError):
+        try:
+            stream.write(content.decode())
+        except UnicodeError:
+            stream.flush()
+            if buffer := getattr(stream, "buffer", None):
+                buffer.write(content)
+            else:
+                stream.write(content.decode(errors="replace"))
+        stream.flush()

@@ -1,0 +1,179 @@
+"""Turns the outcome of a call into a value or an exception, and replays what it reported."""
+
+from __future__ import annotations
+
+import linecache
+import logging
+import re
+import sys
+import threading
+import warnings
+import weakref
+from collections.abc import Callable, Mapping
+from concurrent.futures.process import BrokenProcessPool
+from dataclasses import dataclass
+from typing import Any
+
+from . import _wire
+from ._blobs import StoredBlob
+from ._client import NodeClient
+from ._errors import (
+    CallTimeoutError,
+    Error,
+    RemoteError,
+    SerializationError,
+    WorkerCrashError,
+)
+
+FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
+IMPORT_HINT = (
+    'hint: send a missing module with `packages=["NAME"]`, '
+    'or a library with `with_=["PATH"]`'
+)
+
+# Local classes that were pickled by value, because workers cannot import them.
+classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+class InitializerError(Error, BrokenProcessPool):
+    """An executor's initializer raised, which makes the executor unusable."""
+
+
+@dataclass(frozen=True)
+class TaskOutputs:
+    """The blobs that one task wrote.
+
+    Attributes:
+        blobs: By the names that the task's payloads use.
+        holders: The ids of the nodes that have them.
+        modules: The top-level modules that its job could import.
+    """
+
+    client: NodeClient
+    blobs: Mapping[str, StoredBlob]
+    holders: list[str]
+    modules: frozenset[str]
+
+    def read(self, part: _wire.Part) -> bytearray:
+        """Return a writable copy of a payload's part, downloading it if it is a blob."""
+        if isinstance(part, bytes):
+            return bytearray(part)
+        blob = self.blobs[part]
+        return self.client.download_blob(blob.hash, blob.size, self.holders)
+
+
+class RemoteValue:
+    """A call's return value, whose large parts stay in the swarm until it is loaded."""
+
+    def __init__(self, payload: _wire.Payload, outputs: TaskOutputs) -> None:
+        self.payload = payload
+        self.outputs = outputs
+        self._lock = threading.Lock()
+        self._is_loaded = False
+        self._value: Any = None
+
+    @property
+    def is_small(self) -> bool:
+        """Whether it can be loaded without a download."""
+        return isinstance(self.payload.data, bytes) and not self.payload.buffers
+
+    def load(self) -> Any:
+        """Download and unpickle the value, unless that has been done before.
+
+        Raises:
+            Error: If it cannot be downloaded.
+            SerializationError: If it cannot be unpickled.
+        """
+        with self._lock:
+            if not self._is_loaded:
+                self._value = self.load_copy()
+                self._is_loaded = True
+            return self._value
+
+    def load_copy(self) -> Any:
+        """Like `load`, but do not keep the value in memory."""
+        data = self.outputs.read(self.payload.data)
+        buffers = list(map(self.outputs.read, self.payload.buffers))
+        try:
+            return ResultUnpickler(data, buffers).load()
+        except Exception as cause:
+            raise SerializationError(
+                f"the call's result cannot be unpickled on this machine: {cause!r}\n"
+                "hint: return plain data, or import the module that defines its class"
+            ) from cause
+
+
+class ResultUnpickler(_wire.PayloadUnpickler):
+    """Unpickles a call's result without modifying this process's classes."""
+
+    def restore_class(self, cls: type, set_state: Callable[[], object]) -> None:
+        if cls not in classes_sent_by_value:
+            set_state()
+
+
+def interpret(
+    outcome: _wire.CallOutcome, outputs: TaskOutputs
+) -> RemoteValue | BaseException:
+    """Return the value or the exception of a call."""
+    if outcome.payload is None:
+        is_timeout = outcome.kind == "timed out"
+        return (CallTimeoutError if is_timeout else WorkerCrashError)(outcome.details)
+    value = RemoteValue(outcome.payload, outputs)
+    if outcome.kind == "returned":
+        return value
+    error = restore_exception(value, outcome.details)
+    if outcome.kind == "raised":
+        return error
+    broken = InitializerError(f"the executor's initializer raised {error!r}")
+    broken.__cause__ = error
+    return broken
+
+
+def restore_exception(value: RemoteValue, details: str) -> BaseException:
+    """Unpickle a call's exception, and attach the remote details as its cause."""
+    try:
+        error: BaseException = value.load_copy()
+    except Error as failure:
+        error = failure
+    if "ImportError: " in details or "ModuleNotFoundError: " in details:
+        details += f"\n{IMPORT_HINT}"
+    error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
+    return error
+
+
+def add_source_line(frame: re.Match[str]) -> str:
+    """Complete a traceback frame with its source line, which only this machine has."""
+    source = linecache.getline(frame[1], int(frame[2])).strip()
+    return f"{frame[0]}    {source}\n" if source else frame[0]
+
+
+def replay_event(event: _wire.WarningRecord | _wire.LogRecord) -> None:
+    """Show a call's warning, or pass its log record to this process's handlers."""
+    if isinstance(event, _wire.WarningRecord):
+        # The worker has already applied this process's filters.
+        category = find_category(event.categories)
+        # This bypasses a constructor that takes other arguments than the message.
+        message = _wire.rebuild_exception(category, (event.message,), {})
+        warnings.showwarning(message, category, event.filename, event.line)  # type: ignore[arg-type]
+        return
+    record = logging.makeLogRecord(event.fields)
+    logger = logging.getLogger(record.name)
+    if not logger.isEnabledFor(record.levelno):
+        return
+    if not event.is_handled:
+        logger.handle(record)
+    elif logging.root.handlers:
+        logging.root.callHandlers(record)
+
+
+def find_category(names: tuple[tuple[str, str], ...]) -> type[Warning]:
+    """Return the first of some warning classes that this process has defined."""
+    for module, qualified_name in names:
+        found: Any = sys.modules.get(module)
+        for name in qualified_name.split("."):
+            found = getattr(found, name, None)
+        if isinstance(found, type) and issubclass(found, Warning):
+            # Keep the name of a category whose module only the call has imported.
+            is_exact = (module, qualified_name) == names[0]
+            return found if is_exact else type(names[0][1], (found,), {})
+    return Warning

@@ -1,0 +1,231 @@
+"""What the caller and the worker send each other.
+
+Invariant: these records hold only built-in values and each other. The user's objects are
+nested pickles, so reading a record neither runs user code nor imports user modules.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import pickle
+from collections.abc import Callable, Iterable
+from typing import Any, Literal, NamedTuple
+
+# Identifies this format in a job's labels, for `swarm.job`.
+FORMAT_VERSION = "2"
+# A pickle or buffer of at least this size is a blob of its own.
+BLOB_BYTES_MIN = 64 << 10
+# The variable that identifies the calling process. It is set in every worker.
+CALLER_VARIABLE = "PYTHON_CALLER_ID"
+# The variable that is set if the worker runs on the node's own Python. Its value is a JSON
+# object with the version of each package that could not be shipped.
+NODE_PACKAGES_VARIABLE = "NODE_PYTHON_PACKAGES"
+# Holds the shipped files that do not keep their paths.
+RELOCATED_DIRECTORY = "/run/swarm-python"
+OWN_MODULES_DIRECTORY = f"{RELOCATED_DIRECTORY}/modules"
+PORTABLE_SITE = f"{RELOCATED_DIRECTORY}/packages"
+
+# A task's inputs: its own directory, and in a dynamic job one that all tasks share. Each
+# has a `WireTask` in `CALLS_FILE`, and the blobs that it names.
+TASK_INPUT = "task"
+SHARED_INPUT = "shared"
+CALLS_FILE = "calls"
+# A task's outputs: its `TaskReport`, and the blobs that it names.
+RESULTS_FILE = "results"
+BLOBS_DIRECTORY = "blobs"
+
+# Content, or the name of the blob that has it.
+Part = bytes | str
+
+
+class Payload(NamedTuple):
+    """A pickle with its out-of-band buffers."""
+
+    data: Part
+    buffers: tuple[Part, ...] = ()
+
+
+class Definitions(NamedTuple):
+    """The functions and classes that a call uses, which a worker loads only once.
+
+    Attributes:
+        scope: Calls share the loaded objects, and so their state, only within one scope.
+        keys: The `reference` of each object.
+        payload: The list of objects.
+    """
+
+    scope: str
+    keys: tuple[int, ...]
+    payload: Payload
+
+
+class WarningFilter(NamedTuple):
+    """An entry of `warnings.filters`, whose category the worker need not import."""
+
+    action: str
+    message: Any
+    category_module: str
+    category_name: str
+    module: Any
+    line: int
+
+
+class CallerContext(NamedTuple):
+    """The interpreter state that a call inherits from the calling process."""
+
+    argv: tuple[str, ...]
+    path: tuple[str, ...]
+    warning_filters: tuple[WarningFilter, ...]
+    log_levels: tuple[tuple[str, int], ...]
+
+
+class WireCall(NamedTuple):
+    """One call.
+
+    Attributes:
+        body: The function, the positional arguments, and the items of the keyword arguments.
+        definitions: The functions and classes that the other payloads refer to.
+        arguments: Large objects that `body` refers to, which other calls may share.
+        results: The results of the futures that the other payloads refer to.
+        context: ``None`` keeps the context of the previous call.
+    """
+
+    body: Payload
+    definitions: Definitions | None
+    arguments: dict[int, Payload]
+    results: dict[int, Payload]
+    context: CallerContext | None
+
+
+class WorkerSettings(NamedTuple):
+    """How a worker runs the calls of a job.
+
+    Attributes:
+        timeout: The time limit of one call, in seconds.
+        batch_seconds_max: After this time, the remaining calls of a task are handed back.
+        calls_per_process_max: After this many calls, a new process takes over.
+        initializer: The call that each process runs first.
+        dynamic: Whether calls may spawn more calls.
+        module_files: The caller's path of each own module in its working directory.
+    """
+
+    timeout: float | None
+    batch_seconds_max: float | None
+    calls_per_process_max: int | None
+    initializer: WireCall | None
+    dynamic: bool
+    module_files: dict[str, str]
+
+
+class WireTask(NamedTuple):
+    """The calls of one task."""
+
+    settings: WorkerSettings
+    calls: list[WireCall]
+
+
+class WarningRecord(NamedTuple):
+    """A warning that passed the filters during a call."""
+
+    message: str
+    # The module and name of its category and of the base classes.
+    categories: tuple[tuple[str, str], ...]
+    filename: str
+    line: int
+
+
+class LogRecord(NamedTuple):
+    """A log record of a call.
+
+    Attributes:
+        fields: The input of `logging.makeLogRecord`.
+        is_handled: Whether a handler of a logger other than the root has emitted it.
+    """
+
+    fields: dict[str, Any]
+    is_handled: bool
+
+
+class CallOutcome(NamedTuple):
+    """How a call ended.
+
+    Attributes:
+        kind: ``"broken"`` means that the initializer raised.
+        payload: The return value or the exception.
+        details: For a failed call, its traceback or the cause, and its arguments.
+        seconds: The time spent on the call, without loading its definitions.
+        events: Its warnings and log records, in order.
+    """
+
+    kind: Literal["returned", "raised", "crashed", "timed out", "broken"]
+    payload: Payload | None = None
+    details: str = ""
+    seconds: float = 0
+    events: tuple[WarningRecord | LogRecord, ...] = ()
+
+
+class TaskReport(NamedTuple):
+    """The results of one task.
+
+    Attributes:
+        outcomes: One for each call that was not handed back, in order.
+        log_bytes: The length of the tracebacks at the end of the task's standard error.
+            They are for `swarm logs`; the caller gets them with the exceptions.
+    """
+
+    outcomes: list[CallOutcome]
+    log_bytes: int
+
+
+class PayloadUnpickler(pickle.Unpickler):
+    """An unpickler whose subclasses can intercept how cloudpickle restores a class.
+
+    cloudpickle identifies a class that it has seen before, but overwrites its methods with
+    the unpickled ones, which have the global variables of another call.
+    """
+
+    def __init__(self, data: bytes | bytearray, buffers: Iterable[Any]) -> None:
+        super().__init__(io.BytesIO(data), buffers=buffers)
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if name == "_class_setstate" and module.startswith("cloudpickle"):
+            return lambda cls, state: self.restore_class(cls, lambda: found(cls, state))
+        return found
+
+    def restore_class(self, cls: type, set_state: Callable[[], object]) -> None:
+        """Fill in the attributes of a class by calling `set_state`, or keep them."""
+        raise NotImplementedError
+
+
+def reference(key: int) -> Any:
+    """Stand in for an object in another payload of the call. The worker replaces this."""
+    raise pickle.UnpicklingError("only a worker can unpickle a call")
+
+
+def rebuild_exception(
+    cls: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]
+) -> BaseException:
+    """Create an exception without calling the constructor of its class."""
+    base = builtin_base(cls)
+    error = base.__new__(cls, *args)
+    base.__init__(error, *args)
+    vars(error).update(attributes)
+    return error
+
+
+def builtin_base(cls: type[BaseException]) -> type[BaseException]:
+    """Return the most specific built-in class of an exception."""
+    return next(
+        base
+        for base in cls.__mro__
+        if base.__module__ == "builtins" and issubclass(base, BaseException)
+    )
+
+
+def function_name(function: Any) -> str:
+    """Return a name for a callable, looking through wrappers such as `functools.partial`."""
+    wrapped = function.func if isinstance(function, functools.partial) else function
+    name = getattr(wrapped, "__name__", None)
+    return name if isinstance(name, str) else type(wrapped).__name__

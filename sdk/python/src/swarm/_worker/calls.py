@@ -1,0 +1,291 @@
+"""Runs calls in the supervisor's child process, and reports how each one ended.
+
+Invariant: a call's result is pickled before the next call runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import io
+import os
+import pickle
+import reprlib
+import sys
+import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import cloudpickle
+
+from .. import _wire
+from .._errors import SerializationError
+from .context import InheritedContext, keep_warning_filters
+from .loading import CallLoader, LoadedCall
+from .task import TaskDirectory
+
+WORKER_DIRECTORY = os.path.dirname(os.path.dirname(__file__))
+
+
+class RunRequest(NamedTuple):
+    """Asks for some calls of a task. No call starts once they have taken `budget` seconds."""
+
+    directory: Path
+    indexes: range
+    budget: float
+
+
+class CallStarted(NamedTuple):
+    """A call has been loaded. `description` names its function and arguments."""
+
+    description: str
+
+
+class CallFinished(NamedTuple):
+    """A call has ended, and has spawned these calls."""
+
+    outcome: _wire.CallOutcome
+    spawned: Sequence[_wire.WireCall] = ()
+
+
+@dataclass
+class RunningCall:
+    """The call that this process is running."""
+
+    task: TaskDirectory
+    loader: CallLoader
+    spawned: list[_wire.WireCall] = field(default_factory=list)
+
+    def spawn(
+        self,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> None:
+        """Queue a call. The job's own functions and classes are not pickled again."""
+        assert self.task.root_call
+        file = io.BytesIO()
+        pickler = SpawnPickler(file)
+        pickler.keys_by_id = self.loader.definition_keys(self.task, self.task.root_call)
+        pickler.dump((function, tuple(args), tuple(kwargs.items())))
+        body = _wire.Payload(file.getvalue())
+        self.spawned.append(_wire.WireCall(body, None, {}, {}, None))
+
+
+class SpawnPickler(cloudpickle.Pickler):
+    """Refers to the job's definitions by their keys."""
+
+    keys_by_id: Mapping[int, int]
+
+    def persistent_id(self, value: Any) -> int | None:
+        return self.keys_by_id.get(id(value))
+
+
+current: RunningCall | None = None
+
+
+class CallRunner:
+    """Keeps the state that the calls of one process share."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.context = InheritedContext()
+        self.loader = CallLoader()
+        self.is_initialized = False
+        self.initializer_failure: _wire.CallOutcome | None = None
+        self.pid = os.getpid()
+
+    def serve(self) -> None:
+        """Run the supervisor's requests until it closes the connection."""
+        faulthandler.enable()
+        while True:
+            try:
+                request: RunRequest = self.connection.recv()
+            except EOFError:
+                return
+            task = TaskDirectory(request.directory)
+            self.context.set_module_files(task.settings.module_files)
+            seconds = 0.0
+            for index in request.indexes:
+                finished = self.initialize(task) or self.run(task, task.calls[index])
+                self.connection.send(finished)
+                seconds += finished.outcome.seconds
+                if seconds >= request.budget:
+                    break
+            self.connection.send(None)
+
+    def initialize(self, task: TaskDirectory) -> CallFinished | None:
+        """Run the initializer before the first call. Returns the result if it has failed."""
+        if not self.is_initialized and (initializer := task.settings.initializer):
+            self.is_initialized = True
+            with self.loader.initializing():
+                outcome = self.run(task, initializer, is_initializer=True).outcome
+            # The first call reports the initializer's warnings and log records.
+            self.context.events += outcome.events
+            if outcome.kind != "returned":
+                self.initializer_failure = outcome._replace(kind="broken")
+        failure = self.initializer_failure
+        return failure and CallFinished(failure)
+
+    def run(
+        self, task: TaskDirectory, call: _wire.WireCall, *, is_initializer: bool = False
+    ) -> CallFinished:
+        """Load and run one call, whatever it raises."""
+        global current
+        running = current = RunningCall(task, self.loader)
+        if call.context is None and task.root_call:  # a spawned call
+            root = task.root_call
+            call = root._replace(body=call.body, arguments={})
+        description = "the call"
+        started_at = time.monotonic()
+        try:
+            self.context.apply(call.context)
+            with keep_warning_filters():
+                loaded = self.loader.load(task, call)
+            description = describe(loaded)
+            if not is_initializer:
+                self.connection.send(CallStarted(description))
+            # Imports happen only once, so they would distort the estimate for later calls.
+            started_at = time.monotonic()
+            value = loaded.function(*loaded.args, **loaded.kwargs)
+            payload = serialize_result(None if is_initializer else value, task)
+            outcome = _wire.CallOutcome("returned", payload)
+        except (
+            BaseException
+        ) as error:  # even `SystemExit` must not stop the other calls
+            running.spawned.clear()
+            details = f"{format_traceback(error)}during {description}"
+            outcome = _wire.CallOutcome(
+                "raised", serialize_exception(error, task), details
+            )
+        finally:
+            current = None
+        flush_streams()
+        if (
+            os.getpid() != self.pid
+        ):  # the call has forked, and returned in both processes
+            os._exit(0)
+        seconds = time.monotonic() - started_at
+        outcome = outcome._replace(seconds=seconds, events=self.context.take_events())
+        return CallFinished(outcome, running.spawned)
+
+
+class ArgumentFormatter(reprlib.Repr):
+    """Formats arguments quickly, and without running user code."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxlevel = 2
+        self.maxstring = self.maxother = 80
+
+    def repr1(self, value: Any, level: int) -> str:
+        kind = type(value)
+        is_short = kind in (bytes, dict, set) and len(value) <= 100
+        is_path = isinstance(value, os.PathLike) and kind.__module__.startswith(
+            "pathlib"
+        )
+        if is_short or is_path or kind in (str, float, bool, list, tuple, type(None)):
+            return super().repr1(value, level)
+        is_number = kind is int or (
+            kind.__module__ == "numpy" and kind.__name__ != "ndarray"
+        )
+        if is_number and sys.getsizeof(value) < 100:
+            return repr(value)
+        return f"<{kind.__name__}>"
+
+
+argument_formatter = ArgumentFormatter()
+
+
+def describe(call: LoadedCall) -> str:
+    """Return an expression for a call, with abbreviated arguments."""
+    arguments = [argument_formatter.repr(value) for value in call.args]
+    for name, value in call.kwargs.items():
+        arguments.append(f"{name}={argument_formatter.repr(value)}")
+    return f"the call `{_wire.function_name(call.function)}({', '.join(arguments)})`"
+
+
+def serialize(value: Any, task: TaskDirectory) -> _wire.Payload:
+    buffers: list[_wire.Part] = []
+
+    def take_large_buffer(buffer: pickle.PickleBuffer) -> bool:
+        is_small = len(buffer.raw()) < _wire.BLOB_BYTES_MIN
+        if not is_small:
+            buffers.append(task.write(buffer.raw()))
+        return is_small
+
+    data = cloudpickle.dumps(value, buffer_callback=take_large_buffer)
+    return _wire.Payload(task.write(data), tuple(buffers))
+
+
+def serialize_result(value: Any, task: TaskDirectory) -> _wire.Payload:
+    try:
+        return serialize(value, task)
+    except Exception as cause:
+        raise SerializationError(
+            f"the call's result, a `{type(value).__name__}`, cannot be sent back: {cause}\n"
+            "hint: return plain data, such as a list in place of a generator"
+        ) from cause
+
+
+def serialize_exception(error: BaseException, task: TaskDirectory) -> _wire.Payload:
+    """Pickle an exception so that it keeps its type, message and attributes."""
+    with contextlib.suppress(Exception):
+        copy = ExceptionCopier(cloudpickle.dumps(error), ()).load()
+        if type(copy) is type(error) and str(copy) == str(error):
+            return serialize(error, task)
+    # Its constructor takes other arguments than `args`, or a part cannot be pickled.
+    reduced = _wire.builtin_base(type(error)).__reduce__(error)
+    args = tuple(map(picklable_or_text, reduced[1]))
+    attributes = {name: picklable_or_text(it) for name, it in vars(error).items()}
+    try:
+        return serialize(RebuiltException(type(error), args, attributes), task)
+    except Exception:  # its class cannot be pickled
+        message = "".join(traceback.format_exception_only(error)).strip()
+        return serialize(RuntimeError(message), task)
+
+
+class ExceptionCopier(_wire.PayloadUnpickler):
+    """Unpickles an exception of this process without modifying its class."""
+
+    def restore_class(self, cls: type, set_state: Callable[[], object]) -> None:
+        pass
+
+
+@dataclass
+class RebuiltException:
+    """Unpickles as an exception, without a call of its constructor."""
+
+    cls: type[BaseException]
+    args: tuple[Any, ...]
+    attributes: dict[str, Any]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _wire.rebuild_exception, (self.cls, self.args, self.attributes)
+
+
+def picklable_or_text(value: Any) -> Any:
+    try:
+        ExceptionCopier(cloudpickle.dumps(value), ()).load()
+    except Exception:
+        return reprlib.repr(value)
+    return value
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format an exception without the leading frames of this package."""
+    frames = error.__traceback__
+    while frames and frames.tb_frame.f_code.co_filename.startswith(WORKER_DIRECTORY):
+        frames = frames.tb_next
+    return "".join(traceback.format_exception(type(error), error, frames))
+
+
+def flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        # A call may have closed or replaced it.
+        with contextlib.suppress(Exception):
+            stream.flush()

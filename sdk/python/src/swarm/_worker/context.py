@@ -1,0 +1,191 @@
+"""Gives calls the caller's interpreter state, and collects their warnings and log records."""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import logging
+import os
+import sys
+import types
+import warnings
+from collections.abc import Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import Any
+
+from .. import _wire
+
+Event = _wire.WarningRecord | _wire.LogRecord
+PLAIN_TYPES = (str, int, float, bool, types.NoneType)
+
+
+class InheritedContext:
+    """Applies a `_wire.CallerContext` to this process.
+
+    Attributes:
+        events: The warnings and log records that have not been reported yet.
+    """
+
+    def __init__(self) -> None:
+        self.events: list[Event] = []
+        self.current: _wire.CallerContext | None = None
+        self.base_path = list(sys.path)
+        self.finder = OwnModuleFinder()
+        sys.meta_path.insert(0, self.finder)
+        warnings.showwarning = self.record_warning
+        forward_logging(self.events)
+
+    def apply(self, context: _wire.CallerContext | None) -> None:
+        """Adopt a context. What calls have changed stays while the context is the same."""
+        if context is None or context == self.current:
+            return
+        previous = self.current or _wire.CallerContext((), (), (), ())
+        self.current = context
+        sys.argv[:] = context.argv
+        removed = set(previous.path).difference(context.path, self.base_path)
+        kept = [entry for entry in sys.path if entry not in removed]
+        sys.path[:] = dict.fromkeys([*kept, *context.path])
+        if context.warning_filters != previous.warning_filters:
+            set_warning_filters(context.warning_filters)
+        levels = {name: logging.NOTSET for name, _ in previous.log_levels}
+        for name, level in (levels | dict(context.log_levels)).items():
+            logging.getLogger(name).setLevel(level)
+
+    def take_events(self) -> tuple[Event, ...]:
+        events = tuple(self.events)
+        del self.events[: len(events)]
+        return events
+
+    def set_module_files(self, module_files: dict[str, str]) -> None:
+        self.finder.module_files = module_files
+
+    def record_warning(
+        self,
+        message: Warning | str,
+        category: type[Warning],
+        filename: str,
+        lineno: int,
+        file: object = None,
+        line: str | None = None,
+    ) -> None:
+        categories = tuple(map(class_name, category.__mro__))
+        filename = self.finder.original_path(filename)
+        self.events.append(
+            _wire.WarningRecord(str(message), categories, filename, lineno)
+        )
+
+
+class OwnModuleFinder:
+    """Imports the user's modules from their shipped copies, but with the caller's `__file__`.
+
+    Code that looks for a file next to itself then finds it in the workspace.
+    """
+
+    def __init__(self) -> None:
+        self.module_files: dict[str, str] = {}
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: object = None
+    ) -> ModuleSpec | None:
+        if name.partition(".")[0] not in self.module_files:
+            return None
+        spec = PathFinder.find_spec(name, path or [_wire.OWN_MODULES_DIRECTORY])
+        if not spec or not (spec.origin or "").endswith(".py"):
+            return None
+        spec.origin = self.original_path(spec.origin or "")
+        return spec
+
+    def original_path(self, path: str) -> str:
+        """Return the caller's path of a file, if it is a copy from the working directory."""
+        if not path.startswith(f"{_wire.OWN_MODULES_DIRECTORY}/"):
+            return path
+        top, *rest = os.path.relpath(path, _wire.OWN_MODULES_DIRECTORY).split("/")
+        location = self.module_files.get(top.removesuffix(".py"))
+        return os.path.join(location, *rest) if location else path
+
+
+class NamedCategory(type):
+    """The type of a warning category that matches classes by name, without importing them."""
+
+    def __subclasscheck__(cls, subclass: type) -> bool:
+        return class_name(cls) in map(class_name, subclass.__mro__)
+
+
+class LogForwarder(logging.Handler):
+    """A handler of the root logger that adds each record to a list of events."""
+
+    def __init__(self, events: list[Event]) -> None:
+        super().__init__()
+        self.events = events
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            # This also stores the formatted traceback in the record.
+            self.format(record)
+            fields = {
+                name: value if type(value) in PLAIN_TYPES else str(value)
+                for name, value in vars(record).items()
+                if name not in ("args", "exc_info")
+            }
+        except Exception:
+            self.handleError(record)
+            return
+        fields["msg"] = fields.pop("message")
+        self.events.append(_wire.LogRecord(fields, has_own_handler(record.name)))
+
+
+def forward_logging(events: list[Event]) -> None:
+    """Send log records to the caller, until a call configures logging itself."""
+    forwarder = LogForwarder(events)
+    logging.root.addHandler(forwarder)
+    basic_config = logging.basicConfig
+
+    # It does nothing while the root logger has a handler.
+    @functools.wraps(basic_config)
+    def configure(**kwargs: Any) -> None:
+        logging.root.removeHandler(forwarder)
+        basic_config(**kwargs)
+
+    logging.basicConfig = configure
+
+
+def has_own_handler(name: str) -> bool:
+    """Return whether a logger, or an ancestor other than the root, emits records."""
+    logger = logging.getLogger(name)
+    while logger.parent:
+        if any(type(it) is not logging.NullHandler for it in logger.handlers):
+            return True
+        logger = logger.parent
+    return False
+
+
+def set_warning_filters(filters: Sequence[_wire.WarningFilter]) -> None:
+    warnings.resetwarnings()
+    entries: Any = warnings.filters
+    for action, message, category_module, category_name, module, line in filters:
+        if category_module == "builtins":
+            category = getattr(builtins, category_name)
+        else:
+            names = {"__module__": category_module, "__qualname__": category_name}
+            category = NamedCategory(category_name, (Warning,), names)
+        entries.append((action, message, category, module, line))
+
+
+@contextlib.contextmanager
+def keep_warning_filters() -> Iterator[None]:
+    """Undo the filters that imports add. The caller's have them, in the right order.
+
+    Unlike `warnings.catch_warnings`, this remembers which warnings have been shown.
+    """
+    filters = list(warnings.filters)
+    try:
+        yield
+    finally:
+        if warnings.filters != filters:
+            warnings.resetwarnings()
+            warnings.filters.extend(filters)  # type: ignore[attr-defined]
+
+
+def class_name(cls: type) -> tuple[str, str]:
+    return cls.__module__, cls.__qualname__

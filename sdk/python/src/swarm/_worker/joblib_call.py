@@ -1,0 +1,24 @@
+"""Runs a call of a joblib loop. Only such a call imports this module, and so joblib."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import joblib
+
+from .._wire import function_name
+
+
+class NestedCall:
+    """Calls a function with the backend that joblib prescribes for nested loops."""
+
+    def __init__(self, function: Callable[..., Any], backend: type, level: int) -> None:
+        self.function = function
+        self.backend = backend
+        self.level = level
+        self.__name__ = function_name(function)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        with joblib.parallel_config(backend=self.backend(nesting_level=self.level)):
+            return self.function(*args, **kwargs)

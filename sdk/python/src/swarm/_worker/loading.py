@@ -1,0 +1,218 @@
+"""Unpickles calls: definitions once per process, and everything else once per call.
+
+Invariants:
+- A call runs with the global variables that were captured with it, except that those of the
+  initializer keep the values that it gave them.
+- Arguments are never shared between calls, so a call may modify them.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import sys
+import types
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from .. import _wire
+from .task import TaskDirectory
+
+# The number of sets of definitions that a process keeps, with whatever they have cached.
+LOADED_DEFINITIONS_MAX = 16
+
+
+class LoadedCall(NamedTuple):
+    """A call that is ready to run."""
+
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+@dataclass
+class LoadedDefinitions:
+    """Functions and classes.
+
+    Attributes:
+        classes: All classes among them and inside them.
+        effects: What unpickling did to objects that other definitions share: classes, and
+            the namespace of the initializer. This is repeated after those have been used.
+    """
+
+    objects: list[Any] = field(default_factory=list)
+    classes: set[type] = field(default_factory=set)
+    effects: list[Callable[[], object]] = field(default_factory=list)
+
+
+class CallLoader:
+    """Keeps the definitions that one process has loaded.
+
+    Attributes:
+        active: The definitions whose effects are in place.
+        namespace: If there is an initializer, the globals of all functions of `__main__`.
+        pinned_names: The global variables that the initializer uses.
+        pinned_classes: The classes that it uses.
+    """
+
+    def __init__(self) -> None:
+        self.cache: collections.OrderedDict[
+            tuple[str, _wire.Payload], LoadedDefinitions
+        ] = collections.OrderedDict()
+        self.active: LoadedDefinitions | None = None
+        self.namespace: dict[str, Any] | None = None
+        self.pinned_names: set[str] = set()
+        self.pinned_classes: set[type] = set()
+        self.restored_classes: set[type] | None = None
+
+    @contextlib.contextmanager
+    def initializing(self) -> Iterator[None]:
+        """Make later calls see what is loaded and assigned in this block."""
+        self.namespace = {}
+        self.restored_classes = set()
+        yield
+        self.pinned_names = set(self.namespace)
+        self.pinned_classes, self.restored_classes = self.restored_classes, None
+
+    def load(self, task: TaskDirectory, call: _wire.WireCall) -> LoadedCall:
+        """Unpickle a call."""
+        references = References(self, task, call)
+        function, args, keyword_items = references.unpickle(call.body)
+        return LoadedCall(function, args, dict(keyword_items))
+
+    def definition_keys(
+        self, task: TaskDirectory, call: _wire.WireCall
+    ) -> dict[int, int]:
+        """Return the key of each of a call's definitions by its id, if they are loaded."""
+        if not call.definitions:
+            return {}
+        scope, keys, payload = call.definitions
+        loaded = self.cache.get((scope, payload), LoadedDefinitions())
+        return dict(zip(map(id, loaded.objects), keys, strict=False))
+
+    def activate(
+        self, references: References, definitions: _wire.Definitions
+    ) -> LoadedDefinitions:
+        """Return some definitions, with their effects in place."""
+        key = (definitions.scope, definitions.payload)
+        if loaded := self.cache.get(key):
+            self.cache.move_to_end(key)
+            if loaded is not self.active:
+                for effect in loaded.effects:
+                    effect()
+        else:
+            loaded = LoadedDefinitions()
+            self.active = None
+            loaded.objects = references.unpickle(definitions.payload, loaded)
+            self.cache[key] = loaded
+            if len(self.cache) > LOADED_DEFINITIONS_MAX:
+                self.cache.popitem(last=False)
+        self.active = loaded
+        return loaded
+
+
+class References:
+    """The objects that the payloads of one call refer to, each unpickled on first use."""
+
+    def __init__(
+        self, loader: CallLoader, task: TaskDirectory, call: _wire.WireCall
+    ) -> None:
+        self.loader = loader
+        self.task = task
+        self.call = call
+        self.objects: dict[int, Any] = {}
+        self.classes: set[type] = set()
+        if call.definitions:
+            loaded = loader.activate(self, call.definitions)
+            self.objects.update(zip(call.definitions.keys, loaded.objects, strict=True))
+            self.classes = loaded.classes
+
+    def resolve(self, key: int) -> Any:
+        if key not in self.objects:
+            payload = self.call.arguments.get(key) or self.call.results[key]
+            self.objects[key] = self.unpickle(payload)
+        return self.objects[key]
+
+    def unpickle(
+        self, payload: _wire.Payload, into: LoadedDefinitions | None = None
+    ) -> Any:
+        return CallUnpickler(self, payload, into).load()
+
+
+class CallUnpickler(_wire.PayloadUnpickler):
+    """Unpickles one payload of a call. Its effects are recorded in `definitions`, if any."""
+
+    def __init__(
+        self,
+        references: References,
+        payload: _wire.Payload,
+        definitions: LoadedDefinitions | None,
+    ) -> None:
+        task = references.task
+        super().__init__(task.read(payload.data), map(task.map, payload.buffers))
+        self.references = references
+        self.loader = references.loader
+        self.definitions = definitions
+
+    def persistent_load(self, key: int) -> Any:
+        return self.references.resolve(key)
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if found is _wire.reference:
+            return self.references.resolve
+        if self.loader.namespace is not None and module.startswith("cloudpickle"):
+            if name == "_make_function":
+                return functools.partial(make_function, found, self.loader.namespace)
+            if name == "_function_setstate":
+                return functools.partial(self.restore_function, found)
+        return found
+
+    def restore_class(self, cls: type, set_state: Callable[[], object]) -> None:
+        if cls in self.loader.pinned_classes or cls in self.references.classes:
+            return
+        if self.loader.restored_classes is not None:
+            self.loader.restored_classes.add(cls)
+        if self.definitions:
+            self.definitions.classes.add(cls)
+        self.apply(set_state)
+        if cls.__module__ == "__main__" and cls.__qualname__.isidentifier():
+            # This lets a call pickle an instance with the standard library.
+            self.apply(lambda: setattr(sys.modules["__main__"], cls.__name__, cls))
+
+    def restore_function(
+        self, set_state: Callable[..., None], function: types.FunctionType, state: Any
+    ) -> None:
+        namespace = function.__globals__
+        if namespace is self.loader.namespace:
+            _, slots = state
+            pinned = self.loader.pinned_names
+            variables = {
+                k: v for k, v in slots["__globals__"].items() if k not in pinned
+            }
+            slots["__globals__"] = {}
+            self.apply(lambda: namespace.update(variables))
+        set_state(function, state)
+
+    def apply(self, effect: Callable[[], object]) -> None:
+        effect()
+        if self.definitions:
+            self.definitions.effects.append(effect)
+        else:
+            self.loader.active = None
+
+
+def make_function(
+    make: Callable[..., Any],
+    namespace: dict[str, Any],
+    code: types.CodeType,
+    own_globals: dict[str, Any],
+    *rest: Any,
+) -> Any:
+    """Create a function. If it is from `__main__`, its globals are `namespace`."""
+    if own_globals.get("__name__") != "__main__":
+        return make(code, own_globals, *rest)
+    namespace.update(own_globals)
+    return make(code, namespace, *rest)

@@ -1,0 +1,243 @@
+"""Takes tasks from the node, and has a child process run their calls.
+
+Invariant: this process runs no user code. A call that crashes or times out therefore fails
+alone, and a new child continues with the next.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import math
+import os
+import pickle
+import signal
+import site
+import sys
+import time
+import traceback
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+from typing import NoReturn
+
+from .. import _wire
+from .calls import CallFinished, CallRunner, CallStarted, RunRequest
+from .task import TaskDirectory
+
+# The file descriptor on which the worker reports each task's exit status to the node.
+STATUS_FD = 3
+# How often the child's exit is checked. Its own children may keep its connection open.
+EXIT_POLL_SECONDS = 0.5
+# How long a child may take to run its exit handlers when it is retired.
+EXIT_TIMEOUT_SECONDS = 5
+# Spawned calls are grouped into tasks of about this duration.
+TARGET_TASK_SECONDS = 0.2
+
+
+class CallProcess:
+    """A child process that runs calls, with the processes that they start."""
+
+    def __init__(self, private_fds: list[int]) -> None:
+        self.connection, child_connection = Pipe()
+        self.call_count = 0
+        self.exit_code: int | None = None
+        self.pid = os.fork()
+        if self.pid == 0:
+            self.connection.close()
+            for fd in private_fds:
+                os.close(fd)
+            run_child(child_connection)
+        child_connection.close()
+
+    def receive(self, deadline: float) -> CallStarted | CallFinished | None:
+        """Return the next message. ``None`` means that the child has run all that it will.
+
+        Raises:
+            EOFError: If the child has died.
+            TimeoutError: If the deadline, in `time.monotonic`, has passed.
+        """
+        while not self.connection.poll(
+            min(EXIT_POLL_SECONDS, deadline - time.monotonic())
+        ):
+            if self.has_exited():
+                raise EOFError
+            if time.monotonic() > deadline:
+                raise TimeoutError
+        message: CallStarted | CallFinished | None = self.connection.recv()
+        return message
+
+    def has_exited(self) -> bool:
+        if self.exit_code is None:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            self.exit_code = os.waitstatus_to_exitcode(status) if pid else None
+        return self.exit_code is not None
+
+    def stop(self, grace_seconds: float) -> int:
+        """Let the child exit for a while, then kill its process group. Returns its status."""
+        self.connection.close()
+        deadline = time.monotonic() + grace_seconds
+        while not self.has_exited() and time.monotonic() < deadline:
+            time.sleep(0.001)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        if self.exit_code is None:
+            os.kill(self.pid, signal.SIGKILL)
+            self.exit_code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.exit_code
+
+
+class Supervisor:
+    """Runs one task after the other."""
+
+    def __init__(self, private_fds: list[int]) -> None:
+        self.private_fds = private_fds
+        self.process: CallProcess | None = None
+
+    def run_task(self, path: Path) -> bool:
+        """Run a task's calls and write its outputs. Returns whether the task succeeded."""
+        task = TaskDirectory(path)
+        finished: list[CallFinished] = []
+        budget = task.settings.batch_seconds_max or math.inf
+        while len(finished) < len(task.calls) and budget > 0:
+            results = self.run_calls(task, len(finished), budget)
+            budget -= sum(result.outcome.seconds for result in results)
+            finished += results
+        outcomes = [result.outcome for result in finished]
+        failures = [it for it in outcomes if it.kind != "returned"]
+        log = "".join(f"{it.details}\n" for it in failures).encode(errors="replace")
+        sys.stderr.buffer.write(log)
+        sys.stderr.flush()
+        report = _wire.TaskReport(outcomes, log_bytes=len(log))
+        (path / _wire.RESULTS_FILE).write_bytes(pickle.dumps(report))
+        write_spawned_tasks(path / "tasks.jsonl", finished)
+        # The node discards what a failed task spawned, including its successful calls' work.
+        return task.settings.dynamic or not failures
+
+    def run_calls(
+        self, task: TaskDirectory, start: int, budget: float
+    ) -> list[CallFinished]:
+        """Run calls from `start` on, until the budget in seconds or the child is used up."""
+        if self.process and self.process.has_exited():
+            self.retire_process(grace_seconds=0)
+        process = self.process = self.process or CallProcess(self.private_fds)
+        timeout = task.settings.timeout
+        calls_max = task.settings.calls_per_process_max or sys.maxsize
+        stop = min(len(task.calls), start + calls_max - process.call_count)
+        results: list[CallFinished] = []
+        description = "the call"
+        deadline = math.inf
+        try:
+            process.connection.send(RunRequest(task.path, range(start, stop), budget))
+            while message := process.receive(deadline):
+                if isinstance(message, CallStarted):
+                    description = message.description
+                    deadline = time.monotonic() + (timeout or math.inf)
+                else:
+                    results.append(message)
+                    description, deadline = "the call", math.inf
+        except TimeoutError:
+            self.retire_process(grace_seconds=0)
+            return [*results, timed_out(description, timeout or 0)]
+        except (EOFError, OSError):
+            exit_code = self.retire_process(EXIT_TIMEOUT_SECONDS)
+            # A thread of the last call may crash the process after that call.
+            is_call_lost = start + len(results) < stop
+            return (
+                [*results, crashed(description, exit_code)] if is_call_lost else results
+            )
+        process.call_count += len(results)
+        if process.call_count >= calls_max:
+            self.retire_process(EXIT_TIMEOUT_SECONDS)
+        return results
+
+    def retire_process(self, grace_seconds: float) -> int:
+        assert self.process
+        process, self.process = self.process, None
+        return process.stop(grace_seconds)
+
+
+def main() -> None:
+    """Run tasks until stdin closes. Each input line is the directory of one task."""
+    if node_packages := os.environ.get(_wire.NODE_PACKAGES_VARIABLE):
+        adapt_node_python(json.loads(node_packages))
+    # Move the control descriptors, so that user code and its child processes cannot
+    # consume the next task or report a status.
+    task_fd = os.dup(0)
+    status_fd = os.dup(STATUS_FD)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.close(STATUS_FD)
+    supervisor = Supervisor([task_fd, status_fd])
+    for line in os.fdopen(task_fd):
+        succeeded = supervisor.run_task(Path(line.strip()))
+        os.write(status_fd, b"0\n" if succeeded else b"1\n")
+
+
+def run_child(connection: Connection) -> NoReturn:
+    """Serve the supervisor in a forked process, without ever returning to its code."""
+    try:
+        os.setpgid(0, 0)
+        CallRunner(connection).serve()
+    except BaseException:
+        traceback.print_exc()
+        os._exit(1)
+    os._exit(0)
+
+
+def crashed(description: str, exit_code: int) -> CallFinished:
+    if exit_code >= 0:
+        cause = f"exited with code {exit_code}"
+        hint = "raise an exception instead of calling `os._exit`"
+    else:
+        cause = f"was killed by signal {-exit_code} ({signal.strsignal(-exit_code)})"
+        hint = "run the call on this machine to debug it"
+        if exit_code == -signal.SIGKILL:
+            hint = 'if it ran out of memory, allow more, as in `memory="8GiB"`'
+    details = f"the worker process {cause} during {description}\nhint: {hint}"
+    return CallFinished(_wire.CallOutcome("crashed", details=details))
+
+
+def timed_out(description: str, seconds: float) -> CallFinished:
+    details = (
+        f"{description} exceeded its timeout of {seconds:g} s\n"
+        "hint: pass a longer `timeout`"
+    )
+    return CallFinished(_wire.CallOutcome("timed out", None, details, seconds))
+
+
+def write_spawned_tasks(file: Path, finished: list[CallFinished]) -> None:
+    """Group the spawned calls into tasks, and write one line per task."""
+    spawned = [call for result in finished for call in result.spawned]
+    if not spawned:
+        return
+    seconds_per_call = sum(it.outcome.seconds for it in finished) / len(finished)
+    chunksize = max(1, int(TARGET_TASK_SECONDS / max(seconds_per_call, 1e-6)))
+    with file.open("wb") as output:
+        for start in range(0, len(spawned), chunksize):
+            chunk = spawned[start : start + chunksize]
+            output.write(base64.b64encode(pickle.dumps(chunk)) + b"\n")
+
+
+def adapt_node_python(required_versions: dict[str, str]) -> None:
+    """Make the node's Python import the same packages as the caller's, or exit."""
+    if required_versions:
+        check_versions(required_versions)
+    else:
+        node_sites = tuple(site.getsitepackages())
+        sys.path[:] = [path for path in sys.path if not path.startswith(node_sites)]
+    site.addsitedir(_wire.PORTABLE_SITE)  # for its `.pth` files
+
+
+def check_versions(required_versions: dict[str, str]) -> None:
+    from importlib import metadata  # slow to import, and rarely needed
+
+    for name, required in required_versions.items():
+        try:
+            installed = metadata.version(name)
+        except metadata.PackageNotFoundError:
+            installed = "none"
+        if installed != required:
+            sys.exit(
+                f"{name} has native code, so the node's own Python needs version "
+                f"{required}, but it has {installed}"
+            )
