@@ -13,8 +13,6 @@ IMPORTS_BY_NAME = (
     "starts a subprocess that imports the executor from `concurrent.futures`"
 )
 SKIP_REASONS = {
-    "test_cancel_futures": "all calls are cancelled while they wait to be batched",
-    "test_free_reference": "checks weak references to objects that live on other machines",
     "test_hang_gh83386": IMPORTS_BY_NAME,
     "test_interpreter_shutdown": IMPORTS_BY_NAME,
     "test_submit_after_interpreter_shutdown": IMPORTS_BY_NAME,

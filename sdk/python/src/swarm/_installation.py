@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-
 from . import _managers
 from ._errors import print_message
 from ._wire import CALLER_VARIABLE
