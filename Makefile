@@ -7,7 +7,7 @@
 # make test-differential  compare `swarm run` with GNU parallel on 2,000 generated lines, or on DIFFERENTIAL_SEEDS
 # make test-python  compare the Python SDK with loky on all programs and 1,000 generated sequences, or PYTHON_SEQUENCES
 # make test-environments  run real programs on minimal Debian systems that lack them; needs root and debootstrap
-# make test-fork-join  run 13,529 recursive calls on one slot, and on five nodes while two are killed
+# make test-fork-join  run 13,529 recursive calls in Rust and Python, on one slot, and on five nodes while two are killed
 # make bench-run  measure `swarm run` beside GNU parallel; needs ImageMagick
 # make bench-python  measure Python calls with data beside Ray and Dask
 # make fix        format the code
@@ -102,7 +102,8 @@ test-environments: build
 	simulation/environments/bench $${CARGO_TARGET_DIR:-target}/release/swarm
 
 test-fork-join: build
-	$(FORK_JOIN_TRIAL)
+	sdk/python/check $${CARGO_TARGET_DIR:-target}/release/swarm
+	$(FORK_JOIN_TRIAL) --python "$${XDG_CACHE_HOME:-$$HOME/.cache}/swarm-python/bin/python"
 
 ui: build
 	@$(DASHBOARD) $(if $(SCREENSHOTS),--screenshots docs)

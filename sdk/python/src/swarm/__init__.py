@@ -23,10 +23,12 @@ if typing.TYPE_CHECKING:
         Error,
         MissingProgramError,
         RemoteError,
+        ReplayError,
         SerializationError,
         WorkerCrashError,
     )
     from ._executor import Executor
+    from ._fork_join import Call, call, gather
     from ._future import Future
     from ._job import Job, Result, job
     from ._local import local
@@ -34,6 +36,7 @@ if typing.TYPE_CHECKING:
     from ._spawn import spawn
 
 __all__ = [
+    "Call",
     "CallCancelledError",
     "CallTimeoutError",
     "Error",
@@ -42,9 +45,12 @@ __all__ = [
     "Job",
     "MissingProgramError",
     "RemoteError",
+    "ReplayError",
     "Result",
     "SerializationError",
     "WorkerCrashError",
+    "call",
+    "gather",
     "job",
     "local",
     "map",
@@ -53,7 +59,16 @@ __all__ = [
 
 # Searched in this order for a public name. They are imported on first use, so that a worker
 # starts without the caller's modules.
-_MODULES = ["_errors", "_spawn", "_local", "_future", "_job", "_map", "_executor"]
+_MODULES = [
+    "_errors",
+    "_spawn",
+    "_fork_join",
+    "_local",
+    "_future",
+    "_job",
+    "_map",
+    "_executor",
+]
 
 if not typing.TYPE_CHECKING:
 

@@ -53,6 +53,13 @@ class CallCancelledError(Error):
     """A call was stopped by `Job.cancel`, `Executor.cancel`, Ctrl-C or ``swarm cancel``."""
 
 
+class ReplayError(Error):
+    """A call asked `swarm.gather` for different calls when it was replayed.
+
+    The call fails even if it catches this error.
+    """
+
+
 class MissingProgramError(Error):
     """A call started a program that was not sent with the job.
 
@@ -122,6 +129,7 @@ for public_class in (
     Error,
     MissingProgramError,
     RemoteError,
+    ReplayError,
     SerializationError,
     WorkerCrashError,
 ):

@@ -11,8 +11,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from . import _node, _progress, _wire
 from ._capture import CapturedCall
-from ._errors import Error, print_message
-from ._remote import RemoteJob, TaskResult
+from ._errors import CallCancelledError, Error, print_message
+from ._remote import CallResult, RemoteJob, TaskResult
 from ._results import RemoteValue
 from ._submit import JobSubmitter
 
@@ -210,6 +210,8 @@ class ResultCollector:
         self._failure: Exception | None = None
         self._is_cancelled = False
         self._spawned_count = 0
+        # For each call that waits in a gather, its result if it is never resumed.
+        self._suspended: dict[_wire.CallOrigin, Result[Any]] = {}
 
     def follow(self, job: RemoteJob, batches: Sequence[Batch]) -> None:
         """Start collecting the results of a job that has a task for each batch."""
@@ -252,7 +254,7 @@ class ResultCollector:
                 if task.needs_isolation(call_count) and not self._is_cancelled:
                     self._repeat_singly(batch)
                 else:
-                    self._add(batch.indexes, task)
+                    self._add(index, batch.indexes, task)
             if self.is_dynamic:
                 self._follow_generations(job)
         except Exception as error:
@@ -274,23 +276,61 @@ class ResultCollector:
             job.cancel()
 
     def _follow_generations(self, first: RemoteJob) -> None:
-        """Collect the results of spawned calls, numbered in order of arrival."""
+        """Collect the results of resumed calls, and of spawned ones in order of arrival."""
         generation = first
-        while successor := generation.next_generation():
+        while successor := self._next_generation(generation):
             generation = successor
-            for _, record in generation.finished_tasks():
+            for index, record in generation.finished_tasks():
                 task = generation.read_task(record)
-                start = self.call_count + self._spawned_count
-                # The number of calls in a task that failed as a whole is unknown.
-                count = len(task.calls) or 1
-                self._spawned_count += count
-                self._add(range(start, start + count), task)
+                if index >= generation.fork_join_tasks:
+                    self._add_spawned(generation.first_task + index, task)
+                elif record["state"] == "done":  # otherwise the node repeats its calls
+                    self._add_resumed(task)
+        self._publish(list(self._suspended.values()))
 
-    def _add(self, indexes: range, task: TaskResult) -> None:
-        outcomes: list[RemoteValue | BaseException] = [it.result for it in task.calls]
+    def _next_generation(self, job: RemoteJob) -> RemoteJob | None:
+        """Return the job that continues another. If that has ended early, fail its calls."""
+        try:
+            return job.next_generation()
+        except Error as error:
+            for origin, waiting in self._suspended.items():
+                self._suspended[origin] = Result(waiting.index, error)
+            is_reported = any(
+                isinstance(it.error, CallCancelledError) for it in self.results
+            )
+            if self._suspended or is_reported:
+                return None
+            raise  # spawned calls may be missing
+
+    def _add_spawned(self, number: int, task: TaskResult) -> None:
+        start = self.call_count + self._spawned_count
+        # The number of calls in a task that failed as a whole is unknown.
+        count = len(task.calls) or 1
+        self._spawned_count += count
+        self._add(number, range(start, start + count), task)
+
+    def _add_resumed(self, task: TaskResult) -> None:
         if task.error:
-            outcomes = [task.error] * len(indexes)
-        results = [Result[Any](*pair) for pair in zip(indexes, outcomes, strict=True)]
+            raise task.error
+        results = []
+        for call in task.calls:
+            # A call is unknown if the task that suspended it has been reported as failed.
+            if call.origin and (waiting := self._suspended.pop(call.origin, None)):
+                results.append(Result[Any](waiting.index, call.result))
+        self._publish(results)
+
+    def _add(self, number: int, indexes: range, task: TaskResult) -> None:
+        """Add the results of the task with this number across all generations."""
+        calls = [CallResult(task.error)] * len(indexes) if task.error else task.calls
+        results = []
+        for position, (index, call) in enumerate(zip(indexes, calls, strict=True)):
+            if call.is_suspended:
+                self._suspended[number, position] = Result(index, call.result)
+            else:
+                results.append(Result[Any](index, call.result))
+        self._publish(results)
+
+    def _publish(self, results: Sequence[Result[Any]]) -> None:
         with self._changed:
             self.results += results
             self._changed.notify_all()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from . import _job, _node, _progress, _wire
-from ._capture import CallCapturer
+from ._capture import CallCapturer, CapturedCall
 from ._dispatch import dependency_error
 from ._errors import Error
 from ._job import Job, ResultCollector
@@ -19,6 +20,8 @@ T = TypeVar("T")
 # The default chunk size aims for this many tasks per slot. A small job then has one call
 # per task, so a slow call delays no other. Each task has about 4 ms of overhead.
 TASKS_PER_SLOT = 32
+# The label that tells the node over how many tasks to distribute gathered calls.
+TASKS_PER_GENERATION_LABEL = "tasks_per_generation"
 
 
 def map(
@@ -63,7 +66,7 @@ def map(
         chunksize: The number of calls per task. By default, there are 32 tasks per slot.
         detach: Keep the job running if this process exits or is interrupted. `swarm.job`
             gets its results later.
-        dynamic: Allow calls to add more calls with `swarm.spawn`.
+        dynamic: Allow calls to use `swarm.gather` and `swarm.spawn`.
         progress: Whether to show a progress bar while you wait for results. By default,
             there is one on a terminal and in a notebook if tqdm is installed.
         max_workers: The maximum number of calls that run at once. Unlimited by default.
@@ -123,8 +126,20 @@ def map(
         capture_pass.capture(function, args, {}) for args in capture_pass.zip(iterables)
     ]
     submitter = JobSubmitter(connection, options, dynamic=dynamic)
+    return submit_job(submitter, calls, chunksize, detach=detach, progress=progress)
+
+
+def submit_job(
+    submitter: JobSubmitter,
+    calls: Sequence[CapturedCall],
+    chunksize: int | None = None,
+    *,
+    detach: bool = False,
+    progress: bool | None = None,
+) -> Job[Any]:
+    """Submit calls as one job, and start collecting its results."""
     collector = ResultCollector(
-        len(calls), submitter, is_dynamic=dynamic, is_detached=detach
+        len(calls), submitter, is_dynamic=submitter.dynamic, is_detached=detach
     )
     if not calls:
         return Job("", collector)
@@ -134,14 +149,47 @@ def map(
     task_count = TASKS_PER_SLOT * submitter.count_slots()
     calls_per_task = chunksize or math.ceil(len(calls) / task_count)
     batches = _job.split_into_batches(len(calls), calls_per_task, calls)
+    labels = {
+        _job.FORMAT_LABEL: _wire.FORMAT_VERSION,
+        _job.CALLS_LABEL: str(len(calls)),
+        _job.CALLS_PER_TASK_LABEL: str(calls_per_task),
+    }
+    if submitter.dynamic:
+        labels[TASKS_PER_GENERATION_LABEL] = str(task_count)
     remote_job = submitter.submit(
         [batch.calls for batch in batches],
-        labels={
-            _job.FORMAT_LABEL: _wire.FORMAT_VERSION,
-            _job.CALLS_LABEL: str(len(calls)),
-            _job.CALLS_PER_TASK_LABEL: str(calls_per_task),
-        },
-        max_parallel=max_workers,
+        labels=labels,
+        max_parallel=submitter.options.max_workers,
     )
     collector.follow(remote_job, batches)
     return Job(remote_job.id, collector, progress)
+
+
+def capture_call(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> CapturedCall:
+    """Capture a `swarm.call` outside of a worker."""
+    capturer = capturer_for_calls(_node.connect())
+    return capturer.start_pass().capture(function, args, kwargs)
+
+
+@functools.lru_cache(maxsize=1)
+def capturer_for_calls(connection: _node.Connection) -> CallCapturer:
+    """Return one capturer for all of `swarm.call`, so that workers share their definitions."""
+    return CallCapturer(connection.pool, shares_caches=True)
+
+
+def run_calls(
+    calls: Sequence[CapturedCall],
+) -> Iterator[tuple[Any, BaseException | None]]:
+    """Run a `swarm.gather` outside of a worker. Yields each call's value or exception."""
+    submitter = JobSubmitter(_node.connect(), JobOptions(), dynamic=True)
+    results = {it.index: it for it in submit_job(submitter, calls).as_completed()}
+    spawned = [it for index, it in results.items() if index >= len(calls)]
+    # Nobody receives the results of spawned calls, but their failures must not go unnoticed.
+    for result in spawned:
+        if result.error is not None:
+            raise result.error
+    for index in range(len(calls)):
+        error = results[index].error
+        yield (results[index].value if error is None else None), error

@@ -39,15 +39,27 @@ MISSING_PROGRAM_STATUS = re.compile(r"started `(.*)`, which was not shipped")
 PLACEMENT_CHECK_SECONDS = 2
 # How long one request waits for a generation of a dynamic job to finish.
 GENERATION_WAIT_MS = 10_000
+# The index of the built-in stage that submits the next generation. It has one task.
+EXPANSION_STAGE = 1
+# The label in which the node says how many tasks run calls that it scheduled.
+FORK_JOIN_TASKS_LABEL = "fork_join_tasks"
 # The error of a task whose worker died ends with this many lines of its standard error.
 ERROR_OUTPUT_LINES = 20
 
 
 class CallResult(NamedTuple):
-    """The value or exception of a call, and the seconds that it took."""
+    """The value or exception of a call, and the seconds that it took.
+
+    Attributes:
+        is_suspended: Whether it waits in a gather. `result` then applies only if no later
+            generation has another.
+        origin: Set if this is the result of a call that was suspended.
+    """
 
     result: RemoteValue | BaseException
     seconds: float = 0
+    is_suspended: bool = False
+    origin: _wire.CallOrigin | None = None
 
 
 class TaskResult(NamedTuple):
@@ -101,6 +113,8 @@ class RemoteJob:
         modules: The top-level modules that its calls can import.
         placement: Equal for jobs that the same nodes can run.
         unschedulable: Why it was cancelled, if no node can run it.
+        first_task: The number of its first task, counted across all generations.
+        fork_join_tasks: How many of its first tasks run calls that the node scheduled.
     """
 
     client: NodeClient
@@ -109,6 +123,8 @@ class RemoteJob:
     modules: frozenset[str] = frozenset()
     placement: object = None
     unschedulable: Error | None = None
+    first_task: int = 0
+    fork_join_tasks: int = 0
 
     def details(self, wait_ms: int = 0) -> dict[str, Any]:
         """Return the API's description of the job, once it has finished or after a wait."""
@@ -121,16 +137,25 @@ class RemoteJob:
         self.client.post(f"/v1/jobs/{self.id}/cancel")
 
     def next_generation(self) -> RemoteJob | None:
-        """Wait for a dynamic job to finish, and return the job with its spawned calls."""
+        """Wait for a dynamic job to finish, and return the job that continues it.
+
+        Raises:
+            Error: If the job was cancelled, or the node could not create that job.
+        """
         details = self.details()
         while details["state"] in ("running", "stopping"):
             details = self.details(GENERATION_WAIT_MS)
         if not (successor_id := details.get("next_generation")):
+            if not details["stages"][EXPANSION_STAGE]["done"]:
+                raise self._expansion_error()
             return None
         successor = RemoteJob(
             self.client, successor_id, 0, self.modules, self.placement
         )
-        successor.task_count = successor.details()["stages"][0]["tasks"]
+        details = successor.details()
+        successor.task_count = details["stages"][0]["tasks"]
+        successor.first_task = details["stages"][0].get("first_index", 0)
+        successor.fork_join_tasks = int(details["labels"].get(FORK_JOIN_TASKS_LABEL, 0))
         return successor
 
     def finished_tasks(self) -> Iterator[tuple[int, TaskRecord]]:
@@ -172,8 +197,18 @@ class RemoteJob:
         for outcome in report.outcomes:
             for event in outcome.events:
                 replay_event(event)
+        for event in report.other_events:
+            replay_event(event)
         return TaskResult(
-            [CallResult(interpret(it, outputs), it.seconds) for it in report.outcomes]
+            [
+                CallResult(
+                    interpret(it, outputs),
+                    it.seconds,
+                    it.kind == "suspended",
+                    it.origin,
+                )
+                for it in report.outcomes
+            ]
         )
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
@@ -222,6 +257,11 @@ class RemoteJob:
         blob = record[name]["blob"]
         size = blob["len_bytes"]
         return bytes(self.client.download_blob(blob["hash"], size, record["holders"]))
+
+    def _expansion_error(self) -> Error:
+        """Describe why the task that submits the next generation did not succeed."""
+        path = f"/v1/jobs/{self.id}/tasks?stage={EXPANSION_STAGE}"
+        return self._task_error(self.client.retry(lambda: self.client.get(path)), b"")
 
     def _task_error(self, record: TaskRecord, stderr: bytes) -> Error:
         """Describe a failure that affects all calls of a task."""

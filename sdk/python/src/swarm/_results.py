@@ -115,6 +115,11 @@ def interpret(
     outcome: _wire.CallOutcome, outputs: TaskOutputs
 ) -> RemoteValue | BaseException:
     """Return the value or the exception of a call."""
+    if outcome.kind == "suspended":
+        return Error(
+            "the job ended while the call was waiting in `swarm.gather`\n"
+            "hint: upgrade the nodes whose version of swarm is older than this package"
+        )
     if outcome.payload is None:
         is_timeout = outcome.kind == "timed out"
         return (CallTimeoutError if is_timeout else WorkerCrashError)(outcome.details)

@@ -45,6 +45,8 @@ JOB_NAME_LENGTH_MAX = 63
 OUTPUT_LIMIT = "64MiB"
 # The API's limit on the inputs of a stage, less those that every job has.
 SHARED_BLOBS_MAX = 254
+# The API's limit on `max_failures`.
+FAILURES_MAX = 2**32 - 1
 # The calls of a job's tasks are sent with it up to this total, and as separate blobs beyond.
 INLINE_BYTES_MAX = 8 << 20
 
@@ -103,6 +105,8 @@ class JobSubmitter:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
         files = self._store_calls(list(map(encode, batches)))
         definition = self._job_definition(calls[0].name, task, labels or {})
+        if self.dynamic:
+            allow_fork_and_join(definition)
         if max_parallel:
             definition["max_parallel"] = max_parallel
         try:
@@ -286,6 +290,17 @@ class TaskEncoder:
     def add_blob(self, hash: str, size: int) -> str:
         self.files[hash] = blob_entry(hash, size)
         return hash
+
+
+def allow_fork_and_join(definition: dict[str, Any]) -> None:
+    """Add the keys that `swarm.gather` needs to the definition of a dynamic job."""
+    task = definition["task"]["call"]
+    task["outputs"][_wire.FORK_JOIN_FILE] = {"required": False}
+    # A replay on another worker must iterate over sets in the same order.
+    seed = os.environ.get("PYTHONHASHSEED", "")
+    task["env"].setdefault("PYTHONHASHSEED", seed if seed.isdigit() else "0")
+    # A percentage would be relative to the first generation.
+    definition["max_failures"] = FAILURES_MAX
 
 
 def worker_command() -> list[str]:

@@ -34,9 +34,14 @@ CALLS_FILE = "calls"
 # A task's outputs: its `TaskReport`, and the blobs that it names.
 RESULTS_FILE = "results"
 BLOBS_DIRECTORY = "blobs"
+# In a dynamic job, what a task tells the node about calls that fork or join.
+FORK_JOIN_FILE = "swarm-calls.jsonl"
 
 # Content, or the name of the blob that has it.
 Part = bytes | str
+# Identifies a call by its first run: the task's number across all generations, and the
+# call's position in that task.
+CallOrigin = tuple[int, int]
 
 
 class Payload(NamedTuple):
@@ -151,31 +156,37 @@ class CallOutcome(NamedTuple):
     """How a call ended.
 
     Attributes:
-        kind: ``"broken"`` means that the initializer raised.
+        kind: ``"broken"`` means that the initializer raised, and ``"suspended"`` that
+            the call waits in a gather, so that a later generation has its outcome.
         payload: The return value or the exception.
         details: For a failed call, its traceback or the cause, and its arguments.
         seconds: The time spent on the call, without loading its definitions.
         events: Its warnings and log records, in order.
+        origin: Set if the call was suspended in an earlier generation.
     """
 
-    kind: Literal["returned", "raised", "crashed", "timed out", "broken"]
+    kind: Literal["returned", "raised", "crashed", "timed out", "broken", "suspended"]
     payload: Payload | None = None
     details: str = ""
     seconds: float = 0
     events: tuple[WarningRecord | LogRecord, ...] = ()
+    origin: CallOrigin | None = None
 
 
 class TaskReport(NamedTuple):
     """The results of one task.
 
     Attributes:
-        outcomes: One for each call that was not handed back, in order.
+        outcomes: One for each call that was not handed back, in order. Of the calls
+            that the node scheduled, only those that have finished and have no parent.
         log_bytes: The length of the tracebacks at the end of the task's standard error.
             They are for `swarm logs`; the caller gets them with the exceptions.
+        other_events: The warnings and log records of the calls without an outcome.
     """
 
     outcomes: list[CallOutcome]
     log_bytes: int
+    other_events: tuple[WarningRecord | LogRecord, ...] = ()
 
 
 class PayloadUnpickler(pickle.Unpickler):

@@ -23,9 +23,11 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from .. import _wire
-from .._errors import SerializationError
+from .._errors import SerializationError, with_keyword_arguments
 from .context import InheritedContext, keep_warning_filters
 from .loading import CallLoader, LoadedCall
+from .replay import Replay
+from .scheduling import Fork, ScheduledCall
 from .task import TaskDirectory
 
 WORKER_DIRECTORY = os.path.dirname(os.path.dirname(__file__))
@@ -46,10 +48,11 @@ class CallStarted(NamedTuple):
 
 
 class CallFinished(NamedTuple):
-    """A call has ended, and has spawned these calls."""
+    """A call has ended, and has spawned these calls or waits for those of `fork`."""
 
     outcome: _wire.CallOutcome
     spawned: Sequence[_wire.WireCall] = ()
+    fork: Fork | None = None
 
 
 @dataclass
@@ -59,6 +62,23 @@ class RunningCall:
     task: TaskDirectory
     loader: CallLoader
     spawned: list[_wire.WireCall] = field(default_factory=list)
+    replay: Replay | None = None
+
+    def invoke_dynamic(
+        self, loaded: LoadedCall, scheduled: ScheduledCall | None
+    ) -> _wire.CallOutcome:
+        """Call a function that may gather other calls, or be gathered."""
+        replay = self.replay = Replay(
+            loaded, scheduled.call.history if scheduled else ()
+        )
+        value = replay.run()
+        if replay.fork:
+            self.spawned.clear()  # the replay spawns them again
+            return _wire.CallOutcome("suspended")
+        if scheduled and not scheduled.origin:
+            description = f"the call's result, a `{type(value).__name__}`,"
+            return _wire.CallOutcome("returned", replay.serialize(value, description))
+        return _wire.CallOutcome("returned", serialize_result(value, self.task))
 
     def spawn(
         self,
@@ -111,7 +131,7 @@ class CallRunner:
             self.context.set_module_files(task.settings.module_files)
             seconds = 0.0
             for index in request.indexes:
-                finished = self.initialize(task) or self.run(task, task.calls[index])
+                finished = self.initialize(task) or self.run_at(task, index)
                 self.connection.send(finished)
                 seconds += finished.outcome.seconds
                 if seconds >= request.budget:
@@ -131,8 +151,22 @@ class CallRunner:
         failure = self.initializer_failure
         return failure and CallFinished(failure)
 
+    def run_at(self, task: TaskDirectory, index: int) -> CallFinished:
+        """Run one of a task's calls, unless the node has found that it fails its task."""
+        scheduled = task.scheduled[index] if task.scheduled else None
+        if scheduled and scheduled.aborted:
+            reason = with_keyword_arguments(scheduled.aborted)
+            details = f"a call of `{scheduled.call.name}` did not return: {reason}"
+            return CallFinished(_wire.CallOutcome("crashed", details=details))
+        return self.run(task, task.calls[index], scheduled)
+
     def run(
-        self, task: TaskDirectory, call: _wire.WireCall, *, is_initializer: bool = False
+        self,
+        task: TaskDirectory,
+        call: _wire.WireCall,
+        scheduled: ScheduledCall | None = None,
+        *,
+        is_initializer: bool = False,
     ) -> CallFinished:
         """Load and run one call, whatever it raises."""
         global current
@@ -151,9 +185,12 @@ class CallRunner:
                 self.connection.send(CallStarted(description))
             # Imports happen only once, so they would distort the estimate for later calls.
             started_at = time.monotonic()
-            value = loaded.function(*loaded.args, **loaded.kwargs)
-            payload = serialize_result(None if is_initializer else value, task)
-            outcome = _wire.CallOutcome("returned", payload)
+            if task.settings.dynamic:
+                outcome = running.invoke_dynamic(loaded, scheduled)
+            else:
+                value = loaded.function(*loaded.args, **loaded.kwargs)
+                payload = serialize_result(None if is_initializer else value, task)
+                outcome = _wire.CallOutcome("returned", payload)
         except (
             BaseException
         ) as error:  # even `SystemExit` must not stop the other calls
@@ -171,7 +208,8 @@ class CallRunner:
             os._exit(0)
         seconds = time.monotonic() - started_at
         outcome = outcome._replace(seconds=seconds, events=self.context.take_events())
-        return CallFinished(outcome, running.spawned)
+        fork = running.replay.fork if running.replay else None
+        return CallFinished(outcome, running.spawned, fork)
 
 
 class ArgumentFormatter(reprlib.Repr):

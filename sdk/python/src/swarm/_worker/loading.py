@@ -22,6 +22,7 @@ from .task import TaskDirectory
 
 # The number of sets of definitions that a process keeps, with whatever they have cached.
 LOADED_DEFINITIONS_MAX = 16
+DEFINITION_TYPES = (types.FunctionType, type, type(functools.cache(abs)))
 
 
 class LoadedCall(NamedTuple):
@@ -30,6 +31,7 @@ class LoadedCall(NamedTuple):
     function: Callable[..., Any]
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
+    references: References
 
 
 @dataclass
@@ -37,14 +39,22 @@ class LoadedDefinitions:
     """Functions and classes.
 
     Attributes:
+        members: All functions and classes among them and inside them, in the same order in
+            every process. The key of a member is the complement of its index.
         classes: All classes among them and inside them.
         effects: What unpickling did to objects that other definitions share: classes, and
             the namespace of the initializer. This is repeated after those have been used.
     """
 
     objects: list[Any] = field(default_factory=list)
+    members: list[Any] = field(default_factory=list)
     classes: set[type] = field(default_factory=set)
     effects: list[Callable[[], object]] = field(default_factory=list)
+
+    @functools.cached_property
+    def keys_by_id(self) -> dict[int, int]:
+        """The key by which a pickle can refer to each member."""
+        return {id(member): ~index for index, member in enumerate(self.members)}
 
 
 class CallLoader:
@@ -80,7 +90,7 @@ class CallLoader:
         """Unpickle a call."""
         references = References(self, task, call)
         function, args, keyword_items = references.unpickle(call.body)
-        return LoadedCall(function, args, dict(keyword_items))
+        return LoadedCall(function, args, dict(keyword_items), references)
 
     def definition_keys(
         self, task: TaskDirectory, call: _wire.WireCall
@@ -88,9 +98,8 @@ class CallLoader:
         """Return the key of each of a call's definitions by its id, if they are loaded."""
         if not call.definitions:
             return {}
-        scope, keys, payload = call.definitions
-        loaded = self.cache.get((scope, payload), LoadedDefinitions())
-        return dict(zip(map(id, loaded.objects), keys, strict=False))
+        scope, _, payload = call.definitions
+        return self.cache.get((scope, payload), LoadedDefinitions()).keys_by_id
 
     def activate(
         self, references: References, definitions: _wire.Definitions
@@ -105,7 +114,10 @@ class CallLoader:
         else:
             loaded = LoadedDefinitions()
             self.active = None
-            loaded.objects = references.unpickle(definitions.payload, loaded)
+            unpickler = CallUnpickler(references, definitions.payload, loaded)
+            loaded.objects = unpickler.load()
+            if references.task.settings.dynamic:
+                loaded.members = unpickler.list_definitions()
             self.cache[key] = loaded
             if len(self.cache) > LOADED_DEFINITIONS_MAX:
                 self.cache.popitem(last=False)
@@ -123,22 +135,21 @@ class References:
         self.task = task
         self.call = call
         self.objects: dict[int, Any] = {}
-        self.classes: set[type] = set()
+        self.definitions = LoadedDefinitions()
         if call.definitions:
-            loaded = loader.activate(self, call.definitions)
+            loaded = self.definitions = loader.activate(self, call.definitions)
             self.objects.update(zip(call.definitions.keys, loaded.objects, strict=True))
-            self.classes = loaded.classes
 
     def resolve(self, key: int) -> Any:
+        if key < 0:
+            return self.definitions.members[~key]
         if key not in self.objects:
             payload = self.call.arguments.get(key) or self.call.results[key]
             self.objects[key] = self.unpickle(payload)
         return self.objects[key]
 
-    def unpickle(
-        self, payload: _wire.Payload, into: LoadedDefinitions | None = None
-    ) -> Any:
-        return CallUnpickler(self, payload, into).load()
+    def unpickle(self, payload: _wire.Payload) -> Any:
+        return CallUnpickler(self, payload, None).load()
 
 
 class CallUnpickler(_wire.PayloadUnpickler):
@@ -156,6 +167,11 @@ class CallUnpickler(_wire.PayloadUnpickler):
         self.loader = references.loader
         self.definitions = definitions
 
+    def list_definitions(self) -> list[Any]:
+        """Return the functions and classes that have been unpickled, in that order."""
+        unpickled = self.memo.copy().values()
+        return [it for it in unpickled if issubclass(type(it), DEFINITION_TYPES)]
+
     def persistent_load(self, key: int) -> Any:
         return self.references.resolve(key)
 
@@ -171,7 +187,10 @@ class CallUnpickler(_wire.PayloadUnpickler):
         return found
 
     def restore_class(self, cls: type, set_state: Callable[[], object]) -> None:
-        if cls in self.loader.pinned_classes or cls in self.references.classes:
+        if (
+            cls in self.loader.pinned_classes
+            or cls in self.references.definitions.classes
+        ):
             return
         if self.loader.restored_classes is not None:
             self.loader.restored_classes.add(cls)

@@ -23,6 +23,7 @@ from typing import NoReturn
 
 from .. import _wire
 from .calls import CallFinished, CallRunner, CallStarted, RunRequest
+from .scheduling import fork_line, return_line
 from .task import TaskDirectory
 
 # The file descriptor on which the worker reports each task's exit status to the node.
@@ -104,13 +105,14 @@ class Supervisor:
             budget -= sum(result.outcome.seconds for result in results)
             finished += results
         outcomes = [result.outcome for result in finished]
-        failures = [it for it in outcomes if it.kind != "returned"]
+        failures = [it for it in outcomes if it.kind not in ("returned", "suspended")]
         log = "".join(f"{it.details}\n" for it in failures).encode(errors="replace")
         sys.stderr.buffer.write(log)
         sys.stderr.flush()
-        report = _wire.TaskReport(outcomes, log_bytes=len(log))
+        report = report_for_caller(task, outcomes, log_bytes=len(log))
         (path / _wire.RESULTS_FILE).write_bytes(pickle.dumps(report))
         write_spawned_tasks(path / "tasks.jsonl", finished)
+        write_forks_and_returns(task, finished)
         # The node discards what a failed task spawned, including its successful calls' work.
         return task.settings.dynamic or not failures
 
@@ -203,6 +205,38 @@ def timed_out(description: str, seconds: float) -> CallFinished:
         "hint: pass a longer `timeout`"
     )
     return CallFinished(_wire.CallOutcome("timed out", None, details, seconds))
+
+
+def report_for_caller(
+    task: TaskDirectory, outcomes: list[_wire.CallOutcome], log_bytes: int
+) -> _wire.TaskReport:
+    """Leave out the outcomes that go to a parent, and those of parents that wait again."""
+    if not task.scheduled:
+        return _wire.TaskReport(outcomes, log_bytes)
+    resumed = []
+    other_events: list[_wire.WarningRecord | _wire.LogRecord] = []
+    for scheduled, outcome in zip(task.scheduled, outcomes, strict=True):
+        if scheduled.origin and outcome.kind != "suspended":
+            resumed.append(outcome._replace(origin=scheduled.origin))
+        else:
+            other_events += outcome.events
+    return _wire.TaskReport(resumed, log_bytes, tuple(other_events))
+
+
+def write_forks_and_returns(task: TaskDirectory, finished: list[CallFinished]) -> None:
+    """Tell the node which calls wait for children, and which of those it knows have ended."""
+    lines = []
+    for position, (outcome, _, fork) in enumerate(finished):
+        if fork:
+            lines.append(fork_line(position, fork))
+        elif task.scheduled and task.scheduled[position].origin:
+            lines.append(return_line(position, None))
+        elif task.scheduled:
+            payload = outcome.payload and task.embed_own_blobs(outcome.payload)
+            for_parent = _wire.CallOutcome(outcome.kind, payload, outcome.details)
+            lines.append(return_line(position, for_parent))
+    if lines:
+        (task.path / _wire.FORK_JOIN_FILE).write_text("".join(lines))
 
 
 def write_spawned_tasks(file: Path, finished: list[CallFinished]) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from .. import _wire
+from .scheduling import ITEM_PREFIX, ScheduledCall, parse_item
 
 # Smaller blobs are copied, which costs about as much as mapping them.
 MAPPED_BYTES_MIN = 1 << 20
@@ -18,6 +19,8 @@ MAPPED_BYTES_MIN = 1 << 20
 MAPPINGS_MAX = 256
 # A task may have a thousand outputs. Beyond this number, values stay in its report.
 OUTPUT_BLOBS_MAX = 900
+# Files are compared in chunks of this size, which fit in the CPU's cache.
+CHUNK_BYTES = 256 << 10
 
 mappings: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 
@@ -29,6 +32,7 @@ class TaskDirectory:
         settings: How to run the calls.
         calls: The calls.
         root_call: In a dynamic job, its first call, whose definitions all tasks have.
+        scheduled: If the node created the task from parents and children, one for each call.
     """
 
     def __init__(self, path: Path) -> None:
@@ -40,8 +44,14 @@ class TaskDirectory:
             shared_task = read_record(self.shared_inputs / _wire.CALLS_FILE)
             self.settings: _wire.WorkerSettings = shared_task.settings
             [self.root_call] = shared_task.calls
+        self.scheduled: list[ScheduledCall] = []
         if self.own_inputs.is_dir():
             self.settings, calls = read_record(self.own_inputs / _wire.CALLS_FILE)
+        elif self.root_call and (item := self.own_inputs.read_bytes()).startswith(
+            ITEM_PREFIX
+        ):
+            self.scheduled = parse_item(item)
+            calls = [it.call.to_wire(self.root_call) for it in self.scheduled]
         else:  # a line of spawned calls
             calls = read_record(self.own_inputs)
         self.calls: list[_wire.WireCall] = calls
@@ -63,8 +73,28 @@ class TaskDirectory:
         return mapping
 
     def find_blob(self, name: str) -> Path:
+        if name.startswith(f"{_wire.BLOBS_DIRECTORY}/"):
+            return self.path / name
         path = self.own_inputs / name
         return path if path.exists() else self.shared_inputs / name
+
+    def find_shared_blob(self, content: memoryview) -> str | None:
+        """Return the name of a blob with this content that all tasks of the job have."""
+        if len(content) < _wire.BLOB_BYTES_MIN:
+            return None
+        for path in sorted(self.shared_inputs.iterdir()):
+            if path.stat().st_size == len(content) and has_content(path, content):
+                return path.name
+        return None
+
+    def embed_own_blobs(self, payload: _wire.Payload) -> _wire.Payload:
+        """Return a payload that every task of the job can read."""
+
+        def embed(part: _wire.Part) -> _wire.Part:
+            is_shared = isinstance(part, str) and (self.shared_inputs / part).exists()
+            return part if is_shared else self.read(part)
+
+        return _wire.Payload(embed(payload.data), tuple(map(embed, payload.buffers)))
 
     def write(self, content: bytes | memoryview) -> _wire.Part:
         """Store content as an output blob if it is large."""
@@ -78,6 +108,15 @@ class TaskDirectory:
             return bytes(content)
         (directory / str(number)).write_bytes(content)
         return f"{_wire.BLOBS_DIRECTORY}/{number}"
+
+
+def has_content(path: Path, content: memoryview) -> bool:
+    """Compare a file with a buffer of the same size, a chunk at a time."""
+    with path.open("rb") as file:
+        return all(
+            file.read(CHUNK_BYTES) == bytes(content[start : start + CHUNK_BYTES])
+            for start in range(0, len(content), CHUNK_BYTES)
+        )
 
 
 def read_record(file: Path) -> Any:
