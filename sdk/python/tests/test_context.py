@@ -14,7 +14,7 @@ from typing import Any
 import numpy
 import pytest
 from numpy.random import normal
-from support import DEADLINE_SECONDS, wait_until, write_script
+from support import DEADLINE_SECONDS, script_result, wait_until, write_script
 
 import swarm
 from swarm import _node
@@ -147,3 +147,22 @@ def test_temporary_node_survives_an_interrupt_and_ends_with_its_parent(
     assert (first, second) == ("1", "2")
     assert run.stderr.count("no node is running") == 1
     wait_until(lambda: not os.path.exists(directory))
+
+
+def test_workers_repeat_how_a_spawn_script_configures_modules(tmp_path: Path) -> None:
+    (tmp_path / "registry.py").write_text("HANDLERS = []\nDIGITS = 1")
+    (tmp_path / "formats.py").write_text(
+        "import registry\nregistry.HANDLERS += ['png']"
+    )
+    script = """
+        import decimal, formats, registry, threading, tqdm
+        digits = 3
+        registry.DIGITS = digits
+        decimal.getcontext().prec = 2
+        tqdm.tqdm.set_lock(threading.Lock())  # no call needs this package
+        def state(_):
+            return [*registry.HANDLERS, registry.DIGITS, str(decimal.Decimal(1) / 3)]
+        if __name__ == "__main__":
+            [result] = swarm.map(state, [0])
+    """
+    assert script_result(script, tmp_path) == ["png", 3, "0.33"]

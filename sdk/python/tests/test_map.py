@@ -1,5 +1,5 @@
 import functools
-import importlib
+import importlib.util
 import itertools
 import os
 import subprocess
@@ -99,9 +99,14 @@ def test_packages_option_adds_undetected_modules() -> None:
     def version() -> str:
         return str(importlib.import_module("iniconfig").__name__)
 
-    with pytest.raises(ModuleNotFoundError) as caught:
+    def is_available(name: str) -> bool:
+        return importlib.util.find_spec(name) is not None
+
+    with pytest.raises(ModuleNotFoundError, match=r'packages=\["iniconfig"\]'):
         list(swarm.map(lambda _: version(), [0]))
-    assert "packages=" in str(caught.value.__cause__)
+    with pytest.raises(swarm.MissingModuleError):
+        list(swarm.map(is_available, ["iniconfig"]))
+    assert list(swarm.map(is_available, ["no_such_module"])) == [False]
     assert list(swarm.map(lambda _: version(), [0], packages=["iniconfig"])) == [
         "iniconfig"
     ]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import joblib
 import numpy
 import pytest
 from support import script_result
@@ -212,3 +213,14 @@ def test_worker_is_replaced_after_max_tasks_per_child() -> None:
     with swarm.Executor(1, max_tasks_per_child=2) as pool:
         pids = list(pool.map(lambda _: os.getpid(), range(6)))
     assert list(collections.Counter(pids).values()) == [2, 2, 2]
+
+
+def test_joblib_gives_each_batch_fresh_variables() -> None:
+    seen: list[int] = []
+
+    def count(number: int) -> int:
+        seen.append(number)
+        return len(seen)
+
+    parallel = joblib.Parallel(backend="swarm", batch_size=1)
+    assert parallel(map(joblib.delayed(count), range(6))) == [1] * 6

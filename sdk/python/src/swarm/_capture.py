@@ -59,6 +59,7 @@ class CapturedDefinitions(NamedTuple):
     """The caller's side of `_wire.Definitions`."""
 
     scope: str
+    generation: int
     keys: tuple[int, ...]
     pickled: Pickled
 
@@ -101,12 +102,15 @@ class CallCapturer:
 
     Attributes:
         expects_large_arguments: Whether the last call had any, so the next probably has.
+        generation: Raising this gives later calls fresh global variables, unless their
+            functions use `functools.cache`.
     """
 
     def __init__(self, pool: BlobPool, *, shares_caches: bool = False) -> None:
         self.pool = pool
         self.scope = uuid.uuid4().hex
         self.shares_caches = shares_caches
+        self.generation = 0
         self.expects_large_arguments = False
         self._context = current_context()
         self._generators: dict[int, tuple[Any, bytes]] = {}
@@ -185,7 +189,7 @@ class CapturePass:
         except Exception as cause:
             positional = {f"args[{index}]": value for index, value in enumerate(args)}
             error = pickling_error(cause, {name: function, **positional, **kwargs})
-            raise error from error.__cause__
+            raise error from None
         generators = {id(it): it for pickler in picklers for it in pickler.generators}
         for generator in generators.values():
             self._capturer.check_generator(generator)
@@ -208,7 +212,8 @@ class CapturePass:
             remember(self._definitions, keys, pickler)
             is_shared = pickler.has_cache and self._capturer.shares_caches
             scope = "" if is_shared else self._capturer.scope
-            definitions = CapturedDefinitions(scope, keys, pickler.output)
+            generation = 0 if pickler.has_cache else self._capturer.generation
+            definitions = CapturedDefinitions(scope, generation, keys, pickler.output)
             picklers.append(pickler)
         pickles = {key: pickler.output for key, pickler in arguments.items()}
         call = CapturedCall(name, main.output, definitions, pickles, self._context)
@@ -219,12 +224,14 @@ class CapturePass:
     ) -> tuple[DependencyPickler, dict[int, DependencyPickler]]:
         """Pickle a call without its definitions. Large arguments get their own pickles."""
         function, args, keyword_items = body
+        roots = [function, *args, *(value for _, value in keyword_items)]
+        if isinstance(function, _wire.FunctionWrapper):
+            function = function.function
         if not self._capturer.expects_large_arguments:
             whole = self._pickle(body, function=function)
             if whole.output.size < SEPARATE_BYTES_MIN:
                 return whole, {}
         arguments = {}
-        roots = [function, *args, *(value for _, value in keyword_items)]
         for value in separable_objects(roots):
             pickler = self._arguments.get(id(value)) or self._pickle(value, function)
             if pickler.output.size >= SEPARATE_BYTES_MIN:

@@ -60,6 +60,14 @@ class ReplayError(Error):
     """
 
 
+class MissingModuleError(Error, ModuleNotFoundError):
+    """A call looked for a module that this machine has, but that was not sent.
+
+    This happens with imports by a computed name. The call fails even if the function handled
+    the missing module. This is also a `ModuleNotFoundError`.
+    """
+
+
 class MissingProgramError(Error):
     """A call started a program that was not sent with the job.
 
@@ -127,6 +135,7 @@ for public_class in (
     CallCancelledError,
     CallTimeoutError,
     Error,
+    MissingModuleError,
     MissingProgramError,
     RemoteError,
     ReplayError,

@@ -99,7 +99,10 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
     def start_executor(self) -> None:
         self.executor = Executor(**self.options)
         # loky also reuses its workers from one loop to the next.
-        self.executor._dispatcher.submitter.needs_fresh_modules = False
+        submitter = self.executor._dispatcher.submitter
+        submitter.needs_fresh_modules = False
+        # Nor does it run any part of the script in them.
+        submitter.setup = []
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -120,6 +123,8 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         capture_pass = self.capture_pass or self.executor._capturer.start_pass()
         # Like loky, assume that a large array does not change during one loop.
         capture_pass.forget_arguments(keep_large_arrays=True)
+        # loky gives each batch its own copy of the function's global variables.
+        self.executor._capturer.generation += 1
         backend, _ = self.get_nested_backend()
         nesting = (type(backend), backend.nesting_level)
         wrappers = {id(it): NestedCall(it, *nesting) for it, _, _ in func.items}

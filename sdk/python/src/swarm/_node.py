@@ -71,7 +71,7 @@ def connect() -> Connection:
     """
     if _wire.CALLER_VARIABLE in os.environ:
         raise Error(
-            "a call cannot submit a job, because its sandbox has no access to a node\n"
+            "cannot submit a job from inside a call, which has no access to a node\n"
             "hint: use `swarm.gather` or `swarm.spawn` to make further calls"
         )
     directory = data_dir()

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from . import _managers
 from ._installation import (
+    SITE_ENTRY,
     Files,
     Installation,
     Package,
@@ -30,6 +31,7 @@ T = TypeVar("T")
 
 # Workers get this package without its dependencies, which only the caller needs.
 THIS_PACKAGE = "swarm"
+STANDARD_DIRECTORIES = (os.path.dirname(os.__file__), f"{sys.base_exec_prefix}/lib")
 NO_EXTRA = ""
 # Selects every extra that is not for development. Packages import optional dependencies
 # lazily: pandas, for example, imports the reader of a file format on first use.
@@ -74,12 +76,20 @@ class Selection:
         own_locations: The file or directory of each of those modules.
         packages: The installed packages.
         interpreter_packages: The other packages that the interpreter needs.
+        distributions: The names of the selected Python distributions.
     """
 
     own_modules: dict[str, Files] = field(default_factory=dict)
     own_locations: dict[str, str] = field(default_factory=dict)
     packages: set[Package] = field(default_factory=set)
     interpreter_packages: set[Package] = field(default_factory=set)
+    distributions: set[str] = field(default_factory=set)
+
+    def provides(self, module: str) -> bool:
+        """Return whether a task can import a top-level module."""
+        providers = current_installation().providers.get(module, ())
+        is_installed = not self.distributions.isdisjoint(providers)
+        return is_installed or module in self.own_modules or is_standard(module)
 
 
 def select(modules: Set[str]) -> Selection:
@@ -109,6 +119,7 @@ class Selector:
             self.selection.packages.add(self.installation.managed_package(node.name))
             names = self.managed_dependencies(node.name)
             return set(map(ManagedName, names - {_managers.CONDA_INTERPRETER}))
+        self.selection.distributions.add(node.name)
         return self.visit_distribution(node.name) | self.requirements(node)
 
     def add_interpreter_packages(self) -> None:
@@ -118,7 +129,7 @@ class Selector:
         self.selection.interpreter_packages = packages - self.selection.packages
 
     def visit_module(self, name: str) -> set[Node]:
-        if name in sys.stdlib_module_names or name in ("__main__", THIS_PACKAGE):
+        if name in ("__main__", THIS_PACKAGE) or is_standard(name):
             return set()
         locations = module_locations(name)
         if not locations:  # an installed module may replace itself with another object
@@ -217,6 +228,17 @@ def transitive_closure(roots: set[T], successors: Callable[[T], set[T]]) -> set[
         visited |= frontier
         frontier = set().union(*map(successors, frontier)) - visited
     return visited
+
+
+def is_standard(name: str) -> bool:
+    """Return whether a module is in the standard library, and no own module shadows it."""
+    if name not in sys.stdlib_module_names:
+        return False
+    # Setuptools, for example, replaces `distutils`.
+    return all(
+        location.startswith(STANDARD_DIRECTORIES) or SITE_ENTRY.match(location)
+        for location in module_locations(name)
+    )
 
 
 def module_locations(name: str) -> list[str]:

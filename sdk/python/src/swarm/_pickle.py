@@ -70,7 +70,7 @@ RANDOM_GENERATOR_CLASSES = [
 ]
 
 
-class MachineLocalStateError(SerializationError):
+class MachineLocalStateError(Exception):
     """An object refers to state that only the processes of this machine share."""
 
 
@@ -204,6 +204,8 @@ class DependencyPickler(cloudpickle.Pickler):
         if isinstance(value, Future):
             self.output.futures[id(value)] = value
             return _wire.reference, (id(value),)
+        if type(value) is weakref.WeakKeyDictionary:  # as in `functools.singledispatch`
+            return type(value), (dict(value),)
         if is_instance(value, "numpy", "ndarray"):
             return self.reduce_array(value)
         return self.reduce_stateful(value)
@@ -233,6 +235,9 @@ class DependencyPickler(cloudpickle.Pickler):
         reduced = super().reducer_override(value)
         if reduced is not NotImplemented and isinstance(value, type):
             classes_sent_by_value.add(value)
+        elif reduced is not NotImplemented and has_relative_imports(value.__code__):
+            package = value.__globals__.get("__package__") or "__main__"
+            self.output.modules.add(package.partition(".")[0])
         return reduced
 
     def reduce_code(self, code: types.CodeType) -> Any:
@@ -352,9 +357,7 @@ def has_identity(value: Any) -> bool:
 def required_modules(value: Any) -> set[str]:
     """Return the top-level modules that are needed to unpickle and call an object."""
     if isinstance(value, types.CodeType):
-        # Disassembling every code object would take seconds.
-        has_imports = IMPORT_OPCODE in value.co_code[::2]
-        names: list[Any] = absolute_imports(value) if has_imports else []
+        names: list[Any] = [name for name, level in imports(value) if level == 0]
     elif isinstance(value, types.ModuleType):
         names = [value.__name__]
     else:
@@ -365,7 +368,18 @@ def required_modules(value: Any) -> set[str]:
 
 
 @functools.lru_cache(maxsize=1024)
-def absolute_imports(code: types.CodeType) -> list[str]:
+def has_relative_imports(code: types.CodeType) -> bool:
+    nested = (it for it in code.co_consts if isinstance(it, types.CodeType))
+    levels = (level for _, level in imports(code))
+    return any(levels) or any(map(has_relative_imports, nested))
+
+
+@functools.lru_cache(maxsize=1024)
+def imports(code: types.CodeType) -> list[tuple[str, int]]:
+    """Return the module name and the level of each import, without those of nested code."""
+    # Disassembling every code object would take seconds.
+    if IMPORT_OPCODE not in code.co_code[::2]:
+        return []
     instructions = [
         instruction
         for instruction in dis.get_instructions(code)
@@ -373,23 +387,23 @@ def absolute_imports(code: types.CodeType) -> list[str]:
     ]
     # An import is preceded by its level, and then by the names that it imports.
     return [
-        instruction.argval
+        (instruction.argval, level.argval)
         for level, instruction in zip(instructions, instructions[2:], strict=False)
-        if instruction.opcode == IMPORT_OPCODE and level.argval == 0
+        if instruction.opcode == IMPORT_OPCODE
     ]
 
 
 def pickling_error(cause: Exception, roots: Mapping[str, Any]) -> Error:
     """Return an error that names the part of some named objects that cannot be pickled."""
+    if isinstance(cause, MachineLocalStateError):
+        return SerializationError(*cause.args)
     if isinstance(cause, Error):
         return cause
     name, culprit = find_unpicklable(next(iter(roots)), None, list(roots.items()))
-    error = SerializationError(
+    return SerializationError(
         f"`{name}` cannot be sent to another machine: it is {culprit!r} ({cause})\n"
         "hint: create it inside the function, or in the executor's `initializer`"
     )
-    error.__cause__ = cause
-    return error
 
 
 def find_unpicklable(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import linecache
 import logging
 import re
@@ -20,6 +21,7 @@ from ._client import NodeClient
 from ._errors import (
     CallTimeoutError,
     Error,
+    MissingModuleError,
     RemoteError,
     SerializationError,
     WorkerCrashError,
@@ -120,6 +122,8 @@ def interpret(
             "the job ended while the call was waiting in `swarm.gather`\n"
             "hint: upgrade the nodes whose version of swarm is older than this package"
         )
+    if missing := unshipped_module_error(outcome):
+        return missing
     if outcome.payload is None:
         is_timeout = outcome.kind == "timed out"
         return (CallTimeoutError if is_timeout else WorkerCrashError)(outcome.details)
@@ -132,6 +136,28 @@ def interpret(
     broken = InitializerError(f"the executor's initializer raised {error!r}")
     broken.__cause__ = error
     return broken
+
+
+def unshipped_module_error(outcome: _wire.CallOutcome) -> Error | None:
+    """Return an error if a call has looked for a module that only this machine has."""
+    for event in outcome.events:
+        if isinstance(event, _wire.MissedImport) and is_importable(event.module):
+            error = MissingModuleError(
+                f"a call looked for the module `{event.module}`, which was not shipped\n"
+                f'hint: pass `packages=["{event.module}"]`',
+                name=event.module,
+            )
+            error.__cause__ = RemoteError(outcome.details) if outcome.details else None
+            return error
+    return None
+
+
+def is_importable(module: str) -> bool:
+    if module in sys.modules:
+        return sys.modules[module] is not None
+    spec = importlib.util.find_spec(module)
+    # Any directory could be a namespace package.
+    return spec is not None and spec.origin is not None
 
 
 def restore_exception(value: RemoteValue, details: str) -> BaseException:
@@ -152,8 +178,10 @@ def add_source_line(frame: re.Match[str]) -> str:
     return f"{frame[0]}    {source}\n" if source else frame[0]
 
 
-def replay_event(event: _wire.WarningRecord | _wire.LogRecord) -> None:
+def replay_event(event: _wire.Event) -> None:
     """Show a call's warning, or pass its log record to this process's handlers."""
+    if isinstance(event, _wire.MissedImport):
+        return
     if isinstance(event, _wire.WarningRecord):
         # The worker has already applied this process's filters.
         category = find_category(event.categories)

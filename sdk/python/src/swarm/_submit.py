@@ -28,6 +28,7 @@ from ._node import Connection
 from ._options import JobOptions, as_strings, option_of_key
 from ._pickle import Pickled
 from ._remote import RemoteJob
+from ._script import CapturedStatement, capture_setup, needed_calls
 
 # The calls of one task.
 Batch = Sequence[CapturedCall]
@@ -56,7 +57,8 @@ class JobSubmitter:
     """Submits the jobs of one executor or one `swarm.map`.
 
     Attributes:
-        initializer: The call that each worker process runs first.
+        setup: The statements of the main script that workers repeat.
+        initializer: The call that each worker process runs after those.
         batch_seconds_max: After this time, a worker hands back the rest of its batch.
         calls_per_process_max: After this many calls, a worker process is replaced.
         dynamic: Whether calls may spawn more calls.
@@ -67,6 +69,7 @@ class JobSubmitter:
 
     connection: Connection
     options: JobOptions
+    setup: list[CapturedStatement] = field(init=False)
     initializer: CapturedCall | None = None
     batch_seconds_max: float | None = None
     calls_per_process_max: int | None = None
@@ -74,6 +77,9 @@ class JobSubmitter:
     needs_fresh_modules: bool = False
     modules: set[str] = field(default_factory=set)
     private_worker_id: str = field(default_factory=lambda: uuid.uuid4().hex)
+
+    def __post_init__(self) -> None:
+        self.setup = capture_setup(self.connection.pool)
 
     def count_slots(self) -> int:
         """Return how many calls the swarm can run at once."""
@@ -97,10 +103,12 @@ class JobSubmitter:
         client = self.connection.client
         calls = [call for batch in batches for call in batch]
         self._upload([*calls, self.initializer] if self.initializer else calls)
+        setup = needed_calls(self.setup, self.modules)
+        self._upload(setup)
         modules = frozenset(self.modules)
         environment = _environment.prepare(client, modules, self.options)
         task = self._task_definition(environment)
-        encode = functools.partial(self._encode_task, environment.module_files)
+        encode = functools.partial(self._encode_task, setup, environment.module_files)
         if self.dynamic:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
         files = self._store_calls(list(map(encode, batches)))
@@ -130,12 +138,15 @@ class JobSubmitter:
                 self.modules |= future._remote_value().outputs.modules
         self.connection.pool.upload(blobs)
 
-    def _encode_task(self, module_files: dict[str, str], batch: Batch) -> EncodedTask:
+    def _encode_task(
+        self, setup: Batch, module_files: dict[str, str], batch: Batch
+    ) -> EncodedTask:
         encoder = TaskEncoder()
         settings = _wire.WorkerSettings(
             timeout=self.options.timeout_seconds,
             batch_seconds_max=self.batch_seconds_max,
             calls_per_process_max=self.calls_per_process_max,
+            setup=tuple(map(encoder.encode_call, setup)),
             initializer=encoder.encode_call(self.initializer)
             if self.initializer
             else None,
@@ -255,8 +266,9 @@ class TaskEncoder:
     def encode_call(self, call: CapturedCall) -> _wire.WireCall:
         definitions = None
         if call.definitions:
-            scope, keys, pickled = call.definitions
-            definitions = _wire.Definitions(scope, keys, self.encode(pickled))
+            scope, generation, keys, pickled = call.definitions
+            payload = self.encode(pickled)
+            definitions = _wire.Definitions(scope, generation, keys, payload)
         return _wire.WireCall(
             body=self.encode(call.body),
             definitions=definitions,

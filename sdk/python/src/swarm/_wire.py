@@ -56,11 +56,13 @@ class Definitions(NamedTuple):
 
     Attributes:
         scope: Calls share the loaded objects, and so their state, only within one scope.
+        generation: Within a scope, they are loaded again whenever this changes.
         keys: The `reference` of each object.
         payload: The list of objects.
     """
 
     scope: str
+    generation: int
     keys: tuple[int, ...]
     payload: Payload
 
@@ -110,7 +112,8 @@ class WorkerSettings(NamedTuple):
         timeout: The time limit of one call, in seconds.
         batch_seconds_max: After this time, the remaining calls of a task are handed back.
         calls_per_process_max: After this many calls, a new process takes over.
-        initializer: The call that each process runs first.
+        setup: The statements of the main script that each process runs first.
+        initializer: The call that each process runs next.
         dynamic: Whether calls may spawn more calls.
         module_files: The caller's path of each own module in its working directory.
     """
@@ -118,6 +121,7 @@ class WorkerSettings(NamedTuple):
     timeout: float | None
     batch_seconds_max: float | None
     calls_per_process_max: int | None
+    setup: tuple[WireCall, ...]
     initializer: WireCall | None
     dynamic: bool
     module_files: dict[str, str]
@@ -152,6 +156,15 @@ class LogRecord(NamedTuple):
     is_handled: bool
 
 
+class MissedImport(NamedTuple):
+    """The user's code has looked for a top-level module that the worker lacks."""
+
+    module: str
+
+
+Event = WarningRecord | LogRecord | MissedImport
+
+
 class CallOutcome(NamedTuple):
     """How a call ended.
 
@@ -169,7 +182,7 @@ class CallOutcome(NamedTuple):
     payload: Payload | None = None
     details: str = ""
     seconds: float = 0
-    events: tuple[WarningRecord | LogRecord, ...] = ()
+    events: tuple[Event, ...] = ()
     origin: CallOrigin | None = None
 
 
@@ -186,7 +199,15 @@ class TaskReport(NamedTuple):
 
     outcomes: list[CallOutcome]
     log_bytes: int
-    other_events: tuple[WarningRecord | LogRecord, ...] = ()
+    other_events: tuple[Event, ...] = ()
+
+
+class FunctionWrapper:
+    """The base of callables that this package puts around a submitted function."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
+        self.__name__ = function_name(function)
 
 
 class PayloadUnpickler(pickle.Unpickler):

@@ -115,8 +115,8 @@ class CallRunner:
         self.connection = connection
         self.context = InheritedContext()
         self.loader = CallLoader()
-        self.is_initialized = False
-        self.initializer_failure: _wire.CallOutcome | None = None
+        self.setup_outcomes: dict[_wire.Payload | None, _wire.CallOutcome] = {}
+        self.initializer_outcome: _wire.CallOutcome | None = None
         self.pid = os.getpid()
 
     def serve(self) -> None:
@@ -139,17 +139,25 @@ class CallRunner:
             self.connection.send(None)
 
     def initialize(self, task: TaskDirectory) -> CallFinished | None:
-        """Run the initializer before the first call. Returns the result if it has failed."""
-        if not self.is_initialized and (initializer := task.settings.initializer):
-            self.is_initialized = True
+        """Prepare this process for its first call. Returns the result if that has failed."""
+        for statement in task.settings.setup:
+            key = statement.definitions and statement.definitions.payload
+            if key not in self.setup_outcomes:
+                self.setup_outcomes[key] = self.prepare(task, statement)
+            if self.setup_outcomes[key].kind != "returned":
+                return CallFinished(self.setup_outcomes[key])
+        if task.settings.initializer and not self.initializer_outcome:
             with self.loader.initializing():
-                outcome = self.run(task, initializer, is_initializer=True).outcome
-            # The first call reports the initializer's warnings and log records.
-            self.context.events += outcome.events
-            if outcome.kind != "returned":
-                self.initializer_failure = outcome._replace(kind="broken")
-        failure = self.initializer_failure
-        return failure and CallFinished(failure)
+                self.initializer_outcome = self.prepare(task, task.settings.initializer)
+        if self.initializer_outcome and self.initializer_outcome.kind != "returned":
+            return CallFinished(self.initializer_outcome._replace(kind="broken"))
+        return None
+
+    def prepare(self, task: TaskDirectory, call: _wire.WireCall) -> _wire.CallOutcome:
+        outcome = self.run(task, call, is_initializer=True).outcome
+        # The first call reports the warnings and log records.
+        self.context.events += outcome.events
+        return outcome
 
     def run_at(self, task: TaskDirectory, index: int) -> CallFinished:
         """Run one of a task's calls, unless the node has found that it fails its task."""

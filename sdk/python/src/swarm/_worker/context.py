@@ -7,6 +7,7 @@ import contextlib
 import functools
 import logging
 import os
+import re
 import sys
 import types
 import warnings
@@ -15,8 +16,9 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from .. import _wire
+from .._wire import Event
 
-Event = _wire.WarningRecord | _wire.LogRecord
+LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
 PLAIN_TYPES = (str, int, float, bool, types.NoneType)
 
 
@@ -33,6 +35,7 @@ class InheritedContext:
         self.base_path = list(sys.path)
         self.finder = OwnModuleFinder()
         sys.meta_path.insert(0, self.finder)
+        sys.meta_path.append(MissedImportFinder(self.events))
         warnings.showwarning = self.record_warning
         forward_logging(self.events)
 
@@ -103,6 +106,34 @@ class OwnModuleFinder:
         top, *rest = os.path.relpath(path, _wire.OWN_MODULES_DIRECTORY).split("/")
         location = self.module_files.get(top.removesuffix(".py"))
         return os.path.join(location, *rest) if location else path
+
+
+class MissedImportFinder:
+    """The last finder, which reports the modules that the user's code does not find.
+
+    Libraries probe for many optional modules, and are sent with those that they declare.
+    """
+
+    def __init__(self, events: list[Event]) -> None:
+        self.events = events
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: object = None
+    ) -> None:
+        # A library may have added its own finder after this one.
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        if path is not None or any(it.find_spec(name, None) for it in later):
+            return
+        frame = sys._getframe().f_back
+        while frame and is_standard_frame(frame):
+            frame = frame.f_back
+        if frame and not LIBRARY_FILE.match(frame.f_code.co_filename):
+            self.events.append(_wire.MissedImport(name))
+
+
+def is_standard_frame(frame: types.FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    return module.partition(".")[0] in sys.stdlib_module_names
 
 
 class NamedCategory(type):

@@ -7,17 +7,16 @@ from typing import Any
 
 import joblib
 
-from .._wire import function_name
+from .._wire import FunctionWrapper
 
 
-class NestedCall:
+class NestedCall(FunctionWrapper):
     """Calls a function with the backend that joblib prescribes for nested loops."""
 
     def __init__(self, function: Callable[..., Any], backend: type, level: int) -> None:
-        self.function = function
+        super().__init__(function)
         self.backend = backend
         self.level = level
-        self.__name__ = function_name(function)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         with joblib.parallel_config(backend=self.backend(nesting_level=self.level)):

@@ -46,6 +46,7 @@ class LoadedDefinitions:
             the namespace of the initializer. This is repeated after those have been used.
     """
 
+    generation: int = 0
     objects: list[Any] = field(default_factory=list)
     members: list[Any] = field(default_factory=list)
     classes: set[type] = field(default_factory=set)
@@ -98,7 +99,7 @@ class CallLoader:
         """Return the key of each of a call's definitions by its id, if they are loaded."""
         if not call.definitions:
             return {}
-        scope, _, payload = call.definitions
+        scope, _, _, payload = call.definitions
         return self.cache.get((scope, payload), LoadedDefinitions()).keys_by_id
 
     def activate(
@@ -106,13 +107,15 @@ class CallLoader:
     ) -> LoadedDefinitions:
         """Return some definitions, with their effects in place."""
         key = (definitions.scope, definitions.payload)
-        if loaded := self.cache.get(key):
+        loaded = self.cache.get(key)
+        if loaded and loaded.generation == definitions.generation:
             self.cache.move_to_end(key)
             if loaded is not self.active:
                 for effect in loaded.effects:
                     effect()
         else:
-            loaded = LoadedDefinitions()
+            self.cache.pop(key, None)
+            loaded = LoadedDefinitions(definitions.generation)
             self.active = None
             unpickler = CallUnpickler(references, definitions.payload, loaded)
             loaded.objects = unpickler.load()

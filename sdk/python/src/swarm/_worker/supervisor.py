@@ -214,7 +214,7 @@ def report_for_caller(
     if not task.scheduled:
         return _wire.TaskReport(outcomes, log_bytes)
     resumed = []
-    other_events: list[_wire.WarningRecord | _wire.LogRecord] = []
+    other_events: list[_wire.Event] = []
     for scheduled, outcome in zip(task.scheduled, outcomes, strict=True):
         if scheduled.origin and outcome.kind != "suspended":
             resumed.append(outcome._replace(origin=scheduled.origin))

@@ -1,0 +1,183 @@
+"""Finds the top-level statements of the main script that configure imported modules.
+
+With the `spawn` start method, each worker runs everything outside the script's
+``if __name__ == "__main__"`` block, such as ``matplotlib.use("Agg")``. A call already gets the
+global variables that it uses, so workers repeat only these statements:
+
+- assignments to an attribute or item of something imported;
+- calls of an imported function whose name marks it as a setter;
+- imports of the user's own modules whose names the script never uses.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+import re
+import sys
+import types
+from collections.abc import Callable, Iterator, Set
+from typing import NamedTuple
+
+from . import _packages
+from ._blobs import BlobPool
+from ._capture import CallCapturer, CapturedCall
+from ._errors import SerializationError
+
+MAIN_GUARD = re.compile(r"__name__ == '__main__'|'__main__' == __name__")
+SETTER_NAME = re.compile(r"set.*|register.*|use|update|rc")
+# Calls inherit this state in other ways, or must not.
+EXCLUDED_PATHS = re.compile(
+    r"(os|logging|warnings|multiprocessing|signal|swarm)\b|sys\.(?!set)|.*\bloky\b"
+)
+
+
+class SetupStatement(NamedTuple):
+    """A statement of the main script.
+
+    Attributes:
+        module: The top-level module that it configures. ``None`` for an import.
+        run: Executes it.
+    """
+
+    module: str | None
+    run: Callable[[], object]
+
+
+class CapturedStatement(NamedTuple):
+    """A `SetupStatement` as a call, or why it cannot be sent."""
+
+    module: str | None
+    call: CapturedCall | SerializationError
+
+
+def capture_setup(pool: BlobPool) -> list[CapturedStatement]:
+    """Capture the statements of the main script, with the variables that they use now."""
+    captured = []
+    for module, run in setup_statements(sys.modules["__main__"]):
+        try:
+            call = CallCapturer(pool).start_pass().capture(run, (), {})
+        except SerializationError as error:
+            captured.append(CapturedStatement(module, error))
+        else:
+            captured.append(CapturedStatement(module, call))
+    return captured
+
+
+def needed_calls(
+    statements: list[CapturedStatement], modules: Set[str]
+) -> list[CapturedCall]:
+    """Leave out the statements about modules that calls with these imports cannot use.
+
+    Raises:
+        SerializationError: If one of the others cannot be sent.
+    """
+    if not statements:
+        return []
+    selection = _packages.select(modules)
+    calls = []
+    for module, call in statements:
+        if module is None or selection.provides(module):
+            if isinstance(call, SerializationError):
+                raise SerializationError(
+                    f"the script configures `{module}` at its top level, which workers "
+                    f"must repeat, but {call}"
+                )
+            calls.append(call)
+    return calls
+
+
+@functools.cache
+def setup_statements(main: types.ModuleType) -> list[SetupStatement]:
+    """Return the statements of a script that is written for `spawn`, in order."""
+    filename = getattr(main, "__file__", None) or ""
+    try:
+        tree = ast.parse("".join(linecache.getlines(filename)))
+    except SyntaxError:  # it has been edited since the program started
+        return []
+    guards = [statement for statement in tree.body if is_main_guard(statement)]
+    if not guards:
+        return []
+    used_names = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
+    origins: dict[str, str] = {}
+    statements = []
+    for statement in tree.body[: tree.body.index(guards[-1])]:
+        imported = dict(imported_names(statement))
+        origins |= imported
+        unused = [path for name, path in imported.items() if name not in used_names]
+        for path in filter(is_own_module, unused):
+            import_statement = ast.parse(f"import {path}").body[0]
+            run = as_function(import_statement, filename, main)
+            statements.append(SetupStatement(None, run))
+        if module := configured_module(statement, origins):
+            run = as_function(statement, filename, main)
+            statements.append(SetupStatement(module, run))
+    return statements
+
+
+def is_main_guard(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.If) and bool(
+        MAIN_GUARD.fullmatch(ast.unparse(statement.test))
+    )
+
+
+def imported_names(statement: ast.stmt) -> Iterator[tuple[str, str]]:
+    """Yield each name that an import binds, and the dotted path of what it imports."""
+    if isinstance(statement, ast.Import):
+        for alias in statement.names:
+            yield alias.asname or alias.name.partition(".")[0], alias.name
+    elif isinstance(statement, ast.ImportFrom) and not statement.level:
+        for alias in statement.names:
+            yield alias.asname or alias.name, f"{statement.module}.{alias.name}"
+
+
+def is_own_module(path: str) -> bool:
+    name = path.partition(".")[0]
+    return path in sys.modules and name in _packages.select({name}).own_modules
+
+
+def configured_module(statement: ast.stmt, origins: dict[str, str]) -> str | None:
+    """Return the top-level module whose state a statement sets, if it does."""
+    match statement:
+        case ast.Assign(targets=[ast.Attribute() | ast.Subscript() as target]):
+            names = dotted_names(target)
+        case ast.Expr(value=ast.Call(func=function)):
+            names = dotted_names(function)
+        case _:
+            return None
+    if not names or names[0] not in origins:
+        return None
+    path = ".".join([origins[names[0]], *names[1:]])
+    is_setter = isinstance(statement, ast.Assign) or SETTER_NAME.fullmatch(
+        path.split(".")[-1]
+    )
+    return (
+        path.partition(".")[0] if is_setter and not EXCLUDED_PATHS.match(path) else None
+    )
+
+
+def dotted_names(expression: ast.expr) -> list[str]:
+    """Return the names in an expression such as ``a.b().c[0]``. Empty for other kinds."""
+    match expression:
+        case ast.Name(id=name):
+            return [name]
+        case ast.Attribute(value=inner, attr=name):
+            names = dotted_names(inner)
+            return [*names, name] if names else []
+        case ast.Subscript(value=inner) | ast.Call(func=inner):
+            return dotted_names(inner)
+    return []
+
+
+def as_function(
+    statement: ast.stmt, filename: str, main: types.ModuleType
+) -> Callable[[], object]:
+    """Wrap a statement in a function, which is pickled with the globals that it uses."""
+    module = ast.parse("def top_level(): pass")
+    [definition] = module.body
+    assert isinstance(definition, ast.FunctionDef)
+    definition.body = [statement]
+    constants = compile(module, filename, "exec").co_consts
+    code = next(it for it in constants if isinstance(it, types.CodeType))
+    return types.FunctionType(code, vars(main))
