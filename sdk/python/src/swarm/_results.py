@@ -28,10 +28,16 @@ from ._errors import (
 )
 
 FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
-IMPORT_HINT = (
-    'hint: send a missing module with `packages=["NAME"]`, '
-    'or a library with `with_=["PATH"]`'
-)
+# Tracebacks that the sandbox may have caused, and their remedies.
+HINTS = {
+    re.compile(r"ImportError: |ModuleNotFoundError: "): (
+        'send a missing module with `packages=["NAME"]`, or a library with `with_=["PATH"]`'
+    ),
+    re.compile(r"ConnectionRefusedError: |gaierror: |Network is unreachable"): (
+        "calls have network access only with `network=True`, and their `localhost` is "
+        "not this machine"
+    ),
+}
 
 # Local classes that were pickled by value, because workers cannot import them.
 classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
@@ -166,8 +172,8 @@ def restore_exception(value: RemoteValue, details: str) -> BaseException:
         error: BaseException = value.load_copy()
     except Error as failure:
         error = failure
-    if "ImportError: " in details or "ModuleNotFoundError: " in details:
-        details += f"\n{IMPORT_HINT}"
+    hints = [hint for pattern, hint in HINTS.items() if pattern.search(details)]
+    details += "".join(f"\nhint: {hint}" for hint in hints)
     error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
     return error
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import joblib
+from joblib.parallel import LokyBackend
 
 from .._wire import FunctionWrapper
 
@@ -21,3 +22,7 @@ class NestedCall(FunctionWrapper):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         with joblib.parallel_config(backend=self.backend(nesting_level=self.level)):
             return self.function(*args, **kwargs)
+
+
+# A call cannot submit jobs, so a loop inside it that asks for the swarm stays on its machine.
+joblib.register_parallel_backend("swarm", LokyBackend)
