@@ -88,16 +88,15 @@ class BlobPool:
         view = memoryview(buffer)
         key = fingerprint(view)
         with self._lock:
-            references = self._resident.pop(key, [])
-            candidates = [blob for weak in references if (blob := weak())]
-            latest = reversed(candidates[-CANDIDATES_MAX:])
-            blob = next((blob for blob in latest if blob.has_content(view)), None)
+            references = self._resident[key] = self._resident.pop(key, [])
+            candidates = (weak() for weak in reversed(references[-CANDIDATES_MAX:]))
+            blob = next((it for it in candidates if it and it.has_content(view)), None)
             if blob:
-                candidates.remove(blob)
+                references.remove(weakref.ref(blob))
             else:
                 blob = CapturedBlob(bytes(buffer))
                 self._bytes_since_eviction += blob.size
-            self._resident[key] = list(map(weakref.ref, [*candidates, blob]))
+            references.append(weakref.ref(blob))
             self._retain(blob)
             if self._bytes_since_eviction > RESIDENT_BYTES_MAX // 4:
                 self._evict()
