@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use swarm_api::view::{JobDetail, TaskRangeListEntry, parse_hash};
+use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskRangeListEntry, parse_hash};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, default_node_dir};
 
 use crate::multipart::MultipartBody;
@@ -144,12 +144,26 @@ impl NodeClient {
 
     async fn fetch_result(&self, range: &TaskRangeListEntry) -> Result<TaskResult, Error> {
         let Some(output) = range.outputs.iter().find(|output| output.path == "results") else {
-            return Ok(Err(range.status.clone()));
+            return Ok(Err(describe_failure(range)));
         };
         let bytes = self
             .client
             .read_blob(parse_hash(&output.hash)?, &range.holders)
             .await?;
         Ok(task::decode(&bytes))
+    }
+}
+
+/// The status of a task without results, followed by its standard error if that is short.
+fn describe_failure(range: &TaskRangeListEntry) -> String {
+    match &range.stderr {
+        InlineOrBlobOutput::Text(stderr) if !stderr.trim().is_empty() => {
+            // The text comes from another machine, and may end up on a terminal.
+            let printable = stderr
+                .trim()
+                .replace(|c: char| c.is_control() && c != '\n', " ");
+            format!("{}\n{printable}", range.status)
+        }
+        _ => range.status.clone(),
     }
 }
