@@ -233,10 +233,6 @@ impl NativeCommandProgram {
             self.generic_resources.len() <= GENERIC_RESOURCES_MAX,
             "`resources` names more than 16 generic resources",
         )?;
-        ensure(
-            !self.persistent || self.workspace.is_none(),
-            "a workspace cannot be combined with a persistent worker",
-        )?;
         let variants = &self.environment.variants;
         ensure(
             variants.len() <= ENVIRONMENT_VARIANTS_MAX,

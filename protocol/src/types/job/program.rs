@@ -72,8 +72,10 @@ pub struct NativeCommandProgram {
     /// How many units of each generic resource, such as `gpu`, an attempt reserves.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub generic_resources: BTreeMap<String, u32>,
-    /// Set if the tasks are command lines of `swarm run`. `command` is then the shell that runs
-    /// them, `bash` or `sh`, and the stage's arguments, standard input, inputs and outputs are not used.
+    /// Set if the tasks run in a copy of the submitter's directory. Unless the process is
+    /// `persistent`, they are command lines of `swarm run`: `command` is then the shell that runs
+    /// them, `bash` or `sh`, and the stage's arguments, standard input, inputs and outputs are not
+    /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workspace: Option<Box<WorkspaceBlobs>>,
 }
@@ -124,7 +126,7 @@ impl Program {
         }
     }
 
-    /// The workspace in which the tasks run, if they are command lines of `swarm run`.
+    /// The workspace in which the tasks run, if they have one.
     pub fn workspace(&self) -> Option<&WorkspaceBlobs> {
         self.as_process()?.workspace.as_deref()
     }

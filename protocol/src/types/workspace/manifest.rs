@@ -43,7 +43,8 @@ const HOME_STATE_FILES: [&str; 6] = [
 pub struct WorkspaceBlobs {
     /// The encoded [`WorkspaceManifest`].
     pub manifest: Hash,
-    /// An encoded list of [`WorkspaceTask`]s, one for each task of the stage.
+    /// An encoded list of [`WorkspaceTask`]s, one for each task of the stage. For a persistent
+    /// worker, a list of one applies to all tasks, including dynamic ones.
     pub tasks: Hash,
     /// How a client prints and delivers the results. Nodes do not read it.
     pub delivery: Hash,
@@ -69,6 +70,9 @@ pub struct WorkspaceManifest {
     /// The entries that every task sees. Includes the [mount point](WorkspacePath::mount_point) of
     /// every entry of every task.
     pub entries: WorkspaceEntries,
+    /// [Packs](super::encode_pack) with the content of small files, which is then not a blob.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packs: Vec<Hash>,
     /// Paths outside the working directory at or below which every task may write results.
     pub writable: BTreeSet<WorkspacePath>,
     /// Directories with a `CACHEDIR.TAG`, which are scratch space.
@@ -185,7 +189,7 @@ pub enum HaltCondition {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkspaceTask {
-    /// At least one command. There are several only with `swarm run -j1`.
+    /// Empty for a persistent worker. There are several only with `swarm run -j1`.
     pub commands: Vec<WorkspaceCommand>,
     /// Entries that only this task sees. They replace the manifest's entries at the same paths,
     /// typically placeholders. Entries inside a replaced directory remain.
@@ -268,6 +272,7 @@ impl WorkspaceManifest {
             umask: 0o022,
             variables: Vec::new(),
             entries: WorkspaceEntries::new(),
+            packs: Vec::new(),
             writable: BTreeSet::new(),
             caches: BTreeSet::new(),
             system_files: Vec::new(),
@@ -332,7 +337,7 @@ impl WorkspaceManifest {
         is_hidden_in_home && (ancestor != path || is_state_file)
     }
 
-    /// The blobs that all tasks need.
+    /// The contents that all tasks need. Each is a blob, or a member of one of the `packs`.
     pub fn blobs(&self) -> impl Iterator<Item = Hash> + '_ {
         let system_files = self.system_files.iter().map(|file| file.content.hash);
         sent_blobs(&self.entries).chain(system_files)
@@ -366,7 +371,7 @@ impl WorkspaceManifest {
     pub fn check_task(&self, task: &WorkspaceTask) -> Result<(), InvalidWorkspace> {
         let has_nul = |part: &CommandPart| matches!(part, CommandPart::Text(it) if it.contains(&0));
         let mut parts = task.commands.iter().flat_map(|command| &command.line);
-        if task.commands.is_empty() || parts.any(has_nul) {
+        if parts.any(has_nul) {
             return Err(InvalidWorkspace::Command);
         }
         for (path, entry) in &task.entries {

@@ -1,5 +1,5 @@
-//! Workspaces: the part of the submitter's file system in which the tasks of `swarm run` execute,
-//! and the changes that they make to it.
+//! Workspaces: the part of the submitter's file system in which the tasks of `swarm run` and the
+//! calls of the Python SDK execute, and the changes that they make to it.
 //!
 //! The submitter describes its files in a [`WorkspaceManifest`] and its command lines in a list of
 //! [`WorkspaceTask`]s. A node recreates those files at the same absolute paths in a sandbox, runs
@@ -14,6 +14,7 @@
 
 mod changes;
 mod manifest;
+mod pack;
 mod path;
 
 pub use self::changes::{
@@ -26,4 +27,5 @@ pub use self::manifest::{
     WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand, WorkspaceEntries, WorkspaceEntry,
     WorkspaceManifest, WorkspaceTask, WorkspaceUser, WriteScope, is_cache_name,
 };
+pub use self::pack::{InvalidPack, PACK_BYTES_MAX, encode_pack, pack_members};
 pub use self::path::{InvalidWorkspacePath, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
