@@ -108,6 +108,7 @@ impl FuzzNode {
             protocol_version: PROTOCOL_VERSION,
             draining: false,
             is_partially_connected: false,
+            disk: None,
         };
         let config = ProtocolCoreConfig {
             record,
@@ -119,6 +120,7 @@ impl FuzzNode {
             offers_commands_as_volunteer: false,
             facts_bytes_max: usize::MAX,
             jobs_bytes_max: JOBS_BYTES_MAX,
+            repair_delay: swarm_protocol::REPAIR_DELAY_DEFAULT,
             bug: None,
         };
         let records = disk

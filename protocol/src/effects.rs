@@ -13,9 +13,9 @@ use crate::admission::{
 use crate::lattice::{Segment, Span, TerminalTaskState};
 use crate::modules::SignedModuleRegistryEntry;
 use crate::{
-    AttemptStatus, Epoch, Gossip, Hash, JobId, JobSpec, JobStatus, JobStopCause, LeaseId, Message,
-    NodeId, Outcome, Program, Query, QueryResponse, ShardId, SharedNodeRecord, SignedJob,
-    StoreWrite, TaskIndexRange,
+    AttemptStatus, BlobFetchPriority, DataRelease, DiskUsage, Epoch, Gossip, Hash, JobId, JobSpec,
+    JobStatus, JobStopCause, LeaseId, Message, NodeId, Outcome, Program, Query, QueryResponse,
+    ShardId, SharedNodeRecord, SignedJob, StoreWrite, TaskIndexRange, format_size,
 };
 
 /// How long the oldest effects may wait to be persisted before the caller must stop feeding events
@@ -47,8 +47,32 @@ pub enum Event {
         from: NodeId,
         message: Message,
     },
-    /// A user submits a job whose blobs are on this node. Answered by [`ClientNotification::Done`].
+    /// A user submits a job. Its blob list with all entries is on this node, and so is every bundle
+    /// that names no sources. Answered by [`ClientNotification::Done`] when the job is acknowledged
+    /// or, if it is attached, when its record is replicated.
     Submit { token: u64, job: SignedJob },
+    /// The client of an attached job stops following it. Answered by [`ClientNotification::Done`]
+    /// when the job is acknowledged.
+    Detach { token: u64, job: JobId },
+    /// These tasks have succeeded, and their results were sent to the job's attached client.
+    TasksDelivered {
+        job: JobId,
+        stage: u16,
+        tasks: Vec<TaskIndexRange>,
+    },
+    /// A client has written all results of a job. The caller must have checked that the job
+    /// succeeded. Answered by [`ClientNotification::Done`].
+    ResultsDelivered { token: u64, job: JobId },
+    /// A user deletes jobs, and the later generations that grew from them, on all nodes. Running
+    /// tasks are dropped, so the caller should cancel the jobs first. Answered by
+    /// [`ClientNotification::JobsRemoved`], or by [`ClientNotification::Done`] if it is refused.
+    RemoveJobs { token: u64, jobs: Vec<JobId> },
+    /// The size or capacity of the blob store has changed. Until the first such event, the core
+    /// assumes that space is unlimited.
+    DiskMeasured(DiskUsage),
+    /// The blob store needs this many bytes more than its caches can give. Answered by
+    /// [`ClientNotification::SpaceReleased`].
+    ReleaseSpace { token: u64, bytes: u64 },
     /// A user cancels a job. Answered by [`ClientNotification::Done`].
     Cancel { token: u64, job: JobId },
     /// A user publishes or yanks a module whose blob is on this node. Answered by
@@ -222,6 +246,11 @@ pub enum NodeStateChange {
     JobStopped { job: JobId, cause: JobStopCause },
     /// A job and all its data were removed here.
     JobExpired(JobId),
+    /// The node no longer keeps these blobs of a job, and can delete them.
+    JobReleased { job: JobId, release: DataRelease },
+    /// Outputs of this size were recorded with fewer copies than usual, because no further node
+    /// could store them.
+    OutputsUnderReplicated { job: JobId, bytes: u64 },
     /// Tasks changed state in a shard that this node replicates.
     Tasks {
         shard: ShardId,
@@ -326,12 +355,15 @@ pub struct BlobFetchRequest {
     pub wanted: WantedBlobs,
     /// Candidate source nodes, most likely first.
     pub from: Vec<NodeId>,
+    /// The submitter of the blobs' job. It should send only what no other source has.
+    pub origin: Option<NodeId>,
+    pub priority: BlobFetchPriority,
 }
 
 /// The blobs that a [`BlobFetchRequest`] downloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WantedBlobs {
-    /// A job's blob list ([`JobSpec::blobs`]) and every blob in it.
+    /// A blob list, of a job ([`JobSpec::blobs`]) or of one of its bundles, and every blob in it.
     JobBlobs(Hash),
     Blobs(Vec<Hash>),
     /// Blobs with the lengths in bytes that an untrusted node claimed. The fetch is incomplete if a
@@ -375,6 +407,15 @@ pub enum ClientNotification {
     QueryAnswered { token: u64, response: QueryResponse },
     /// The blobs that garbage collection must retain.
     BlobsMarked { token: u64, in_use: BlobsInUse },
+    /// Jobs were removed here and on the nodes that could be reached.
+    JobsRemoved {
+        token: u64,
+        /// The nodes that did not confirm it. They delete the jobs when they reconnect.
+        unconfirmed: Vec<NodeId>,
+    },
+    /// Blobs of this total size are no longer held for the jobs that were released, though other
+    /// jobs may still need some of them. Zero if nothing more can be released.
+    SpaceReleased { token: u64, bytes: u64 },
     /// Every task of this job has finished, as far as this node knows.
     JobFinished(JobId),
     /// Members that were added or changed since the last such notification. The first one includes
@@ -421,6 +462,16 @@ pub enum UserRequestRejection {
     /// resubmitting.
     #[error("only {have} of {need} replicas confirmed the write in time")]
     TooFewReplicas { have: usize, need: usize },
+    /// The other nodes cannot store the replicas of the job's inputs.
+    #[error(
+        "the replicas of the job's inputs need {} on the other nodes, which is {} more than they have available",
+        format_size(*.needed_bytes),
+        format_size(*.missing_bytes)
+    )]
+    InsufficientSpace {
+        needed_bytes: u64,
+        missing_bytes: u64,
+    },
     #[error("not found on any reachable node")]
     Unknown,
     #[error("this node is draining")]
@@ -489,4 +540,10 @@ pub struct BlobsInUse {
     pub lists: BTreeSet<Hash>,
     /// Other blobs in use.
     pub blobs: BTreeSet<Hash>,
+    /// The lists of unreleased bundles that this node does not hold. Copies of their blobs are a
+    /// cache: they may be evicted, but tasks may need them again.
+    pub cached_lists: BTreeSet<Hash>,
+    /// Those of `held_lists` and `lists` that list the blobs of a job outside its bundles. Such
+    /// blobs are kept until the job expires.
+    pub job_lists: BTreeSet<Hash>,
 }

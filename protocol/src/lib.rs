@@ -6,6 +6,7 @@
 #![deny(unsafe_code)]
 
 pub mod admission;
+mod blobs;
 mod effects;
 mod jobs;
 pub mod message;
@@ -18,6 +19,7 @@ mod swarm;
 mod types;
 mod worker;
 
+pub use blobs::DISK_USAGE_JOBS_MAX;
 pub use effects::{
     AttemptFailure, BlobFetchRequest, BlobsInUse, ClientNotification, Effects, Event,
     LeasedTaskBatch, MemberLivenessState, MemberView, NodeStateChange, PENDING_ROUNDS_MAX,
@@ -32,37 +34,41 @@ pub use planted::PlantedBug;
 pub use queries::reasons;
 pub use shards::{decode_segment_record, shard_key};
 pub use swarm::{
-    FULL_MESH_PEERS_MAX, HEARTBEAT_DELAY_MAX, HEARTBEAT_INTERVAL, LINK_SILENCE_MAX, placement,
+    FULL_MESH_PEERS_MAX, HEARTBEAT_DELAY_MAX, HEARTBEAT_INTERVAL, LINK_SILENCE_MAX,
+    REPAIR_DELAY_DEFAULT, placement,
 };
 pub use types::{
     ANY_COMMAND, Action, ActionCacheKey, ActionStdin, ApiClientId, Argument, AttemptContext,
-    AttemptLimits, AttemptStatus, AttributePredicate, BlobRef, COMMAND_LABEL_PREFIX,
-    CONSTRAINTS_MAX, CapturedOutputContent, ComparisonOperator, ConfirmedEnvironmentFailure,
-    DEFAULT_ENTRY, DIRECTORY_LABEL_PREFIX, DYNAMIC_TASKS_FILE, DeclaredOutput, DynamicJobParent,
-    ENVIRONMENT_DIRECTORY, ENVIRONMENT_LAYERS_MAX, ENVIRONMENT_MANIFEST_BYTES_MAX,
-    ENVIRONMENT_MOUNTS_MAX, ENVIRONMENT_PROGRAMS_MAX, ENVIRONMENT_VARIANTS_MAX,
-    EXPANSION_STAGE_NAME, EnvName, EnvValue, Environment, EnvironmentFindings, EnvironmentManifest,
-    EnvironmentRoot, EnvironmentTarget, EnvironmentVariant, Epoch, ExecutableName, GENERATIONS_MAX,
-    GenericResourcesInUse, Hash, INLINE_BYTES_MAX, InputFile, InputFileSource, InputSource,
-    InputSpec, InputStagingMode, InputTree, InputTreeFile, InvalidArgOrEnvTextError,
+    AttemptLimits, AttemptStatus, AttributePredicate, BLOB_REPLICAS, BUNDLE_SOURCES_MAX,
+    BUNDLES_MAX, BlobBundle, BlobFetchPriority, BlobRef, BundleInput, BundleUsage, BundlesByNode,
+    COMMAND_LABEL_PREFIX, CONSTRAINTS_MAX, CapturedOutputContent, ComparisonOperator,
+    ConfirmedEnvironmentFailure, DEFAULT_ENTRY, DIRECTORY_LABEL_PREFIX, DYNAMIC_TASKS_FILE,
+    DataRelease, DeclaredOutput, DiskSpace, DiskUsage, DynamicJobParent, ENVIRONMENT_DIRECTORY,
+    ENVIRONMENT_LAYERS_MAX, ENVIRONMENT_MANIFEST_BYTES_MAX, ENVIRONMENT_MOUNTS_MAX,
+    ENVIRONMENT_PROGRAMS_MAX, ENVIRONMENT_VARIANTS_MAX, EXPANSION_STAGE_NAME, EnvName, EnvValue,
+    Environment, EnvironmentFindings, EnvironmentManifest, EnvironmentRoot, EnvironmentTarget,
+    EnvironmentVariant, Epoch, ExecutableName, GENERATIONS_MAX, GenericResourcesInUse, Hash,
+    HeldContent, HoldStatus, INLINE_BYTES_MAX, InputFile, InputFileSource, InputSource, InputSpec,
+    InputStagingMode, InputTree, InputTreeFile, IntermediateOutputs, InvalidArgOrEnvTextError,
     InvalidCommandName, InvalidEnvironmentManifest, InvalidLabel, InvalidLabels, InvalidNodeName,
     InvalidNodeRecord, InvalidOutputPath, InvalidRelativePathError, InvalidSecretName,
-    JOB_SPEC_BYTES_MAX, JobFileText, JobId, JobOptions, JobSpec, JobSpecError,
-    JobVerificationError, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX, LeaseId,
-    MISSING_PROGRAMS_FILE, NETWORK_LABEL, NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX,
-    NativeCommandProgram, NextJobGenerationError, NodeAttribute, NodeCountForAttributeValue,
-    NodeExclusion, NodeExclusions, NodeId, NodeName, NodeRecord, OUTPUTS_MAX, Outcome,
-    OutcomeReportingNode, OutputDeclarationError, OutputFile, OutputFileSpec, PRIORITIES,
-    PROTOCOL_VERSION, ParameterMatrixAxis, ParseIdError, PerTaskDependencySpec,
-    PlacementConstraint, PlacementConstraintNode, PlacementRules, PlacementStrategy, Program,
-    Purity, QueueHeadPriority, RELATIVE_PATH_BYTES_MAX, RESOURCE_LABEL_PREFIX,
-    RETENTION_MS_DEFAULT, RelativePath, ResolveNodeConstraintError, ResourceUsage, RetryPolicy,
-    RetryableFailureKind, SECRET_LABEL_PREFIX, SECRETS_MAX, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX,
-    STAGE_TASKS_MAX, STAGES_MAX, SYSTEM_LABEL, SecretName, ShardId, SharedFileFingerprint,
-    SharedNodeRecord, SignedJob, StageOptions, StageRejection, StageSpec, StdinSource, StoreWrite,
-    Table, TaskArray, TaskArrayParameter, TaskDependency, TaskIndexRange, TaskOutputFilePath,
-    TaskOutputLimits, TaskParameterFiles, TaskResourceRequirements, Time, UnmetRequirement,
-    UpstreamOutputSelector, WasmModuleProgram, check_command, check_label, check_output,
-    check_outputs, codec, format_duration_ms, format_size, is_contained_path, lattice, limits,
-    modules, select_portable, wait_reports, workspace,
+    JOB_SPEC_BYTES_MAX, JobCompletion, JobDataReport, JobDataState, JobDiskUsage, JobFileText,
+    JobId, JobOptions, JobSpec, JobSpecError, JobVerificationError, LABEL_NAME_CHARS_MAX,
+    LABEL_VALUE_CHARS_MAX, LABELS_MAX, LeaseId, MISSING_PROGRAMS_FILE, NETWORK_LABEL,
+    NODE_ADDRESSES_MAX, NODE_NAME_BYTES_MAX, NativeCommandProgram, NextJobGenerationError,
+    NodeAttribute, NodeCountForAttributeValue, NodeExclusion, NodeExclusions, NodeId, NodeName,
+    NodeRecord, OUTPUTS_MAX, Outcome, OutcomeReportingNode, OutputBlob, OutputDeclarationError,
+    OutputFile, OutputFileSpec, PRIORITIES, PROTOCOL_VERSION, ParameterMatrixAxis, ParseIdError,
+    PerTaskDependencySpec, PlacementConstraint, PlacementConstraintNode, PlacementRules,
+    PlacementStrategy, PlannedBundle, Program, Purity, QueueHeadPriority, RELATIVE_PATH_BYTES_MAX,
+    RESOURCE_LABEL_PREFIX, RETENTION_MS_DEFAULT, RelativePath, ResolveNodeConstraintError,
+    ResourceUsage, RetryPolicy, RetryableFailureKind, SECRET_LABEL_PREFIX, SECRETS_MAX,
+    SHARD_TASKS, SOURCE_TEXT_BYTES_MAX, STAGE_TASKS_MAX, STAGES_MAX, SYSTEM_LABEL, SecretName,
+    ShardId, SharedFileFingerprint, SharedNodeRecord, SignedJob, StageOptions, StageRejection,
+    StageSpec, StdinSource, StoreWrite, Table, TaskArray, TaskArrayParameter, TaskDependency,
+    TaskIndexRange, TaskOutputFilePath, TaskOutputLimits, TaskParameterFiles,
+    TaskResourceRequirements, Time, UNBUNDLED_BYTES_MAX, UnmetRequirement, UpstreamOutputSelector,
+    WasmModuleProgram, check_command, check_label, check_output, check_outputs, codec,
+    format_duration_ms, format_size, is_contained_path, lattice, limits, modules, plan_bundles,
+    select_portable, wait_reports, workspace,
 };

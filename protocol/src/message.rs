@@ -10,7 +10,8 @@ use crate::lattice::{FinishedTaskCounts, Segment};
 use crate::modules::SignedModuleRegistryEntry;
 use crate::wait_reports::{JobDiagnosticsReport, ShardDiagnosticsReport};
 use crate::{
-    EnvironmentFindings, Epoch, GenericResourcesInUse, Hash, JobId, JobSpec, LeaseId, NodeId,
+    BlobFetchPriority, EnvironmentFindings, Epoch, GenericResourcesInUse, Hash, HeldContent,
+    HoldStatus, JobDataReport, JobDataState, JobDiskUsage, JobId, JobSpec, LeaseId, NodeId,
     QueueHeadPriority, ShardId, SignedJob, TaskIndexRange,
 };
 
@@ -155,6 +156,14 @@ pub enum Message {
     Stopped(JobId),
     /// These jobs have expired. Expiry is irreversible.
     Expired(Vec<JobId>),
+    /// A user has removed these jobs. Unlike `Expired`, this is believed from a single node.
+    RemoveJobs {
+        jobs: Vec<JobId>,
+        /// Set if the sender wants a `JobsRemoved` with this number.
+        number: Option<u64>,
+    },
+    /// The sender has durably deleted the jobs of the `RemoveJobs` with this number.
+    JobsRemoved(u64),
     /// Counts of finished tasks, sent by shard arbiters to the job's replicas. Merged by taking the
     /// maximum.
     Progress {
@@ -212,6 +221,37 @@ pub enum Message {
     WorkProbe(JobId),
     /// Response to `WorkProbe`: no more tasks of this job will be granted.
     NoMoreWork(JobId),
+
+    // ---- blobs
+    /// Facts about the data of jobs, for the receiver to merge.
+    JobData {
+        jobs: Vec<(JobId, JobDataState)>,
+        /// Whether the receiver should answer with all its facts about these jobs.
+        wants_reply: bool,
+    },
+    /// Asks the receiver to fetch blobs of a job and keep them until they are released. Repeated
+    /// until a `Held` with a final status arrives.
+    Hold {
+        job: JobId,
+        /// A request number chosen by the sender.
+        number: u64,
+        content: HeldContent,
+        /// Nodes that may have the blobs, most likely first.
+        sources: Vec<NodeId>,
+        priority: BlobFetchPriority,
+    },
+    /// Response to `Hold`.
+    Held { number: u64, status: HoldStatus },
+    /// The sender is draining, and asks a shard's replica to have the outputs that it holds
+    /// replicated elsewhere. Answered by `HandedOver`.
+    HandoverRequest(ShardId),
+    /// Remaining nodes have confirmed that they hold these outputs.
+    HandedOver {
+        shard: ShardId,
+        blobs: Vec<Hash>,
+        /// Whether the sender knows of no further outputs that it could hand over.
+        is_last: bool,
+    },
 
     // ---- replication
     /// The sender wants to arbitrate these shards in these epochs.
@@ -377,10 +417,11 @@ impl Message {
 
     /// Whether the message asks the receiver to store data durably.
     pub(crate) const fn is_replication_request(&self) -> bool {
-        use Message::{Merge, Modules, Publish, Record};
+        use Message::{Hold, Merge, Modules, Publish, Record};
         matches!(
             self,
             Publish(_)
+                | Hold { .. }
                 | Record { .. }
                 | Merge { .. }
                 | Modules {
@@ -498,6 +539,10 @@ pub enum Query {
         shard: ShardId,
         tasks: TaskIndexRange,
     },
+    /// How far a job's inputs are replicated, and which of its data was released.
+    JobData(JobId),
+    /// What each linked node holds for each job.
+    DiskUsage,
 }
 
 /// The response to a [`Query`].
@@ -527,6 +572,11 @@ pub enum QueryResponse {
     ExplainJob(Vec<JobDiagnosticsReport>),
     /// Response to [`Query::ExplainShard`]: one report per queried replica.
     ExplainShard(Vec<ShardDiagnosticsReport>),
+    /// Response to [`Query::JobData`].
+    JobData(JobDataReport),
+    /// Response to [`Query::DiskUsage`]: each node's [`DISK_USAGE_JOBS_MAX`](crate::DISK_USAGE_JOBS_MAX)
+    /// largest jobs.
+    DiskUsage(Vec<JobDiskUsage>),
     /// The node has no such data.
     Unknown,
 }

@@ -13,10 +13,12 @@ mod job_lifecycle;
 mod peers;
 
 use core::cmp::Reverse;
+use core::time::Duration;
 
 use ed25519_dalek::SigningKey;
 
 use crate::admission::{InvitationCode, NodeAdmissionState};
+use crate::blobs::{BlobReplicator, HoldRequest};
 use crate::codec::{self, DecodeError};
 use crate::jobs::JobTable;
 use crate::lattice::Segment;
@@ -53,6 +55,9 @@ pub struct ProtocolCoreConfig {
     pub facts_bytes_max: usize,
     /// Memory budget for jobs, in bytes. Jobs that exceed it are rejected.
     pub jobs_bytes_max: usize,
+    /// How long the blobs on a silent node still count as replicas. See
+    /// [`REPAIR_DELAY_DEFAULT`](crate::REPAIR_DELAY_DEFAULT).
+    pub repair_delay: Duration,
     /// An injected bug, used to prove that the simulator detects it. Always `None` in production.
     pub bug: Option<PlantedBug>,
 }
@@ -83,6 +88,7 @@ pub struct Node {
     pub(crate) cx: NodeContext,
     pub(crate) jobs: JobTable,
     pub(crate) shards: ShardTable,
+    pub(crate) blobs: BlobReplicator,
     pub(crate) modules: ModuleRegistryReplicator,
     pub(crate) worker: Worker,
     pub(crate) queries: ClusterQueryTracker,
@@ -107,18 +113,21 @@ impl Node {
             ),
             jobs: JobTable::new(now, config.jobs_bytes_max),
             shards: ShardTable::new(config.facts_bytes_max),
+            blobs: BlobReplicator::default(),
             modules: ModuleRegistryReplicator::default(),
             worker: Worker::default(),
             queries: ClusterQueryTracker::default(),
             next_heartbeat: now,
         };
         node.cx.set_bug(config.bug);
+        node.cx.set_repair_delay(config.repair_delay);
         node.cx.offers_commands_as_volunteer = config.offers_commands_as_volunteer;
         node.cx.admission.protocol_version = node.cx.record().protocol_version;
         // Start at a random number, so that a response to the previous process cannot match a new
         // query.
         node.queries.last_number = node.cx.rng.u64(..SEQUENCE_START_MAX);
         node.shards.replication.last_receipt = node.cx.rng.u64(..SEQUENCE_START_MAX);
+        node.blobs = BlobReplicator::new(node.shards.replication.last_receipt);
         let mut shard_records = Vec::new();
         let mut running_tasks = None;
         for (table, key, value) in records {
@@ -149,7 +158,11 @@ impl Node {
                     .jobs
                     .restore_expired(&key, &value)
                     .map_err(unreadable)?,
-                Table::Uses => node.shards.restore_blob_ref(&key).map_err(unreadable)?,
+                Table::Uses => node
+                    .blobs
+                    .references
+                    .restore(&key, &value)
+                    .map_err(unreadable)?,
                 Table::Pins | Table::Events => {}
             }
         }
@@ -172,8 +185,10 @@ impl Node {
                 source,
             })?;
         }
-        node.shards
-            .remove_orphaned_blob_refs(&mut node.cx, &node.jobs);
+        node.blobs
+            .references
+            .reconcile(&mut node.cx, &mut node.jobs);
+        node.jobs.resume_submissions(&mut node.cx);
         if let Some(running_tasks) = running_tasks {
             node.worker
                 .restore_running(&mut node.cx, &node.jobs, &mut node.shards, &running_tasks)
@@ -217,7 +232,23 @@ impl Node {
                 self.cx.on_peer_activity(from);
                 self.on_message(from, message);
             }
-            Event::Submit { token, job } => self.jobs.on_submit(&mut self.cx, token, job),
+            Event::Submit { token, job } => self.on_submit(token, job),
+            Event::Detach { token, job } => self.jobs.on_detach(&mut self.cx, token, job),
+            Event::TasksDelivered { job, stage, tasks } => {
+                self.jobs
+                    .on_tasks_delivered(&mut self.cx, job, stage, &tasks)
+            }
+            Event::ResultsDelivered { token, job } => {
+                self.jobs.on_results_delivered(&mut self.cx, token, job)
+            }
+            Event::RemoveJobs { token, jobs } => self.on_remove_jobs(token, jobs),
+            Event::DiskMeasured(usage) => {
+                self.blobs.on_disk_measured(&mut self.cx, &self.jobs, usage)
+            }
+            Event::ReleaseSpace { token, bytes } => {
+                let references = &mut self.blobs.references;
+                references.release_space(&mut self.cx, &mut self.jobs, token, bytes)
+            }
             Event::Cancel { token, job } => {
                 self.jobs.on_cancel(&mut self.cx, token, job);
                 self.apply_job_changes();
@@ -239,8 +270,8 @@ impl Node {
                 busy,
             } => self.worker.on_tasks_finished(
                 &mut self.cx,
-                &self.jobs,
-                &mut self.shards,
+                &mut self.jobs,
+                &mut self.blobs.references,
                 lease,
                 outcomes,
                 busy,
@@ -262,12 +293,10 @@ impl Node {
                 .cx
                 .update_own_record(|me| me.record_system_fingerprint(fingerprint)),
             Event::Drain => self.on_drain(),
-            Event::HandoverPending(owes) => self.worker.on_pending_handover_changed(
-                &mut self.cx,
-                &self.jobs,
-                &self.shards,
-                owes,
-            ),
+            Event::HandoverPending(is_pending) => {
+                self.worker.set_pending_handover(is_pending);
+                self.continue_drain();
+            }
             Event::Released { lease, tasks } => {
                 self.worker.on_released(&mut self.cx, lease, &tasks)
             }
@@ -357,6 +386,10 @@ impl Node {
             Message::Stop { job, cause } => self.on_stop(from, job, cause),
             Message::Stopped(job) => self.jobs.on_stopped(&mut self.cx, from, job),
             Message::Expired(jobs) => self.on_expired(from, jobs),
+            Message::RemoveJobs { jobs, number } => self.on_removal(from, jobs, number),
+            Message::JobsRemoved(number) => {
+                self.jobs.on_removal_confirmed(&mut self.cx, from, number)
+            }
             Message::Progress { job, shards } => {
                 self.jobs.on_progress(&mut self.cx, from, job, shards)
             }
@@ -400,6 +433,37 @@ impl Node {
             Message::QuotaGrant { job, number, holds } => {
                 self.shards.on_quota_response(job, number, holds)
             }
+
+            Message::JobData { jobs, wants_reply } => {
+                self.jobs.on_job_data(&mut self.cx, from, jobs, wants_reply)
+            }
+            Message::Hold {
+                job,
+                number,
+                content,
+                sources,
+                priority,
+            } => {
+                let request = HoldRequest {
+                    from,
+                    job,
+                    number,
+                    content,
+                    sources,
+                    priority,
+                };
+                self.blobs.on_hold(&mut self.cx, &mut self.jobs, request);
+            }
+            Message::Held { number, status } => self.blobs.on_held(&self.cx, from, number, status),
+            Message::HandoverRequest(shard) => {
+                self.shards
+                    .on_handover_request(&mut self.cx, &self.jobs, from, shard)
+            }
+            Message::HandedOver {
+                shard,
+                blobs,
+                is_last,
+            } => self.blobs.on_handed_over(&self.cx, shard, blobs, is_last),
 
             Message::Prepare(shards) => {
                 self.shards
@@ -467,11 +531,7 @@ impl Node {
             Message::Report { lease, outcomes } => self.shards.on_report(
                 &mut self.cx,
                 &self.jobs,
-                LeaseTaskOutcomes {
-                    from,
-                    lease,
-                    outcomes,
-                },
+                LeaseTaskOutcomes::new(from, lease, outcomes),
             ),
             Message::Ack { lease, tasks } => self.worker.on_ack(&mut self.cx, lease, tasks),
             Message::Fenced(lease) => self.worker.on_fenced(&mut self.cx, from, lease),
@@ -544,7 +604,7 @@ impl Node {
         for (from, message) in waiting {
             self.on_message(from, message);
         }
-        self.shards.after_page_in(&mut self.cx, shard);
+        self.shards.after_page_in(&mut self.cx, &self.jobs, shard);
     }
 
     fn on_tick(&mut self) {
@@ -555,12 +615,14 @@ impl Node {
             self.next_heartbeat = self.cx.now + HEARTBEAT_INTERVAL;
             self.cx.finish_startup_if_due();
             self.check_members();
+            self.cx.check_repair_delays();
             self.cx.compare_rosters();
             self.maintain_jobs();
             self.modules.every_heartbeat(&mut self.cx);
             self.expire_old_jobs();
-            self.worker
-                .every_heartbeat(&mut self.cx, &self.jobs, &self.shards);
+            self.blobs.every_heartbeat(&mut self.cx, &self.jobs);
+            self.worker.every_heartbeat(&mut self.cx);
+            self.continue_drain();
             self.worker
                 .refund_running_attempts(&mut self.cx, &self.jobs, &mut self.shards);
             self.shards.every_heartbeat(&mut self.cx, &self.jobs);
@@ -586,9 +648,9 @@ impl Node {
 
     /// Runs the follow-up work of an event until none is left, and returns the accumulated effects.
     fn finish_event(&mut self) -> Effects {
-        self.apply_job_changes();
         let mut tasks_left = false;
         loop {
+            self.apply_job_changes();
             while let Some(message) = self.cx.inbox.pop_front() {
                 self.on_message(self.cx.me(), message);
             }
@@ -598,13 +660,18 @@ impl Node {
                 self.cx.effects.persist.extend(writes);
                 self.on_roster_changed();
             }
-            if self.cx.take_replica_ring_changed() {
+            let has_ring_changed = self.cx.take_replica_ring_changed();
+            if has_ring_changed {
                 self.shards.refresh_replicas(&self.cx, &self.jobs);
                 self.shards.schedule_full_review();
                 self.jobs.on_confirmations_changed(&mut self.cx);
-                self.shards.schedule_blob_checks();
                 self.jobs.refresh_replicas(&self.cx);
             }
+            if self.cx.take_holders_changed() || has_ring_changed {
+                self.shards.schedule_blob_checks();
+                self.blobs.on_holders_changed(&self.cx, &self.jobs);
+            }
+            self.advance_copies();
             let any_left = self.shards.after_event(&mut self.cx, &self.jobs);
             self.worker.work_request_due |= any_left;
             tasks_left |= any_left;
@@ -613,7 +680,7 @@ impl Node {
             if self.cx.is_sparse() {
                 self.jobs.gossip_jobs(&mut self.cx);
             }
-            if self.cx.inbox.is_empty() {
+            if self.cx.inbox.is_empty() && self.jobs.changes.is_empty() {
                 break;
             }
         }
@@ -636,10 +703,29 @@ impl Node {
         core::mem::take(&mut self.cx.effects)
     }
 
+    /// Passes the shards' requests for copies of outputs to the blob replicator, and its outcomes
+    /// back.
+    fn advance_copies(&mut self) {
+        for request in core::mem::take(&mut self.shards.replication.outputs.requests) {
+            self.blobs.start_copy(request);
+        }
+        for (number, outcome) in self.blobs.after_event(&mut self.cx, &mut self.jobs) {
+            self.shards
+                .on_outputs_copied(&mut self.cx, &self.jobs, number, outcome);
+        }
+    }
+
     fn on_fetched(&mut self, fetch: u64, complete: bool) {
+        self.blobs
+            .on_fetched(&mut self.cx, &mut self.jobs, fetch, complete);
         self.jobs.on_job_fetched(&mut self.cx, fetch, complete);
-        self.shards
-            .on_blobs_fetched(&mut self.cx, &mut self.jobs, fetch, complete);
+        self.shards.on_blobs_fetched(
+            &mut self.cx,
+            &mut self.jobs,
+            &mut self.blobs.references,
+            fetch,
+            complete,
+        );
         self.modules
             .on_module_fetched(&mut self.cx, fetch, complete);
     }

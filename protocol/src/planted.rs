@@ -43,6 +43,22 @@ named_enum! {
     AnnouncesOnlyAsReplica = "announces-only-as-replica",
     /// Outcomes are recorded before their output blobs have been copied to a second node.
     SkipsOutputs = "skips-outputs",
+    /// A job is acknowledged as soon as its record is replicated, wherever its bundles are.
+    AcksUnplacedBundles = "acks-unplaced-bundles",
+    /// The submitter's copy of a blob counts as one of its two replicas.
+    CountsSubmitterCopy = "counts-submitter-copy",
+    /// A volunteer's copy of an output counts as one of its two replicas.
+    CountsVolunteerCopy = "counts-volunteer-copy",
+    /// A holder does not persist its references to bundles.
+    ForgetsHeldBundles = "forgets-held-bundles",
+    /// Lost replicas of blobs are not replaced.
+    SkipsBlobRepair = "skips-blob-repair",
+    /// A holder that reconnects is assumed to still have its blobs.
+    SkipsHolderVerification = "skips-holder-verification",
+    /// Disk pressure releases the inputs of jobs that have not succeeded.
+    ReleasesInputsEarly = "releases-inputs-early",
+    /// Disk pressure releases results that no client has written.
+    ReleasesUndeliveredResults = "releases-undelivered-results",
     /// A draining node leaves without handing over its data.
     DrainsWithoutHandover = "drains-without-handover",
     /// A lease has more tasks than were requested.

@@ -70,10 +70,11 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
 
 /// The module layers of `swarm-protocol`, from top to bottom. A module may import only from lower
 /// layers.
-const PROTOCOL_LAYERS: [&[&str]; 10] = [
+const PROTOCOL_LAYERS: [&[&str]; 11] = [
     &["node"],
     &["queries", "worker"],
     &["shards"],
+    &["blobs"],
     &["jobs", "publishing"],
     &["swarm"],
     &["effects"],

@@ -174,6 +174,7 @@ fn to_node_record(node: &NodeListEntry) -> NodeRecord {
         protocol_version: swarm_protocol::PROTOCOL_VERSION,
         draining: false,
         is_partially_connected: false,
+        disk: None,
     }
 }
 

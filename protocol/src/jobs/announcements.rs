@@ -130,6 +130,12 @@ impl JobTable {
             .map(|job| job.id)
             .filter(|_| waiting.len() == JOBS_PER_MESSAGE);
         for (node, jobs) in polls {
+            for (id, ..) in jobs.iter().filter(|_| cx.is_sparse()) {
+                let job = self.jobs.get_mut(id);
+                if let Some(job) = job.filter(|job| !job.spec.options.bundles.is_empty()) {
+                    job.data.subscribers.insert(node);
+                }
+            }
             cx.send(
                 node,
                 Message::Jobs {
@@ -184,6 +190,7 @@ impl JobTable {
         } else {
             ANTI_ENTROPY_INTERVAL
         });
+        self.sync_job_data(cx);
         let mut digests: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for job in self.jobs.values() {
             let is_replica = job.replicas.contains(&me);

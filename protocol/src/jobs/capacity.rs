@@ -13,6 +13,8 @@ use crate::{JobId, JobSpec, SignedJob, UserRequestRejection};
 const JOB_BYTES: usize = 1200;
 /// Estimated memory of a finished or idle shard, in bytes.
 const SHARD_BYTES: usize = 1 << 10;
+/// Estimated memory of a bundle and its holders, in bytes.
+const BUNDLE_BYTES: usize = 128;
 /// Estimated memory, in bytes, of the reduced spec (outline) that stays in memory when a job's full
 /// record is paged out to disk.
 const OUTLINE_BYTES: usize = 1 << 10;
@@ -32,6 +34,7 @@ fn estimate_job_bytes(signed: Option<&SignedJob>, spec: &JobSpec) -> usize {
             RECORD_MEMORY_FACTOR * signed.record_bytes()
         })
         + SHARD_BYTES * shards
+        + BUNDLE_BYTES * spec.options.bundles.len()
 }
 
 impl LocalJobEntry {

@@ -7,10 +7,12 @@
 //! - Of two stop causes the greater one wins, also across a restart. This node knows of every stop
 //!   that it confirms.
 //!
-//! See also: `swarm::pending_command` waits for replication; `arbiter` cancels the tasks.
+//! See also: `swarm::pending_command` waits for the record's replicas, and `acknowledgement` then
+//! for the bundles; `arbiter` cancels the tasks.
 
 use core::time::Duration;
 
+use super::acknowledgement::SUBMIT_TIMEOUT;
 use super::{JobBlobFetchState, JobChange, JobTable, LocalJobEntry};
 use crate::placement::PlacementKey;
 use crate::planted::PlantedBug;
@@ -20,8 +22,6 @@ use crate::{
     NodeStateChange, SignedJob, UserRequestRejection,
 };
 
-/// How long a submission waits after the last sign that another node is fetching the job's blobs.
-const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a cancellation waits for replicas to confirm it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -77,6 +77,7 @@ impl JobTable {
         if !self.jobs.contains_key(&signed.id()) {
             cx.check_swarm_supports(spec.version)?;
             self.check_capacity(signed, &spec)?;
+            self.check_space(cx, signed.id(), &spec)?;
         }
         Ok(spec)
     }
@@ -119,16 +120,20 @@ impl JobTable {
             .iter_mut()
             .filter(|submit| submit.subject == job);
         submits.for_each(|submit| submit.extend_deadline(cx.now + SUBMIT_TIMEOUT));
+        self.extend_acknowledgement_deadline(cx, job);
     }
 
     /// Returns the confirmed and required replica counts of a submission that is not yet
     /// acknowledged.
-    pub(crate) fn submission_replica_counts(&self, job: JobId) -> Option<(u32, u32)> {
-        let (have, need) = self
-            .submits
-            .iter()
-            .find(|submit| submit.subject == job)?
-            .confirmation_counts();
+    pub(crate) fn submission_replica_counts(
+        &self,
+        cx: &NodeContext,
+        job: JobId,
+    ) -> Option<(u32, u32)> {
+        let submit = self.submits.iter().find(|submit| submit.subject == job);
+        let (have, need) = submit
+            .map(UnconfirmedUserRequest::confirmation_counts)
+            .or_else(|| self.bundle_replica_counts(cx, job))?;
         Some((have as u32, need as u32))
     }
 
@@ -141,6 +146,16 @@ impl JobTable {
                 wanted.0 = 0;
             }
             match submit.advance(cx.now, wanted) {
+                PendingUserRequestAction::Reply(Ok(()))
+                    if self.get(job).is_some_and(LocalJobEntry::is_attached) =>
+                {
+                    let result = Ok(());
+                    cx.effects
+                        .notify
+                        .push(ClientNotification::Done { token, result });
+                    self.await_bundles(cx, job, None);
+                }
+                PendingUserRequestAction::Reply(Ok(())) => self.await_bundles(cx, job, Some(token)),
                 PendingUserRequestAction::Reply(result) => cx
                     .effects
                     .notify

@@ -9,22 +9,25 @@
 //!   repeats it to any peer that still mentions the job, so a node that was offline cannot
 //!   resurrect the job. Nodes with no other reason to mention a job poll for its expiry, as does a
 //!   replica that cannot find the job's blobs.
-//! - A single faulty node cannot delete a job. Two nodes must report the expiry, unless this node
-//!   is a replica and has seen no progress in the job for the retention period.
+//! - A single node with a wrong clock cannot expire a job. Two nodes must report the expiry, unless
+//!   this node is a replica and has seen no progress in the job for the retention period. A user's
+//!   `removal` needs only one.
 //!
 //! The list of expired jobs is bounded by [`EXPIRED_MAX`]; the oldest entries are evicted first.
 //!
-//! See also: the daemon's `blobs::collector` deletes the blobs; `shards::replication::blobs` tracks
+//! See also: the daemon's `blobs::collector` deletes the blobs; `crate::blobs` tracks
 //! which are in use.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use super::{JOBS_PER_MESSAGE, JobTable, LocalJobEntry};
 use crate::codec::{self, DecodeError};
 use crate::message::RequestedAnnouncementReply;
 use crate::swarm::NodeContext;
-use crate::{JobId, JobSpec, Message, NodeId, RETENTION_MS_DEFAULT, StoreWrite, Table, Time};
+use crate::{JobCompletion, JobId, Message, NodeId, StoreWrite, Table, Time};
 
 /// How often the age of finished jobs is updated.
 const AGE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,16 +36,55 @@ const AGE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 const AGE_CHECKPOINTS: u32 = 16;
 /// Maximum number of expired job ids to remember: three months at a thousand jobs a day, or 4 MB.
 const EXPIRED_MAX: usize = 100_000;
-/// Retention period under memory pressure, for jobs that do not set their own.
+/// Retention period of delivered jobs, and of all jobs under memory pressure, unless they set their
+/// own.
 const RETENTION_MIN: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of tracked jobs whose expiry only one node has reported.
 const UNCONFIRMED_MAX: usize = 16 * 1024;
 
+/// Why a job was deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JobDeletionCause {
+    Expired,
+    /// A user removed it.
+    Removed,
+}
+
+impl JobDeletionCause {
+    const fn message(self, jobs: Vec<JobId>) -> Message {
+        match self {
+            Self::Expired => Message::Expired(jobs),
+            Self::Removed => Message::RemoveJobs { jobs, number: None },
+        }
+    }
+}
+
+/// What remains of a deleted job: a number in the order in which this node learnt of the deletions.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum JobTombstone {
+    Expired(u64),
+    Removed { number: u64 },
+}
+
+impl JobTombstone {
+    const fn number(self) -> u64 {
+        let (Self::Expired(number) | Self::Removed { number }) = self;
+        number
+    }
+
+    const fn cause(self) -> JobDeletionCause {
+        match self {
+            Self::Expired(_) => JobDeletionCause::Expired,
+            Self::Removed { .. } => JobDeletionCause::Removed,
+        }
+    }
+}
+
 /// Tombstones of expired jobs, and expiry reports that await confirmation by a second node.
 #[derive(Debug, Default)]
 pub(crate) struct JobExpiryTracker {
-    /// Expired jobs, numbered in the order in which this node learnt of their expiry.
-    expired: BTreeMap<JobId, u64>,
+    expired: BTreeMap<JobId, JobTombstone>,
     next_number: u64,
     /// For each unconfirmed expiry, the first node that reported it.
     first_reporters: BTreeMap<JobId, NodeId>,
@@ -71,11 +113,20 @@ impl JobTable {
         self.expiry.expired.contains_key(&job)
     }
 
+    /// Whether a user has removed the job.
+    pub(super) fn was_removed(&self, job: JobId) -> bool {
+        let tombstone = self.expiry.expired.get(&job);
+        tombstone.is_some_and(|it| it.cause() == JobDeletionCause::Removed)
+    }
+
     pub(crate) fn restore_expired(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let job = <[u8; 32]>::try_from(key)
             .map_err(|_| DecodeError::Malformed("truncated job key".into()))?;
-        let (job, number): (_, u64) = (JobId::from_bytes(job), codec::decode(value, 64)?);
-        self.expiry.expired.insert(job, number);
+        let tombstone: JobTombstone = codec::decode(value, 64)?;
+        self.expiry
+            .expired
+            .insert(JobId::from_bytes(job), tombstone);
+        let number = tombstone.number();
         self.expiry.next_number = self.expiry.next_number.max(number.saturating_add(1));
         Ok(())
     }
@@ -114,7 +165,7 @@ impl JobTable {
             if !core::mem::replace(&mut job.is_ageing, true) {
                 continue;
             }
-            let keep = retention_of(&job.spec, under_pressure);
+            let keep = retention_of(job, under_pressure);
             job.finished_for += elapsed;
             if job.finished_for >= keep {
                 old.push(job.id);
@@ -134,11 +185,7 @@ impl JobTable {
         let me = cx.me();
         let now = cx.now;
         let is_due = |job: &LocalJobEntry| {
-            crossed_multiple(
-                now.since(job.arrived_at),
-                elapsed,
-                retention_of(&job.spec, true),
-            )
+            crossed_multiple(now.since(job.arrived_at), elapsed, retention_of(job, true))
         };
         let others = self
             .jobs
@@ -174,7 +221,7 @@ impl JobTable {
     ) -> bool {
         let me = cx.me();
         let now = cx.now;
-        let keep = |job: &LocalJobEntry| retention_of(&job.spec, true); // the reporter may be under memory pressure
+        let keep = |job: &LocalJobEntry| retention_of(job, true); // the reporter may be under memory pressure
         let is_past = |job: &LocalJobEntry| {
             job.replicas.contains(&me) && now.since(job.last_progress_at) >= keep(job)
         };
@@ -217,7 +264,12 @@ impl JobTable {
         }
     }
 
-    pub(crate) fn remember_expired(&mut self, cx: &mut NodeContext, job: JobId) {
+    pub(crate) fn remember_deleted(
+        &mut self,
+        cx: &mut NodeContext,
+        job: JobId,
+        cause: JobDeletionCause,
+    ) {
         let JobExpiryTracker {
             expired,
             next_number,
@@ -225,16 +277,25 @@ impl JobTable {
             ..
         } = &mut self.expiry;
         first_reporters.remove(&job);
-        expired.insert(job, *next_number);
+        let tombstone = match cause {
+            JobDeletionCause::Expired => JobTombstone::Expired(*next_number),
+            JobDeletionCause::Removed => JobTombstone::Removed {
+                number: *next_number,
+            },
+        };
+        expired.insert(job, tombstone);
         cx.effects.persist.push(StoreWrite::put(
             Table::Expired,
             job.as_bytes(),
-            codec::encode(next_number),
+            codec::encode(&tombstone),
         ));
         *next_number += 1;
         if expired.len() > EXPIRED_MAX {
-            let is_old = |_: &JobId, number: &mut u64| {
-                number.saturating_add(EXPIRED_MAX as u64 * 9 / 10) < *next_number
+            let is_old = |_: &JobId, tombstone: &mut JobTombstone| {
+                tombstone
+                    .number()
+                    .saturating_add(EXPIRED_MAX as u64 * 9 / 10)
+                    < *next_number
             };
             let oldest = expired.extract_if(.., is_old);
             cx.effects
@@ -245,30 +306,37 @@ impl JobTable {
 
     /// Returns whether the job has expired, and if so notifies the peer that mentioned it.
     pub(crate) fn reply_if_expired(&self, cx: &mut NodeContext, to: NodeId, job: JobId) -> bool {
-        let expired = self.has_expired(job);
-        if expired && to != cx.me() {
-            cx.send(to, Message::Expired(vec![job]));
+        let tombstone = self.expiry.expired.get(&job);
+        if let Some(tombstone) = tombstone.filter(|_| to != cx.me()) {
+            cx.send(to, tombstone.cause().message(vec![job]));
         }
-        expired
+        tombstone.is_some()
     }
 }
 
-/// Forwards the expiry of these jobs to all linked neighbours except the sender.
-pub(crate) fn broadcast_expired(cx: &mut NodeContext, new: &[JobId], from: Option<NodeId>) {
+/// Forwards the deletion of these jobs to all linked neighbours except the sender.
+pub(crate) fn broadcast_deletion(
+    cx: &mut NodeContext,
+    new: &[JobId],
+    cause: JobDeletionCause,
+    from: Option<NodeId>,
+) {
     let mut others = cx.linked_neighbours();
     others.retain(|other| Some(*other) != from);
-    others
-        .into_iter()
-        .for_each(|other| cx.send_chunked(other, new, JOBS_PER_MESSAGE, Message::Expired));
+    for other in others {
+        cx.send_chunked(other, new, JOBS_PER_MESSAGE, |jobs| cause.message(jobs));
+    }
 }
 
-/// Returns a finished job's retention period. The default period is shortened under memory
-/// pressure.
-fn retention_of(spec: &JobSpec, under_pressure: bool) -> Duration {
-    match Duration::from_millis(spec.options.retention_ms) {
-        chosen if spec.options.retention_ms != RETENTION_MS_DEFAULT => chosen,
-        _ if under_pressure => RETENTION_MIN,
-        usual => usual,
+/// Returns a finished job's retention period. The default period is shortened once the results are
+/// delivered, and under memory pressure.
+fn retention_of(job: &LocalJobEntry, under_pressure: bool) -> Duration {
+    let options = &job.spec.options;
+    let is_delivered = job.data.state.completion == JobCompletion::Delivered;
+    if (under_pressure || is_delivered) && !options.is_retention_explicit() {
+        RETENTION_MIN
+    } else {
+        Duration::from_millis(options.retention_ms)
     }
 }
 

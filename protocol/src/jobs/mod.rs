@@ -4,32 +4,41 @@
 //! - A job record is synced to disk before this node announces that it has the job.
 //! - `stop` only grows (`None` < `Cancelled` < `Failures`).
 //! - A submission is acknowledged once the record and the blobs are on two nodes besides the
-//!   submitter, or on all other replicas if there are fewer (decision 0003).
+//!   submitter, or on all other nodes if there are fewer (decision 0003).
 //!
 //! Submodules: `records` (persistence), `capacity` (memory budget), `paging` (paged-out records),
-//! `commands` (submit and cancel), `announcements` (advertising jobs to peers), `pulls` (fetching
-//! unknown jobs), `progress` (stage completion), `findings` (environments) and `expiry` (deletion).
+//! `commands` (submit and cancel), `acknowledgement` (waiting for bundles), `announcements`
+//! (advertising jobs to peers), `pulls` (fetching unknown jobs), `progress` (stage completion),
+//! `findings` (environments), `data` (holders and release of blobs), `locality` (tasks by where
+//! their inputs are), `expiry` and `removal` (deletion).
 //!
 //! See also: `replication` stores task state; `arbiter` leases tasks.
 
+mod acknowledgement;
 mod announcements;
 mod capacity;
 mod commands;
+mod data;
 mod dependencies;
 mod expiry;
 mod findings;
+mod locality;
 mod paging;
 mod progress;
 mod pulls;
 mod records;
+mod removal;
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use self::acknowledgement::PendingAcknowledgement;
+use self::data::{KnownBundleHolders, LocalJobData};
 use self::dependencies::JobTaskDependencyTracker;
 use self::expiry::JobExpiryTracker;
 use self::pulls::JobPull;
+use self::removal::PendingRemoval;
 use crate::lattice::FinishedTaskCounts;
 use crate::message::JobAnnouncement;
 use crate::placement::PlacementKey;
@@ -43,7 +52,8 @@ use crate::{
 
 pub(crate) use self::announcements::JOBS_PER_MESSAGE;
 pub(crate) use self::dependencies::TaskDependencyStatus;
-pub(crate) use self::expiry::broadcast_expired;
+pub(crate) use self::expiry::{JobDeletionCause, broadcast_deletion};
+pub(crate) use self::locality::TaskLocality;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JobBlobFetchState {
@@ -63,7 +73,9 @@ pub(crate) struct LocalJobEntry {
     pub(crate) spec: Arc<JobSpec>,
     pub(crate) stop: Option<JobStopCause>,
     pub(crate) replicas: Vec<NodeId>,
+    /// The state of the blobs in the job's blob list.
     blobs: JobBlobFetchState,
+    pub(crate) data: LocalJobData,
     /// Finished-task counts reported for each shard. Not persisted: they are requested again after
     /// a restart.
     progress: BTreeMap<(u16, u32), FinishedTaskCounts>,
@@ -184,6 +196,10 @@ pub(crate) enum JobChange {
     /// The job was stopped, so its tasks must not run any more.
     Stopped(JobId),
     Finished(JobId),
+    /// Facts about the job's data have changed.
+    DataChanged(JobId),
+    /// The job's client has detached, so copies on the submitter no longer count.
+    Detached(JobId),
 }
 
 #[derive(Debug, Default)]
@@ -200,6 +216,9 @@ pub(crate) struct JobTable {
     pub(crate) last_arrived: Time,
     pulls: BTreeMap<JobId, JobPull>,
     submits: Vec<UnconfirmedUserRequest<JobId>>,
+    acknowledgements: BTreeMap<JobId, PendingAcknowledgement>,
+    removals: Vec<PendingRemoval>,
+    bundle_holders: KnownBundleHolders,
     cancels: Vec<UnconfirmedUserRequest<JobId>>,
     /// Blob fetches in progress, by fetch number. `publishers` holds the nodes that wait for each
     /// job's `Published` reply.
@@ -294,7 +313,9 @@ impl JobTable {
 
     pub(crate) fn on_confirmations_changed(&mut self, cx: &mut NodeContext) {
         self.advance_submits(cx);
+        self.advance_acknowledgements(cx);
         self.advance_cancels(cx);
+        self.advance_removals(cx);
     }
 
     /// Recomputes each job's replicas after a membership change, and schedules announcements to
@@ -311,6 +332,7 @@ impl JobTable {
     pub(crate) fn reset_peer_confirmations(&mut self, cx: &NodeContext, peer: NodeId) {
         for job in self.jobs.values_mut() {
             job.confirmed_by.remove(&peer);
+            job.data.reset_peer(peer);
             if job.blob_holders.remove(&peer) && !job.are_blobs_available() {
                 self.changes.push(JobChange::ReadinessChanged(job.id));
             }

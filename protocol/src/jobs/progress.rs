@@ -12,7 +12,8 @@ use crate::lattice::FinishedTaskCounts;
 use crate::planted::PlantedBug;
 use crate::swarm::NodeContext;
 use crate::{
-    ClientNotification, Gossip, JobId, JobStopCause, Message, NodeId, NodeStateChange, StageSpec,
+    ClientNotification, Gossip, JobCompletion, JobId, JobState, JobStopCause, Message, NodeId,
+    NodeStateChange, StageSpec,
 };
 
 impl JobTable {
@@ -78,8 +79,15 @@ impl JobTable {
         });
         let too_many_failed =
             (blocks || status.has_failed_too_often(&job.spec)) && job.stop.is_none();
+        let completion = match status.state() {
+            _ if !job.spec.has_releasable_inputs() => JobCompletion::Unknown,
+            JobState::Running | JobState::Stopping => JobCompletion::Unknown,
+            JobState::Failed | JobState::Cancelled => JobCompletion::Finished,
+            JobState::Done => JobCompletion::Succeeded,
+        };
         if status.state().is_terminal() && !core::mem::replace(&mut job.reported_finished, true) {
             job.blob_holders.clear();
+            job.data.subscribers.clear();
             self.changes.push(JobChange::Finished(id));
             if cx.is_sparse() {
                 cx.effects.gossip.push(Gossip::JobFinished(id)); // idle nodes stop polling this job for work
@@ -124,6 +132,7 @@ impl JobTable {
         if too_many_failed {
             self.apply_stop(cx, id, JobStopCause::Failures);
         }
+        self.publish_completion(cx, id, completion);
     }
 
     pub(crate) fn on_stages(&mut self, id: JobId, done: Vec<u16>, ended: Vec<u16>) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::data::LocalJobData;
 use super::dependencies::JobTaskDependencyTracker;
 use super::{JobBlobFetchState, JobChange, JobTable, LocalJobEntry};
 use crate::codec::{self, DecodeError};
@@ -16,10 +17,11 @@ use crate::message::RequestedAnnouncementReply;
 use crate::placement::PlacementKey;
 use crate::planted::PlantedBug;
 use crate::swarm::NodeContext;
-use crate::types::NodeSet;
+use crate::types::{NodeSet, is_default};
 use crate::{
-    EnvironmentFindings, JobId, JobSpec, JobStopCause, JobVerificationError, Message, NodeId,
-    NodeStateChange, SignedJob, StoreWrite, Table, WantedBlobs,
+    BlobFetchPriority, EnvironmentFindings, JobDataState, JobId, JobSpec, JobStopCause,
+    JobVerificationError, Message, NodeId, NodeStateChange, SignedJob, StoreWrite, Table,
+    WantedBlobs,
 };
 
 /// Suffix appended to a job id to form the key of the job's mutable metadata.
@@ -34,6 +36,8 @@ struct JobLifecycleState {
     is_over: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     findings: BTreeMap<u16, EnvironmentFindings>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    data: JobDataState,
 }
 
 /// Size limit of a record read back from the store.
@@ -83,8 +87,10 @@ impl JobTable {
     /// are paged out one by one during startup.
     fn restore_metadata(&mut self, id: &[u8], metadata: JobLifecycleState) {
         let id = JobId::from_bytes(id.try_into().expect("the caller checked the key length"));
+        let data = metadata.data.clone();
         // A torn write may leave metadata without a job record, in which case this does nothing.
         self.update_with_accounting(id, |job| {
+            job.data.state = metadata.data;
             (job.stop, job.finished_for) = (metadata.stop, Duration::from_millis(metadata.over_ms));
             job.findings = metadata.findings;
             job.blobs = if metadata.blobs_held {
@@ -96,6 +102,7 @@ impl JobTable {
                 job.page_out();
             }
         });
+        self.index_bundle_holders(id, &data);
     }
 
     /// Accepts a job from a peer unless it is invalid or exceeds the memory budget. Returns `None`
@@ -110,6 +117,10 @@ impl JobTable {
                 .verify()
                 .ok()
                 .filter(|spec| cx.supports_version(spec.version))?;
+            let parent = spec.options.origin.as_ref().map(|origin| origin.parent);
+            if parent.is_some_and(|parent| self.was_removed(parent)) {
+                return None;
+            }
             self.check_capacity(&signed, &spec).ok()?;
             self.store_new_job(cx, signed, spec, false);
         }
@@ -190,6 +201,7 @@ impl JobTable {
             } else {
                 JobBlobFetchState::Unknown
             },
+            data: LocalJobData::default(),
             progress: BTreeMap::new(),
             stages_done: BTreeSet::new(),
             stages_finished: BTreeSet::new(),
@@ -228,6 +240,7 @@ impl JobTable {
             over_ms,
             is_over: job.reported_finished || job.signed.is_none(),
             findings: job.findings.clone(),
+            data: job.data.state.clone(),
         };
         writes.push(StoreWrite::put(
             Table::Jobs,
@@ -238,6 +251,7 @@ impl JobTable {
 
     /// Deletes a job's record and drops all pending requests for the job.
     pub(crate) fn delete_job_record(&mut self, cx: &mut NodeContext, id: JobId) {
+        self.unindex_bundle_holders(id);
         let jobs = &mut *self;
         if let Some(job) = jobs.jobs.remove(&id) {
             jobs.bytes_used -= job.estimated_bytes();
@@ -278,7 +292,10 @@ impl JobTable {
         if job.blobs == JobBlobFetchState::Unknown && job.replicas.contains(&me) {
             job.blobs = JobBlobFetchState::Fetching;
             let from = [first, job.blob_sources()].concat();
-            let fetch = cx.fetch_blobs(WantedBlobs::JobBlobs(job.spec.blobs), &from);
+            let wanted = WantedBlobs::JobBlobs(job.spec.blobs);
+            // The submission waits for these blobs.
+            let origin = Some(job.spec.submitter);
+            let fetch = cx.fetch_job_blobs(wanted, &from, origin, BlobFetchPriority::Immediate);
             self.fetches.insert(fetch, id);
         }
     }

@@ -83,6 +83,9 @@ impl Node {
     pub(super) fn reject_user_command(&self, event: &Event) -> Option<ClientNotification> {
         let token = match *event {
             Event::Submit { token, .. } | Event::Cancel { token, .. } => token,
+            Event::Detach { token, .. }
+            | Event::ResultsDelivered { token, .. }
+            | Event::RemoveJobs { token, .. } => token,
             Event::PublishModule { token, .. }
             | Event::Invite { token, .. }
             | Event::RevokeInvitations { token } => token,

@@ -5,10 +5,11 @@ use crate::admission::NodeAdmissionState;
 use crate::jobs::LocalJobEntry;
 use crate::modules::ModuleRegistry;
 use crate::queries::{job_report, query_job, query_jobs, query_shard};
-use crate::shards::Arbiter;
+use crate::shards::{Arbiter, LeaseTaskOutcomes};
+use crate::types::HOLD_PROTOCOL_VERSION;
 use crate::{
-    BlobsInUse, Hash, JobFileText, JobId, JobStatus, MemberView, Message, NodeId, Query,
-    QueryResponse, ShardId,
+    BlobsInUse, Hash, JobDataState, JobFileText, JobId, JobStatus, MemberView, Message, NodeId,
+    Query, QueryResponse, ShardId,
 };
 
 impl Node {
@@ -23,6 +24,7 @@ impl Node {
             cx,
             jobs,
             shards,
+            blobs,
             modules,
             ..
         } = self;
@@ -43,6 +45,10 @@ impl Node {
                 .map_or(QueryResponse::Unknown, |it| {
                     QueryResponse::ExplainJob(vec![it])
                 }),
+            Query::JobData(job) => jobs
+                .data_report(cx, job)
+                .map_or(QueryResponse::Unknown, QueryResponse::JobData),
+            Query::DiskUsage => QueryResponse::DiskUsage(blobs.references.usage_by_job(cx, jobs)),
             Query::ExplainShard { shard, tasks } => shards
                 .shard_report(cx, jobs, shard, tasks)
                 .map_or(QueryResponse::Unknown, |it| {
@@ -77,7 +83,10 @@ impl Node {
             ("modules", self.modules.registry.facts().len()),
             ("expired jobs", self.jobs.expiry.len()),
         ];
-        own.into_iter().chain(jobs).collect()
+        own.into_iter()
+            .chain(jobs)
+            .chain(self.blobs.sizes())
+            .collect()
     }
 
     /// The blobs that this node's data refers to.
@@ -90,20 +99,20 @@ impl Node {
                 &mut used.lists
             };
             lists.insert(job.spec.blobs);
+            used.job_lists.insert(job.spec.blobs);
             used.blobs
                 .extend(job.spec.source.as_ref().and_then(JobFileText::blob));
         }
-        for shard in self
-            .shards
-            .stored()
-            .values()
-            .filter(|shard| shard.has_blobs)
-        {
+        // The arbiters and replicas of older jobs stored outputs without a reference.
+        let shards = self.shards.stored().values();
+        for shard in shards.filter(|it| it.has_blobs && it.spec.version < HOLD_PROTOCOL_VERSION) {
             used.blobs.extend(shard.blobs());
         }
-        used.blobs.extend(self.shards.buffered_blobs());
+        let reports = self.shards.reports_awaiting_blobs();
         used.blobs
-            .extend(self.shards.replication.blob_refs.values().flatten());
+            .extend(reports.flat_map(LeaseTaskOutcomes::blobs));
+        used.blobs.extend(self.worker.unacknowledged_blobs());
+        self.blobs.mark_blobs(&self.jobs, &mut used);
         used.blobs.extend(
             self.modules
                 .modules_to_store(&self.cx)
@@ -141,6 +150,11 @@ impl Node {
     /// The status of a job, as far as this node knows; `None` if it does not know the job.
     pub fn job_status(&self, job: JobId) -> Option<JobStatus> {
         self.jobs.get(job).map(LocalJobEntry::status)
+    }
+
+    /// The facts about a job's data, as far as this node knows; `None` if it does not know the job.
+    pub fn job_data(&self, job: JobId) -> Option<&JobDataState> {
+        self.jobs.get(job).map(|job| &job.data.state)
     }
 
     /// Whether peer discovery can stop, because the swarm is sparse and this node is linked to most

@@ -6,7 +6,7 @@
 //! See also: `jobs` holds the job records; `expiry` decides when they are deleted.
 
 use super::Node;
-use crate::jobs::{JOBS_PER_MESSAGE, JobChange, broadcast_expired};
+use crate::jobs::{JOBS_PER_MESSAGE, JobChange, JobDeletionCause, broadcast_deletion};
 use crate::message::{JobAnnouncement, RequestedAnnouncementReply};
 use crate::{JobId, JobStopCause, Message, NodeId, SignedJob};
 
@@ -21,6 +21,7 @@ impl Node {
                     self.worker.parked_changed = true;
                     self.worker.yield_to_job(&mut self.cx, job);
                     self.worker.schedule_search(&mut self.cx, &self.jobs, job);
+                    self.blobs.on_job_added(&mut self.cx, &mut self.jobs, job);
                 }
                 JobChange::ReadinessChanged(job) => self.shards.on_job_readiness_changed(job),
                 JobChange::Stopped(job) => {
@@ -28,8 +29,21 @@ impl Node {
                     self.shards.on_job_stopped(&mut self.cx, &self.jobs, job);
                 }
                 JobChange::Finished(job) => self.worker.on_job_finished(&self.jobs, job),
+                JobChange::DataChanged(job) => {
+                    self.blobs.on_job_changed(&mut self.cx, &mut self.jobs, job);
+                    self.jobs.advance_acknowledgement(&mut self.cx, job);
+                }
+                JobChange::Detached(job) => self.shards.schedule_blob_checks_of(job),
             }
         }
+    }
+
+    pub(super) fn on_submit(&mut self, token: u64, job: SignedJob) {
+        let id = job.id();
+        self.jobs.on_submit(&mut self.cx, token, job);
+        self.blobs
+            .references
+            .add_originals(&mut self.cx, &mut self.jobs, id);
     }
 
     /// Stops a job and cancels its remaining tasks.
@@ -103,7 +117,7 @@ impl Node {
         self.jobs.send_digests_if_due(&mut self.cx);
     }
 
-    // ---- expiry
+    // ---- expiry and removal
 
     /// Expires jobs past their retention period and pages out finished ones. Called every
     /// heartbeat.
@@ -113,7 +127,7 @@ impl Node {
         };
         let open = self.shards.jobs_with_unfinished_shards(&self.cx);
         let old = self.jobs.age_jobs(&mut self.cx, elapsed, &open);
-        self.expire_all(&old, None);
+        self.delete_jobs(&old, JobDeletionCause::Expired, None);
         for (job, outline) in self.jobs.page_out_finished(&mut self.cx) {
             self.shards.replace_spec_with_outline(job, &outline);
         }
@@ -129,27 +143,43 @@ impl Node {
             .collect::<Vec<_>>()
             .into_iter()
             .partition(|job| self.jobs.accept_expiry_report(&self.cx, from, *job));
-        self.expire_all(&accepted, Some(from));
+        self.delete_jobs(&accepted, JobDeletionCause::Expired, Some(from));
         self.jobs
             .request_expiry_confirmation(&mut self.cx, from, &unconfirmed);
     }
 
-    /// Deletes expired jobs from memory and disk, and forwards the expiries that are new to this
-    /// node.
-    fn expire_all(&mut self, jobs: &[JobId], from: Option<NodeId>) {
+    pub(super) fn on_remove_jobs(&mut self, token: u64, jobs: Vec<JobId>) {
+        let family = self.jobs.with_descendants(jobs);
+        self.delete_jobs(&family, JobDeletionCause::Removed, None);
+        self.jobs.start_removal(&mut self.cx, token, &family);
+    }
+
+    pub(super) fn on_removal(&mut self, from: NodeId, mut jobs: Vec<JobId>, number: Option<u64>) {
+        jobs.truncate(JOBS_PER_MESSAGE);
+        if !jobs.iter().all(|job| self.jobs.has_expired(*job)) {
+            let family = self.jobs.with_descendants(jobs);
+            self.delete_jobs(&family, JobDeletionCause::Removed, Some(from));
+        }
+        if let Some(number) = number {
+            self.cx.send(from, Message::JobsRemoved(number));
+        }
+    }
+
+    /// Deletes jobs from memory and disk, and forwards the deletions that are new to this node.
+    fn delete_jobs(&mut self, jobs: &[JobId], cause: JobDeletionCause, from: Option<NodeId>) {
         let new: Vec<_> = jobs
             .iter()
             .copied()
             .filter(|job| !self.jobs.has_expired(*job))
             .collect();
         for &job in &new {
-            self.jobs.remember_expired(&mut self.cx, job);
+            self.jobs.remember_deleted(&mut self.cx, job, cause);
             self.worker.drop_leases_of(&mut self.cx, job);
             self.worker.on_job_finished(&self.jobs, job);
             self.shards.delete_shards(&mut self.cx, job);
-            self.shards.remove_blob_refs(&mut self.cx, job);
+            self.blobs.on_job_deleted(&mut self.cx, job);
             self.jobs.delete_job_record(&mut self.cx, job);
         }
-        broadcast_expired(&mut self.cx, &new, from);
+        broadcast_deletion(&mut self.cx, &new, cause, from);
     }
 }

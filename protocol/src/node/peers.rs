@@ -20,6 +20,7 @@ impl Node {
     pub(super) fn on_link_up(&mut self, peer: NodeId) {
         let waiting = self.cx.add_link(peer);
         self.reset_peer_confirmations(peer);
+        self.cx.on_holder_linked(peer);
         self.cx.compare_roster_with(peer);
         self.cx.send_members(peer);
         self.send_heartbeat(peer);
@@ -205,7 +206,11 @@ impl Node {
             .for_each(|peer| self.reset_peer_confirmations(peer));
         self.check_members();
         self.shards.trigger_anti_entropy(&mut self.cx);
+        self.continue_drain();
+    }
+
+    pub(super) fn continue_drain(&mut self) {
         self.worker
-            .finish_drain(&mut self.cx, &self.jobs, &self.shards);
+            .finish_drain(&mut self.cx, &self.jobs, &self.shards, &mut self.blobs);
     }
 }

@@ -17,7 +17,7 @@ use crate::placement::PlacementKey;
 use crate::shards::ShardTable;
 use crate::swarm::NodeContext;
 use crate::types::TaskIndexSet;
-use crate::wait_reports::JobDiagnosticsReport;
+use crate::wait_reports::{ITEMS_MAX, JobDiagnosticsReport};
 use crate::{
     ClientNotification, JobId, JobSummary, Message, NodeId, Purity, Query, QueryResponse, ShardId,
     Time,
@@ -67,11 +67,13 @@ impl ClusterQueryTracker {
             return;
         }
         let key = match &query {
-            Query::Job(job) | Query::ExplainJob(job) => Some(PlacementKey::of_job(*job)),
+            Query::Job(job) | Query::ExplainJob(job) | Query::JobData(job) => {
+                Some(PlacementKey::of_job(*job))
+            }
             Query::Shard { shard, .. }
             | Query::Leases(shard)
             | Query::ExplainShard { shard, .. } => Some(PlacementKey::of_shard(*shard)),
-            Query::Jobs { .. } | Query::Modules(_) => None,
+            Query::Jobs { .. } | Query::Modules(_) | Query::DiskUsage => None,
         };
         // Volunteers do not respond to queries, so only trusted nodes are candidates.
         let linked = cx
@@ -87,7 +89,9 @@ impl ClusterQueryTracker {
         match &query {
             Query::Modules(name) if name.is_empty() => first = vec![cx.me()],
             // This node may be the one that submits the job, so its own view counts, too.
-            Query::ExplainJob(_) if !first.contains(&cx.me()) => first.push(cx.me()),
+            Query::ExplainJob(_) | Query::JobData(_) if !first.contains(&cx.me()) => {
+                first.push(cx.me())
+            }
             Query::Shard { .. } => {
                 // Query the replicas one at a time, rotating so that a retry after an incomplete
                 // response starts with a different one.
@@ -345,7 +349,12 @@ pub(crate) fn job_report(
         can_be_fetched: job.are_blobs_available(),
         unfinished: named(&|tasks, ended| ended.finished() < tasks),
         failed: named(&|_, ended| ended.failed > 0),
-        submit: jobs.submission_replica_counts(id),
+        submit: jobs.submission_replica_counts(cx, id),
+        offline_holders: job
+            .offline_holders(cx)
+            .into_iter()
+            .take(ITEMS_MAX)
+            .collect(),
     })
 }
 
@@ -356,6 +365,8 @@ fn is_response_to(query: &Query, response: &QueryResponse) -> bool {
         | (Query::Shard { .. }, QueryResponse::Shard { .. })
         | (Query::Leases(_), QueryResponse::Leases(_))
         | (Query::Modules(_), QueryResponse::Modules(_))
+        | (Query::JobData(_), QueryResponse::JobData(_))
+        | (Query::DiskUsage, QueryResponse::DiskUsage(_))
         | (Query::ExplainJob(_), QueryResponse::ExplainJob(_)) => true,
         (Query::ExplainShard { shard, .. }, QueryResponse::ExplainShard(reports)) => {
             reports.iter().all(|it| it.shard == *shard)
@@ -404,6 +415,8 @@ fn merge_responses(responses: Vec<QueryResponse>) -> QueryResponse {
                 known.extend(new);
             }
             (QueryResponse::Leases(leases), QueryResponse::Leases(known)) => known.extend(leases),
+            (QueryResponse::JobData(report), QueryResponse::JobData(known)) => known.join(&report),
+            (QueryResponse::DiskUsage(more), QueryResponse::DiskUsage(known)) => known.extend(more),
             (QueryResponse::ExplainJob(more), QueryResponse::ExplainJob(known)) => {
                 known.extend(more)
             }

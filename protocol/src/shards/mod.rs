@@ -19,7 +19,7 @@ use std::sync::Arc;
 use self::arbiter::SharedArbiterState;
 use self::replication::{NodeReplicationState, PageableShardState};
 use crate::lattice::{FinishedTaskCounts, ShardTaskStates};
-use crate::swarm::NodeContext;
+use crate::swarm::{NodeContext, ReconnectionMark};
 use crate::types::{NodeSet, TaskIndexSet};
 use crate::{Hash, JobId, JobSpec, NodeId, ShardId, StageSpec, TaskIndexRange, Time};
 
@@ -61,6 +61,8 @@ pub(crate) struct LocalShardReplica {
     pending_handovers: BTreeMap<NodeId, BTreeSet<u64>>,
     /// Whether any of the shard's results refers to a blob.
     pub(crate) has_blobs: bool,
+    /// Holders of the shard's outputs that reconnected after this mark have not been verified.
+    holders_verified_at: ReconnectionMark,
     /// The local arbiter. Boxed, since most shards have none on this node.
     pub(crate) arbiter: Option<Box<Arbiter>>,
     /// The end of the takeover back-off that starts when another arbiter deposes this one.

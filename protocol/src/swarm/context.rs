@@ -14,8 +14,8 @@ use crate::codec::{self, DecodeError};
 use crate::placement::PlacementKey;
 use crate::planted::PlantedBug;
 use crate::{
-    BlobFetchRequest, Effects, FULL_MESH_PEERS_MAX, MemberLivenessState, Message, NodeId,
-    NodeRecord, ShardId, StoreWrite, Table, Time, WantedBlobs,
+    BlobFetchPriority, BlobFetchRequest, Effects, FULL_MESH_PEERS_MAX, MemberLivenessState,
+    Message, NodeId, NodeRecord, ShardId, StoreWrite, Table, Time, WantedBlobs,
 };
 
 /// How long a restarted node waits for its previously known peers before it becomes an arbiter
@@ -124,6 +124,11 @@ impl NodeContext {
             .extend(<[u8; 32]>::try_from(key).ok().map(NodeId::from_bytes));
         self.settles_at =
             (self.expected_peers.len() > FULL_MESH_PEERS_MAX).then_some(self.startup_grace_until);
+    }
+
+    /// The peers that were known before the restart.
+    pub(crate) fn expected_peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.expected_peers.iter().copied()
     }
 
     /// Whether there are, or may be, other nodes in the swarm.
@@ -255,6 +260,17 @@ impl NodeContext {
     /// Requests that blobs be fetched from one of the nodes in `from`, and returns the fetch
     /// number.
     pub(crate) fn fetch_blobs(&mut self, wanted: WantedBlobs, from: &[NodeId]) -> u64 {
+        self.fetch_job_blobs(wanted, from, None, BlobFetchPriority::Immediate)
+    }
+
+    /// Like [`Self::fetch_blobs`], for blobs of a job that was submitted to `origin`.
+    pub(crate) fn fetch_job_blobs(
+        &mut self,
+        wanted: WantedBlobs,
+        from: &[NodeId],
+        origin: Option<NodeId>,
+        priority: BlobFetchPriority,
+    ) -> u64 {
         self.last_fetch += 1;
         let from = from
             .iter()
@@ -265,6 +281,8 @@ impl NodeContext {
             number: self.last_fetch,
             wanted,
             from,
+            origin,
+            priority,
         });
         self.last_fetch
     }

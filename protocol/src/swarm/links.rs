@@ -206,15 +206,6 @@ impl PeerLinks {
 }
 
 impl NodeContext {
-    /// Whether the link to `node` has been up for at least `time`. In a sparse swarm, unlinked
-    /// nodes are assumed to qualify.
-    pub(crate) fn is_linked_for(&self, node: NodeId, time: Duration) -> bool {
-        let link = self.membership.links.up.get(&node);
-        link.map_or(self.membership.sparse, |link| {
-            self.now.since(link.since) >= time
-        })
-    }
-
     /// Whether the link to a peer has carried no work-related messages for a while.
     pub(crate) fn is_idle(&self, node: NodeId) -> bool {
         let link = self.membership.links.up.get(&node);

@@ -21,14 +21,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::candidates::MembershipCandidate;
 use super::context::NodeContext;
+use super::holders::HolderChangeTracker;
 use super::isolation::MinorityPartitionDetector;
 use super::links::PeerLinks;
 use super::placement::splitmix64;
 use crate::placement::MembershipRing;
 use crate::types::COUNTER_JUMP_MAX;
 use crate::{
-    ClientNotification, FULL_MESH_PEERS_MAX, Gossip, MemberLivenessState, MemberView, Message,
-    NodeId, NodeRecord, SharedNodeRecord, StoreWrite, Table, Time, codec,
+    ClientNotification, DiskSpace, FULL_MESH_PEERS_MAX, Gossip, MemberLivenessState, MemberView,
+    Message, NodeId, NodeRecord, SharedNodeRecord, StoreWrite, Table, Time, codec,
 };
 
 /// A member is suspected when it has no link and was silent for this long.
@@ -180,6 +181,9 @@ pub(crate) struct Membership {
     next_comparison: Time,
     next_down_probe: Time,
     pub(super) isolation: MinorityPartitionDetector,
+    pub(super) holders: HolderChangeTracker,
+    /// Whether the disk space in this node's record has changed since it was last sent to all.
+    has_disk_changed: bool,
     /// Whether this node has left the swarm, with all its data handed over.
     pub(crate) has_left: bool,
     /// The volunteers, which store no replicas.
@@ -209,6 +213,8 @@ impl Membership {
             next_comparison: now,
             next_down_probe: now + DOWN_PROBE_INTERVAL,
             isolation: MinorityPartitionDetector::default(),
+            holders: HolderChangeTracker::default(),
+            has_disk_changed: false,
             has_left: false,
             volunteers: BTreeSet::new(),
             expelled: Vec::new(),
@@ -287,6 +293,9 @@ impl Membership {
         member.record = record;
         member.is_indirect = false;
         member.last_heard = now;
+        if is_new_incarnation && !self.volunteers.contains(&node) {
+            self.holders.on_reconnected(node);
+        }
         if is_new_incarnation || differs || member.state != state {
             member.since = now;
             member.state = state;
@@ -776,6 +785,22 @@ impl NodeContext {
         }
     }
 
+    /// Changes the disk space in this node's record. Others learn of it with the next periodic
+    /// record, since it changes with every blob.
+    pub(crate) fn set_disk_space(&mut self, space: DiskSpace) {
+        self.membership.me.disk = Some(space);
+        self.membership.me.sequence += 1;
+        self.membership.has_disk_changed = true;
+        self.membership.changed.insert(self.membership.me.node);
+    }
+
+    pub(crate) fn send_own_record(&mut self, to: NodeId) {
+        if to != self.me() {
+            let me = self.membership.my_record();
+            self.send(to, Message::Hello(me));
+        }
+    }
+
     // ---- failure detection
 
     /// Handles a report that this incarnation of a node is suspected or down.
@@ -954,7 +979,8 @@ impl NodeContext {
         self.membership.next_gossip = self.now + least + Duration::from_micros(jitter);
         let me = &mut self.membership.me;
         me.sequence += 1;
-        let differs = core::mem::replace(&mut me.slots_free, slots_free) != slots_free;
+        let differs = (core::mem::replace(&mut me.slots_free, slots_free) != slots_free)
+            | core::mem::take(&mut self.membership.has_disk_changed);
         let record = self.membership.my_record();
         let is_idle = self
             .linked_peers()

@@ -2,6 +2,7 @@
 
 mod candidates;
 mod context;
+mod holders;
 mod isolation;
 mod links;
 mod membership;
@@ -12,6 +13,8 @@ mod roster_sync;
 pub(crate) use self::context::{
     ANTI_ENTROPY_INTERVAL, ANTI_ENTROPY_INTERVAL_SHORT, NodeContext, SEQUENCE_START_MAX,
 };
+pub use self::holders::REPAIR_DELAY_DEFAULT;
+pub(crate) use self::holders::{HolderState, ReconnectionMark};
 pub use self::links::{
     FULL_MESH_PEERS_MAX, HEARTBEAT_DELAY_MAX, HEARTBEAT_INTERVAL, LINK_SILENCE_MAX,
 };

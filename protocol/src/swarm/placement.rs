@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest, Sha256};
 
-use crate::{JobId, NodeId, NodeRecord, ShardId};
+use crate::{Hash, JobId, NodeId, NodeRecord, ShardId};
 
 /// The number of nodes that store each job, shard and module.
 pub const REPLICATION_FACTOR: usize = 3;
@@ -51,6 +51,11 @@ impl PlacementKey {
             &shard.stage.to_be_bytes(),
             &shard.number.to_be_bytes(),
         ])
+    }
+
+    /// The placement key of a blob.
+    pub fn of_blob(hash: Hash) -> Self {
+        Self::from_parts(&[b"blob ", hash.as_bytes()])
     }
 
     /// The placement key of all versions of a named module.

@@ -433,6 +433,7 @@ mod tests {
             protocol_version: crate::PROTOCOL_VERSION,
             draining: false,
             is_partially_connected: false,
+            disk: None,
         }
     }
 

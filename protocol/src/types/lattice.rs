@@ -23,7 +23,7 @@ use crate::{AttemptStatus, Hash, LeaseId, NodeId, Outcome, RetryPolicy, TaskInde
 /// Maximum number of distinct outcomes stored per task, which is enough to show a conflict.
 const OUTCOMES_MAX: usize = 4;
 /// Maximum number of nodes recorded as holding the output blobs of one outcome. Two copies suffice,
-/// but the list grows as the shard's replicas change.
+/// but the list grows as holders are lost and replaced.
 const HOLDERS_MAX: usize = 64;
 /// Maximum number of failed attempts stored per task; more than its retry budgets allow.
 const FAILURES_MAX: usize = 256;
@@ -196,6 +196,9 @@ impl RecordedOutcomes {
         for (outcome, holders) in &mut self.0 {
             if outcome.blobs().next().is_some() {
                 holders.insert(node);
+            }
+            if holders.len() > HOLDERS_MAX {
+                holders.pop_last();
             }
         }
     }

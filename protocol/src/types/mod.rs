@@ -10,6 +10,7 @@ mod formatting;
 mod generic_resources;
 mod ids;
 mod job;
+mod job_data;
 pub mod lattice;
 pub mod limits;
 pub mod modules;
@@ -51,20 +52,27 @@ pub(crate) use self::ids::COUNTER_JUMP_MAX;
 pub use self::ids::{Epoch, Hash, JobId, LeaseId, NodeId, ParseIdError, ShardId, TaskIndexRange};
 pub(crate) use self::job::is_default;
 pub use self::job::{
-    Action, ActionCacheKey, ActionStdin, ApiClientId, AttemptContext, AttemptLimits, BlobRef,
-    DEFAULT_ENTRY, DYNAMIC_TASKS_FILE, DeclaredOutput, DynamicJobParent, ENVIRONMENT_DIRECTORY,
+    Action, ActionCacheKey, ActionStdin, ApiClientId, AttemptContext, AttemptLimits,
+    BUNDLE_SOURCES_MAX, BUNDLES_MAX, BlobBundle, BlobRef, BundleInput, BundleUsage, DEFAULT_ENTRY,
+    DYNAMIC_TASKS_FILE, DeclaredOutput, DynamicJobParent, ENVIRONMENT_DIRECTORY,
     ENVIRONMENT_LAYERS_MAX, ENVIRONMENT_MANIFEST_BYTES_MAX, ENVIRONMENT_MOUNTS_MAX,
     ENVIRONMENT_PROGRAMS_MAX, ENVIRONMENT_VARIANTS_MAX, EXPANSION_STAGE_NAME, Environment,
     EnvironmentManifest, EnvironmentRoot, EnvironmentTarget, EnvironmentVariant, GENERATIONS_MAX,
     InputFile, InputFileSource, InputSource, InputSpec, InputStagingMode, InputTree, InputTreeFile,
-    InvalidEnvironmentManifest, InvalidLabel, JOB_SPEC_BYTES_MAX, JobFileText, JobOptions, JobSpec,
-    JobSpecError, JobVerificationError, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX,
-    MISSING_PROGRAMS_FILE, NativeCommandProgram, NextJobGenerationError, PRIORITIES,
-    PROTOCOL_VERSION, ParameterMatrixAxis, PerTaskDependencySpec, Program, Purity,
-    RETENTION_MS_DEFAULT, RetryPolicy, RetryableFailureKind, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX,
-    STAGE_TASKS_MAX, STAGES_MAX, SYSTEM_LABEL, SharedFileFingerprint, SignedJob, StageOptions,
-    StageSpec, StdinSource, TaskArray, TaskArrayParameter, TaskOutputLimits, TaskParameterFiles,
-    UpstreamOutputSelector, WasmModuleProgram, check_label, is_contained_path,
+    IntermediateOutputs, InvalidEnvironmentManifest, InvalidLabel, JOB_SPEC_BYTES_MAX, JobFileText,
+    JobOptions, JobSpec, JobSpecError, JobVerificationError, LABEL_NAME_CHARS_MAX,
+    LABEL_VALUE_CHARS_MAX, LABELS_MAX, MISSING_PROGRAMS_FILE, NativeCommandProgram,
+    NextJobGenerationError, PRIORITIES, PROTOCOL_VERSION, ParameterMatrixAxis,
+    PerTaskDependencySpec, PlannedBundle, Program, Purity, RETENTION_MS_DEFAULT, RetryPolicy,
+    RetryableFailureKind, SHARD_TASKS, SOURCE_TEXT_BYTES_MAX, STAGE_TASKS_MAX, STAGES_MAX,
+    SYSTEM_LABEL, SharedFileFingerprint, SignedJob, StageOptions, StageSpec, StdinSource,
+    TaskArray, TaskArrayParameter, TaskOutputLimits, TaskParameterFiles, UNBUNDLED_BYTES_MAX,
+    UpstreamOutputSelector, WasmModuleProgram, check_label, is_contained_path, plan_bundles,
+};
+pub(crate) use self::job_data::HOLD_PROTOCOL_VERSION;
+pub use self::job_data::{
+    BLOB_REPLICAS, BlobFetchPriority, BundlesByNode, DataRelease, DiskSpace, DiskUsage,
+    HeldContent, HoldStatus, JobCompletion, JobDataReport, JobDataState, JobDiskUsage, OutputBlob,
 };
 pub(crate) use self::named::named_enum;
 pub use self::node_name::{InvalidNodeName, NODE_NAME_BYTES_MAX, NodeName};

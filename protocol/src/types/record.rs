@@ -13,13 +13,13 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::limits::SLOTS_MAX;
-use crate::{InvalidLabel, LABELS_MAX, NodeId, NodeName, check_label};
+use crate::{DiskSpace, InvalidLabel, LABELS_MAX, NodeId, NodeName, check_label};
 
 /// Maximum number of addresses per node; more than any honest node needs.
 pub const NODE_ADDRESSES_MAX: usize = 16;
 /// Estimated size of an encoded node record without its strings: the field names and numeric
 /// values.
-const FIXED_FIELDS_BYTES: usize = 200;
+const FIXED_FIELDS_BYTES: usize = 240;
 /// Encoding overhead per string.
 const STRING_OVERHEAD_BYTES: usize = 3;
 /// Space in a node record reserved for addresses, so that the node stays dialable however long its
@@ -169,6 +169,8 @@ mod tests {
             protocol_version: crate::PROTOCOL_VERSION,
             draining: false,
             is_partially_connected: false,
+            disk: None,
+            disk: Some([u64::MAX; 3].into()),
         }
     }
 
@@ -325,6 +327,9 @@ pub struct NodeRecord {
     /// Fully connected members are preferred as replicas.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_partially_connected: bool,
+    /// The node's space for blobs, once it has measured it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskSpace>,
 }
 
 /// A reference-counted [`NodeRecord`] with the same encoding.

@@ -29,6 +29,9 @@ pub struct JobDiagnosticsReport {
     /// While the job's submission awaits acknowledgement: how many replicas have stored the job,
     /// and how many must.
     pub submit: Option<(u32, u32)>,
+    /// The holders of inputs that no live node has.
+    #[serde(default)]
+    pub offline_holders: Vec<NodeId>,
 }
 
 /// A replica's report about some tasks of one shard.

@@ -29,7 +29,7 @@ named_enum! {
     /// Id of an expired job → a sequence number in order of expiry, so that the oldest of these
     /// tombstones can be dropped first.
     Expired = "expired",
-    /// Job id, blob hash → empty value: this node keeps a copy of the blob on behalf of that job.
+    /// Job id, blob hash, the blob's role → its size: this node holds the blob for that job.
     Uses = "uses",
     /// Blob hash → empty value: the user has pinned the blob on this node. Not used by the core.
     Pins = "pins",

@@ -20,6 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::rates::TaskDurationEstimator;
 use self::work_search::{SEARCH_BACKOFF_MIN, WorkSearchState};
+use crate::admission::Role;
+use crate::blobs::{BlobReferences, BlobReplicator};
 use crate::jobs::JobTable;
 use crate::message::{Grant, LeaseProgress, RATES_MAX, StageThroughput, split_into_chunks};
 use crate::placement::PlacementKey;
@@ -28,7 +30,7 @@ use crate::shards::{SHARED_BATCH_MS, ShardTable, batch_ms};
 use crate::swarm::NodeContext;
 use crate::types::{TaskIndexSet, most_urgent};
 use crate::{
-    AttemptStatus, ClientNotification, GenericResourcesInUse, Gossip, JobId, LeaseId,
+    AttemptStatus, ClientNotification, GenericResourcesInUse, Gossip, Hash, JobId, LeaseId,
     LeasedTaskBatch, Message, NodeId, Outcome, QueueHeadPriority, ShardId, StageSpec,
     TaskIndexRange, Time,
 };
@@ -116,6 +118,8 @@ struct HeldLease {
     concurrency_max: u32,
     /// Whether the tasks' input files are still being fetched.
     awaits_inputs: bool,
+    /// How long fetching them took, if the runner reported a wait.
+    input_wait: Duration,
     /// Outcomes of finished tasks that the arbiter has not acknowledged yet.
     outcomes: Vec<(TaskIndexRange, Outcome)>,
     reported: Time,
@@ -311,8 +315,15 @@ impl Worker {
         let work = self.held.iter().map(work_of).sum::<Option<Duration>>()?;
         let mean_duration = work / self.held_slots().max(1);
         let skip_prefetch = mean_duration > ALWAYS_PREFETCH_DURATION_MAX
-            && self.response_time < mean_duration / NO_PREFETCH_DIVISOR;
+            && self.lead_time() < mean_duration / NO_PREFETCH_DIVISOR;
         (!skip_prefetch).then_some((work, mean_duration))
+    }
+
+    /// How long it takes from requesting a task to being able to start it: the arbiter's response
+    /// time, and the time to fetch the task's inputs.
+    fn lead_time(&self) -> Duration {
+        let input_waits = self.held.keys().map(|it| self.rates.input_wait(it.shard));
+        self.response_time + input_waits.max().unwrap_or_default()
     }
 
     /// When to request more work; `None` if the worker has enough queued. The time is estimated
@@ -332,7 +343,7 @@ impl Worker {
         // other slots.
         let wait = work.saturating_sub(mean_duration * (slots - 1)) / slots;
         let refill = PREFETCH_MARGIN_MIN
-            .max(self.response_time)
+            .max(self.lead_time())
             .max(wait / PREFETCH_MARGIN_DIVISOR);
         Some((self.last_progress_at + wait.saturating_sub(refill)).max(now))
     }
@@ -614,6 +625,8 @@ impl Worker {
         if running.is_empty() || running.ranges().any(|range| range.end() > stage.count) {
             return; // invalid; the arbiter's lease will expire
         }
+        let mut sources = job.input_sources(lease.shard.stage, &running);
+        sources.retain(|node| *node != cx.me());
         if self.held_slots() == 0 {
             self.last_progress_at = cx.now;
         }
@@ -629,6 +642,7 @@ impl Worker {
                 .capacity_for(stage.program.generic_resources(), cx.record())
                 .max(1),
             awaits_inputs: false,
+            input_wait: Duration::ZERO,
             outcomes: Vec::new(),
             reported: cx.now,
             resume: None,
@@ -636,11 +650,6 @@ impl Worker {
         self.held.insert(lease, held);
         self.seen_leases.insert(lease, cx.now);
         self.running_tasks_dirty = true;
-        let sources = job
-            .blob_sources()
-            .into_iter()
-            .filter(|node| *node != cx.me())
-            .collect();
         cx.effects.start.push(LeasedTaskBatch {
             lease,
             spec: job.spec.clone(),
@@ -739,6 +748,11 @@ impl Worker {
         if awaits_inputs {
             return;
         }
+        held.input_wait = cx.now.since(held.started_at);
+        let own_slots = held.slots_taken();
+        if self.held_slots() == own_slots {
+            self.last_progress_at = cx.now; // the tasks start only now
+        }
         // The inputs have arrived, so send new work requests: the last ones told arbiters not to
         // grant more tasks of this stage.
         self.pending_requests.clear();
@@ -787,8 +801,8 @@ impl Worker {
     pub(crate) fn on_tasks_finished(
         &mut self,
         cx: &mut NodeContext,
-        jobs: &JobTable,
-        shards: &mut ShardTable,
+        jobs: &mut JobTable,
+        references: &mut BlobReferences,
         started: LeaseId,
         outcomes: Vec<(TaskIndexRange, Outcome)>,
         busy: Duration,
@@ -813,10 +827,11 @@ impl Worker {
         let arbiter = held.arbiter;
         let searching = held.resume.is_some();
         let has_running_tasks = !held.running.is_empty();
-        new.iter()
-            .for_each(|(_, outcome)| shards.add_blob_refs(cx, started.shard.job, outcome));
+        let input_wait = held.input_wait;
+        hold_outputs(cx, jobs, references, started.shard, &new);
         self.running_tasks_dirty = true;
         self.last_progress_at = cx.now;
+        self.rates.record_input_wait(started.shard, input_wait);
         self.rates.record(
             started.shard,
             new.iter().map(|(range, _)| range.count).sum(),
@@ -831,6 +846,12 @@ impl Worker {
             && !jobs.has_concurrency_limit(started.shard.job)
             && !jobs.are_outcomes_urgent(cx, started.shard, &new);
         send_report(cx, current, arbiter, new, can_wait);
+    }
+
+    /// The blobs of the outcomes that no arbiter has acknowledged yet.
+    pub(crate) fn unacknowledged_blobs(&self) -> impl Iterator<Item = Hash> + '_ {
+        let outcomes = self.held.values().flat_map(|held| &held.outcomes);
+        outcomes.flat_map(|(_, outcome)| outcome.blobs())
     }
 
     pub(crate) fn on_ack(
@@ -908,12 +929,7 @@ impl Worker {
         self.search_if_idle(cx, jobs, shards);
     }
 
-    pub(crate) fn every_heartbeat(
-        &mut self,
-        cx: &mut NodeContext,
-        jobs: &JobTable,
-        shards: &ShardTable,
-    ) {
+    pub(crate) fn every_heartbeat(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         for (_, from, grant) in self
             .parked
@@ -936,7 +952,6 @@ impl Worker {
             }
         }
         self.work_request_due = true;
-        self.finish_drain(cx, jobs, shards);
     }
 
     /// An arbiter that loses contact with this worker records its attempts as lost. For tasks that
@@ -958,22 +973,25 @@ impl Worker {
 
     // ---- draining
 
-    pub(crate) fn on_pending_handover_changed(
-        &mut self,
+    pub(crate) const fn set_pending_handover(&mut self, has_pending_handover: bool) {
+        self.has_pending_handover = has_pending_handover;
+    }
+
+    /// If this node is draining, continues its handover, and leaves the swarm once that is complete.
+    pub(crate) fn finish_drain(
+        &self,
         cx: &mut NodeContext,
         jobs: &JobTable,
         shards: &ShardTable,
-        has_pending_handover: bool,
+        blobs: &mut BlobReplicator,
     ) {
-        self.has_pending_handover = has_pending_handover;
-        self.finish_drain(cx, jobs, shards);
-    }
-
-    pub(crate) fn finish_drain(&self, cx: &mut NodeContext, jobs: &JobTable, shards: &ShardTable) {
-        if !cx.record().draining || cx.has_left() {
+        if !cx.record().draining || cx.has_left() || !self.held.is_empty() {
             return; // the handover check scans all stored data, so skip it unless draining
         }
-        if self.held.is_empty() && !self.has_pending_handover && shards.is_handed_over(cx, jobs) {
+        // Task state goes first, because the replicas need it to hand over the outputs.
+        let is_handed_over = cx.has_bug(PlantedBug::DrainsWithoutHandover)
+            || (shards.is_handed_over(cx, jobs) && blobs.hand_over(cx, jobs));
+        if is_handed_over && !self.has_pending_handover {
             cx.leave();
             cx.effects.persist.push(self.running_tasks_write()); // synced, so that released tasks do not reappear after a power loss
             let incarnation = cx.record().incarnation;
@@ -981,6 +999,29 @@ impl Worker {
             cx.effects.notify.push(ClientNotification::Drained);
         }
     }
+}
+
+/// Makes this node a holder of the outputs of its tasks. A volunteer is none, and keeps them only
+/// until they are acknowledged.
+fn hold_outputs(
+    cx: &mut NodeContext,
+    jobs: &mut JobTable,
+    references: &mut BlobReferences,
+    shard: ShardId,
+    outcomes: &[(TaskIndexRange, Outcome)],
+) {
+    let is_volunteer = cx.admission.role(cx.me()) == Some(Role::Volunteer);
+    if is_volunteer || cx.has_bug(PlantedBug::ForgetsUses) {
+        return;
+    }
+    let Some(stage) = jobs.get(shard.job).and_then(|job| job.spec.stage_of(shard)) else {
+        return;
+    };
+    let blobs: Vec<_> = outcomes
+        .iter()
+        .flat_map(|(_, outcome)| stage.output_blobs(outcome))
+        .collect();
+    references.add_outputs(cx, jobs, shard, blobs);
 }
 
 /// The reachable arbiters, possibly including this node, that advertise tasks which this node could
@@ -1055,6 +1096,7 @@ mod tests {
                 resources: BTreeMap::new(),
                 concurrency_max: u32::MAX,
                 awaits_inputs,
+                input_wait: Duration::ZERO,
                 outcomes,
                 reported,
                 resume: None,

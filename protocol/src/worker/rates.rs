@@ -28,6 +28,8 @@ struct StageTaskDurationEstimate {
     /// Mean duration of one task in one slot, in nanoseconds.
     mean_ns: u64,
     seen: u64,
+    /// How long recent leases waited for their inputs.
+    input_wait: Duration,
 }
 
 /// Task duration estimates for the stages that ran on this node, most recent first.
@@ -47,6 +49,7 @@ impl TaskDurationEstimator {
         let stage = (shard.job, shard.stage);
         let at = self.stages.iter().position(|it| it.stage == stage);
         let known = at.and_then(|at| self.stages.remove(at));
+        let input_wait = known.as_ref().map_or(Duration::ZERO, |it| it.input_wait);
         let (mean_ns, seen) = known.map_or((0, 0), |it| (it.mean_ns, it.seen));
         let weight = seen.min(AVERAGE_WINDOW_TASKS);
         let mean_ns = mean_ns.saturating_mul(weight).saturating_add(busy_ns) / (weight + finished);
@@ -54,8 +57,26 @@ impl TaskDurationEstimator {
             stage,
             mean_ns: mean_ns.max(1),
             seen: seen.saturating_add(finished),
+            input_wait,
         });
         self.stages.truncate(STAGES_MAX);
+    }
+
+    /// Records how long a lease waited for its inputs. The estimate rises at once and decays slowly,
+    /// because a lease whose inputs happen to be local says little about the next. A stage's first
+    /// lease is ignored, since it also waits for what all tasks share.
+    pub(crate) fn record_input_wait(&mut self, shard: ShardId, wait: Duration) {
+        let stage = (shard.job, shard.stage);
+        if let Some(known) = self.stages.iter_mut().find(|it| it.stage == stage) {
+            known.input_wait = wait.max(known.input_wait / 2);
+        }
+    }
+
+    /// How long the next lease of the shard's stage is expected to wait for its inputs.
+    pub(crate) fn input_wait(&self, shard: ShardId) -> Duration {
+        let stage = (shard.job, shard.stage);
+        let known = self.stages.iter().find(|it| it.stage == stage);
+        known.map_or(Duration::ZERO, |it| it.input_wait)
     }
 
     /// Mean duration of one task of the shard's stage in one slot; `None` when none ran here.

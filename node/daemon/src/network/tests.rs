@@ -1150,6 +1150,7 @@ fn node_record(node: NodeId) -> NodeRecord {
         protocol_version: swarm_protocol::PROTOCOL_VERSION,
         draining: false,
         is_partially_connected: false,
+        disk: None,
     }
 }
 

@@ -225,6 +225,7 @@ impl NodeComponents {
             facts_bytes_max: FACTS_BYTES_MAX,
             // A fifth of the machine's memory.
             jobs_bytes_max: usize::try_from(memory_bytes() / 5).unwrap_or(usize::MAX),
+            repair_delay: swarm_protocol::REPAIR_DELAY_DEFAULT,
             bug: None,
         };
         config.record.check()?;
@@ -465,5 +466,6 @@ fn node_record(options: &NodeRuntimeOptions, node: NodeId) -> NodeRecord {
         protocol_version: swarm_protocol::PROTOCOL_VERSION,
         draining: false,
         is_partially_connected: false,
+        disk: None,
     }
 }

@@ -77,6 +77,8 @@ pub enum TaskStateCause {
         /// The paths of the stage's own inputs, and `module` if it has one.
         files: Vec<String>,
     },
+    /// Some inputs are only on these nodes, which are offline. Their tasks wait free of charge.
+    InputsOffline { nodes: Vec<NodeIdAndName> },
     /// The shard's replicas are unreachable, so no node can grant its tasks.
     Unreachable { custodians: Vec<NodeIdAndName> },
     /// The tasks failed and are backing off before a retry.

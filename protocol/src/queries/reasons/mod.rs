@@ -50,7 +50,9 @@ const fn rank(cause: &TaskStateCause) -> u8 {
     match cause {
         TaskStateCause::NotAcknowledged { .. } | TaskStateCause::Cancelled => 0,
         TaskStateCause::NoNode { .. } | TaskStateCause::NodesGone { .. } => 1,
-        TaskStateCause::BlobsMissing { .. } | TaskStateCause::Unreachable { .. } => 2,
+        TaskStateCause::BlobsMissing { .. }
+        | TaskStateCause::InputsOffline { .. }
+        | TaskStateCause::Unreachable { .. } => 2,
         TaskStateCause::BackingOff { .. } => 3,
         TaskStateCause::ParallelReached { .. } => 4,
         TaskStateCause::Behind { .. }

@@ -34,7 +34,21 @@ impl JobExplanationInputs<'_> {
             reasons.extend(self.explain_shard(*shard, *tasks));
             reasons.extend(self.explain_failures(*shard, *tasks));
         }
+        // Leased tasks may be waiting for such inputs, too.
+        let offline = self.offline_inputs_cause();
+        let is_new = |cause: &TaskStateCause| reasons.iter().all(|it| it.cause != *cause);
+        if let Some(cause) = offline.filter(is_new) {
+            reasons.push(self.job_reason(cause));
+        }
         reasons
+    }
+
+    fn offline_inputs_cause(&self) -> Option<TaskStateCause> {
+        let holders = self.jobs.iter().flat_map(|job| &job.offline_holders);
+        let holders: BTreeSet<_> = holders.copied().collect();
+        let listed = holders.into_iter().take(NODES_LISTED_MAX);
+        let nodes: Vec<_> = listed.map(|node| self.node_label(node)).collect();
+        (!nodes.is_empty()).then_some(TaskStateCause::InputsOffline { nodes })
     }
 
     fn explain_shard(&self, shard: ShardId, tasks: TaskIndexRange) -> Vec<TaskStateExplanation> {
@@ -209,7 +223,8 @@ impl JobExplanationInputs<'_> {
         if free.is_empty() {
             return self.busy_cause(&suitable, arbiter);
         }
-        self.free_node_cause(&free, arbiter)
+        self.offline_inputs_cause()
+            .unwrap_or_else(|| self.free_node_cause(&free, arbiter))
     }
 
     /// Whether a task is reserved for nodes with the submitter's own software.

@@ -14,7 +14,7 @@ use super::claim_queue::FairShareShardQueue;
 use super::leases::InheritedLeaseState;
 use super::volunteers::volunteer_lease_duration;
 use super::{Arbiter, ArbiterPhase};
-use crate::jobs::JobTable;
+use crate::jobs::{JobTable, TaskLocality};
 use crate::lattice::RetryBudgetKind;
 use crate::message::{Grant, RATES_MAX, StageThroughput};
 use crate::planted::PlantedBug;
@@ -266,7 +266,7 @@ impl ShardTable {
             let most =
                 most.min(request.batch_for_resources(id, at_once, record.slots, batch_ms_max));
             let tasks = if most > 0 {
-                self.take_tasks(cx, id, worker, most)
+                self.take_tasks(cx, jobs, id, worker, most)
             } else {
                 TaskIndexSet::default()
             };
@@ -285,6 +285,7 @@ impl ShardTable {
             if let Some(arbiter) = self.arbiter_mut(id).filter(|_| is_preferred) {
                 arbiter.preferred_at = Some(cx.now);
             }
+            jobs.announce_input_locations(cx, id, &tasks, worker, request.rate(id).is_none());
             self.send_grant(cx, id, worker, tasks, None);
         }
         granted
@@ -294,12 +295,15 @@ impl ShardTable {
     fn take_tasks(
         &mut self,
         cx: &NodeContext,
+        jobs: &JobTable,
         id: ShardId,
         worker: NodeId,
         count: u64,
     ) -> TaskIndexSet {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let picked = self.select_tasks(cx, id, worker, count).unwrap_or_default();
+        let picked = self
+            .select_tasks(cx, jobs, id, worker, count)
+            .unwrap_or_default();
         let Some(arbiter) = self.arbiter_mut(id) else {
             return picked;
         };
@@ -315,12 +319,13 @@ impl ShardTable {
         }
     }
 
-    /// Selects the next pending tasks for a worker. A task that would fail permanently if it lost
-    /// one more worker is granted alone, and never to a node that already runs such a task, so that
+    /// Selects the next pending tasks for a worker, starting with those whose inputs it has. A task
+    /// that would fail permanently if it lost one more worker is granted alone, and never to a node that already runs such a task, so that
     /// one crash cannot fail both.
     fn select_tasks(
         &self,
         cx: &NodeContext,
+        jobs: &JobTable,
         id: ShardId,
         worker: NodeId,
         count: u32,
@@ -341,7 +346,12 @@ impl ShardTable {
         let is_withheld = |task| {
             is_avoided(task) || is_reserved(task) || (has_last_chance(task) && *runs_another)
         };
-        let mut tasks = arbiter.pending.tasks().filter(|task| !is_withheld(*task));
+        let locality = jobs
+            .get(id.job)?
+            .task_locality(cx, id.stage, shard.range, worker);
+        let by_locality = order_by_locality(&arbiter.pending, &locality);
+        let candidates = by_locality.iter().flat_map(TaskIndexSet::tasks);
+        let mut tasks = candidates.filter(|task| !is_withheld(*task));
         let first = tasks.next()?;
         let others = tasks.take_while(|task| !has_last_chance(first) && !has_last_chance(*task));
         Some(
@@ -431,6 +441,16 @@ impl ShardTable {
             .filter(|peer| self.claimable_for(cx, jobs, *peer) > 0)
             .collect()
     }
+}
+
+/// Splits pending tasks into a worker's first, second and last choice.
+fn order_by_locality(pending: &TaskIndexSet, locality: &TaskLocality) -> [TaskIndexSet; 3] {
+    let mut first = pending.clone();
+    let mut take = |tasks: &TaskIndexSet| first.take(&Vec::from_iter(tasks.ranges()));
+    take(&locality.withheld);
+    let last = take(&locality.last_choice);
+    let second = take(&locality.second_choice);
+    [first, second, last]
 }
 
 /// Estimates one worker's equal share of the tasks remaining at this and all linked arbiters. The

@@ -12,6 +12,8 @@
 //!
 //! Source: DeWitt et al., "Implementation Techniques for Main Memory Database Systems", 1984 §5.2.
 
+use std::collections::BTreeSet;
+
 use super::Arbiter;
 use crate::jobs::JobTable;
 use crate::message::{CHUNK_BYTES, split_into_chunks};
@@ -25,9 +27,24 @@ pub(crate) struct LeaseTaskOutcomes {
     pub(crate) from: NodeId,
     pub(crate) lease: LeaseId,
     pub(crate) outcomes: Vec<(TaskIndexRange, Outcome)>,
+    /// The trusted nodes that hold the outcomes' blobs.
+    pub(crate) holders: BTreeSet<NodeId>,
 }
 
 impl LeaseTaskOutcomes {
+    pub(crate) const fn new(
+        from: NodeId,
+        lease: LeaseId,
+        outcomes: Vec<(TaskIndexRange, Outcome)>,
+    ) -> Self {
+        Self {
+            from,
+            lease,
+            outcomes,
+            holders: BTreeSet::new(),
+        }
+    }
+
     fn estimated_bytes(&self) -> usize {
         self.outcomes
             .iter()
@@ -35,20 +52,20 @@ impl LeaseTaskOutcomes {
             .sum()
     }
 
-    pub(super) fn blobs(&self) -> impl Iterator<Item = Hash> + '_ {
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = Hash> + '_ {
         self.outcomes
             .iter()
             .flat_map(|(_, outcome)| outcome.blobs())
     }
 
     /// Whether this report can be replicated in one batch with others. Reports with failures are
-    /// replicated separately, as are those with blobs, because a replica confirms a batch only once
-    /// it has copied all of its blobs.
+    /// replicated separately, as are those whose blobs have a single holder, because a replica
+    /// confirms a batch only once it has copied such blobs.
     fn is_batchable(&self) -> bool {
         self.outcomes
             .iter()
             .all(|(_, outcome)| outcome.status.is_success())
-            && self.blobs().next().is_none()
+            && self.holders.len() != 1
     }
 }
 
@@ -95,7 +112,7 @@ impl ReportedOutcomeBuffer {
 }
 
 impl ShardTable {
-    /// Buffers a worker's report, whose blobs are already stored locally, for the next group
+    /// Buffers a worker's report, whose blobs are already replicated, for the next group
     /// commit, or commits it immediately if it is urgent.
     pub(super) fn buffer_report(
         &mut self,
@@ -135,19 +152,6 @@ impl ShardTable {
                 self.flush_reports(cx, jobs, id);
             }
         }
-    }
-
-    /// The blobs that buffered outcomes refer to. On an isolated node they can stay buffered for
-    /// minutes.
-    pub(crate) fn buffered_blobs(&self) -> impl Iterator<Item = Hash> + '_ {
-        let arbiters = self
-            .scheduler
-            .buffered_shards
-            .iter()
-            .filter_map(|id| self.arbiter(*id));
-        arbiters
-            .flat_map(|arbiter| &arbiter.buffered.reports)
-            .flat_map(LeaseTaskOutcomes::blobs)
     }
 
     /// Records the buffered outcomes of all shards. Called every heartbeat.
@@ -216,11 +220,8 @@ mod tests {
             epoch: Epoch::default(),
             number,
         };
-        LeaseTaskOutcomes {
-            from: NODES[0],
-            lease,
-            outcomes: (100_000..100_000 + tasks).map(outcome).collect(),
-        }
+        let outcomes = (100_000..100_000 + tasks).map(outcome).collect();
+        LeaseTaskOutcomes::new(NODES[0], lease, outcomes)
     }
 
     fn records(reports: Vec<LeaseTaskOutcomes>) -> Vec<Vec<LeaseTaskOutcomes>> {

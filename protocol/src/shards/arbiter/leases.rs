@@ -365,11 +365,7 @@ impl ShardTable {
             let facts = self.outcomes_to_facts(
                 cx,
                 jobs,
-                LeaseTaskOutcomes {
-                    from: lease.worker,
-                    lease: lease_id,
-                    outcomes,
-                },
+                LeaseTaskOutcomes::new(lease.worker, lease_id, outcomes),
             );
             self.record_facts(cx, jobs, id, facts, PendingAcks::new());
         }

@@ -245,7 +245,7 @@ impl ShardTable {
     pub(crate) fn every_heartbeat(&mut self, cx: &mut NodeContext, jobs: &JobTable) {
         self.scheduler.silent_peers.update(cx);
         self.request_quotas(cx, jobs);
-        self.repair_due_blobs(cx);
+        self.maintain_outputs(cx, jobs);
     }
 
     pub(crate) fn every_tick(&mut self, cx: &mut NodeContext, jobs: &JobTable) {

@@ -1,7 +1,7 @@
 //! Turns the outcomes that workers report into facts, and schedules retries.
 //!
 //! Invariants:
-//! - An outcome is recorded only after its blobs have been copied to this node.
+//! - An outcome is recorded only after its blobs have been replicated (`replication::outputs`).
 //! - A failed attempt is charged to the task's retry budget at most once.
 //! - A failure does not end a task while a trusted node holds a lease on another attempt of it.
 //!
@@ -21,7 +21,6 @@ use crate::lattice::{
     Span, TaskState, TerminalTaskState,
 };
 use crate::planted::PlantedBug;
-use crate::shards::replication::PostFetchAction;
 use crate::shards::{LocalShardReplica, ShardTable};
 use crate::swarm::NodeContext;
 use crate::types::TaskIndexSet;
@@ -151,40 +150,35 @@ impl ShardTable {
                 .iter()
                 .for_each(|(range, _)| arbiter.speculation.offered.remove(*range));
         }
-        let blobs: BTreeSet<_> = report.blobs().collect();
         if report.outcomes.is_empty() {
-        } else if blobs.is_empty() || from == cx.me() || cx.has_bug(PlantedBug::SkipsOutputs) {
+        } else if report.blobs().next().is_none() {
+            self.buffer_report(cx, jobs, report);
+        } else if cx.has_bug(PlantedBug::SkipsOutputs) {
+            report.holders = BTreeSet::from([from, cx.me()]);
             self.buffer_report(cx, jobs, report);
         } else if let Some(time) = time_to_deliver {
             self.await_volunteer_blobs(cx, report, now + time);
         } else {
-            self.await_blobs(
-                cx,
-                id.shard,
-                blobs,
-                BTreeSet::from([from]),
-                PostFetchAction::Report(report),
-            );
+            self.replicate_outputs(cx, report, None);
         }
     }
 
-    /// Continues processing a report once its blobs have been copied, or its worker was lost before
-    /// they were.
-    pub(in crate::shards) fn on_outputs_fetched(
+    /// Continues processing a report once its blobs are replicated. If they could not be, its
+    /// attempts end with the status in `failure` instead.
+    pub(in crate::shards) fn on_outputs_replicated(
         &mut self,
         cx: &mut NodeContext,
         jobs: &JobTable,
         mut report: LeaseTaskOutcomes,
-        complete: bool,
+        failure: Option<AttemptStatus>,
     ) {
         if self.arbiter_of(report.lease).is_none() || jobs.is_stopped(cx, report.lease.shard.job) {
             return; // the worker retains the outcomes and offers them to the next arbiter
         }
-        if !complete {
-            report
-                .outcomes
-                .iter_mut()
-                .for_each(|(_, outcome)| *outcome = Outcome::without_output(AttemptStatus::Lost));
+        if let Some(status) = failure {
+            for (_, outcome) in &mut report.outcomes {
+                *outcome = Outcome::without_output(status.clone());
+            }
         }
         self.buffer_report(cx, jobs, report);
     }
@@ -222,6 +216,7 @@ impl ShardTable {
             from,
             lease: id,
             outcomes,
+            holders,
         } = report;
         let mut segment = Segment::new();
         let running_elsewhere: TaskIndexSet = self
@@ -231,7 +226,7 @@ impl ShardTable {
         for (range, outcome) in outcomes {
             self.draw_findings(cx, jobs, id.shard, from, range, &outcome.status);
             if outcome.status.is_success() {
-                segment.extend(self.success_facts(cx, from, id, range, outcome));
+                segment.extend(self.success_facts(cx, from, id, range, outcome, &holders));
             } else {
                 for task in range.indexes() {
                     let excuse = self.excuse_failure(cx, jobs, id.shard, from, task, &outcome);
@@ -244,7 +239,7 @@ impl ShardTable {
                         from,
                         id,
                         task,
-                        excused.as_ref().unwrap_or(&outcome),
+                        (excused.as_ref().unwrap_or(&outcome), &holders),
                         &running_elsewhere,
                     ));
                 }
@@ -264,6 +259,7 @@ impl ShardTable {
         id: LeaseId,
         range: TaskIndexRange,
         mut outcome: Outcome,
+        holders: &BTreeSet<NodeId>,
     ) -> Segment {
         let mut tasks = TaskIndexSet::from_iter([range]);
         let may_differ = self
@@ -284,7 +280,7 @@ impl ShardTable {
         outcome.attempt = may_differ.then(|| Reverse(id.into()));
         TaskState::from_terminal(TerminalTaskState::Done(RecordedOutcomes::one(
             outcome,
-            [node, cx.me()],
+            holders.iter().copied(),
         )))
         .into_segment(tasks.ranges())
     }
@@ -298,7 +294,7 @@ impl ShardTable {
         node: NodeId,
         id: LeaseId,
         task: u32,
-        outcome: &Outcome,
+        (outcome, holders): (&Outcome, &BTreeSet<NodeId>),
         running_elsewhere: &TaskIndexSet,
     ) -> Option<Span> {
         let budget = RetryBudgetKind::for_status(&outcome.status);
@@ -387,7 +383,7 @@ impl ShardTable {
         } else {
             state.terminal = Some(TerminalTaskState::Exhausted(RecordedOutcomes::one(
                 outcome.clone(),
-                [node, cx.me()],
+                holders.iter().copied(),
             )));
         }
         Some(Span {

@@ -49,12 +49,11 @@ impl LeaseReportIntervals {
         sorted.get(sorted.len() / 2).copied()
     }
 
-    /// Twice the 95th percentile of the lease durations; `None` while there are too few samples.
+    /// Twice the median lease duration; `None` while there are too few samples. A high percentile
+    /// would be set by the slow node itself.
     fn straggler_threshold(&self) -> Option<Duration> {
-        let mut sorted: Vec<_> = self.0.iter().copied().collect();
-        sorted.sort_unstable();
-        let p95 = sorted.get((sorted.len() * 95).div_ceil(100).saturating_sub(1))?;
-        (sorted.len() >= SAMPLES_MIN).then(|| (*p95 * 2).max(STRAGGLER_RUN_TIME_MIN))
+        let median = self.median().filter(|_| self.0.len() >= SAMPLES_MIN)?;
+        Some((median * 2).max(STRAGGLER_RUN_TIME_MIN))
     }
 }
 
@@ -238,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn outliers_do_not_raise_straggler_threshold() {
+    fn slow_node_does_not_raise_straggler_threshold() {
         let mut durations = LeaseReportIntervals::default();
-        (0..60).for_each(|_| durations.push(Duration::from_millis(10)));
-        (0..2).for_each(|_| durations.push(Duration::from_secs(60)));
+        (0..40).for_each(|_| durations.push(Duration::from_millis(10)));
+        (0..20).for_each(|_| durations.push(Duration::from_secs(60)));
         assert_eq!(
             durations.straggler_threshold(),
             Some(STRAGGLER_RUN_TIME_MIN)

@@ -209,14 +209,11 @@ impl ShardTable {
                 .insert(worker, cx.now + penalty);
             self.scheduler.grants_changed = true;
         }
-        for mut report in self.take_overdue_reports(id, cx.now) {
+        for report in self.take_overdue_reports(id, cx.now) {
             self.scheduler
                 .penalized_volunteers
                 .insert(report.from, cx.now + penalty);
-            report.outcomes.iter_mut().for_each(|(_, outcome)| {
-                *outcome = Outcome::without_output(AttemptStatus::Unreachable)
-            });
-            self.on_outputs_fetched(cx, jobs, report, true);
+            self.on_outputs_replicated(cx, jobs, report, Some(AttemptStatus::Unreachable));
         }
     }
 }

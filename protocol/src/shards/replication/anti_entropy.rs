@@ -4,13 +4,12 @@
 //! Invariants:
 //! - A copy that is known to be in sync is not compared again, unless it changed or its node may
 //!   have lost its disk.
-//! - A node reports itself drained only once all of its facts, and every blob that a result or an
-//!   unfinished job needs, are synced on a node that remains.
+//! - A node reports itself drained only once all of its facts and job records are synced on a node
+//!   that remains.
 //!
-//! See also: `worker` releases the leases.
+//! See also: `worker` releases the leases; `blobs::handover` hands over the blobs.
 
-use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::jobs::JobTable;
 use crate::message::ShardDigest;
@@ -18,10 +17,6 @@ use crate::planted::PlantedBug;
 use crate::shards::{LocalShardReplica, SHARDS_PER_MESSAGE, ShardTable};
 use crate::swarm::{ANTI_ENTROPY_INTERVAL, ANTI_ENTROPY_INTERVAL_SHORT, NodeContext};
 use crate::{Message, NodeId, ShardId, Time};
-
-/// How long a peer must have been linked before a draining node relies on its copy of a blob. By
-/// then the peer has run anti-entropy and refetched any blobs that it had lost.
-const HOLDER_TRUSTED_AFTER: Duration = Duration::from_secs(10);
 
 impl ShardTable {
     /// Brings the next anti-entropy round forward.
@@ -42,7 +37,7 @@ impl ShardTable {
         if cx.now < self.replication.next_digest {
             return;
         }
-        self.retry_repairs(cx);
+        self.retry_fetches(cx);
         let is_draining = cx.record().draining;
         self.replication.next_digest = cx.jittered_deadline(if is_draining {
             ANTI_ENTROPY_INTERVAL_SHORT
@@ -54,15 +49,14 @@ impl ShardTable {
         let mut digests: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for shard in self.shards.values_mut() {
             // A replica sends digests until the other copies equal its own; a former replica only
-            // until the current replicas have confirmed receiving its task state. A draining node
-            // keeps sending them, since it also waits for others to fetch its blobs.
+            // until the current replicas have confirmed receiving its task state.
             let former = !shard.replicas.contains(&me);
             if former && drops {
                 continue;
             }
             let knows = |node: &NodeId| {
                 shard.in_sync_peers.contains(node)
-                    || (former && !is_draining && shard.handed_over_to.contains(node))
+                    || (former && shard.handed_over_to.contains(node))
             };
             let others: Vec<_> = shard
                 .replicas
@@ -142,9 +136,9 @@ impl ShardTable {
         self.schedule_anti_entropy(cx.now);
     }
 
-    /// Whether all of this node's data is also on nodes that remain in the swarm.
+    /// Whether all of this node's task state and jobs are also on nodes that remain in the swarm.
     pub(crate) fn is_handed_over(&self, cx: &NodeContext, jobs: &JobTable) -> bool {
-        if cx.has_bug(PlantedBug::DrainsWithoutHandover) || !cx.has_known_others() {
+        if !cx.has_known_others() {
             return true;
         }
         let me = cx.me();
@@ -166,21 +160,7 @@ impl ShardTable {
                 .count();
             have >= others.clamp(1, 2)
         };
-        // Rely only on blob copies at replicas that have been linked for a while. A node that has
-        // just reconnected may have lost its blobs, and only replicas detect and repair that, which
-        // takes time.
-        let holds =
-            |node: &NodeId| is_remaining(node) && cx.is_linked_for(*node, HOLDER_TRUSTED_AFTER);
-        let blobs = |shard: &LocalShardReplica| {
-            let is_reliable_replica = |node: &NodeId| shard.replicas.contains(node) && holds(node);
-            let is_last_holder = |holders: &BTreeSet<NodeId>| {
-                holders.contains(&me) && !holders.iter().any(is_reliable_replica)
-            };
-            !shard.has_blobs || !shard.holder_sets().iter().any(is_last_holder)
-        };
-        self.shards
-            .values()
-            .all(|shard| facts(shard) && blobs(shard))
+        self.shards.values().all(facts)
             && (!cx.is_trusted(me) || jobs.are_replicated_on(is_remaining))
     }
 }

@@ -1,28 +1,25 @@
-//! Result blobs: fetches them before a result is accepted, repairs under-replicated ones, and
-//! tracks which are in use.
+//! Fetches the blobs of results that this node cannot accept without them.
 //!
 //! Invariants:
-//! - A result whose blobs are on only one other node is accepted only together with those blobs.
-//! - A blob that a local fact refers to, or for which this node is listed as a holder, is in use
-//!   until its job expires.
+//! - A result whose blobs are on only one other node is accepted only together with those blobs,
+//!   unless that node's attached client is receiving them. Otherwise the result could outlive its
+//!   blobs, and its task would never run again.
+//! - A volunteer's blobs are fetched, and their lengths checked, before its report counts.
 //!
-//! See also: the daemon's `blobs::collector` deletes unused blobs after a grace period.
+//! See also: `outputs` has blobs copied before their results are recorded, so a single holder is
+//! the exception: its arbiter was cut off from all other nodes.
 
 use std::collections::BTreeSet;
 
-use crate::codec::DecodeError;
+use super::outputs::REPAIRS_MAX;
+use crate::blobs::BlobReferences;
 use crate::jobs::JobTable;
 use crate::lattice::{Segment, Span, estimated_segment_size};
-use crate::planted::PlantedBug;
 use crate::shards::arbiter::LeaseTaskOutcomes;
 use crate::shards::{LocalShardReplica, ShardTable};
 use crate::swarm::NodeContext;
-use crate::{Epoch, Hash, JobId, NodeId, Outcome, ShardId, StoreWrite, Table, Time, WantedBlobs};
+use crate::{AttemptStatus, DataRelease, Epoch, Hash, NodeId, ShardId, Time, WantedBlobs};
 
-/// Maximum number of shards whose blobs are checked per heartbeat.
-const REPAIRS_PER_HEARTBEAT_MAX: usize = 64;
-/// The number of nodes that should store each result blob.
-const BLOB_REPLICATION_FACTOR: usize = 2;
 /// Memory budget, in bytes, for task results that are held back until their blobs are fetched.
 /// Excess results are dropped; the arbiter resends them or anti-entropy recovers them.
 const AWAITED_BYTES_MAX: usize = 64 << 20;
@@ -40,8 +37,8 @@ pub(crate) struct ResultsAwaitingBlobs {
 
 /// The action to take once a blob fetch completes.
 #[derive(Debug)]
-pub(crate) enum PostFetchAction {
-    /// As the arbiter, persist and replicate the outcomes that a worker reported.
+pub(super) enum PostFetchAction {
+    /// As the arbiter, replicate the outcomes that a volunteer reported.
     Report(LeaseTaskOutcomes),
     /// As a replica, store a batch of task state updates sent by the arbiter.
     Record {
@@ -56,7 +53,7 @@ pub(crate) enum PostFetchAction {
 
 impl ShardTable {
     /// Fetches the blobs that some results of a shard need before this node can accept them.
-    pub(crate) fn await_blobs(
+    pub(super) fn await_blobs(
         &mut self,
         cx: &mut NodeContext,
         shard: ShardId,
@@ -64,10 +61,10 @@ impl ShardTable {
         holders: BTreeSet<NodeId>,
         action: PostFetchAction,
     ) {
-        let (facts_bytes, will_be_resent) = match &action {
-            PostFetchAction::Report(_) => (0, false),
+        let facts_bytes = match &action {
+            PostFetchAction::Report(_) => 0,
             PostFetchAction::Record { segment, .. } | PostFetchAction::AddHolder(segment) => {
-                (estimated_segment_size(segment), true)
+                estimated_segment_size(segment)
             }
         };
         let has_capacity = self
@@ -77,7 +74,7 @@ impl ShardTable {
             .map(|it| it.facts_bytes)
             .sum::<usize>()
             < AWAITED_BYTES_MAX;
-        if has_capacity || !will_be_resent {
+        if has_capacity {
             let wanted = WantedBlobs::Blobs(wanted.into_iter().collect());
             let fetch = cx.fetch_blobs(wanted, &Vec::from_iter(holders));
             self.replication.pending_fetches.insert(
@@ -143,6 +140,7 @@ impl ShardTable {
         &mut self,
         cx: &mut NodeContext,
         jobs: &mut JobTable,
+        references: &mut BlobReferences,
         fetch: u64,
         complete: bool,
     ) {
@@ -151,10 +149,26 @@ impl ShardTable {
         else {
             return;
         };
-        let hold =
-            |segment: &mut Segment| segment.iter_mut().for_each(|span| span.add_holder(cx.me()));
+        let mut hold = |segment: &mut Segment| {
+            let Some(replica) = self.shard(shard) else {
+                return;
+            };
+            let mut fetched: Vec<_> = segment
+                .iter_mut()
+                .filter(|span| lacks_second_holder(cx, jobs, replica, span))
+                .collect();
+            fetched.iter_mut().for_each(|span| span.add_holder(cx.me()));
+            let blobs =
+                replica.unreleased_blobs(fetched.iter().map(|it| &**it), DataRelease::Nothing);
+            references.add_outputs(cx, jobs, shard, blobs);
+        };
         match action {
-            PostFetchAction::Report(report) => self.on_outputs_fetched(cx, jobs, report, complete),
+            PostFetchAction::Report(report) if complete => {
+                self.replicate_outputs(cx, report, Some(cx.me()));
+            }
+            PostFetchAction::Report(report) => {
+                self.on_outputs_replicated(cx, jobs, report, Some(AttemptStatus::Lost));
+            }
             PostFetchAction::Record { .. } if !complete => {} // the arbiter resends the record
             PostFetchAction::Record {
                 from,
@@ -166,8 +180,8 @@ impl ShardTable {
                 self.on_record(cx, jobs, from, shard, (epoch, number), segment);
             }
             PostFetchAction::AddHolder(segment) if !complete => {
-                if self.replication.repairs_failed.len() < REPAIRS_PER_HEARTBEAT_MAX {
-                    self.replication.repairs_failed.push((shard, segment));
+                if self.replication.fetches_failed.len() < REPAIRS_MAX {
+                    self.replication.fetches_failed.push((shard, segment));
                 }
             }
             PostFetchAction::AddHolder(mut segment) => {
@@ -179,10 +193,8 @@ impl ShardTable {
         }
     }
 
-    /// Returns the reports to local arbiters whose blobs are still being fetched.
-    pub(in crate::shards) fn reports_awaiting_blobs(
-        &self,
-    ) -> impl Iterator<Item = &LeaseTaskOutcomes> {
+    /// Returns the reports to local arbiters whose blobs are still being fetched or copied.
+    pub(crate) fn reports_awaiting_blobs(&self) -> impl Iterator<Item = &LeaseTaskOutcomes> {
         self.replication
             .pending_fetches
             .values()
@@ -190,13 +202,14 @@ impl ShardTable {
                 PostFetchAction::Report(report) => Some(report),
                 _ => None,
             })
+            .chain(self.replication.outputs.reports())
     }
 
     /// Whether any facts of the shard are waiting for blobs.
     pub(super) fn awaits_blobs(&self, id: ShardId) -> bool {
         let failed = self
             .replication
-            .repairs_failed
+            .fetches_failed
             .iter()
             .map(|(shard, _)| *shard);
         self.replication
@@ -205,18 +218,7 @@ impl ShardTable {
             .map(|awaited| awaited.shard)
             .chain(failed)
             .any(|shard| shard == id)
-    }
-
-    // ---- repair of under-replicated blobs
-
-    /// When newly received results list this node as a holder of their blobs, checks that it really
-    /// has them, since its disk may have been replaced. Only missing blobs are fetched.
-    pub(super) fn verify_own_blobs(&mut self, cx: &mut NodeContext, id: ShardId, segment: &[Span]) {
-        let Some(shard) = self.shard(id) else { return };
-        let claimed =
-            |span: &&Span| span.state.holders().contains(&cx.me()) && !is_known(shard, span);
-        let spans: Segment = segment.iter().filter(claimed).cloned().collect();
-        self.begin_repair(cx, id, spans);
+            || self.replication.outputs.is_copying(id)
     }
 
     /// Removes from `segment` the new results whose blobs are on only one other node, and starts
@@ -225,13 +227,15 @@ impl ShardTable {
     pub(super) fn defer_under_replicated(
         &mut self,
         cx: &mut NodeContext,
+        jobs: &JobTable,
         id: ShardId,
         segment: &mut Segment,
     ) -> bool {
         let Some(shard) = self.shard(id) else {
             return false;
         };
-        let waits = |span: &mut Span| is_under_replicated(span, cx.me()) && !is_known(shard, span);
+        let waits =
+            |span: &mut Span| lacks_second_holder(cx, jobs, shard, span) && !is_known(shard, span);
         let spans: Segment = segment.extract_if(.., waits).collect();
         let any = !spans.is_empty();
         let is_same = |it: &ResultsAwaitingBlobs| {
@@ -239,72 +243,12 @@ impl ShardTable {
                 && matches!(&it.action, PostFetchAction::AddHolder(known) if *known == spans)
         };
         if !self.replication.pending_fetches.values().any(is_same) {
-            self.begin_repair(cx, id, spans);
+            self.fetch_and_merge(cx, id, spans);
         }
         any
     }
 
-    /// Schedules a replication check of all result blobs. Called when holders may have been lost.
-    pub(crate) fn schedule_blob_checks(&mut self) {
-        let with_blobs = self.shards.values().filter(|shard| shard.has_blobs);
-        self.replication
-            .blob_checks_due
-            .extend(with_blobs.map(|shard| shard.id));
-    }
-
-    /// Fetches blobs that too few live replicas hold. Called every heartbeat.
-    pub(crate) fn repair_due_blobs(&mut self, cx: &mut NodeContext) {
-        let due: Vec<_> = self
-            .replication
-            .blob_checks_due
-            .iter()
-            .copied()
-            .take(REPAIRS_PER_HEARTBEAT_MAX)
-            .collect();
-        due.into_iter().for_each(|id| self.repair_if_due(cx, id));
-    }
-
-    pub(super) fn repair_if_due(&mut self, cx: &mut NodeContext, id: ShardId) {
-        let me = cx.me();
-        let is_due = self.replication.blob_checks_due.remove(&id);
-        let Some(shard) = self.shards.get(&id).filter(|_| is_due) else {
-            return;
-        };
-        let repairs = |awaited: &ResultsAwaitingBlobs| {
-            awaited.shard == id && matches!(awaited.action, PostFetchAction::AddHolder(_))
-        };
-        if !shard.replicas.contains(&me) {
-            return;
-        }
-        if self.replication.pending_fetches.values().any(repairs) {
-            self.replication.blob_checks_due.insert(id); // the running fetch may not cover all missing blobs
-            return;
-        }
-        let is_live_replica =
-            |node: &&NodeId| shard.replicas.contains(node) && cx.replica_ring().contains(**node);
-        let lacking = |holders: &BTreeSet<NodeId>| {
-            !holders.is_empty()
-                && !holders.contains(&me)
-                && holders.iter().filter(is_live_replica).count() < BLOB_REPLICATION_FACTOR
-        };
-        if let Some(state) = shard.state() {
-            let lacking = state
-                .states()
-                .filter(|(_, state)| lacking(&state.holders()));
-            let spans = lacking
-                .map(|(range, state)| Span {
-                    range,
-                    state: state.clone(),
-                })
-                .collect();
-            self.begin_repair(cx, id, spans);
-        } else if shard.holder_sets().iter().any(lacking) {
-            self.replication.blob_checks_due.insert(id); // checked again once the shard is paged in
-            self.request_page_in(cx, id, None);
-        }
-    }
-
-    fn begin_repair(&mut self, cx: &mut NodeContext, id: ShardId, spans: Segment) {
+    fn fetch_and_merge(&mut self, cx: &mut NodeContext, id: ShardId, spans: Segment) {
         if !spans.is_empty() {
             let wanted = spans.iter().flat_map(|span| span.state.blobs()).collect();
             let replicas = cx.shard_replicas(id);
@@ -317,88 +261,32 @@ impl ShardTable {
         }
     }
 
-    /// Retries failed blob repairs. Called in every anti-entropy round.
-    pub(super) fn retry_repairs(&mut self, cx: &mut NodeContext) {
-        for (id, spans) in core::mem::take(&mut self.replication.repairs_failed) {
+    /// Retries failed fetches. Called in every anti-entropy round.
+    pub(super) fn retry_fetches(&mut self, cx: &mut NodeContext) {
+        for (id, spans) in core::mem::take(&mut self.replication.fetches_failed) {
             if self.shards.contains_key(&id) {
-                self.begin_repair(cx, id, spans);
+                self.fetch_and_merge(cx, id, spans);
             }
-        }
-    }
-
-    // ---- blob references
-
-    pub(crate) fn restore_blob_ref(&mut self, key: &[u8]) -> Result<(), DecodeError> {
-        let read = || {
-            let (job, hash) = key.split_first_chunk::<32>()?;
-            Some((
-                JobId::from_bytes(*job),
-                Hash::from_bytes(hash.try_into().ok()?),
-            ))
-        };
-        let (job, hash) =
-            read().ok_or_else(|| DecodeError::Malformed("truncated blob reference key".into()))?;
-        self.replication
-            .blob_refs
-            .entry(job)
-            .or_default()
-            .insert(hash);
-        Ok(())
-    }
-
-    /// Marks the output blobs of a task that ran on this node as in use by its job.
-    pub(crate) fn add_blob_refs(&mut self, cx: &mut NodeContext, job: JobId, outcome: &Outcome) {
-        if cx.has_bug(PlantedBug::ForgetsUses) {
-            return;
-        }
-        for hash in outcome.blobs() {
-            if self
-                .replication
-                .blob_refs
-                .entry(job)
-                .or_default()
-                .insert(hash)
-            {
-                cx.effects.persist.push(StoreWrite::put(
-                    Table::Uses,
-                    blob_ref_key(job, hash),
-                    Vec::new(),
-                ));
-            }
-        }
-    }
-
-    /// Deletes the blob references of jobs that are no longer known. Called at startup.
-    pub(crate) fn remove_orphaned_blob_refs(&mut self, cx: &mut NodeContext, jobs: &JobTable) {
-        let stray: Vec<_> = self
-            .replication
-            .blob_refs
-            .keys()
-            .copied()
-            .filter(|job| jobs.get(*job).is_none())
-            .collect();
-        stray
-            .into_iter()
-            .for_each(|job| self.remove_blob_refs(cx, job));
-    }
-
-    pub(crate) fn remove_blob_refs(&mut self, cx: &mut NodeContext, job: JobId) {
-        for hash in self.replication.blob_refs.remove(&job).unwrap_or_default() {
-            cx.effects
-                .persist
-                .push(StoreWrite::remove(Table::Uses, blob_ref_key(job, hash)));
         }
     }
 }
 
-fn blob_ref_key(job: JobId, hash: Hash) -> Vec<u8> {
-    [&job.as_bytes()[..], hash.as_bytes()].concat()
-}
-
-/// Whether the result's blobs have too few holders, so that `me` should fetch them.
-pub(super) fn is_under_replicated(span: &Span, me: NodeId) -> bool {
+/// Whether a result's blobs are on only one other node, so that this node must fetch them before it
+/// accepts the result.
+pub(super) fn lacks_second_holder(
+    cx: &NodeContext,
+    jobs: &JobTable,
+    shard: &LocalShardReplica,
+    span: &Span,
+) -> bool {
     let holders = span.state.holders();
-    (1..BLOB_REPLICATION_FACTOR).contains(&holders.len()) && !holders.contains(&me)
+    let Some(job) = jobs.get(shard.id.job).filter(|_| holders.len() == 1) else {
+        return false;
+    };
+    let is_with_client = job.is_attached() && holders.contains(&job.spec.submitter);
+    // Outcomes that arrive after a release come from repeated attempts, which no job waits for.
+    let is_released = job.data.state.release != DataRelease::Nothing;
+    !holders.contains(&cx.me()) && !is_with_client && !is_released
 }
 
 /// Whether this node already stores the same outcome for the span's tasks. Checking that they are

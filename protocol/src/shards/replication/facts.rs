@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 
-use super::blobs::is_under_replicated;
 use super::paging::PageableShardState;
 use super::storage::{segment_key, shard_key};
 use crate::jobs::JobTable;
@@ -15,7 +14,7 @@ use crate::lattice::{Segment, ShardTaskStates, Span, estimated_segment_size};
 use crate::message::split_into_chunks;
 use crate::planted::PlantedBug;
 use crate::shards::ShardTable;
-use crate::swarm::NodeContext;
+use crate::swarm::{NodeContext, ReconnectionMark};
 use crate::{
     AttemptFailure, LeaseId, Message, NodeId, NodeStateChange, ShardId, StoreWrite, Table,
     TaskStateChangeKind, codec,
@@ -83,7 +82,17 @@ impl ShardTable {
         }
         shard.digest = None;
         shard.in_sync_peers.clear();
-        shard.has_blobs |= segment.iter().any(|span| !span.state.holders().is_empty());
+        let holder_sets: BTreeSet<_> = segment.iter().map(|span| span.state.holders()).collect();
+        if !shard.has_blobs && holder_sets.iter().any(|holders| !holders.is_empty()) {
+            shard.has_blobs = true;
+            shard.holders_verified_at = cx.reconnection_mark();
+        }
+        // The check that the loss of a holder triggered may have run before these results arrived.
+        let needs_repair = jobs.get(id.job).is_some_and(|job| {
+            holder_sets
+                .iter()
+                .any(|holders| shard.needs_repair(cx, job, holders))
+        });
         if let Some(arbiter) = &mut shard.arbiter {
             arbiter.dequeue_finished(&segment);
         }
@@ -116,13 +125,8 @@ impl ShardTable {
         if was_finished {
             self.replication.progress_late.insert(id);
         }
-        // Schedule a blob replication check if these results have too few holders or one that has
-        // left. The check triggered by that departure may have run before the results arrived.
-        let has_gone = |holder: &NodeId| !cx.replica_ring().contains(*holder);
-        if segment.iter().any(|span| {
-            is_under_replicated(span, cx.me()) || span.state.holders().iter().any(has_gone)
-        }) {
-            self.replication.blob_checks_due.insert(id);
+        if needs_repair {
+            self.replication.outputs.schedule_check(id);
         }
         self.schedule_progress_report(id);
         self.close_if_finished(id);
@@ -148,12 +152,22 @@ impl ShardTable {
         }
         // Accept a result only if its blobs are on this node or on two others, since a single
         // holder may be lost.
-        let waiting = self.defer_under_replicated(cx, shard, &mut segment);
+        let waiting = self.defer_under_replicated(cx, jobs, shard, &mut segment);
         self.recall_finished(cx, shard, &segment);
-        self.verify_own_blobs(cx, shard, &segment);
         let failed = segment.iter().any(|span| !span.state.failures.is_empty());
-        if self.merge_facts(cx, jobs, shard, segment) && failed {
+        let has_holders = segment.iter().any(|span| !span.state.holders().is_empty());
+        let has_changed = self.merge_facts(cx, jobs, shard, segment);
+        if has_changed && failed {
             self.fail_over_budget(cx, jobs, shard);
+        }
+        if let Some(replica) = self
+            .shards
+            .get_mut(&shard)
+            .filter(|_| has_changed && has_holders)
+        {
+            // These results may be old, and their holders may have lost their disks since.
+            replica.holders_verified_at = ReconnectionMark::default();
+            self.replication.outputs.schedule_check(shard);
         }
         if let Some(receipt) = receipt.filter(|_| !waiting) {
             cx.send(from, Message::Merged { shard, receipt });

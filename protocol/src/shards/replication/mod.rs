@@ -9,7 +9,7 @@
 //! - A former replica retains its copy.
 //!
 //! Submodules: `storage` (local shards), `facts` (merging), `promises` (requests from arbiters),
-//! `blobs` (result blobs), `anti_entropy` (comparison and handover), `paging` (paged-out shards)
+//! `outputs` (replication and repair of result blobs), `blobs` (fetching them), `anti_entropy` (comparison and handover), `paging` (paged-out shards)
 //! and `progress` (reports to job replicas).
 //!
 //! See also: `arbiter` grants the tasks.
@@ -17,6 +17,7 @@
 mod anti_entropy;
 mod blobs;
 mod facts;
+mod outputs;
 mod paging;
 mod progress;
 mod promises;
@@ -25,11 +26,11 @@ mod storage;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::blobs::ResultsAwaitingBlobs;
+use self::outputs::OutputReplication;
 use self::paging::ShardDiskPagingState;
 use crate::lattice::Segment;
-use crate::{Epoch, Hash, JobId, ShardId, Time};
+use crate::{Epoch, ShardId, Time};
 
-pub(crate) use self::blobs::PostFetchAction;
 pub(crate) use self::paging::PageableShardState;
 pub(crate) use self::promises::send_prepares;
 pub use self::storage::{decode_segment_record, shard_key};
@@ -45,10 +46,9 @@ pub(crate) struct NodeReplicationState {
     /// Results whose blobs are being fetched, by the number of the fetch.
     pub(crate) pending_fetches: BTreeMap<u64, ResultsAwaitingBlobs>,
     /// Results whose blobs could not be fetched. They are retried in the next anti-entropy round.
-    repairs_failed: Vec<(ShardId, Segment)>,
+    fetches_failed: Vec<(ShardId, Segment)>,
     paging: ShardDiskPagingState,
-    /// Shards whose blobs may have too few holders.
-    blob_checks_due: BTreeSet<ShardId>,
+    pub(crate) outputs: OutputReplication,
     pub(crate) last_receipt: u64,
     /// Shards that have finished or have failed tasks, whose progress is reported to the job's
     /// replicas immediately.
@@ -58,7 +58,4 @@ pub(crate) struct NodeReplicationState {
     progress_late: BTreeSet<ShardId>,
     progress_due: BTreeSet<ShardId>,
     next_digest: Time,
-    /// Output blobs of tasks that ran on this node. Other nodes rely on them even if this node does
-    /// not replicate the shard.
-    pub(crate) blob_refs: BTreeMap<JobId, BTreeSet<Hash>>,
 }

@@ -346,8 +346,8 @@ impl ShardTable {
 
     /// Repairs a paged-in shard's blobs if needed, and starts the next read. Called after its
     /// queued messages were handled.
-    pub(crate) fn after_page_in(&mut self, cx: &mut NodeContext, id: ShardId) {
-        self.repair_if_due(cx, id);
+    pub(crate) fn after_page_in(&mut self, cx: &mut NodeContext, jobs: &JobTable, id: ShardId) {
+        self.repair_if_due(cx, jobs, id);
         self.start_reads(cx);
     }
 }

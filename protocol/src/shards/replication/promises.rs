@@ -9,7 +9,7 @@
 use core::time::Duration;
 use std::collections::BTreeSet;
 
-use super::blobs::{PostFetchAction, is_under_replicated};
+use super::blobs::{PostFetchAction, lacks_second_holder};
 use super::storage::shard_key;
 use crate::jobs::JobTable;
 use crate::lattice::Segment;
@@ -172,9 +172,10 @@ impl ShardTable {
         if epoch > promised {
             self.promise(cx, id, epoch);
         }
+        let Some(shard) = self.shard(id) else { return };
         let lacking = segment
             .iter()
-            .filter(|span| is_under_replicated(span, cx.me()));
+            .filter(|span| lacks_second_holder(cx, jobs, shard, span));
         let wanted: BTreeSet<_> = lacking.flat_map(|span| span.state.blobs()).collect();
         if wanted.is_empty() || cx.has_bug(PlantedBug::SkipsOutputs) {
             self.merge_facts(cx, jobs, id, segment);

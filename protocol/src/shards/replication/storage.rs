@@ -15,7 +15,7 @@ use crate::lattice::{
 };
 use crate::planted::PlantedBug;
 use crate::shards::{LocalShardReplica, ShardTable, shard_id_range};
-use crate::swarm::NodeContext;
+use crate::swarm::{NodeContext, ReconnectionMark};
 use crate::types::NodeSet;
 use crate::{
     AttemptStatus, JobId, Outcome, ShardId, StageSpec, StoreWrite, Table, TaskIndexRange, Time,
@@ -64,6 +64,7 @@ impl ShardTable {
             handed_over_to: NodeSet::default(),
             pending_handovers: BTreeMap::new(),
             has_blobs: false,
+            holders_verified_at: ReconnectionMark::default(),
             arbiter: None,
             backoff_until: Time::ZERO,
             backoff: Duration::ZERO,
@@ -130,6 +131,7 @@ impl ShardTable {
         self.replication
             .pending_fetches
             .retain(|_, awaited| awaited.shard.job != job);
+        self.replication.outputs.forget_job(job);
     }
 
     // ---- after a restart

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::limits::{NAME_BYTES_MAX, ensure};
 use crate::{
-    Hash, JobId, JobOptions, JobSpec, JobSpecError, JobVerificationError, Outcome, OutputFile,
-    Program, RetryPolicy, STAGE_TASKS_MAX, SignedJob, StageOptions, StageSpec, TaskArray,
+    BundleUsage, Hash, JobId, JobOptions, JobSpec, JobSpecError, JobVerificationError, Outcome,
+    OutputFile, Program, RetryPolicy, STAGE_TASKS_MAX, SignedJob, StageOptions, StageSpec,
+    TaskArray,
 };
 
 /// The output file in which a task lists the dynamic tasks it spawns, one item per line.
@@ -104,7 +105,8 @@ impl JobSpec {
     }
 
     /// Builds and signs the follow-up job that runs this job's dynamic tasks, one per entry of the
-    /// `items` blob. `blobs` is the new job's complete blob list.
+    /// `items` blob. `blobs` is the new job's blob list. It keeps the bundles that all tasks share,
+    /// and is never attached: this job may be released as soon as the new one is acknowledged.
     pub fn next_generation(
         &self,
         job: JobId,
@@ -131,8 +133,12 @@ impl JobSpec {
         next.options = JobOptions {
             reused_results: None,
             origin: Some(origin),
+            attached: false,
             ..next.options
         };
+        next.options
+            .bundles
+            .retain(|bundle| bundle.usage == BundleUsage::Shared);
         let stage = &mut next.stages[0];
         let first = u64::from(stage.options.first_index) + u64::from(stage.count);
         if generation > GENERATIONS_MAX {

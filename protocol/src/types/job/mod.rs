@@ -4,6 +4,7 @@
 //! See also: `limits` validates a specification, and `constraints` matches it against nodes.
 
 mod action;
+mod bundles;
 mod environment;
 mod expansion;
 mod options;
@@ -13,6 +14,10 @@ mod spec;
 pub use self::action::{
     Action, ActionCacheKey, ActionStdin, AttemptContext, AttemptLimits, DeclaredOutput, InputFile,
     InputFileSource, InputTree,
+};
+pub use self::bundles::{
+    BUNDLE_SOURCES_MAX, BUNDLES_MAX, BlobBundle, BundleInput, BundleUsage, IntermediateOutputs,
+    PlannedBundle, UNBUNDLED_BYTES_MAX, plan_bundles,
 };
 pub use self::environment::{
     ENVIRONMENT_DIRECTORY, ENVIRONMENT_LAYERS_MAX, ENVIRONMENT_MANIFEST_BYTES_MAX,

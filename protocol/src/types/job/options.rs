@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DynamicJobParent, Hash, PlacementRules, TaskIndexRange, TaskResourceRequirements};
+use crate::{
+    BlobBundle, DynamicJobParent, Hash, IntermediateOutputs, PlacementRules, TaskIndexRange,
+    TaskResourceRequirements,
+};
 
 /// Default retention time of results: 30 days, capacity permitting.
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 3600 * 1000;
@@ -37,6 +40,10 @@ pub struct JobOptions {
     pub parallel_max: Option<u32>,
     /// How long results and logs are retained after the job finishes, in milliseconds.
     pub retention_ms: u64,
+    /// Whether the user chose `retention_ms`, even if it equals the default. See
+    /// [`Self::is_retention_explicit`].
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub has_explicit_retention: bool,
     /// The values available as `params` in the job's templates.
     pub params: BTreeMap<String, String>,
     /// Set if this job retries an earlier one: the earlier results of the tasks that are not run
@@ -52,6 +59,14 @@ pub struct JobOptions {
     /// never share a persistent worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<ApiClientId>,
+    /// The job's inputs, unless they are small enough to be in its blob list. Set by the submitting
+    /// node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bundles: Vec<BlobBundle>,
+    /// Whether a client on the submitting node follows the job and writes its results. The job then
+    /// starts before it is acknowledged.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub attached: bool,
 }
 
 /// Identifies a client of a node's API. Used to isolate users from each other's mistakes, not for
@@ -72,12 +87,22 @@ impl Default for JobOptions {
             priority: 0,
             parallel_max: None,
             retention_ms: RETENTION_MS_DEFAULT,
+            has_explicit_retention: false,
             params: BTreeMap::new(),
             reused_results: None,
             volunteers: false,
             origin: None,
             client: None,
+            bundles: Vec::new(),
+            attached: false,
         }
+    }
+}
+
+impl JobOptions {
+    /// Whether the user chose how long the job is kept. Its data is then never released earlier.
+    pub const fn is_retention_explicit(&self) -> bool {
+        self.has_explicit_retention || self.retention_ms != RETENTION_MS_DEFAULT
     }
 }
 
@@ -111,6 +136,9 @@ pub struct StageOptions {
     /// Added to the task indexes shown to users, so that numbering continues across those jobs.
     #[serde(skip_serializing_if = "is_default")]
     pub first_index: u32,
+    /// Set by [`JobSpec::mark_intermediates`](crate::JobSpec::mark_intermediates).
+    #[serde(skip_serializing_if = "is_default")]
+    pub intermediates: IntermediateOutputs,
 }
 
 /// Declares a task-by-task dependency on an upstream stage.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, DecodeError};
 use crate::types::is_default;
 use crate::types::limits::ensure;
-use crate::types::{is_signed, sign};
+use crate::types::{HOLD_PROTOCOL_VERSION, is_signed, sign};
 use crate::{
     AttemptLimits, AttemptStatus, Hash, InvalidLabels, JobId, JobOptions, NodeId,
     OutputDeclarationError, OutputFileSpec, Program, Purity, ShardId, StageOptions, TaskDependency,
@@ -21,7 +21,7 @@ use crate::{
 
 /// The protocol version of this build. Incremented when jobs can use a feature that older versions
 /// would misinterpret, but not for messages and fields that they can safely skip.
-pub const PROTOCOL_VERSION: u16 = 3;
+pub const PROTOCOL_VERSION: u16 = 4;
 /// Maximum number of stages per job. Keeps a spec within one frame and dependency lists short.
 pub const STAGES_MAX: usize = 256;
 /// Maximum number of tasks per stage. 2^24 keeps shard numbers and task indexes small while fitting
@@ -57,9 +57,9 @@ pub struct JobSpec {
     pub nonce: u64,
     /// The original text of the job file.
     pub source: Option<JobFileText>,
-    /// A blob with a CBOR list of [`Hash`]es: every blob that must be replicated before the job is
-    /// acknowledged (modules, inputs, lists, a long job file). Stored separately because a glob may
-    /// match thousands of files.
+    /// A blob with a CBOR list of [`Hash`]es: the blobs that the job's replicas store with it. A
+    /// client lists everything that the job needs. The submitting node moves the inputs to
+    /// [`JobOptions::bundles`] if they are large, which leaves lists, manifests and the job file.
     pub blobs: Hash,
     /// The job is stopped once more than this many tasks have failed permanently. If `None`, it is
     /// stopped only if a stage looks broken, in that its first tasks all fail.
@@ -538,18 +538,11 @@ impl JobSpec {
 
     /// The lowest protocol version that can replicate and run the job, so that older nodes can take
     /// part where possible.
-    pub fn required_protocol_version(&self) -> u16 {
+    pub const fn required_protocol_version(&self) -> u16 {
         // Deliberately not `PROTOCOL_VERSION`: when that is incremented, jobs that use no new
-        // feature must still run on older nodes (decision 0111).
-        let has_workspace = |stage: &StageSpec| stage.program.workspace().is_some();
-        let has_environment = |stage: &StageSpec| stage.program.environment().is_some();
-        if self.stages.iter().any(has_environment) {
-            3
-        } else if self.stages.iter().any(has_workspace) {
-            2
-        } else {
-            1
-        }
+        // feature must still run on older nodes (decision 0111). Any job may have outputs, and
+        // earlier versions neither store them on request nor keep those of other nodes' shards.
+        HOLD_PROTOCOL_VERSION
     }
 
     /// Whether volunteers may run tasks of this stage. They never run the expansion stage, because
@@ -653,6 +646,7 @@ impl JobSpec {
             )?;
             self.check_options(stage)?;
         }
+        self.check_bundles()?;
         self.check_expansion()
     }
 

@@ -134,6 +134,7 @@ impl OfflineProtocolCore {
             offers_commands_as_volunteer: false,
             facts_bytes_max: usize::MAX,
             jobs_bytes_max: usize::MAX,
+            repair_delay: swarm_protocol::REPAIR_DELAY_DEFAULT,
             bug: None,
         };
         let (core, _) =
@@ -209,5 +210,6 @@ fn placeholder_record(node: NodeId) -> NodeRecord {
         protocol_version: swarm_protocol::PROTOCOL_VERSION,
         draining: false,
         is_partially_connected: false,
+        disk: None,
     }
 }
