@@ -169,7 +169,6 @@ mod tests {
             protocol_version: crate::PROTOCOL_VERSION,
             draining: false,
             is_partially_connected: false,
-            disk: None,
             disk: Some([u64::MAX; 3].into()),
         }
     }
