@@ -28,7 +28,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::blobs::{BlobFetcher, JobBlobFetchError};
+use crate::blobs::{BlobFetcher, BlobSources, JobBlobFetchError};
 use crate::core::activity_log::{self, RecentlyLoggedStages};
 use crate::core::clock::ProtocolTimeConverter;
 use crate::core::commands::ProtocolCoreHandle;
@@ -602,14 +602,20 @@ async fn fetch_blobs(
         number,
         wanted,
         from,
+        origin,
+        priority,
     } = fetch;
+    let sources = BlobSources {
+        nodes: from,
+        origin,
+    };
     let complete = match wanted {
         WantedBlobs::Blobs(hashes) => fetcher
-            .ensure(hashes, &from)
+            .ensure_from(hashes, sources, priority)
             .await
             .map_err(JobBlobFetchError::from),
-        WantedBlobs::WithLengths(stated) => fetcher.ensure_lengths(stated, &from).await,
-        WantedBlobs::JobBlobs(list) => fetcher.ensure_job(list, &from).await,
+        WantedBlobs::WithLengths(stated) => fetcher.ensure_lengths(stated, sources, priority).await,
+        WantedBlobs::JobBlobs(list) => fetcher.ensure_job(list, sources, priority).await,
     };
     if let Err(error) = &complete {
         tracing::debug!(%error, "blob fetch failed");

@@ -2,14 +2,15 @@
 //! individually.
 //!
 //! Invariants: only data that matches a requested hash is stored; blobs that a node fails to send
-//! correctly are left to individual fetches.
+//! correctly are left to individual fetches; the origin is asked last.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{StreamExt, stream};
-use swarm_protocol::{Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 use swarm_store::BlobStore;
 
+use super::BlobSources;
 use super::fetch::BlobFetchContext;
 use crate::blocking::blocking;
 use crate::network::{BATCH_BLOBS_MAX, PeerTransferError};
@@ -20,26 +21,28 @@ const BATCH_BLOBS_MIN: usize = 16;
 /// The number of concurrent batch requests, so that the next response arrives while the previous
 /// one is synced to disk.
 const CONCURRENT_BATCHES_MAX: usize = 3;
+/// How many connected nodes that a background request does not name are asked before the origin.
+const UNNAMED_SOURCES_MAX: usize = 8;
 
-/// Batch-fetches blobs from each connected node in `from` in turn, and returns the hashes that are
-/// still missing.
+/// Batch-fetches blobs from each connected source in turn, and returns the hashes that are still
+/// missing.
 pub(super) async fn fetch_batches(
     context: &BlobFetchContext,
     mut wanted: Vec<Hash>,
-    from: &[NodeId],
+    sources: &BlobSources,
+    priority: BlobFetchPriority,
 ) -> Vec<Hash> {
-    // Send batch requests only to nodes that are already connected, because dialling could delay
-    // the whole fetch for a long time.
-    let linked = context.linked.borrow().clone();
-    for node in from.iter().filter(|node| linked.contains(node)) {
+    if wanted.len() < BATCH_BLOBS_MIN {
+        return wanted;
+    }
+    if priority == BlobFetchPriority::Background {
+        context.network.wait_for_background_turn().await;
+    }
+    for node in nodes_to_ask(context, sources, priority) {
         if wanted.len() < BATCH_BLOBS_MIN {
             break;
         }
-        let source = BatchedBlobFetchPeer {
-            context,
-            node: *node,
-            failed: AtomicBool::new(false),
-        };
+        let source = BatchedBlobFetchPeer::new(context, node, priority);
         let batches: Vec<Vec<Hash>> = wanted
             .chunks(BATCH_BLOBS_MAX)
             .map(<[Hash]>::to_vec)
@@ -53,25 +56,71 @@ pub(super) async fn fetch_batches(
     wanted
 }
 
+/// Returns only nodes that are already connected, because dialling could delay the whole fetch for
+/// a long time.
+fn nodes_to_ask(
+    context: &BlobFetchContext,
+    sources: &BlobSources,
+    priority: BlobFetchPriority,
+) -> Vec<NodeId> {
+    let linked = context.linked.borrow().clone();
+    let mut nodes = sources.in_order(&linked);
+    nodes.retain(|node| linked.contains(node));
+    // The origin does not track who has its small blobs. A background fetch has time to ask the
+    // nodes that may have run the tasks which read them.
+    if priority == BlobFetchPriority::Background
+        && let Some(origin) = nodes.pop_if(|last| Some(*last) == sources.origin)
+    {
+        let unnamed = linked.into_iter().filter(|node| {
+            *node != origin && !sources.nodes.contains(node) && context.network.is_trusted(*node)
+        });
+        nodes.extend(unnamed.take(UNNAMED_SOURCES_MAX));
+        nodes.push(origin);
+    }
+    nodes
+}
+
 /// A node that small blobs are requested from in batches.
 struct BatchedBlobFetchPeer<'a> {
     context: &'a BlobFetchContext,
     node: NodeId,
+    priority: BlobFetchPriority,
+    /// Whether the node has sent any blob. Requests to one that has none need not yield.
+    has_sent_data: AtomicBool,
     /// Set once the node has disconnected, stalled or sent corrupt data. It then gets no more
     /// requests.
     failed: AtomicBool,
 }
 
-impl BatchedBlobFetchPeer<'_> {
+impl<'a> BatchedBlobFetchPeer<'a> {
+    const fn new(context: &'a BlobFetchContext, node: NodeId, priority: BlobFetchPriority) -> Self {
+        Self {
+            context,
+            node,
+            priority,
+            has_sent_data: AtomicBool::new(false),
+            failed: AtomicBool::new(false),
+        }
+    }
+
     /// Requests the `wanted` blobs from this source node, and returns the hashes that are still
     /// missing afterwards.
     async fn fetch_batch(&self, mut wanted: Vec<Hash>) -> Vec<Hash> {
         let mut missing = Vec::new();
         while !wanted.is_empty() && !self.failed.load(Ordering::Relaxed) {
-            let received = match self
-                .context
-                .network
-                .fetch_small_blobs(self.node, &wanted)
+            let network = &self.context.network;
+            if self.priority == BlobFetchPriority::Background
+                && self.has_sent_data.load(Ordering::Relaxed)
+            {
+                network.wait_for_background_turn().await;
+            }
+            // Another request may have fetched some of the blobs in the meantime.
+            wanted = self.context.missing(wanted).await;
+            if wanted.is_empty() {
+                break;
+            }
+            let received = match network
+                .fetch_small_blobs(self.node, &wanted, self.priority)
                 .await
             {
                 Ok(received) if received.is_empty() => break, // busy
@@ -81,6 +130,8 @@ impl BatchedBlobFetchPeer<'_> {
                     break;
                 }
             };
+            let has_data = received.iter().any(Option::is_some);
+            self.has_sent_data.fetch_or(has_data, Ordering::Relaxed);
             let later = wanted.split_off(received.len());
             let requested = std::mem::replace(&mut wanted, later);
             missing.extend(store(&self.context.blobs, requested, received).await);
@@ -141,11 +192,8 @@ mod tests {
             network: node.network.clone(),
             linked: watch::Sender::new(Vec::new()).subscribe(),
         };
-        let source = BatchedBlobFetchPeer {
-            context: &context,
-            node: NodeId::from_bytes([2; 32]),
-            failed: AtomicBool::new(false),
-        };
+        let peer = NodeId::from_bytes([2; 32]);
+        let source = BatchedBlobFetchPeer::new(&context, peer, BlobFetchPriority::Immediate);
         let requested = [Hash::of(b"one"), Hash::of(b"two")];
         assert!(source.verify(&requested, &[Some(b"one".to_vec()), None]));
         assert!(!source.verify(

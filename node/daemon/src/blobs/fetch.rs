@@ -13,42 +13,47 @@
 //!   [`GROUP_DEADLINE`].
 //! - A source that responds "busy" is alive and has the blob, so the fetch waits for it for up to
 //!   [`BUSY_DEADLINE`].
+//! - The origin is contacted only if the other likely sources lack part of the blob or are slow.
+//! - A fetch that nothing waits for stops.
 //!
-//! See also: `plan` assigns groups to sources; `candidates` selects the source nodes.
+//! See also: `candidates` selects the source nodes; `plan` assigns groups to sources; `transfer`
+//! requests and stores them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant as Clock};
 
-use parking_lot::Mutex;
 use swarm_api::format_error_chain;
-use swarm_protocol::{Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 use swarm_store::{BlobError, BlobStore, GroupRange, PartialBlob, group_count};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
-use super::candidates::BlobSourceCandidates;
-use super::plan::{ChunkDownloadTracker, SessionId};
+use super::candidates::{BlobSourceAnswer, BlobSourceCandidates};
+use super::plan::SessionId;
+use super::requesters::BlobRequesters;
+use super::transfer::SharedBlobDownloadState;
 use super::{BlobUnavailable, FETCH_DEADLINE};
 use crate::blocking::blocking;
-use crate::network::{DownloadSession, Network, PeerTransferError, SOURCES_MAX};
+use crate::network::{
+    ChunkRequestOptions, ChunkResponse, DownloadSession, Network, PeerTransferError, SOURCES_MAX,
+};
 
+/// Replaces [`FETCH_DEADLINE`] if every node that might have the blob says that it does not. This
+/// leaves time for several retries and lookups.
+const DENIED_DEADLINE: Duration = Duration::from_secs(3);
 /// How long a fetch may go without completing a chunk group. Generous, because many transfers may
 /// share a slow connection.
 const GROUP_DEADLINE: Duration = Duration::from_secs(300);
 /// Replaces [`GROUP_DEADLINE`] while a trusted source reports that it is at its upload limit: on a
 /// slow connection, each upload ahead of this one may take minutes.
 const BUSY_DEADLINE: Duration = Duration::from_secs(3600);
-/// The maximum number of concurrent download sessions per fetch, including slow ones.
+/// The maximum number of concurrent download sessions per fetch, including slow ones. A session
+/// with the origin may be opened in addition.
 const SESSIONS_MAX: usize = 8;
-/// The maximum number of pipelined requests per source: the next response is prepared while one is
-/// being received.
-const REQUESTS_MAX: usize = 2;
-/// How often a fetch checks for overdue responses, and for sources that may be retried.
+/// How often a fetch checks for overdue responses, and whether it is still needed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a source that has only part of the blob is polled for newly available chunk groups.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 /// A fetch looks for multiple sources if at least this many chunk groups are missing.
 const MULTI_SOURCE_GROUPS_MIN: usize = 16;
 /// How long to wait for the proof of the blob's length before also trying another source.
@@ -73,6 +78,11 @@ pub(super) struct BlobFetchContext {
 struct ActiveBlobDownload {
     context: BlobFetchContext,
     hash: Hash,
+    requesters: Arc<BlobRequesters>,
+    /// The number of requests whose sources have been added to `candidates`.
+    seen_requests: usize,
+    /// Whether the origin has withheld the last chunk group once, and must send it next time.
+    was_proof_withheld: bool,
     /// Bytes received from all sources, whether verified or not.
     bytes: Arc<AtomicU64>,
     /// The last observed count of received bytes, and when it last changed or a source last
@@ -81,32 +91,21 @@ struct ActiveBlobDownload {
     candidates: BlobSourceCandidates,
     /// Set once the length of a blob with multiple chunk groups has been proven.
     download: Option<Arc<SharedBlobDownloadState>>,
-    /// Whether a blob with a single chunk group has been stored, which happens as soon as it is
-    /// verified.
+    /// Whether the blob is in the store already. A blob with a single chunk group is stored as soon
+    /// as it is verified.
     stored: bool,
     tasks: JoinSet<BlobFetchEvent>,
     /// The number of download sessions that are opening or running.
     active_sessions: usize,
     last_session_id: SessionId,
     is_lookup_running: bool,
+    has_finished_lookup: bool,
     next_lookup_at: Instant,
     lookup_backoff: Duration,
     /// The number of missing chunk groups, and when it last changed.
     progress: (usize, Instant),
     /// The time limit for receiving the next chunk group.
     group_deadline: Duration,
-}
-
-/// The state shared by all download sessions of one blob.
-struct SharedBlobDownloadState {
-    arriving: PartialBlob,
-    plan: Mutex<ChunkDownloadTracker>,
-    /// Notified when a chunk group has arrived or a disk write has failed.
-    changed: Notify,
-    /// An error from the local disk, which aborts the fetch.
-    disk_error: Mutex<Option<BlobError>>,
-    /// Additional source nodes suggested by the current sources.
-    suggested_sources: Mutex<Vec<NodeId>>,
 }
 
 /// The result of a tokio task spawned by a blob fetch.
@@ -131,6 +130,12 @@ enum BlobFetchEvent {
         session: Box<DownloadSession>,
         proof: BlobLengthProof,
     },
+    /// The origin declined to send the last chunk group, because it has just sent it to one of
+    /// these nodes. The session has ended.
+    ProofWithheld {
+        node: NodeId,
+        recipients: Vec<NodeId>,
+    },
     /// A lookup returned nodes that may have the blob.
     SourcesFound(Vec<NodeId>),
 }
@@ -143,29 +148,31 @@ struct BlobLengthProof {
     elapsed: Duration,
 }
 
-/// Fetches a blob. `source_hints` delivers nodes that may have it, including while the fetch runs.
+/// Fetches a blob for its requesters, of which more may join while it runs. Returns `None` if it
+/// stopped because all of them had gone.
 pub(super) async fn fetch(
     context: BlobFetchContext,
     hash: Hash,
-    mut source_hints: mpsc::UnboundedReceiver<Vec<NodeId>>,
-) -> Result<(), BlobUnavailable> {
-    let mut fetch = ActiveBlobDownload::new(context, hash);
-    while let Ok(nodes) = source_hints.try_recv() {
-        fetch.candidates.add(&nodes, Instant::now());
-    }
-    fetch
-        .run(&mut source_hints)
-        .await
-        .map_err(|error| match error {
-            BlobFetchError::NoSource => BlobUnavailable::NoSource { hash },
-            BlobFetchError::Disk(error) => BlobUnavailable::Disk {
-                hash,
-                reason: format_error_chain(&error),
-            },
-        })
+    requesters: Arc<BlobRequesters>,
+) -> Option<Result<(), BlobUnavailable>> {
+    let mut fetch = ActiveBlobDownload::new(context, hash, requesters);
+    let unavailable = match fetch.run().await {
+        Ok(()) => return Some(Ok(())),
+        Err(BlobFetchError::Abandoned) => return None,
+        Err(BlobFetchError::NoSource) => BlobUnavailable::NoSource {
+            hash,
+            has_offline_source: fetch.candidates.has_offline_source(),
+        },
+        Err(BlobFetchError::Disk(error)) => BlobUnavailable::Disk {
+            hash,
+            reason: format_error_chain(&error),
+        },
+    };
+    Some(Err(unavailable))
 }
 
 enum BlobFetchError {
+    Abandoned,
     NoSource,
     Disk(BlobError),
 }
@@ -177,12 +184,15 @@ impl From<BlobError> for BlobFetchError {
 }
 
 impl ActiveBlobDownload {
-    fn new(context: BlobFetchContext, hash: Hash) -> Self {
+    fn new(context: BlobFetchContext, hash: Hash, requesters: Arc<BlobRequesters>) -> Self {
         let now = Instant::now();
         Self {
             candidates: BlobSourceCandidates::new(context.network.node()),
             context,
             hash,
+            requesters,
+            seen_requests: 0,
+            was_proof_withheld: false,
             bytes: Arc::default(),
             last_activity: (0, now),
             download: None,
@@ -191,6 +201,7 @@ impl ActiveBlobDownload {
             active_sessions: 0,
             last_session_id: 0,
             is_lookup_running: false,
+            has_finished_lookup: false,
             next_lookup_at: now,
             lookup_backoff: LOOKUP_BACKOFF[0],
             progress: (usize::MAX, now),
@@ -198,14 +209,19 @@ impl ActiveBlobDownload {
         }
     }
 
-    async fn run(
-        &mut self,
-        source_hints: &mut mpsc::UnboundedReceiver<Vec<NodeId>>,
-    ) -> Result<(), BlobFetchError> {
+    async fn run(&mut self) -> Result<(), BlobFetchError> {
         self.resume().await?;
         while !self.check_complete()? {
-            self.open_sessions();
+            let priority = self
+                .requesters
+                .priority()
+                .ok_or(BlobFetchError::Abandoned)?;
+            let now = Instant::now();
+            self.add_new_candidates(now);
+            self.open_sessions(priority, now);
             self.look_up_sources();
+            let poll_at = now + POLL_INTERVAL;
+            let retry_at = self.candidates.next_retry_at(now).unwrap_or(poll_at);
             let changed = async {
                 match &self.download {
                     Some(download) => download.changed.notified().await,
@@ -217,40 +233,36 @@ impl ActiveBlobDownload {
                     Ok(event) => self.on_event(event).await?,
                     Err(error) => tracing::error!(%error, "blob download task failed"),
                 },
-                Some(nodes) = source_hints.recv() => self.candidates.add(&nodes, Instant::now()),
+                () = self.requesters.joined() => {}
                 () = changed => {}
-                () = sleep(POLL_INTERVAL) => {}
+                () = sleep_until(poll_at.min(retry_at)) => {}
             }
         }
         self.finish().await
     }
 
-    /// Resumes from the chunk groups that an interrupted fetch left on disk.
+    /// Starts from what is on disk: the whole blob if another fetch stored it while this one was
+    /// queued, or the chunk groups that an interrupted fetch left.
     async fn resume(&mut self) -> Result<(), BlobFetchError> {
         let blobs = self.context.blobs.clone();
         let hash = self.hash;
-        let begun = blocking(move || {
-            blobs
-                .partial_len(hash)
-                .map(|len| blobs.open_partial(hash, len))
-                .transpose()
+        let begun;
+        (self.stored, begun) = blocking(move || {
+            let is_stored = blobs.claim(hash);
+            let len = blobs.partial_len(hash).filter(|_| !is_stored);
+            (is_stored, len.map(|len| blobs.open_partial(hash, len)))
         })
-        .await?;
-        if let Some(arriving) = begun {
+        .await;
+        if let Some(arriving) = begun.transpose()? {
             self.start_download(arriving);
         }
         Ok(())
     }
 
     fn start_download(&mut self, arriving: PartialBlob) {
-        let plan = ChunkDownloadTracker::new(arriving.present_groups(), fastrand::usize(..));
-        self.download = Some(Arc::new(SharedBlobDownloadState {
-            arriving,
-            plan: Mutex::new(plan),
-            changed: Notify::new(),
-            disk_error: Mutex::default(),
-            suggested_sources: Mutex::default(),
-        }));
+        let download = SharedBlobDownloadState::new(arriving, Arc::clone(&self.requesters));
+        self.download = Some(Arc::new(download));
+        self.candidates.stop_awaiting_recipients();
     }
 
     /// Returns whether the blob is complete, or an error if the fetch has timed out or the disk has
@@ -274,7 +286,12 @@ impl ActiveBlobDownload {
         if bytes != self.last_activity.0 {
             self.last_activity = (bytes, Instant::now());
         }
-        let timed_out = self.last_activity.1.elapsed() > FETCH_DEADLINE
+        let deadline = if self.has_finished_lookup && self.candidates.have_all_denied() {
+            DENIED_DEADLINE
+        } else {
+            FETCH_DEADLINE
+        };
+        let timed_out = self.last_activity.1.elapsed() > deadline
             || self.progress.1.elapsed() > self.group_deadline;
         if timed_out && missing > 0 {
             Err(BlobFetchError::NoSource)
@@ -283,30 +300,81 @@ impl ActiveBlobDownload {
         }
     }
 
-    /// Opens download sessions with the next candidate sources.
-    fn open_sessions(&mut self) {
-        let now = Instant::now();
-        if let Some(download) = &self.download {
-            self.candidates.add(
-                &std::mem::take(&mut *download.suggested_sources.lock()),
-                now,
-            );
+    /// Adds the sources that new requests have named, and those that sources have suggested.
+    fn add_new_candidates(&mut self, now: Instant) {
+        for sources in self.requesters.sources_after(self.seen_requests) {
+            self.seen_requests += 1;
+            self.candidates
+                .add_named(&sources, &self.context.linked.borrow(), now);
         }
+        if let Some(download) = &self.download {
+            let suggested = std::mem::take(&mut *download.suggested_sources.lock());
+            self.candidates.add_suggested(&suggested, now);
+        }
+    }
+
+    /// Opens download sessions with the next candidate sources.
+    fn open_sessions(&mut self, priority: BlobFetchPriority, now: Instant) {
+        let is_origin_paused = self.update_origin_pause(now);
+        let needs_origin = self
+            .download
+            .as_ref()
+            .is_none_or(|download| download.plan.lock().needs_origin(now.into_std()));
+        if needs_origin
+            && !is_origin_paused
+            && let Some(origin) = self.candidates.next_origin(now)
+        {
+            self.spawn_session(origin, priority);
+        }
+        // Until the length is proven, an unlikely source must not take the only session.
+        let next = match is_origin_paused && self.download.is_none() {
+            true => BlobSourceCandidates::next_awaited,
+            false => BlobSourceCandidates::next,
+        };
         while self.responsive_sources() < self.sources_max()
             && self.active_sessions < SESSIONS_MAX
-            && let Some(node) = self.candidates.next(now)
+            && let Some(node) = next(&mut self.candidates, now)
         {
-            self.active_sessions += 1;
-            self.last_session_id += 1;
-            let network = self.context.network.clone();
-            let bytes = Arc::clone(&self.bytes);
-            let hash = self.hash;
-            let session_id = self.last_session_id;
-            let proof = self.download.is_none();
-            self.tasks.spawn(async move {
-                open_session(&network, node, hash, session_id, proof, bytes).await
-            });
+            self.spawn_session(node, priority);
         }
+    }
+
+    /// Pauses the origin while a session with a likely source is about to open, and returns whether
+    /// it is paused.
+    fn update_origin_pause(&self, now: Instant) -> bool {
+        let is_awaiting = self.candidates.is_awaiting(now);
+        let Some(download) = &self.download else {
+            return is_awaiting;
+        };
+        let mut plan = download.plan.lock();
+        let is_paused = is_awaiting && plan.responsive_sources(now.into_std()) < SOURCES_MAX;
+        plan.pause_origin(is_paused);
+        is_paused
+    }
+
+    fn spawn_session(&mut self, node: NodeId, priority: BlobFetchPriority) {
+        self.active_sessions += 1;
+        self.last_session_id += 1;
+        let network = self.context.network.clone();
+        let bytes = Arc::clone(&self.bytes);
+        let hash = self.hash;
+        let session_id = self.last_session_id;
+        let proof = self.download.is_none().then_some(ChunkRequestOptions {
+            priority,
+            may_withhold: self.candidates.is_origin(node) && !self.was_proof_withheld,
+        });
+        self.tasks.spawn(async move {
+            open_session(&network, node, hash, session_id, proof, bytes).await
+        });
+    }
+
+    /// Adds nodes that a source suggested, and returns those that are worth waiting for because
+    /// they are connected.
+    fn add_suggested(&mut self, mut nodes: Vec<NodeId>, now: Instant) -> Vec<NodeId> {
+        self.candidates.add_suggested(&nodes, now);
+        let linked = self.context.linked.borrow();
+        nodes.retain(|node| linked.contains(node));
+        nodes
     }
 
     /// Returns how many source nodes to download from at once. Until the blob's length is verified,
@@ -333,7 +401,11 @@ impl ActiveBlobDownload {
     /// Starts a lookup for more sources if the known ones are not enough.
     fn look_up_sources(&mut self) {
         let enough = match &self.download {
-            None => self.active_sessions > 0 && self.progress.1.elapsed() < FIRST_RESPONSE_WAIT,
+            None => {
+                let is_trying =
+                    self.active_sessions > 0 || self.candidates.is_awaiting(Instant::now());
+                is_trying && self.progress.1.elapsed() < FIRST_RESPONSE_WAIT
+            }
             Some(download) => {
                 let plan = download.plan.lock();
                 plan.source_count() > 0 && plan.missing() < MULTI_SOURCE_GROUPS_MIN
@@ -357,7 +429,11 @@ impl ActiveBlobDownload {
         match event {
             BlobFetchEvent::SourcesFound(nodes) => {
                 self.is_lookup_running = false;
-                self.candidates.add(&nodes, Instant::now());
+                self.has_finished_lookup = true;
+                self.candidates.add_found(&nodes, Instant::now());
+            }
+            BlobFetchEvent::ProofWithheld { node, recipients } => {
+                self.on_proof_withheld(node, recipients)
             }
             BlobFetchEvent::SessionEnded {
                 node,
@@ -368,7 +444,7 @@ impl ActiveBlobDownload {
                 node,
                 session_id,
                 session,
-            } => self.on_session_opened(node, session_id, *session),
+            } => self.on_session_opened(node, session_id, *session, None),
             BlobFetchEvent::ProofReceived {
                 node,
                 session_id,
@@ -377,6 +453,21 @@ impl ActiveBlobDownload {
             } => self.on_proof(node, session_id, *session, proof).await?,
         }
         Ok(())
+    }
+
+    fn on_proof_withheld(&mut self, origin: NodeId, recipients: Vec<NodeId>) {
+        let now = Instant::now();
+        self.active_sessions -= 1;
+        self.was_proof_withheld = true;
+        self.candidates
+            .record_answer(origin, BlobSourceAnswer::Found);
+        self.candidates.retry_now(origin, now);
+        for node in self.add_suggested(recipients, now) {
+            match self.download {
+                None => self.candidates.await_recipient(node, now),
+                Some(_) => self.candidates.await_first_answer(node, now),
+            }
+        }
     }
 
     fn on_session_ended(
@@ -394,6 +485,7 @@ impl ActiveBlobDownload {
             return self.candidates.retry_later(node, now);
         };
         tracing::debug!(hash = %self.hash, ?node, %error, "blob download session failed");
+        self.candidates.record_answer(node, answer_of(&error));
         self.context
             .network
             .record_source_error(node, self.hash, &error);
@@ -402,7 +494,7 @@ impl ActiveBlobDownload {
                 return self.candidates.ban(node);
             }
             PeerTransferError::Busy { suggested_sources } => {
-                self.candidates.add(&suggested_sources, now);
+                self.candidates.add_found(&suggested_sources, now);
                 self.last_activity.1 = now;
                 if self.context.network.is_trusted(node) {
                     self.group_deadline = BUSY_DEADLINE;
@@ -418,19 +510,30 @@ impl ActiveBlobDownload {
         node: NodeId,
         session_id: SessionId,
         mut session: DownloadSession,
+        proof_time: Option<Duration>,
     ) {
-        self.candidates
-            .add(&session.take_suggested_sources(), Instant::now());
+        let now = Instant::now();
+        self.candidates.record_answer(node, BlobSourceAnswer::Found);
+        for suggested in self.add_suggested(session.take_suggested_sources(), now) {
+            self.candidates.await_first_answer(suggested, now);
+        }
         let Some(download) = self.download.clone() else {
             return self.on_session_ended(node, session_id, Err(PeerTransferError::MissingGroups));
         };
         if session.len() != download.arriving.len() {
             return self.on_session_ended(node, session_id, Err(PeerTransferError::Corrupt));
         }
-        download
-            .plan
-            .lock()
-            .set_available(session_id, session.available().clone());
+        {
+            let mut plan = download.plan.lock();
+            plan.set_available(session_id, session.available().clone());
+            if self.candidates.is_origin(node) {
+                plan.set_origin(session_id);
+            }
+            if let Some(elapsed) = proof_time {
+                plan.record_response_time(session_id, elapsed);
+            }
+        }
+        self.update_origin_pause(now);
         self.tasks.spawn(async move {
             let result = download.download_from(session_id, session).await;
             BlobFetchEvent::SessionEnded {
@@ -472,13 +575,7 @@ impl ActiveBlobDownload {
                         .mark_received(&(group_count(len) - 1..group_count(len))),
                     None => self.start_download(arriving),
                 }
-                if let Some(download) = &self.download {
-                    download
-                        .plan
-                        .lock()
-                        .record_response_time(session_id, elapsed);
-                }
-                self.on_session_opened(node, session_id, session);
+                self.on_session_opened(node, session_id, session, Some(elapsed));
             }
             Ok(None) => {
                 self.stored = true;
@@ -500,6 +597,20 @@ impl ActiveBlobDownload {
         };
         let arriving = download.arriving.clone();
         Ok(blocking(move || arriving.finish()).await?)
+    }
+}
+
+const fn answer_of(error: &PeerTransferError) -> BlobSourceAnswer {
+    match error {
+        PeerTransferError::Busy { .. } => BlobSourceAnswer::Found,
+        PeerTransferError::NotFound
+        | PeerTransferError::MissingGroups
+        | PeerTransferError::Corrupt
+        | PeerTransferError::Oversized => BlobSourceAnswer::NotFound,
+        PeerTransferError::NotConnected
+        | PeerTransferError::OpenTimeout
+        | PeerTransferError::Timeout
+        | PeerTransferError::Stream(_) => BlobSourceAnswer::Offline,
     }
 }
 
@@ -536,7 +647,7 @@ async fn open_session(
     node: NodeId,
     hash: Hash,
     session_id: SessionId,
-    proof: bool,
+    proof: Option<ChunkRequestOptions>,
     bytes: Arc<AtomicU64>,
 ) -> BlobFetchEvent {
     let mut session = match network.open_download(node, hash, proof).await {
@@ -550,7 +661,7 @@ async fn open_session(
         }
     };
     session.set_progress_counter(bytes);
-    if !proof {
+    if proof.is_none() {
         return BlobFetchEvent::SessionOpened {
             node,
             session_id,
@@ -559,7 +670,7 @@ async fn open_session(
     }
     let started_at = Instant::now();
     match session.receive().await {
-        Ok((groups, encoded)) => BlobFetchEvent::ProofReceived {
+        Ok(ChunkResponse::Data(groups, encoded)) => BlobFetchEvent::ProofReceived {
             node,
             session_id,
             session,
@@ -568,6 +679,16 @@ async fn open_session(
                 encoded,
                 elapsed: started_at.elapsed(),
             },
+        },
+        Ok(ChunkResponse::Withheld(_)) => BlobFetchEvent::ProofWithheld {
+            node,
+            recipients: session.take_suggested_sources(),
+        },
+        // A source never defers its first response.
+        Ok(ChunkResponse::Deferred(_)) => BlobFetchEvent::SessionEnded {
+            node,
+            session_id,
+            result: Err(PeerTransferError::Corrupt),
         },
         Err(error) => BlobFetchEvent::SessionEnded {
             node,
@@ -578,6 +699,18 @@ async fn open_session(
 }
 
 impl BlobFetchContext {
+    /// Returns the distinct blobs among these that are not stored locally, sorted by hash.
+    pub(super) async fn missing(&self, mut hashes: Vec<Hash>) -> Vec<Hash> {
+        let blobs = self.blobs.clone();
+        blocking(move || {
+            hashes.sort_unstable();
+            hashes.dedup();
+            hashes.retain(|hash| !blobs.claim(*hash));
+            hashes
+        })
+        .await
+    }
+
     /// Returns nodes that may have a blob: its providers in the DHT, then connected peers.
     ///
     /// Only trusted nodes are returned, because a request reveals the hash, which is enough to
@@ -591,75 +724,5 @@ impl BlobFetchContext {
         linked.truncate(LINKED_TRIED_MAX);
         nodes.extend(linked);
         nodes
-    }
-}
-
-impl SharedBlobDownloadState {
-    /// Downloads chunk groups from one source until the blob is complete.
-    async fn download_from(
-        self: Arc<Self>,
-        session_id: SessionId,
-        mut session: DownloadSession,
-    ) -> Result<(), PeerTransferError> {
-        loop {
-            self.send_requests(session_id, &mut session).await?;
-            if session.pending_requests() > 0 {
-                let started_at = Instant::now();
-                let (groups, encoded) = session.receive().await?;
-                self.plan
-                    .lock()
-                    .record_response_time(session_id, started_at.elapsed());
-                self.suggested_sources
-                    .lock()
-                    .extend(session.take_suggested_sources());
-                let this = Arc::clone(&self);
-                blocking(move || this.store_groups(&groups, &encoded)).await?;
-            } else if self.plan.lock().is_complete() {
-                return session.close().await;
-            } else {
-                self.poll_availability(session_id, &mut session).await?;
-            }
-        }
-    }
-
-    async fn send_requests(
-        &self,
-        session_id: SessionId,
-        session: &mut DownloadSession,
-    ) -> Result<(), PeerTransferError> {
-        while session.pending_requests() < REQUESTS_MAX {
-            let claimed = self.plan.lock().next_request(session_id, Clock::now());
-            let Some(groups) = claimed else { break };
-            session.request_groups(groups).await?;
-        }
-        Ok(())
-    }
-
-    /// Sleeps briefly, then refreshes the set of chunk groups that a partial source has.
-    async fn poll_availability(
-        &self,
-        session_id: SessionId,
-        session: &mut DownloadSession,
-    ) -> Result<(), PeerTransferError> {
-        sleep(REFRESH_INTERVAL).await;
-        if session.available().is_some() {
-            session.refresh().await?;
-            self.plan
-                .lock()
-                .set_available(session_id, session.available().clone());
-        }
-        Ok(())
-    }
-
-    /// Verifies received chunk groups and writes them to disk.
-    fn store_groups(&self, groups: &GroupRange, encoded: &[u8]) -> Result<(), PeerTransferError> {
-        let added = self.arriving.write_groups(groups, encoded);
-        match added {
-            Ok(()) => self.plan.lock().mark_received(groups),
-            Err(BlobError::InvalidProof { .. }) => return Err(PeerTransferError::Corrupt),
-            Err(error) => *self.disk_error.lock() = Some(error),
-        }
-        self.changed.notify_one();
-        Ok(())
     }
 }

@@ -5,40 +5,49 @@
 //! - Concurrent requests for a blob share one fetch, except for small blobs that are fetched in a
 //!   batch.
 //! - Every fetch terminates: with the blob verified and synced to disk, or after no progress for
-//!   [`FETCH_DEADLINE`].
+//!   [`FETCH_DEADLINE`], or when all requests for it have been dropped.
+//! - A fetch has the highest priority among the requests that wait for it.
 //! - `queue` limits concurrent fetches, and each request has only a few blobs queued at a time.
 //!
 //! Sources are tried in this order: nodes given in the request, nodes suggested by a source, DHT
-//! providers, connected peers.
+//! providers, connected peers. The job's submitter is asked only for what the first two lack
+//! (decision 0170).
 //!
-//! See also: `queue` chooses the next blob; `fetch` runs one fetch; `network` transfers the data;
-//! `swarm_store::Blobs` verifies and stores it.
+//! See also: `queue` chooses the next blob; `fetch` runs one fetch; `locate` finds blobs without
+//! fetching them; `network` transfers the data; `swarm_store::Blobs` verifies and stores it.
 
 mod batch;
 mod candidates;
 pub(crate) mod collector;
 mod fetch;
+mod locate;
 mod plan;
 mod provider;
 mod queue;
+mod requesters;
+mod sources;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use swarm_protocol::{Hash, NodeId, WantedBlobs, codec};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId, WantedBlobs, codec};
 use swarm_store::{BlobError, BlobStore};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 use crate::blocking::blocking;
 use crate::network::Network;
 use fetch::BlobFetchContext;
 pub(crate) use provider::BlobAnnouncer;
-use queue::{BlobFetchPriority, BlobFetchQueue, FetchPermitClass};
+use queue::{BlobFetchQueue, FetchPermitClass};
+use requesters::BlobRequesters;
+pub(crate) use sources::BlobSources;
 
 /// How long a fetch may go without data before the requests for it fail.
 pub(crate) const FETCH_DEADLINE: Duration = Duration::from_secs(30);
@@ -61,6 +70,9 @@ pub enum BlobUnavailable {
     NoSource {
         /// The hash of the requested blob.
         hash: Hash,
+        /// Whether a node that the request named did not answer, so that the blob may become
+        /// available when that node returns.
+        has_offline_source: bool,
     },
     /// The blob could not be written to the local disk.
     #[error("{hash} cannot be stored here: {reason}")]
@@ -176,25 +188,44 @@ impl BlobFetcher {
         hashes: Vec<Hash>,
         from: &[NodeId],
     ) -> Result<(), BlobUnavailable> {
-        self.fetch_missing(hashes, from, BlobFetchPriority::Immediate)
+        self.ensure_from(hashes, from.into(), BlobFetchPriority::Immediate)
             .await
     }
 
-    /// Like [`Self::ensure`], for blobs whose lengths in bytes were reported by an untrusted node.
-    /// Fails if an actual length differs.
+    /// Fetches any of these blobs that are missing locally. Dropping the future stops the fetches
+    /// that no other request waits for.
+    pub(crate) async fn ensure_from(
+        &self,
+        hashes: Vec<Hash>,
+        sources: BlobSources,
+        priority: BlobFetchPriority,
+    ) -> Result<(), BlobUnavailable> {
+        let missing = self.context.missing(hashes).await;
+        let missing = batch::fetch_batches(&self.context, missing, &sources, priority).await;
+        let sources = Arc::new(sources);
+        stream::iter(missing)
+            .map(|hash| self.fetch(hash, Arc::clone(&sources), priority))
+            .buffer_unordered(FETCH_CONCURRENCY)
+            .try_collect()
+            .await
+    }
+
+    /// Like [`Self::ensure_from`], for blobs whose lengths in bytes were reported by an untrusted
+    /// node. Fails if an actual length differs.
     pub(crate) async fn ensure_lengths(
         &self,
         stated: Vec<(Hash, u64)>,
-        from: &[NodeId],
+        sources: BlobSources,
+        priority: BlobFetchPriority,
     ) -> Result<(), JobBlobFetchError> {
-        let missing = self
-            .missing(stated.iter().map(|(hash, _)| *hash).collect())
-            .await;
-        let missing = batch::fetch_batches(&self.context, missing, from).await;
+        let hashes = stated.iter().map(|(hash, _)| *hash).collect();
+        let missing = self.context.missing(hashes).await;
+        let missing = batch::fetch_batches(&self.context, missing, &sources, priority).await;
+        let sources = Arc::new(sources);
         // Run every fetch to completion, so that none creates a partial file after the cleanup
         // below.
-        let fetches = stream::iter(missing)
-            .map(|hash| self.fetch(hash, BlobFetchPriority::Immediate, from.to_vec()));
+        let fetches =
+            stream::iter(missing).map(|hash| self.fetch(hash, Arc::clone(&sources), priority));
         let fetched: Vec<_> = fetches.buffer_unordered(FETCH_CONCURRENCY).collect().await;
         let blobs = self.context.blobs.clone();
         blocking(move || {
@@ -221,128 +252,85 @@ impl BlobFetcher {
         .await
     }
 
-    async fn fetch_missing(
-        &self,
-        hashes: Vec<Hash>,
-        from: &[NodeId],
-        priority: BlobFetchPriority,
-    ) -> Result<(), BlobUnavailable> {
-        let missing = self.missing(hashes).await;
-        let missing = batch::fetch_batches(&self.context, missing, from).await;
-        let fetches = stream::iter(missing).map(|hash| self.fetch(hash, priority, from.to_vec()));
-        fetches
-            .buffer_unordered(FETCH_CONCURRENCY)
-            .try_collect()
-            .await
-    }
-
-    /// Fetches a job's blob list and every blob in it, at background priority because the job may
-    /// not run yet.
+    /// Fetches a blob list and every blob in it.
     pub(crate) async fn ensure_job(
         &self,
         list: Hash,
-        from: &[NodeId],
+        sources: BlobSources,
+        priority: BlobFetchPriority,
     ) -> Result<(), JobBlobFetchError> {
-        self.fetch_missing(vec![list], from, BlobFetchPriority::Background)
+        self.ensure_from(vec![list], sources.clone(), priority)
             .await?;
         let blobs = self.context.blobs.clone();
         let bytes = blocking(move || blobs.read(list, BLOB_LIST_BYTES_MAX as u64)).await?;
         let entries: Vec<Hash> = codec::decode(&bytes, BLOB_LIST_BYTES_MAX)?;
         self.cache_list(list, &entries);
-        Ok(self
-            .fetch_missing(entries, from, BlobFetchPriority::Background)
-            .await?)
+        Ok(self.ensure_from(entries, sources, priority).await?)
     }
 
-    async fn missing(&self, mut hashes: Vec<Hash>) -> Vec<Hash> {
-        let blobs = self.context.blobs.clone();
-        blocking(move || {
-            hashes.sort_unstable();
-            hashes.dedup();
-            hashes.retain(|hash| !blobs.claim(*hash));
-            hashes
-        })
-        .await
-    }
-
+    /// Joins the fetch of a blob, which is queued unless it is running already.
     async fn fetch(
         &self,
         hash: Hash,
+        sources: Arc<BlobSources>,
         priority: BlobFetchPriority,
-        from: Vec<NodeId>,
     ) -> Result<(), BlobUnavailable> {
-        self.enqueue(hash, priority, from)
-            .await
-            .unwrap_or(Err(BlobUnavailable::Stopping { hash }))?;
-        self.notify_stored(hash);
-        Ok(())
-    }
-
-    /// Queues a blob for fetching, unless it is being fetched already.
-    fn enqueue(
-        &self,
-        hash: Hash,
-        priority: BlobFetchPriority,
-        mut from: Vec<NodeId>,
-    ) -> oneshot::Receiver<Result<(), BlobUnavailable>> {
-        // Try unconnected nodes last, since waiting for them to time out would delay every fetch.
-        let linked = self.context.linked.borrow().clone();
-        from.sort_by_key(|node| !linked.contains(node));
-        let key = FetchPermitClass {
-            priority,
-            source: from.first().copied(),
+        let source = sources
+            .in_order(&self.context.linked.borrow())
+            .first()
+            .copied();
+        let result = {
+            let mut fetches = self.fetches.lock();
+            let result = fetches
+                .pending
+                .entry(hash)
+                .or_default()
+                .join(sources, priority);
+            fetches
+                .queue
+                .push(hash, FetchPermitClass { priority, source });
+            self.start_queued_fetches(&mut fetches);
+            result
         };
-        let (reply, fetched) = oneshot::channel();
-        let mut fetches = self.fetches.lock();
-        let entry = fetches
-            .pending
-            .entry(hash)
-            .or_insert_with(BlobFetchWaiters::new);
-        entry.replies.push(reply);
-        // The send fails if the fetch has just ended, in which case the result is about to be
-        // delivered.
-        let _ended = entry.hint_sender.send(from);
-        if entry.hint_receiver.is_some() {
-            fetches.queue.push(hash, key);
-        }
-        self.start_queued_fetches(&mut fetches);
-        fetched
+        result
+            .await
+            .unwrap_or(Err(BlobUnavailable::Stopping { hash }))
     }
 
     fn start_queued_fetches(&self, BlobFetchTable { queue, pending }: &mut BlobFetchTable) {
         while let Some(hash) = queue.next() {
-            let entry = pending
-                .get_mut(&hash)
-                .filter(|it| it.replies.iter().any(|reply| !reply.is_closed()));
-            let Some(source_hints) = entry.and_then(|it| it.hint_receiver.take()) else {
+            let requesters = pending.get(&hash).filter(|it| it.priority().is_some());
+            let Some(requesters) = requesters.cloned() else {
                 pending.remove(&hash);
                 queue.finish(hash);
-                continue; // every requester of this blob has gone
+                continue; // every requester of this blob has gone or has been answered
             };
             let this = self.clone();
             let context = self.context.clone();
             tokio::spawn(async move {
                 // Spawn a nested task, so that a panic affects only this fetch.
-                let fetched = tokio::spawn(fetch::fetch(context, hash, source_hints)).await;
-                this.finish_fetch(
-                    hash,
-                    &fetched.unwrap_or(Err(BlobUnavailable::Stopping { hash })),
-                );
+                let result = tokio::spawn(fetch::fetch(context, hash, requesters)).await;
+                let stopping = Some(Err(BlobUnavailable::Stopping { hash }));
+                this.finish_fetch(hash, result.unwrap_or(stopping));
             });
         }
     }
 
-    fn finish_fetch(&self, hash: Hash, result: &Result<(), BlobUnavailable>) {
+    /// Answers the requests for a blob, unless its fetch was abandoned (`None`). A request that
+    /// joined after that still has its entry in the queue, and starts a new fetch.
+    fn finish_fetch(&self, hash: Hash, result: Option<Result<(), BlobUnavailable>>) {
+        if matches!(result, Some(Ok(()))) {
+            self.notify_stored(hash);
+        }
         let mut fetches = self.fetches.lock();
         fetches.queue.finish(hash);
-        for reply in fetches
-            .pending
-            .remove(&hash)
-            .map(|entry| entry.replies)
-            .unwrap_or_default()
-        {
-            // The requester may have dropped its receiver.
-            let _ignored = reply.send(result.clone());
+        if let Entry::Occupied(requesters) = fetches.pending.entry(hash) {
+            if let Some(result) = &result {
+                requesters.get().reply(result);
+            }
+            if requesters.get().priority().is_none() {
+                requesters.remove();
+            }
         }
         self.start_queued_fetches(&mut fetches);
     }
@@ -359,26 +347,5 @@ impl BlobFetcher {
 #[derive(Debug, Default)]
 struct BlobFetchTable {
     queue: BlobFetchQueue,
-    pending: HashMap<Hash, BlobFetchWaiters>,
-}
-
-/// The requests waiting for one blob, and the channel through which they suggest more sources to
-/// its fetch.
-#[derive(Debug)]
-struct BlobFetchWaiters {
-    replies: Vec<oneshot::Sender<Result<(), BlobUnavailable>>>,
-    hint_sender: mpsc::UnboundedSender<Vec<NodeId>>,
-    /// The receiving end of `hint_sender`, until the fetch starts and takes it.
-    hint_receiver: Option<mpsc::UnboundedReceiver<Vec<NodeId>>>,
-}
-
-impl BlobFetchWaiters {
-    fn new() -> Self {
-        let (hint_sender, hint_receiver) = mpsc::unbounded_channel();
-        Self {
-            replies: Vec::new(),
-            hint_sender,
-            hint_receiver: Some(hint_receiver),
-        }
-    }
+    pending: HashMap<Hash, Arc<BlobRequesters>>,
 }

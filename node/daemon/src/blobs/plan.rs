@@ -5,18 +5,23 @@
 //! - A group is requested from a second source (a hedged request) only if it is overdue and no
 //!   unrequested group is left, and never from a third.
 //! - When a source is removed, its outstanding groups can be requested again.
+//! - The origin is asked only for groups that no other responsive source has.
+//! - A group that the origin withheld, because another node is receiving it, is requested from the
+//!   origin again if it does not appear at a responsive source in time.
 //!
 //! The rarest groups are requested first, so that nodes which download from each other hold
 //! different parts. If all sources have the whole blob, groups are requested in order from a random
 //! offset.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use fixedbitset::FixedBitSet;
 use swarm_store::GroupRange;
 
-use crate::network::{AvailableGroups, REQUEST_GROUPS_MAX};
+use super::candidates::ORIGIN_WAIT;
+use crate::network::{AvailableGroups, REQUEST_GROUPS_MAX, TRICKLE_INTERVAL};
 
 /// A chunk group may be requested from a second source after this long without a response. This is
 /// many times the usual latency on a LAN, and longer than a scheduling pause on a busy machine.
@@ -26,8 +31,12 @@ const HEDGE_AFTER: Duration = Duration::from_millis(300);
 /// sources are slow and hedging would only double the traffic. The factor allows for up to four
 /// outstanding chunk groups per source.
 const HEDGE_FACTOR: u32 = 6;
-/// A source with a request outstanding for this long no longer counts as responsive.
+/// A source whose response takes this long no longer counts as responsive, unless the origin is
+/// nearly as slow ([`HEDGE_FACTOR`]).
 const SLOW_AFTER: Duration = Duration::from_millis(1000);
+/// A source that only defers requests for this long no longer counts as responsive, since it owes a
+/// response every [`TRICKLE_INTERVAL`].
+const DEFERRAL_MAX: Duration = TRICKLE_INTERVAL.saturating_mul(3);
 
 /// Identifies a download session with one source, within a blob's fetch.
 pub(super) type SessionId = u64;
@@ -37,15 +46,40 @@ pub(super) type SessionId = u64;
 #[derive(Debug)]
 pub(super) struct ChunkDownloadTracker {
     present: FixedBitSet,
-    sources: BTreeMap<SessionId, AvailableGroups>,
+    sources: BTreeMap<SessionId, ChunkSourceState>,
     requests: Vec<PendingChunkRequest>,
-    /// The latest response time of each source.
-    response_times: BTreeMap<SessionId, Duration>,
+    origin: OriginUsage,
     /// The latest response time of any source, used as the estimate for sources that have not
     /// responded yet.
     last_response_time: Duration,
     /// The chunk group at which the next request starts if all groups are equally rare.
     next: usize,
+}
+
+#[derive(Debug, Default)]
+struct ChunkSourceState {
+    available: AvailableGroups,
+    /// How long the latest response with data took.
+    response_time: Option<Duration>,
+    /// Since when the session has been waiting for its current response.
+    waiting_since: Option<Instant>,
+    /// Since when the source has deferred every request.
+    deferring_since: Option<Instant>,
+}
+
+/// What may be requested from the job's submitter.
+#[derive(Debug, Default)]
+struct OriginUsage {
+    session: Option<SessionId>,
+    /// Set while sessions with other sources are opening.
+    is_paused: bool,
+    /// How long its latest response with data took, or zero.
+    response_time: Duration,
+    /// Missing groups that it withheld, and when.
+    withheld: Vec<(GroupRange, Instant)>,
+    /// Set once a withheld group has failed to appear elsewhere. The origin must then send
+    /// everything that it is asked for.
+    has_withheld_in_vain: bool,
 }
 
 #[derive(Debug)]
@@ -60,12 +94,11 @@ impl ChunkDownloadTracker {
     /// fetches of a blob start at different offsets.
     pub(super) fn new(present: FixedBitSet, first: usize) -> Self {
         let next = first.checked_rem(present.len()).unwrap_or(0);
-        let (sources, response_times) = Default::default();
         Self {
             present,
-            sources,
+            sources: BTreeMap::new(),
             requests: Vec::new(),
-            response_times,
+            origin: OriginUsage::default(),
             last_response_time: Duration::ZERO,
             next,
         }
@@ -73,31 +106,86 @@ impl ChunkDownloadTracker {
 
     /// Records which chunk groups a source currently has.
     pub(super) fn set_available(&mut self, source: SessionId, present: AvailableGroups) {
-        self.sources.insert(source, present);
+        self.sources.entry(source).or_default().available = present;
+    }
+
+    /// Marks a source as the origin.
+    pub(super) const fn set_origin(&mut self, source: SessionId) {
+        self.origin.session = Some(source);
+    }
+
+    /// Stops or resumes new requests to the origin.
+    pub(super) const fn pause_origin(&mut self, is_paused: bool) {
+        self.origin.is_paused = is_paused;
+    }
+
+    /// Returns whether a missing group is at no responsive source other than the origin.
+    pub(super) fn needs_origin(&self, now: Instant) -> bool {
+        !self.only_at_origin(now).is_clear()
+    }
+
+    /// Returns whether a source may decline to send groups that it has sent to other nodes.
+    pub(super) fn may_withhold(&self, source: SessionId) -> bool {
+        self.is_origin(source) && !self.origin.has_withheld_in_vain
     }
 
     /// Removes a source and releases its outstanding requests.
     pub(super) fn remove_source(&mut self, source: SessionId) {
         self.sources.remove(&source);
-        self.response_times.remove(&source);
+        self.origin.session.take_if(|origin| *origin == source);
         self.requests.retain(|request| request.source_id != source);
     }
 
-    /// Records how long a source's latest response took.
+    /// Records that a session begins to wait for its next response.
+    pub(super) fn record_waiting(&mut self, source: SessionId, now: Instant) {
+        if let Some(state) = self.sources.get_mut(&source) {
+            state.waiting_since = Some(now);
+        }
+    }
+
+    /// Records how long a source's latest response with data took.
     pub(super) fn record_response_time(&mut self, source: SessionId, elapsed: Duration) {
-        self.response_times.insert(source, elapsed);
+        if let Some(state) = self.sources.get_mut(&source) {
+            state.response_time = Some(elapsed);
+            state.waiting_since = None;
+            state.deferring_since = None;
+        }
+        if self.is_origin(source) {
+            self.origin.response_time = elapsed;
+        }
         self.last_response_time = elapsed;
+    }
+
+    /// Releases a request that a source deferred.
+    pub(super) fn record_deferred(&mut self, source: SessionId, groups: &GroupRange, now: Instant) {
+        self.release_request(source, groups);
+        if let Some(state) = self.sources.get_mut(&source) {
+            state.deferring_since.get_or_insert(now);
+        }
+    }
+
+    /// Releases a request that the origin withheld.
+    pub(super) fn record_withheld(&mut self, source: SessionId, groups: GroupRange, now: Instant) {
+        self.release_request(source, &groups);
+        self.origin.withheld.push((groups, now));
+    }
+
+    fn release_request(&mut self, source: SessionId, groups: &GroupRange) {
+        self.requests
+            .retain(|request| request.source_id != source || request.groups != *groups);
+        if let Some(state) = self.sources.get_mut(&source) {
+            state.waiting_since = None;
+        }
     }
 
     /// Marks chunk groups as received and verified.
     pub(super) fn mark_received(&mut self, groups: &GroupRange) {
-        self.present
-            .insert_range(groups.start as usize..groups.end as usize);
-        let present = &self.present;
-        self.requests.retain(|request| {
-            !present
-                .contains_all_in_range(request.groups.start as usize..request.groups.end as usize)
-        });
+        self.present.insert_range(indexes(groups));
+        let is_missing = |groups: &GroupRange| !self.present.contains_all_in_range(indexes(groups));
+        self.requests.retain(|request| is_missing(&request.groups));
+        self.origin
+            .withheld
+            .retain(|(groups, _)| is_missing(groups));
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -113,14 +201,22 @@ impl ChunkDownloadTracker {
         self.sources.len()
     }
 
-    /// Counts the sources that have no request outstanding for longer than [`SLOW_AFTER`].
+    /// Counts the responsive sources other than the origin.
     pub(super) fn responsive_sources(&self, now: Instant) -> usize {
-        let slow = |source| {
-            self.requests
-                .iter()
-                .any(|it| it.source_id == source && now.duration_since(it.sent_at) > SLOW_AFTER)
-        };
-        self.sources.keys().filter(|source| !slow(**source)).count()
+        self.responsive(now).count()
+    }
+
+    fn responsive(&self, now: Instant) -> impl Iterator<Item = &ChunkSourceState> {
+        let slow_after = SLOW_AFTER.max(self.origin.response_time * HEDGE_FACTOR);
+        self.sources
+            .iter()
+            .filter(|(source, _)| !self.is_origin(**source))
+            .map(|(_, state)| state)
+            .filter(move |state| state.is_responsive(slow_after, now))
+    }
+
+    fn is_origin(&self, source: SessionId) -> bool {
+        self.origin.session == Some(source)
     }
 
     /// Returns the maximum number of chunk groups per request. It is smaller with multiple sources,
@@ -140,9 +236,14 @@ impl ChunkDownloadTracker {
         source_id: SessionId,
         now: Instant,
     ) -> Option<GroupRange> {
+        let wanted = if self.is_origin(source_id) {
+            self.wanted_from_origin(source_id, now)?
+        } else {
+            self.offered_by(source_id, self.missing_groups())?
+        };
         let groups = self
-            .pick_unrequested(source_id)
-            .or_else(|| self.pick_hedge(source_id, now))?;
+            .pick_unrequested(wanted.clone())
+            .or_else(|| self.pick_hedge(source_id, &wanted, now))?;
         self.requests.push(PendingChunkRequest {
             groups: groups.clone(),
             source_id,
@@ -151,12 +252,11 @@ impl ChunkDownloadTracker {
         Some(groups)
     }
 
-    fn pick_unrequested(&mut self, source_id: SessionId) -> Option<GroupRange> {
-        let mut wanted = self.wanted_from(source_id)?;
+    fn pick_unrequested(&mut self, mut wanted: FixedBitSet) -> Option<GroupRange> {
         for request in &self.requests {
-            wanted.remove_range(request.groups.start as usize..request.groups.end as usize);
+            wanted.remove_range(indexes(&request.groups));
         }
-        let start = if self.sources.values().all(Option::is_none) {
+        let start = if self.partial_sources().next().is_none() {
             wanted
                 .ones()
                 .find(|group| *group >= self.next)
@@ -172,19 +272,61 @@ impl ChunkDownloadTracker {
         Some(start as u32..end as u32)
     }
 
-    /// Returns the missing chunk groups that this source can provide.
-    fn wanted_from(&self, source: SessionId) -> Option<FixedBitSet> {
-        let mut wanted = self.present.clone();
-        wanted.toggle_range(..);
-        if let Some(available) = self.sources.get(&source)? {
-            wanted.intersect_with(available);
+    fn missing_groups(&self) -> FixedBitSet {
+        let mut missing = self.present.clone();
+        missing.toggle_range(..);
+        missing
+    }
+
+    /// Returns those of `groups` that a source has.
+    fn offered_by(&self, source: SessionId, mut groups: FixedBitSet) -> Option<FixedBitSet> {
+        if let Some(available) = &self.sources.get(&source)?.available {
+            groups.intersect_with(available);
+        }
+        Some(groups)
+    }
+
+    /// Returns the missing groups that no responsive source other than the origin has.
+    fn only_at_origin(&self, now: Instant) -> FixedBitSet {
+        let mut groups = self.missing_groups();
+        for source in self.responsive(now) {
+            match &source.available {
+                Some(available) => groups.difference_with(available),
+                None => groups.clear(),
+            }
+        }
+        groups
+    }
+
+    fn wanted_from_origin(&mut self, source: SessionId, now: Instant) -> Option<FixedBitSet> {
+        if self.origin.is_paused {
+            return None;
+        }
+        let mut wanted = self.offered_by(source, self.only_at_origin(now))?;
+        // The other node needs about one response time of the origin to receive a group.
+        let wait = ORIGIN_WAIT.max(self.origin.response_time * HEDGE_FACTOR);
+        self.origin.has_withheld_in_vain |= self.origin.withheld.iter().any(|(groups, at)| {
+            now.duration_since(*at) > wait && wanted.contains_any_in_range(indexes(groups))
+        });
+        if self.origin.has_withheld_in_vain {
+            self.origin.withheld.clear();
+        }
+        for (groups, _) in &self.origin.withheld {
+            wanted.remove_range(indexes(groups));
         }
         Some(wanted)
     }
 
+    /// Returns the groups of each source that has only part of the blob.
+    fn partial_sources(&self) -> impl Iterator<Item = &FixedBitSet> {
+        self.sources
+            .values()
+            .filter_map(|source| source.available.as_ref())
+    }
+
     /// Picks a random chunk group among those that the fewest sources have.
     fn rarest(&self, wanted: &FixedBitSet) -> Option<usize> {
-        let parts: Vec<&FixedBitSet> = self.sources.values().flatten().collect();
+        let parts: Vec<&FixedBitSet> = self.partial_sources().collect();
         let rarity = |group: usize| {
             parts
                 .iter()
@@ -201,8 +343,12 @@ impl ChunkDownloadTracker {
 
     /// Picks chunk groups to request from `source_id` as well (a hedged request), taking them from
     /// the most overdue request that is pending at another source.
-    fn pick_hedge(&self, source_id: SessionId, now: Instant) -> Option<GroupRange> {
-        let wanted = self.wanted_from(source_id)?;
+    fn pick_hedge(
+        &self,
+        source_id: SessionId,
+        wanted: &FixedBitSet,
+        now: Instant,
+    ) -> Option<GroupRange> {
         let request_count = |group: &u32| {
             self.requests
                 .iter()
@@ -210,9 +356,9 @@ impl ChunkDownloadTracker {
                 .count()
         };
         let response_time = self
-            .response_times
-            .get(&source_id)
-            .copied()
+            .sources
+            .get(&source_id)?
+            .response_time
             .unwrap_or(self.last_response_time);
         let hedge_after = HEDGE_AFTER.max(response_time * HEDGE_FACTOR);
         let is_late = |request: &&PendingChunkRequest| {
@@ -231,11 +377,33 @@ impl ChunkDownloadTracker {
     }
 }
 
+impl ChunkSourceState {
+    fn is_responsive(&self, slow_after: Duration, now: Instant) -> bool {
+        let is_within =
+            |since: Option<Instant>, limit| since.is_none_or(|at| now.duration_since(at) <= limit);
+        self.response_time.is_none_or(|time| time <= slow_after)
+            && is_within(self.waiting_since, slow_after)
+            && is_within(self.deferring_since, DEFERRAL_MAX)
+    }
+}
+
+const fn indexes(groups: &GroupRange) -> Range<usize> {
+    groups.start as usize..groups.end as usize
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const ORIGIN: SessionId = 1;
+
+    fn plan_with_origin(groups: usize) -> ChunkDownloadTracker {
+        let mut plan = plan(groups);
+        plan.set_available(ORIGIN, None);
+        plan.set_origin(ORIGIN);
+        plan
+    }
 
     fn plan(groups: usize) -> ChunkDownloadTracker {
         ChunkDownloadTracker::new(FixedBitSet::with_capacity(groups), 0)
@@ -291,16 +459,81 @@ mod tests {
         plan.mark_received(&(1..2));
         assert_eq!(plan.next_request(2, now + SECOND), Some(0..1));
         assert_eq!(plan.next_request(3, now + SECOND), None);
-        assert_eq!(plan.responsive_sources(now + SECOND * 3), 1);
         plan.mark_received(&(0..1));
-        assert_eq!(
-            (
-                plan.is_complete(),
-                plan.missing(),
-                plan.responsive_sources(now + SECOND * 3)
-            ),
-            (true, 0, 3)
-        );
+        assert_eq!((plan.is_complete(), plan.missing()), (true, 0));
+    }
+
+    #[test]
+    fn origin_gets_only_requests_that_no_other_source_can_serve() {
+        let mut plan = plan_with_origin(3);
+        let now = Instant::now();
+        plan.pause_origin(true);
+        assert_eq!(plan.next_request(ORIGIN, now), None);
+        plan.set_available(2, having(&[0, 2], 3));
+        plan.pause_origin(false);
+        assert_eq!(plan.next_request(ORIGIN, now), Some(1..2));
+        assert_eq!(plan.next_request(ORIGIN, now), None);
+        plan.mark_received(&(1..2));
+        assert!(!plan.needs_origin(now));
+        plan.remove_source(2);
+        assert_eq!(plan.next_request(ORIGIN, now), Some(2..3));
+    }
+
+    #[test]
+    fn origin_rescues_a_fetch_from_a_stalled_source() {
+        let mut plan = plan_with_origin(2);
+        let now = Instant::now();
+        plan.set_available(2, None);
+        assert_eq!(plan.next_request(2, now), Some(0..1));
+        plan.record_waiting(2, now);
+        assert_eq!(plan.next_request(ORIGIN, now + SLOW_AFTER), None);
+
+        let later = now + SLOW_AFTER * 2;
+        assert_eq!(plan.next_request(ORIGIN, later), Some(1..2));
+        assert_eq!(plan.next_request(ORIGIN, later), Some(0..1));
+        plan.mark_received(&(0..1));
+        assert_eq!(plan.responsive_sources(later), 0);
+    }
+
+    #[test]
+    fn slow_source_is_responsive_if_the_origin_is_slow_too() {
+        let mut plan = plan_with_origin(2);
+        let now = Instant::now();
+        plan.set_available(2, None);
+        plan.record_response_time(2, SLOW_AFTER * 3);
+        assert!(plan.needs_origin(now));
+        plan.record_response_time(ORIGIN, SLOW_AFTER * 2);
+        assert!(!plan.needs_origin(now));
+    }
+
+    #[test]
+    fn source_that_defers_for_ever_is_not_responsive() {
+        let mut plan = plan_with_origin(1);
+        let now = Instant::now();
+        plan.set_available(2, None);
+        for at in [now, now + TRICKLE_INTERVAL] {
+            assert_eq!(plan.next_request(2, at), Some(0..1));
+            plan.record_deferred(2, &(0..1), at);
+            assert!(!plan.needs_origin(at));
+        }
+        assert!(plan.needs_origin(now + DEFERRAL_MAX + SECOND));
+    }
+
+    #[test]
+    fn withheld_group_is_requested_again_only_if_it_does_not_appear_elsewhere() {
+        let mut plan = plan_with_origin(1);
+        let now = Instant::now();
+        let later = now + ORIGIN_WAIT * 2;
+        assert_eq!(plan.next_request(ORIGIN, now), Some(0..1));
+        plan.record_withheld(ORIGIN, 0..1, now);
+        assert_eq!(plan.next_request(ORIGIN, now), None);
+        plan.set_available(2, having(&[0], 1));
+        assert_eq!(plan.next_request(ORIGIN, later), None);
+        assert!(plan.may_withhold(ORIGIN));
+
+        plan.remove_source(2);
+        assert_eq!(plan.next_request(ORIGIN, later), Some(0..1));
+        assert!(!plan.may_withhold(ORIGIN));
     }
 
     #[test]

@@ -11,22 +11,13 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use swarm_protocol::{Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 
 use crate::network::FairSemaphore;
 
 /// The number of concurrent fetches per priority, across all sources. Each fetch may hold 2 MiB in
 /// memory.
 const PERMITS_PER_PRIORITY: usize = 48;
-
-/// How urgently a blob is needed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BlobFetchPriority {
-    /// A task, the recording of an outcome, or a user is waiting for the blob.
-    Immediate,
-    /// The blob is being replicated for a job that may run later.
-    Background,
-}
 
 /// The priority and source that determine which permits a queued fetch competes for.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +49,8 @@ impl Default for BlobFetchQueue {
 }
 
 impl BlobFetchQueue {
-    /// Queues a blob. The same blob may already be queued under another key.
+    /// Queues a blob. The same blob may already be queued or running, and is then returned again
+    /// after that fetch has finished.
     pub(super) fn push(&mut self, hash: Hash, key: FetchPermitClass) {
         self.waiting.push_back((hash, key));
     }

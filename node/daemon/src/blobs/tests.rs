@@ -1,16 +1,20 @@
 //! Tests of fetching blobs from multiple sources, including faulty ones. The nodes run in one
 //! process and use real sockets.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
+use swarm_protocol::BlobFetchPriority::{Background, Immediate};
+use swarm_protocol::BlobRef;
 use swarm_store::GROUP_BYTES;
+use tokio::task::JoinSet;
 
 use super::*;
 use crate::network::tests::faulty::{FaultyPeer, FaultyPeerMode};
 use crate::network::tests::{
     DEADLINE, NetworkTestNodeBuilder, TCP, TestNetwork, scratch_dir, wait_until,
 };
-use crate::network::{BandwidthLimits, NodeIdentity};
+use crate::network::{BandwidthLimits, NodeIdentity, PeerTransferError};
 
 /// The most unverified in-flight data that is lost when a node dies.
 const LOST_BYTES_MAX: u64 = 1 << 20;
@@ -37,7 +41,7 @@ async fn each_source_serves_part_of_the_blob() {
             downloader
                 .node
                 .network
-                .open_download(source.id(), hash, false)
+                .open_download(source.id(), hash, None)
                 .await
                 .is_ok()
         })
@@ -92,21 +96,20 @@ async fn batch_fetch_gets_small_blobs_and_skips_large_or_missing_ones() {
         downloader
             .node
             .network
-            .open_download(source, hashes[0], false)
+            .open_download(source, hashes[0], None)
             .await
             .is_ok()
     })
     .await;
 
-    assert_eq!(
-        batch::fetch_batches(&downloader.fetcher.context, hashes.clone(), &[source]).await,
-        hashes,
-        "source has no link"
-    );
+    let context = &downloader.fetcher.context;
+    let from = BlobSources::from([source].as_slice());
+    let fetch = async || batch::fetch_batches(context, hashes.clone(), &from, Immediate).await;
+    assert_eq!(fetch().await, hashes, "source has no link");
     downloader.linked.send_replace(vec![source]);
     assert_eq!(
-        batch::fetch_batches(&downloader.fetcher.context, hashes.clone(), &[source]).await,
-        hashes[600..]
+        BTreeSet::from_iter(&fetch().await),
+        BTreeSet::from_iter(&hashes[600..])
     );
     for (hash, bytes) in hashes.iter().zip(&all).take(600) {
         assert_eq!(downloader.node.blobs.read(*hash, u64::MAX).unwrap(), *bytes);
@@ -146,7 +149,7 @@ async fn fetch_falls_back_to_other_sources_on_any_fault() {
                 downloader
                     .node
                     .network
-                    .open_download(faulty.id, hash, false)
+                    .open_download(faulty.id, hash, None)
                     .await
                     .is_ok()
                     || fault == ClaimsHugeLength
@@ -197,7 +200,7 @@ async fn unresponsive_source_is_replaced_by_a_discovered_one() {
         downloader
             .node
             .network
-            .open_download(faulty.id, hash, false)
+            .open_download(faulty.id, hash, None)
             .await
             .is_ok()
     })
@@ -336,11 +339,7 @@ async fn idle_downloaders_do_not_block_an_active_one() {
             .await;
         for hash in hashes {
             wait_until(async || {
-                idle_sessions.extend(
-                    node.network
-                        .open_download(source[0].id(), hash, false)
-                        .await,
-                );
+                idle_sessions.extend(node.network.open_download(source[0].id(), hash, None).await);
                 idle_sessions.last().is_some_and(|session| {
                     session.len() == if hash == hashes[0] { 4 << 20 } else { 3 << 20 }
                 })
@@ -377,10 +376,10 @@ async fn a_fetch_waits_for_a_source_that_is_busy() {
         match downloader
             .node
             .network
-            .open_download(source[0].id(), hash, false)
+            .open_download(source[0].id(), hash, None)
             .await
         {
-            Err(error) => matches!(error, crate::network::PeerTransferError::Busy { .. }),
+            Err(error) => matches!(error, PeerTransferError::Busy { .. }),
             Ok(session) => {
                 earlier_uploads.push(session);
                 false
@@ -425,13 +424,13 @@ async fn slow_source_does_not_delay_fetches_from_other_nodes() {
     let from = [slow.id()];
     let later = tokio::spawn(async move {
         fetcher
-            .fetch_missing(inputs, &from, BlobFetchPriority::Background)
+            .ensure_from(inputs, from.as_slice().into(), Background)
             .await
     });
     wait_until(async || downloader.received() > 0).await;
     let lost = Hash::of(b"nobody has this");
     let fetcher = downloader.fetcher.clone();
-    let from = [quick[0].id()];
+    let from = [quick[0].id(), NodeId::from_bytes([7; 32])];
     let never = tokio::spawn(async move { fetcher.ensure(vec![lost], &from).await });
     for len in [100, 300_000, 3 << 20] {
         let output = put(&quick, &random_bytes(len));
@@ -452,7 +451,194 @@ async fn fetch_fails_when_no_node_has_the_blob() {
     let late = tokio::time::timeout(FETCH_DEADLINE * 2, fetch)
         .await
         .unwrap();
-    assert_eq!(late, Err(BlobUnavailable::NoSource { hash }));
+    assert_eq!(
+        late,
+        Err(BlobUnavailable::NoSource {
+            hash,
+            has_offline_source: true
+        })
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_blob_has_no_offline_source_if_all_its_sources_answer() {
+    let [downloader, source] = connected_nodes(None).await;
+    let hash = Hash::of(b"nobody has this");
+    let result = downloader
+        .fetcher
+        .ensure(vec![hash], &[source.node.id()])
+        .await;
+    assert_eq!(
+        result,
+        Err(BlobUnavailable::NoSource {
+            hash,
+            has_offline_source: false
+        })
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locating_blobs_downloads_nothing() {
+    let [searcher, named, unnamed] = connected_nodes(None).await;
+    let shared = searcher.node.blobs.put(b"shared").unwrap();
+    named.node.blobs.put(b"shared").unwrap();
+    let moved = unnamed.node.blobs.put(b"moved elsewhere").unwrap();
+    let from = [named.node.id()];
+
+    let located = searcher
+        .fetcher
+        .locate(vec![shared, moved, shared], &from)
+        .await
+        .unwrap();
+    let mut expected = [
+        (
+            BlobRef {
+                hash: shared,
+                len: 6,
+            },
+            vec![searcher.node.id(), named.node.id()],
+        ),
+        (
+            BlobRef {
+                hash: moved,
+                len: 15,
+            },
+            vec![unnamed.node.id()],
+        ),
+    ];
+    expected.sort_by_key(|(blob, _)| blob.hash);
+    assert_eq!(located, expected);
+    assert_eq!(searcher.received(), 0);
+
+    let hash = Hash::of(b"nobody has this");
+    assert_eq!(
+        searcher.fetcher.locate(vec![hash], &from).await,
+        Err(BlobUnavailable::NoSource {
+            hash,
+            has_offline_source: false
+        })
+    );
+}
+
+/// The later downloaders learn of the earlier ones only from the origin.
+#[tokio::test(flavor = "multi_thread")]
+async fn origin_sends_each_blob_about_once() {
+    let [origin, downloaders @ ..] = connected_nodes::<4>(None).await;
+    let lengths: Vec<usize> = (0..24)
+        .map(|it| [200_000, 700_000, 2_000_000][it % 3] + it)
+        .collect();
+    for len in &lengths {
+        let hash = origin.node.blobs.put(&random_bytes(*len)).unwrap();
+        let fetches = downloaders
+            .iter()
+            .map(|node| node.fetch_sparing(&origin, vec![hash], &[]));
+        futures::future::join_all(fetches).await;
+    }
+    // On a busy machine, a few waits for other downloaders may time out.
+    let copies = origin.sent() as f64 / lengths.iter().sum::<usize>() as f64;
+    assert!(copies < 1.5, "the origin sent {copies} copies");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_blobs_come_from_the_origin_only_if_the_holder_lacks_them() {
+    let [origin, holder, downloader] = connected_nodes(None).await;
+    let contents: Vec<Vec<u8>> = (0..100_u8).map(|it| vec![it; 1000]).collect();
+    let store = |node: &BlobFetcherFixture, contents: &[Vec<u8>]| {
+        node.node
+            .blobs
+            .put_all(contents.iter().map(Vec::as_slice))
+            .unwrap();
+    };
+    store(&origin, &contents);
+    store(&holder, &contents[..80]);
+    let hashes = contents.iter().map(|bytes| Hash::of(bytes)).collect();
+    downloader
+        .fetch_sparing(&origin, hashes, &[holder.node.id()])
+        .await;
+    assert!(
+        (20_000..30_000).contains(&origin.sent()),
+        "{}",
+        origin.sent()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn origin_replaces_a_holder_that_stalls() {
+    let bytes = random_bytes(2 << 20);
+    for fault in [FaultyPeerMode::StallsAtOnce, FaultyPeerMode::StallsLater] {
+        let holder = FaultyPeer::start(9, fault, &bytes).await;
+        let builder = NetworkTestNodeBuilder::listening_on(TCP);
+        let downloader =
+            BlobFetcherFixture::new(builder.with_bootstrap(vec![holder.address.clone()]), 1).await;
+        let builder = NetworkTestNodeBuilder::listening_on(TCP);
+        let origin = BlobFetcherFixture::new(builder.bootstrapping_from(&downloader.node), 2).await;
+        let hash = origin.node.blobs.put(&bytes).unwrap();
+        downloader.wait_for_connection(holder.id, hash).await;
+        downloader.wait_for_connection(origin.node.id(), hash).await;
+        downloader
+            .fetch_sparing(&origin, vec![hash], &[holder.id])
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn background_download_yields_the_uplink_until_it_is_promoted() {
+    let [source, copier, worker] = connected_nodes(NonZeroU64::new(10_000_000)).await;
+    let copy = source.node.blobs.put(&random_bytes(12 << 20)).unwrap();
+    let input = source.node.blobs.put(&random_bytes(8 << 20)).unwrap();
+    let endless = source.node.blobs.put(&vec![0; 64 << 20]).unwrap();
+    let _copying = copier.start_fetch(copy, &source, Background);
+    wait_until(async || copier.received() > 0).await;
+
+    let before = copier.received();
+    worker
+        .start_fetch(input, &source, Immediate)
+        .join_all()
+        .await;
+    let meanwhile = copier.received() - before;
+    assert!(meanwhile < 5 << 20, "the copy took {meanwhile} bytes");
+
+    let _competing = worker.start_fetch(endless, &source, Immediate);
+    copier
+        .start_fetch(copy, &source, Immediate)
+        .join_all()
+        .await;
+    assert!(!worker.node.blobs.contains(endless));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn background_download_yields_the_downlink() {
+    let [downloader, holder, worker] = connected_nodes(NonZeroU64::new(10_000_000)).await;
+    let copy = holder.node.blobs.put(&random_bytes(12 << 20)).unwrap();
+    let result = worker.node.blobs.put(&random_bytes(8 << 20)).unwrap();
+    let _copying = downloader.start_fetch(copy, &holder, Background);
+    wait_until(async || holder.sent() > 0).await;
+
+    let before = holder.sent();
+    downloader
+        .start_fetch(result, &worker, Immediate)
+        .join_all()
+        .await;
+    let meanwhile = holder.sent() - before;
+    assert!(meanwhile < 5 << 20, "the copy took {meanwhile} bytes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fetch_stops_when_its_requester_has_gone_and_resumes_for_the_next() {
+    let [downloader, source] = connected_nodes(NonZeroU64::new(5_000_000)).await;
+    let bytes = random_bytes(8 << 20);
+    let hash = source.node.blobs.put(&bytes).unwrap();
+    let fetching = downloader.start_fetch(hash, &source, Immediate);
+    wait_until(async || downloader.received() > 0).await;
+    drop(fetching);
+    wait_until(async || downloader.fetcher.fetches.lock().pending.is_empty()).await;
+    assert!(!downloader.node.blobs.contains(hash));
+
+    downloader
+        .start_fetch(hash, &source, Immediate)
+        .join_all()
+        .await;
+    assert_eq!(downloader.node.blobs.read(hash, u64::MAX).unwrap(), bytes);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -485,12 +671,15 @@ async fn blob_with_wrong_reported_length_is_rejected() {
             .has_locally(&WantedBlobs::WithLengths(empty.clone()))
     );
     assert!(matches!(
-        downloader.fetcher.ensure_lengths(empty, &[]).await,
+        downloader
+            .fetcher
+            .ensure_lengths(empty, BlobSources::default(), Immediate)
+            .await,
         Err(JobBlobFetchError::WrongLength { .. })
     ));
     downloader
         .fetcher
-        .ensure_lengths(vec![(hash, 17)], &[])
+        .ensure_lengths(vec![(hash, 17)], BlobSources::default(), Immediate)
         .await
         .unwrap();
 }
@@ -504,7 +693,7 @@ async fn failed_fetch_of_reported_blob_leaves_no_partial_file() {
     assert!(
         downloader
             .fetcher
-            .ensure_lengths(vec![(hash, len)], &[])
+            .ensure_lengths(vec![(hash, len)], BlobSources::default(), Immediate)
             .await
             .is_err()
     );
@@ -540,9 +729,79 @@ impl BlobFetcherFixture {
             .expect("the fetch finishes before the deadline")
     }
 
+    /// Fetches a job's blobs from `holders`, and from its submitter if necessary.
+    async fn fetch_sparing(&self, origin: &Self, hashes: Vec<Hash>, holders: &[NodeId]) {
+        let sources = BlobSources {
+            nodes: [&[origin.node.id()], holders].concat(),
+            origin: Some(origin.node.id()),
+        };
+        tokio::time::timeout(
+            DEADLINE,
+            self.fetcher.ensure_from(hashes, sources, Immediate),
+        )
+        .await
+        .expect("the fetch finishes before the deadline")
+        .unwrap();
+    }
+
+    /// Requests a blob until the returned set is dropped.
+    fn start_fetch(&self, hash: Hash, from: &Self, priority: BlobFetchPriority) -> JoinSet<()> {
+        let fetcher = self.fetcher.clone();
+        let sources = BlobSources::from([from.node.id()].as_slice());
+        JoinSet::from_iter([async move {
+            fetcher
+                .ensure_from(vec![hash], sources, priority)
+                .await
+                .unwrap();
+        }])
+    }
+
+    /// Waits until `peer` answers a request for a blob, and then treats it as linked.
+    async fn wait_for_connection(&self, peer: NodeId, hash: Hash) {
+        wait_until(async || {
+            let opened = self.node.network.open_download(peer, hash, None).await;
+            matches!(opened, Ok(_) | Err(PeerTransferError::NotFound))
+        })
+        .await;
+        self.linked.send_modify(|linked| linked.push(peer));
+    }
+
     fn received(&self) -> u64 {
         self.node.network.counts().bytes_received
     }
+
+    fn sent(&self) -> u64 {
+        self.node.network.counts().bytes_sent
+    }
+}
+
+/// Starts nodes that are all connected to each other, each with this upload limit in bytes per
+/// second.
+async fn connected_nodes<const COUNT: usize>(
+    upload_rate: Option<NonZeroU64>,
+) -> [BlobFetcherFixture; COUNT] {
+    let mut nodes: Vec<BlobFetcherFixture> = Vec::new();
+    for seed in 1..=COUNT as u8 {
+        let builder = NetworkTestNodeBuilder::listening_on(TCP)
+            .with_bootstrap(nodes.iter().flat_map(|it| it.node.bootstrap()).collect())
+            .with_upload_rates(BandwidthLimits {
+                total: upload_rate,
+                per_peer: None,
+            });
+        let new = BlobFetcherFixture::new(builder, seed).await;
+        for earlier in &nodes {
+            new.wait_for_connection(earlier.node.id(), Hash::of(b""))
+                .await;
+            earlier
+                .wait_for_connection(new.node.id(), Hash::of(b""))
+                .await;
+        }
+        nodes.push(new);
+    }
+    nodes
+        .try_into()
+        .ok()
+        .expect("one node was started for each element")
 }
 
 /// Configures a node whose uploads are limited to `megabytes` per second, so that a test can act

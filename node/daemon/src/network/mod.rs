@@ -71,7 +71,9 @@ use serde_bytes::ByteBuf;
 use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::message::FRAME_BYTES_MAX;
-use swarm_protocol::{Gossip, Hash, Message, NodeId, StoreWrite, codec};
+use swarm_protocol::{
+    BlobFetchPriority, BlobRef, Gossip, Hash, Message, NodeId, StoreWrite, codec,
+};
 use swarm_store::BlobStore;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -82,7 +84,8 @@ use crate::core::storage::AsyncRecordStoreHandle;
 pub use addresses::{from_socket, to_socket, to_sockets};
 pub use blobs::BandwidthLimits;
 pub(crate) use blobs::{AvailableGroups, BATCH_BLOBS_MAX, REQUEST_GROUPS_MAX, SOURCES_MAX};
-pub(crate) use blobs::{DownloadSession, PeerTransferError};
+pub(crate) use blobs::{ChunkRequestOptions, ChunkResponse, DownloadSession, PeerTransferError};
+pub(crate) use blobs::{TRICKLE_INTERVAL, YIELD_INTERVAL};
 pub(crate) use fair_permits::FairSemaphore;
 pub(crate) use gate::PeerAdmissionGate;
 pub use identity::COPIED_KEY_FILE;
@@ -93,7 +96,7 @@ pub use ports::PORT_DEFAULT;
 pub use ports::check_port;
 pub(crate) use relays::relay_of;
 pub(crate) use rpc::BlobPinHandoverRequest;
-pub(crate) use rpc::PIN_REQUEST_BLOBS_MAX;
+pub(crate) use rpc::{LENGTH_REQUEST_BLOBS_MAX, PIN_REQUEST_BLOBS_MAX};
 
 use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
@@ -450,7 +453,7 @@ impl Network {
         &self,
         from: NodeId,
         hash: Hash,
-        proof: bool,
+        proof: Option<ChunkRequestOptions>,
     ) -> Result<DownloadSession, PeerTransferError> {
         let stream = self.open_stream(from).await?;
         DownloadSession::open(
@@ -469,15 +472,57 @@ impl Network {
         &self,
         from: NodeId,
         hashes: &[Hash],
+        priority: BlobFetchPriority,
     ) -> Result<Vec<Option<Vec<u8>>>, PeerTransferError> {
         let (stream, _guard) = self.open_stream(from).await?;
         blobs::request_batch(
             stream,
             hashes,
-            &self.downloads.for_peer(from),
+            priority,
+            self.downloads.for_peer(from),
             &self.counters,
         )
         .await
+    }
+
+    /// Waits until this node's immediate downloads pause, but at most for [`TRICKLE_INTERVAL`].
+    pub(crate) async fn wait_for_background_turn(&self) {
+        self.downloads.wait_for_background_turn().await;
+    }
+
+    /// Returns those of up to [`LENGTH_REQUEST_BLOBS_MAX`] blobs that a peer has, with the lengths
+    /// that it claims.
+    pub(crate) async fn query_stored_blobs(
+        &self,
+        at: NodeId,
+        hashes: &[Hash],
+    ) -> Result<Vec<BlobRef>, PeerTransferError> {
+        let request = PeerRequest::BlobLengths(hashes.to_vec());
+        let lengths = match self.call(at, &request).await? {
+            PeerResponseFrame::BlobLengths(lengths) if lengths.len() == hashes.len() => lengths,
+            PeerResponseFrame::Unknown => self.probe_lengths(at, hashes).await?,
+            _ => return Err(PeerTransferError::Corrupt),
+        };
+        let stored = |(&hash, len): (&Hash, Option<u64>)| len.map(|len| BlobRef { hash, len });
+        Ok(hashes.iter().zip(lengths).filter_map(stored).collect())
+    }
+
+    /// Learns the lengths of blobs from a peer of an earlier version, by opening a download of
+    /// each.
+    async fn probe_lengths(
+        &self,
+        at: NodeId,
+        hashes: &[Hash],
+    ) -> Result<Vec<Option<u64>>, PeerTransferError> {
+        let mut lengths = Vec::with_capacity(hashes.len());
+        for hash in hashes {
+            lengths.push(match self.open_download(at, *hash, None).await {
+                Ok(session) => session.available().is_none().then(|| session.len()),
+                Err(PeerTransferError::NotFound) => None,
+                Err(error) => return Err(error),
+            });
+        }
+        Ok(lengths)
     }
 
     /// Requests the next chunk of a running task's output from a peer. Returns `None` if the task

@@ -22,7 +22,7 @@ use serde_bytes::ByteBuf;
 use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::codec::{self, DecodeError};
-use swarm_protocol::{Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -36,6 +36,9 @@ use crate::recent_runs::TaskTimelineQuery;
 
 /// The maximum number of blobs in one pin request.
 pub(crate) const PIN_REQUEST_BLOBS_MAX: usize = 256;
+/// The maximum number of blobs in one request for their lengths. Even a slow disk finds this many
+/// within a few seconds.
+pub(crate) const LENGTH_REQUEST_BLOBS_MAX: usize = 1024;
 /// The limit on concurrent requests from trusted nodes, including blob transfers. Log requests may
 /// long-poll for half a second.
 const TRUSTED_REQUESTS_MAX: usize = 384;
@@ -62,6 +65,10 @@ pub(super) enum PeerRequest {
     /// Requests a batch of small blobs. The response has a [`PeerResponseFrame::Blob`] for each, in
     /// the same order, and may be truncated.
     Blobs(Vec<Hash>),
+    /// Like [`Self::Blobs`], but yields to uploads that something waits for.
+    BackgroundBlobs(Vec<Hash>),
+    /// Queries which of these blobs the peer has, and their lengths.
+    BlobLengths(Vec<Hash>),
     /// Tells the peer that the sender forwards this stream to another process with the peer's own
     /// node key, so that the two can find out which is older. `begins` is set for the one that
     /// starts their handshake.
@@ -85,6 +92,8 @@ pub(super) enum PeerResponseFrame {
     Pins(Vec<bool>),
     /// A blob's content, or `None` if it is missing or too large for a batch.
     Blob(Option<ByteBuf>),
+    /// For each requested blob, its length in bytes, or `None` if it is missing.
+    BlobLengths(Vec<Option<u64>>),
     /// The responding node now accepts the invitation.
     Invited,
     /// The responding node has revoked all its invitations.
@@ -270,7 +279,17 @@ impl PeerRequestHandler {
                 return serve(&mut stream, peer, hash, uploads).await;
             }
             Some(Ok(PeerRequest::Blobs(hashes))) => {
-                return serve_batch(&mut stream, peer, hashes, uploads).await;
+                let priority = BlobFetchPriority::Immediate;
+                return serve_batch(&mut stream, peer, hashes, priority, uploads).await;
+            }
+            Some(Ok(PeerRequest::BackgroundBlobs(hashes))) => {
+                let priority = BlobFetchPriority::Background;
+                return serve_batch(&mut stream, peer, hashes, priority, uploads).await;
+            }
+            Some(Ok(PeerRequest::BlobLengths(hashes)))
+                if is_trusted && hashes.len() <= LENGTH_REQUEST_BLOBS_MAX =>
+            {
+                PeerResponseFrame::BlobLengths(uploads.lengths(hashes).await)
             }
             Some(Ok(PeerRequest::CloneBridge { begins })) => {
                 let check =

@@ -554,17 +554,17 @@ async fn blob_is_downloaded_group_by_group() {
     let nobody_has = Hash::of(b"nobody has this");
     let missing = bert
         .network
-        .open_download(anna.id(), nobody_has, true)
+        .open_download(anna.id(), nobody_has, None)
         .await;
     assert!(matches!(missing, Err(PeerTransferError::NotFound)));
     let unreachable = bert
         .network
-        .open_download(NodeId::from_bytes([9; 32]), nobody_has, true)
+        .open_download(NodeId::from_bytes([9; 32]), nobody_has, None)
         .await;
     assert!(matches!(unreachable, Err(PeerTransferError::NotConnected)));
     let from_itself = bert
         .network
-        .open_download(bert.id(), nobody_has, true)
+        .open_download(bert.id(), nobody_has, None)
         .await;
     assert!(matches!(from_itself, Err(PeerTransferError::NotConnected)));
 }
@@ -605,10 +605,13 @@ async fn invalid_group_range_ends_the_session() {
     for groups in [0..REQUEST_GROUPS_MAX + 1, 11..13, u32::MAX - 1..u32::MAX] {
         let mut session = bert
             .network
-            .open_download(anna.id(), hash, false)
+            .open_download(anna.id(), hash, None)
             .await
             .unwrap();
-        session.request_groups(groups).await.unwrap();
+        session
+            .request_groups(groups, ChunkRequestOptions::default())
+            .await
+            .unwrap();
         assert!(matches!(
             session.receive().await,
             Err(PeerTransferError::Stream(_))
@@ -793,7 +796,7 @@ async fn volunteer_with_unfinished_requests_does_not_block_trusted_nodes() {
     let mut unfinished = Vec::new();
     while bert
         .network
-        .open_download(hub.id(), hash, false)
+        .open_download(hub.id(), hash, None)
         .await
         .is_ok()
     {
@@ -808,7 +811,7 @@ async fn volunteer_with_unfinished_requests_does_not_block_trusted_nodes() {
     }
     assert!(
         anna.network
-            .open_download(hub.id(), hash, false)
+            .open_download(hub.id(), hash, None)
             .await
             .is_ok()
     );
@@ -1170,11 +1173,15 @@ async fn download_blob(
     from: NodeId,
     hash: Hash,
 ) -> Result<(), PeerTransferError> {
-    let mut session = to.network.open_download(from, hash, false).await?;
+    let mut session = to.network.open_download(from, hash, None).await?;
     let arriving = to.blobs.open_partial(hash, session.len()).unwrap();
     for group in 0..swarm_store::group_count(session.len()) {
-        session.request_groups(group..group + 1).await?;
-        let (groups, encoded) = session.receive().await?;
+        session
+            .request_groups(group..group + 1, ChunkRequestOptions::default())
+            .await?;
+        let ChunkResponse::Data(groups, encoded) = session.receive().await? else {
+            panic!("the source declined an unconditional request");
+        };
         arriving.write_groups(&groups, &encoded).unwrap();
     }
     arriving.finish().unwrap();

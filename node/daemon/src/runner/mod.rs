@@ -50,10 +50,12 @@ use swarm_executor::{
 };
 use swarm_layers::{LayerCache, LayerCacheOptions};
 use swarm_protocol::lattice::Span;
-use swarm_protocol::{Event, Hash, JobId, LeaseId, NodeId, ShardId, SignedJob, TaskIndexRange};
+use swarm_protocol::{
+    BlobFetchPriority, Event, Hash, JobId, LeaseId, ShardId, SignedJob, TaskIndexRange,
+};
 use swarm_store::BlobStore;
 
-use crate::blobs::BlobFetcher;
+use crate::blobs::{BlobFetcher, BlobSources};
 use crate::core::commands::ProtocolCoreHandle;
 
 use crate::live_logs::LiveTaskOutputRegistry;
@@ -140,7 +142,7 @@ pub enum TaskRunnerStartError {
 /// Sends an event to the core.
 type SendEventFn = dyn Fn(Event) -> BoxFuture<'static, ()> + Send + Sync;
 /// Hashes of blobs to fetch, and the nodes that may have them.
-type BlobsToFetch = (Vec<Hash>, Vec<NodeId>);
+type BlobsToFetch = (Vec<Hash>, BlobSources);
 
 /// Callbacks through which task execution uses the rest of the node.
 #[derive(Clone)]
@@ -163,11 +165,11 @@ impl TaskRunnerCallbacks {
         let for_events = commands.clone();
         let for_submit = commands.clone();
         Self {
-            fetch_blobs: Arc::new(move |(hashes, from)| {
+            fetch_blobs: Arc::new(move |(hashes, sources)| {
                 let fetcher = fetcher.clone();
                 Box::pin(async move {
                     fetcher
-                        .ensure(hashes, &from)
+                        .ensure_from(hashes, sources, BlobFetchPriority::Immediate)
                         .await
                         .map_err(|error| format_error_chain(&error))
                 })

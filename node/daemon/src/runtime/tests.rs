@@ -154,7 +154,7 @@ async fn job_with_missing_blobs_is_rejected() {
         .unwrap();
     let refused = node.handle().submit_spec(spec(absent, list, 1), None).await;
     assert!(
-        matches!(refused, Err(UserRequestError::Fetch(BlobUnavailable::NoSource { hash })) if hash == absent)
+        matches!(refused, Err(UserRequestError::Fetch(BlobUnavailable::NoSource { hash, .. })) if hash == absent)
     );
     node.shutdown().await;
 }

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use swarm_protocol::{Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 use swarm_store::{GroupRange, encoded_bytes, group_count};
+use tokio::time::Instant;
 
 use super::limits::TransferLimiter;
 use super::{
-    AVAILABLE_ALL, AVAILABLE_PARTIAL, AvailableGroups, BLOB_BYTES_MAX, BUSY, FOUND, GROUPS_FOLLOW,
-    GROUPS_MISSING, LAST_GROUP, NOT_FOUND, PeerTransferError, SUGGESTED_SOURCES_MAX, bitmap_bytes,
-    from_bits,
+    AVAILABLE_ALL, AVAILABLE_PARTIAL, AvailableGroups, BLOB_BYTES_MAX, BUSY, ChunkRequestOptions,
+    FOUND, GROUPS_DEFERRED, GROUPS_FOLLOW, GROUPS_MISSING, GROUPS_WITHHELD, LAST_GROUP, NOT_FOUND,
+    PeerTransferError, SUGGESTED_SOURCES_MAX, bitmap_bytes, from_bits,
 };
 use crate::network::NetworkCounters;
 use crate::network::links::TransferGuard;
@@ -31,8 +32,12 @@ pub(crate) struct DownloadSession {
     stream: PeerStream,
     len: u64,
     available: AvailableGroups,
-    /// The chunk group ranges that have been requested but not yet received, oldest first.
-    pending: VecDeque<GroupRange>,
+    /// The requests that have not been answered yet, oldest first.
+    pending: VecDeque<SentChunkRequest>,
+    /// The options that the peer applies to the next request.
+    options: ChunkRequestOptions,
+    /// Bytes that the rate limiter granted for requests which the peer then declined.
+    unused_allowance_bytes: usize,
     /// Other nodes that the peer has suggested as sources since the last
     /// [`Self::take_suggested_sources`].
     suggested_sources: Vec<NodeId>,
@@ -43,17 +48,43 @@ pub(crate) struct DownloadSession {
     _transfer: TransferGuard,
 }
 
+/// A source's response to a request for chunk groups.
+#[derive(Debug)]
+pub(crate) enum ChunkResponse {
+    /// The groups with their proof, not yet verified.
+    Data(GroupRange, Vec<u8>),
+    /// The source is uploading at a higher priority. The request may be repeated later.
+    Deferred(GroupRange),
+    /// The source has sent these groups to other nodes, which it has suggested.
+    Withheld(GroupRange),
+}
+
+#[derive(Debug)]
+struct SentChunkRequest {
+    groups: GroupRange,
+    options: ChunkRequestOptions,
+    /// Whether the options were set just before this request. The peer answers that with its
+    /// availability.
+    follows_options: bool,
+}
+
 impl DownloadSession {
-    /// Requests a blob on a newly opened stream. With `proof`, also requests its last chunk group.
+    /// Requests a blob on a newly opened stream. With `proof`, also requests its last chunk group
+    /// with these options.
     pub(in crate::network) async fn open(
         (mut stream, transfer): (PeerStream, TransferGuard),
         hash: Hash,
-        proof: bool,
+        proof: Option<ChunkRequestOptions>,
         limit: TransferLimiter,
         counters: Arc<NetworkCounters>,
     ) -> Result<Self, PeerTransferError> {
         let mut hello = encode_frame(&PeerRequest::Blob(hash));
-        if proof {
+        let options = proof.unwrap_or_default();
+        let follows_options = options != ChunkRequestOptions::default();
+        if follows_options {
+            hello.extend(encode_options(options));
+        }
+        if proof.is_some() {
             hello.extend(encode_request(LAST_GROUP, 1));
         }
         stream.write_all(&hello).await?;
@@ -72,13 +103,19 @@ impl DownloadSession {
         }
         let available = read_availability(&mut stream, group_count(len)).await?;
         let last = group_count(len) - 1;
-        let pending = proof.then_some(last..last + 1).into_iter().collect();
+        let pending = VecDeque::from_iter(proof.map(|options| SentChunkRequest {
+            groups: last..last + 1,
+            options,
+            follows_options,
+        }));
         let progress = Arc::default();
         Ok(Self {
             stream,
             len,
             available,
             pending,
+            options,
+            unused_allowance_bytes: 0,
             suggested_sources,
             limit,
             progress,
@@ -112,55 +149,100 @@ impl DownloadSession {
         self.pending.len()
     }
 
+    /// Returns whether a request with this priority must wait for this node's other downloads.
+    pub(crate) fn must_yield(&self, priority: BlobFetchPriority) -> bool {
+        self.limit.gate.must_yield(priority, Instant::now())
+    }
+
     /// Requests a range of chunk groups that the peer has, at most
     /// [`REQUEST_GROUPS_MAX`](super::REQUEST_GROUPS_MAX).
     pub(crate) async fn request_groups(
         &mut self,
         groups: GroupRange,
+        options: ChunkRequestOptions,
     ) -> Result<(), PeerTransferError> {
         if !self.limit.is_unlimited() {
-            for chunk in self.limit.chunks(encoded_bytes(self.len, &groups)) {
-                self.limit.throttle(chunk).await;
-                self.progress.fetch_add(chunk as u64, Ordering::Relaxed);
-            }
+            self.throttle(encoded_bytes(self.len, &groups)).await;
+        }
+        let follows_options = std::mem::replace(&mut self.options, options) != options;
+        if follows_options {
+            self.stream.write_all(&encode_options(options)).await?;
         }
         self.stream
             .write_all(&encode_request(groups.start, groups.end - groups.start))
             .await?;
         self.stream.flush().await?;
-        self.pending.push_back(groups);
+        self.pending.push_back(SentChunkRequest {
+            groups,
+            options,
+            follows_options,
+        });
         Ok(())
     }
 
-    /// Receives the chunk groups and proofs for the oldest pending request. At least one request
-    /// must be pending.
-    pub(crate) async fn receive(&mut self) -> Result<(GroupRange, Vec<u8>), PeerTransferError> {
-        let groups = self
+    async fn throttle(&mut self, bytes: usize) {
+        let already_granted = self.unused_allowance_bytes.min(bytes);
+        self.unused_allowance_bytes -= already_granted;
+        for chunk in self.limit.chunks(bytes - already_granted) {
+            self.limit.throttle(chunk).await;
+            self.progress.fetch_add(chunk as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// Receives the response to the oldest pending request. At least one request must be pending.
+    pub(crate) async fn receive(&mut self) -> Result<ChunkResponse, PeerTransferError> {
+        let SentChunkRequest {
+            groups,
+            options,
+            follows_options,
+        } = self
             .pending
             .pop_front()
             .ok_or(PeerTransferError::Oversized)?;
+        if follows_options {
+            self.available = read_availability(&mut self.stream, group_count(self.len)).await?;
+        }
         let [status, suggested_count] = read(&mut self.stream).await?;
         self.suggested_sources
             .extend(read_nodes(&mut self.stream, usize::from(suggested_count)).await?);
-        match status {
-            GROUPS_FOLLOW => {}
+        let response_bytes = encoded_bytes(self.len, &groups);
+        let declined = match status {
+            GROUPS_FOLLOW => {
+                let encoded = self.read_data(response_bytes, options.priority).await?;
+                return Ok(ChunkResponse::Data(groups, encoded));
+            }
+            GROUPS_DEFERRED if options.priority == BlobFetchPriority::Background => {
+                ChunkResponse::Deferred(groups)
+            }
+            GROUPS_WITHHELD if options.may_withhold => ChunkResponse::Withheld(groups),
             GROUPS_MISSING => return Err(PeerTransferError::MissingGroups),
             _ => return Err(PeerTransferError::Corrupt),
-        }
-        let mut encoded = vec![0; encoded_bytes(self.len, &groups)];
-        let progress = &self.progress;
+        };
+        self.unused_allowance_bytes = self.unused_allowance_bytes.saturating_add(response_bytes);
+        Ok(declined)
+    }
+
+    async fn read_data(
+        &mut self,
+        len: usize,
+        priority: BlobFetchPriority,
+    ) -> Result<Vec<u8>, PeerTransferError> {
+        let mut encoded = vec![0; len];
+        let (progress, gate) = (&self.progress, &mut self.limit.gate);
+        let on_read = |bytes: usize| {
+            progress.fetch_add(bytes as u64, Ordering::Relaxed);
+            gate.record_data(priority, bytes, Instant::now());
+        };
         self.stream
-            .read_exact_with_progress(&mut encoded, |got| {
-                _ = progress.fetch_add(got as u64, Ordering::Relaxed)
-            })
+            .read_exact_with_progress(&mut encoded, on_read)
             .await?;
-        self.counters.counts.lock().bytes_received += encoded.len() as u64;
-        Ok((groups, encoded))
+        self.counters.counts.lock().bytes_received += len as u64;
+        Ok(encoded)
     }
 
     /// Queries which chunk groups the peer has now. No request may be pending.
     pub(crate) async fn refresh(&mut self) -> Result<(), PeerTransferError> {
-        self.stream.write_all(&encode_request(0, 0)).await?;
+        self.stream.write_all(&encode_options(self.options)).await?;
         self.stream.flush().await?;
         self.available = read_availability(&mut self.stream, group_count(self.len)).await?;
         Ok(())
@@ -179,6 +261,10 @@ impl DownloadSession {
             _ => Ok(()),
         }
     }
+}
+
+fn encode_options(options: ChunkRequestOptions) -> [u8; 8] {
+    encode_request(options.to_flags(), 0)
 }
 
 fn encode_request(first: u32, count: u32) -> [u8; 8] {

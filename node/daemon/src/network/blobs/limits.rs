@@ -2,6 +2,8 @@
 //!
 //! Invariants: without a configured limit, transfers never wait. Waiting transfers are served in
 //! FIFO order.
+//!
+//! See also: `priority` decides whether a background transfer may proceed at all.
 
 use std::collections::HashMap;
 use std::num::NonZeroU64;
@@ -12,6 +14,8 @@ use std::time::Duration;
 use leaky_bucket::RateLimiter;
 use parking_lot::Mutex;
 use swarm_protocol::NodeId;
+
+use super::priority::{ImmediateTraffic, TransferPriorityGate};
 
 /// How often a token bucket is refilled: often enough for data to flow evenly.
 const REFILL_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,6 +46,7 @@ pub(in crate::network) struct BandwidthLimiter {
     total: Option<Arc<RateLimiter>>,
     /// The rate limiters of peers with an active transfer.
     peers: Mutex<HashMap<NodeId, Weak<RateLimiter>>>,
+    immediate_traffic: Arc<ImmediateTraffic>,
 }
 
 /// The rate limiters that apply to one blob transfer.
@@ -50,6 +55,7 @@ pub(in crate::network) struct TransferLimiter {
     total: Option<Arc<RateLimiter>>,
     peer_bucket: Option<Arc<RateLimiter>>,
     chunk_bytes: usize,
+    pub(super) gate: TransferPriorityGate,
 }
 
 impl BandwidthLimiter {
@@ -58,6 +64,7 @@ impl BandwidthLimiter {
             rates,
             total: rates.total.map(bucket),
             peers: Mutex::default(),
+            immediate_traffic: Arc::default(),
         }
     }
 
@@ -69,7 +76,13 @@ impl BandwidthLimiter {
             total: self.total.clone(),
             peer_bucket,
             chunk_bytes,
+            gate: self.immediate_traffic.new_gate(),
         }
+    }
+
+    /// Waits until a background transfer that cannot yield halfway may start.
+    pub(in crate::network) async fn wait_for_background_turn(&self) {
+        self.immediate_traffic.wait_for_pause().await;
     }
 
     fn bucket_of(&self, peer: NodeId, rate: NonZeroU64) -> Arc<RateLimiter> {

@@ -1,7 +1,8 @@
 //! The blob transfer protocol: one session per blob, on the stream that carried the blob request.
 //!
 //! ```text
-//! downloader   8-byte requests: first group, group count (0: query availability)
+//! downloader   8-byte requests: first group, group count;
+//!                  or option flags, 0: set the options of later requests and query availability
 //! source       header: status; suggested sources (a count, then 32 bytes each);
 //!                  if found, the length (8 bytes) and the available groups
 //!              one response per request, in order: either the available groups,
@@ -12,31 +13,39 @@
 //! its groups, in `bao-tree` format, so a downloader can use several sources at once without
 //! trusting them.
 //!
+//! The options ([`ChunkRequestOptions`]) allow the source to decline a request, with a status but
+//! no data. Nodes of earlier versions ignore the flags and never decline.
+//!
 //! Invariants:
 //! - Data is verified against its hash before it is stored or sent.
 //! - A stalled peer times out (`activity`).
 //! - At most [`UPLOADS_MAX`] uploads of each kind run at once, shared fairly among peers. Later
 //!   downloaders are referred to earlier ones immediately, so a popular blob spreads along a tree.
 //!
-//! `download` and `uploads` implement the two sides, `batch` transfers many small blobs at once,
-//! and `limits` enforces bandwidth limits.
+//! `download` and `uploads` implement the two sides, `downloaders` remembers what was sent to whom,
+//! `batch` transfers many small blobs at once, `limits` enforces bandwidth limits, and `priority`
+//! makes background transfers yield.
 //!
 //! See also: `crate::blobs` decides which groups to fetch from which node.
 
 mod batch;
 mod download;
+mod downloaders;
 mod limits;
+mod priority;
 mod uploads;
 
 use fixedbitset::FixedBitSet;
+use swarm_protocol::BlobFetchPriority;
 
 use super::driver::OPEN_TIMEOUT;
 
 pub(crate) use batch::BATCH_BLOBS_MAX;
 pub(super) use batch::{request_batch, serve_batch};
-pub(crate) use download::DownloadSession;
+pub(crate) use download::{ChunkResponse, DownloadSession};
 pub(super) use limits::BandwidthLimiter;
 pub use limits::BandwidthLimits;
+pub(crate) use priority::{TRICKLE_INTERVAL, YIELD_INTERVAL};
 pub(super) use uploads::{BlobUploader, serve};
 
 /// The limit on concurrent single-blob uploads, of which one peer gets at most twelve. Six would
@@ -67,12 +76,60 @@ const AVAILABLE_PARTIAL: u8 = 1;
 /// does not have them.
 const GROUPS_FOLLOW: u8 = 0;
 const GROUPS_MISSING: u8 = 1;
+/// Response status: the request has background priority, and the source's uplink is in use.
+const GROUPS_DEFERRED: u8 = 2;
+/// Response status: the source has recently sent these chunk groups to the nodes that it suggests.
+const GROUPS_WITHHELD: u8 = 3;
+
+/// The flags of [`ChunkRequestOptions`].
+const OPTION_BACKGROUND: u32 = 1;
+const OPTION_MAY_WITHHOLD: u32 = 2;
 
 /// A sentinel index that requests the last chunk group, which proves the blob's length.
 const LAST_GROUP: u32 = u32::MAX;
 
 /// The chunk groups of a blob that a node has. `None` means all of them.
 pub(crate) type AvailableGroups = Option<FixedBitSet>;
+
+/// The conditions under which a source may decline a request for chunk groups. By default there are
+/// none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ChunkRequestOptions {
+    /// The source defers a background request while it uploads to an immediate one.
+    pub(crate) priority: BlobFetchPriority,
+    /// Whether the source should withhold groups that it has recently sent to other nodes.
+    pub(crate) may_withhold: bool,
+}
+
+impl Default for ChunkRequestOptions {
+    fn default() -> Self {
+        Self::from_flags(0)
+    }
+}
+
+impl ChunkRequestOptions {
+    /// Ignores unknown flags.
+    const fn from_flags(flags: u32) -> Self {
+        Self {
+            priority: match flags & OPTION_BACKGROUND {
+                0 => BlobFetchPriority::Immediate,
+                _ => BlobFetchPriority::Background,
+            },
+            may_withhold: flags & OPTION_MAY_WITHHOLD != 0,
+        }
+    }
+
+    const fn to_flags(self) -> u32 {
+        let priority = match self.priority {
+            BlobFetchPriority::Immediate => 0,
+            BlobFetchPriority::Background => OPTION_BACKGROUND,
+        };
+        match self.may_withhold {
+            true => priority | OPTION_MAY_WITHHOLD,
+            false => priority,
+        }
+    }
+}
 
 /// An error in a blob transfer or another request to a peer. Data that was already verified is
 /// kept.

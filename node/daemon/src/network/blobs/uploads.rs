@@ -4,20 +4,24 @@
 //! - Data is verified before it is sent, one response at a time.
 //! - Slow peers cannot take all upload permits ([`FairSemaphore`]), and small blobs never wait for
 //!   large ones.
+//! - A request is declined only if its options allow that.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_protocol::{Hash, NodeId};
-use swarm_store::{BlobStore, GroupRange, VerifiedBlobReader};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
+use swarm_store::{BlobStore, GroupRange, VerifiedBlobReader, group_count};
+use tokio::time::Instant;
 
+use super::downloaders::RecentDownloaders;
 use super::limits::TransferLimiter;
 use super::{
-    AVAILABLE_ALL, AVAILABLE_PARTIAL, BUSY, BandwidthLimiter, BandwidthLimits, FOUND,
-    GROUPS_FOLLOW, GROUPS_MISSING, LAST_GROUP, NOT_FOUND, PeerTransferError, REQUEST_GROUPS_MAX,
-    SOURCES_MAX, SUGGESTED_SOURCES_MAX, UPLOADS_MAX, to_bits,
+    AVAILABLE_ALL, AVAILABLE_PARTIAL, BUSY, BandwidthLimiter, BandwidthLimits, ChunkRequestOptions,
+    FOUND, GROUPS_DEFERRED, GROUPS_FOLLOW, GROUPS_MISSING, GROUPS_WITHHELD, LAST_GROUP, NOT_FOUND,
+    PeerTransferError, REQUEST_GROUPS_MAX, SOURCES_MAX, SUGGESTED_SOURCES_MAX, UPLOADS_MAX,
+    to_bits,
 };
 use crate::blocking::blocking;
 use crate::network::peer_stream::PeerStream;
@@ -30,11 +34,15 @@ const BATCH_UPLOADS_MAX: usize = 12;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A peer that requests nothing for this long no longer counts against [`UPLOADS_PER_BLOB_MAX`].
 const INACTIVE_AFTER: Duration = Duration::from_secs(3);
-/// The maximum number of blobs whose recent downloaders are tracked.
-const TRACKED_BLOBS_MAX: usize = 256;
-/// Recent downloaders, which are suggested to later ones as sources, are tracked only for blobs
-/// with at least this many chunk groups. Smaller blobs are sent before another node could help.
-const TRACKED_GROUPS_MIN: u32 = 8;
+/// Recent downloaders, which are suggested to later ones as sources, are tracked only for blobs of
+/// at least this size. Smaller ones take less time to send than the detour through another node.
+const TRACKED_BYTES_MIN: u64 = 64 << 10;
+/// [`UPLOADS_PER_BLOB_MAX`] applies to blobs with at least this many chunk groups. Smaller ones are
+/// sent before a refused downloader could try again.
+const LIMITED_GROUPS_MIN: u32 = 8;
+/// A response is written in pieces of at most this size, so that its progress is visible to
+/// background uploads also on a slow link.
+const WRITE_BYTES_MAX: usize = 64 << 10;
 /// The limit on concurrent uploads of one large blob. Later downloaders get it from earlier ones,
 /// so this node sends only about this many copies, however many nodes want it.
 const UPLOADS_PER_BLOB_MAX: usize = SOURCES_MAX;
@@ -68,10 +76,6 @@ pub(super) struct UploadPermit<'a> {
     peer: NodeId,
 }
 
-/// The recent downloaders of each blob. Both blobs and downloaders are ordered newest first.
-#[derive(Default)]
-struct RecentDownloaders(VecDeque<(Hash, VecDeque<NodeId>)>);
-
 /// An in-progress upload of one blob to one peer.
 struct ActiveUpload<'a> {
     uploads: &'a BlobUploader,
@@ -79,14 +83,14 @@ struct ActiveUpload<'a> {
     peer: NodeId,
     /// Other downloaders of the blob that have already been suggested to the peer as sources.
     suggested: Vec<NodeId>,
-    is_small: bool,
+    is_tracked: bool,
     counted: bool,
 }
 
 /// A request from the downloader within an upload session.
 enum UploadSessionRequest {
-    /// Queries which chunk groups this node has.
-    Availability,
+    /// Sets the options of later requests, and queries which chunk groups this node has.
+    Options(ChunkRequestOptions),
     Groups(GroupRange),
 }
 
@@ -141,13 +145,8 @@ impl BlobUploader {
     }
 
     /// Registers an upload, unless the blob is at its limit of concurrent uploads.
-    fn try_start_upload(
-        &self,
-        hash: Hash,
-        peer: NodeId,
-        is_small: bool,
-    ) -> Option<ActiveUpload<'_>> {
-        let counted = !is_small;
+    fn try_start_upload(&self, hash: Hash, peer: NodeId, len: u64) -> Option<ActiveUpload<'_>> {
+        let counted = group_count(len) >= LIMITED_GROUPS_MIN;
         if counted {
             let mut active_uploads = self.active_uploads.lock();
             let count = active_uploads.entry(hash).or_default();
@@ -161,27 +160,54 @@ impl BlobUploader {
             hash,
             peer,
             suggested: Vec::new(),
-            is_small,
+            is_tracked: len >= TRACKED_BYTES_MIN,
             counted,
         })
     }
 
-    /// Registers `peer` as a downloader of a blob, and returns the other recent downloaders. An
-    /// untracked blob is added only with `start_tracking`.
-    fn register_downloader(&self, hash: Hash, peer: NodeId, start_tracking: bool) -> Vec<NodeId> {
-        self.downloaders
-            .lock()
-            .register_downloader(hash, peer, start_tracking)
+    /// Returns the length of each blob that is stored completely.
+    pub(in crate::network) async fn lengths(&self, hashes: Vec<Hash>) -> Vec<Option<u64>> {
+        let blobs = self.blobs.clone();
+        blocking(move || hashes.iter().map(|hash| blobs.len(*hash).ok()).collect()).await
     }
 }
 
 impl ActiveUpload<'_> {
+    /// Returns the status with which to decline a request, or `None` if the groups are to be sent.
+    fn decline(
+        &self,
+        groups: &GroupRange,
+        options: ChunkRequestOptions,
+        limit: &TransferLimiter,
+    ) -> Option<u8> {
+        let now = Instant::now();
+        // One lock covers the check and the record, so that of two concurrent requests for a group
+        // only one is served.
+        let mut downloaders = self.uploads.downloaders.lock();
+        if options.may_withhold
+            && downloaders.were_sent_to_others(self.hash, groups, self.peer, now)
+        {
+            return Some(GROUPS_WITHHELD);
+        }
+        if limit.gate.must_yield(options.priority, now) {
+            return Some(GROUPS_DEFERRED);
+        }
+        if self.is_tracked {
+            downloaders.record_sent(self.hash, groups, now);
+        }
+        None
+    }
+
     /// Returns the blob's other downloaders that have not yet been suggested to the peer.
     fn new_suggestions(&mut self) -> Vec<NodeId> {
-        if self.is_small {
+        if !self.is_tracked {
             return Vec::new();
         }
-        let mut others = self.uploads.register_downloader(self.hash, self.peer, true);
+        let mut others = self
+            .uploads
+            .downloaders
+            .lock()
+            .register(self.hash, self.peer);
         others.retain(|other| !self.suggested.contains(other));
         self.suggested.extend(&others);
         others
@@ -214,32 +240,6 @@ impl ActiveUpload<'_> {
     }
 }
 
-impl RecentDownloaders {
-    fn register_downloader(
-        &mut self,
-        hash: Hash,
-        peer: NodeId,
-        start_tracking: bool,
-    ) -> Vec<NodeId> {
-        let found = self
-            .0
-            .iter()
-            .position(|(known, _)| *known == hash)
-            .and_then(|at| self.0.remove(at));
-        if found.is_none() && !start_tracking {
-            return Vec::new();
-        }
-        let mut peers = found.map(|(_, peers)| peers).unwrap_or_default();
-        peers.retain(|other| *other != peer);
-        let others = peers.iter().copied().collect();
-        peers.push_front(peer);
-        peers.truncate(SUGGESTED_SOURCES_MAX);
-        self.0.push_front((hash, peers));
-        self.0.truncate(TRACKED_BLOBS_MAX);
-        others
-    }
-}
-
 /// Serves one blob to a peer.
 pub(in crate::network) async fn serve(
     stream: &mut PeerStream,
@@ -249,7 +249,8 @@ pub(in crate::network) async fn serve(
 ) -> Result<(), PeerTransferError> {
     let blobs = uploads.blobs.clone();
     // An unreadable blob is reported as missing, so that the peer tries other nodes.
-    let Ok(mut source) = blocking(move || blobs.source(hash)).await else {
+    let source = blocking(move || blobs.source(hash)).await;
+    let Some(source) = source.ok().filter(can_prove_length) else {
         return refuse(stream, NOT_FOUND, &[]).await;
     };
     let kind = if source.group_count() == 1 {
@@ -257,33 +258,70 @@ pub(in crate::network) async fn serve(
     } else {
         BlobUploadKind::Large
     };
-    let Some(_permit) = uploads.try_acquire(kind, peer) else {
-        return refuse(
-            stream,
-            BUSY,
-            &uploads.register_downloader(hash, peer, false),
-        )
-        .await;
-    };
-    let Some(mut upload) =
-        uploads.try_start_upload(hash, peer, source.group_count() < TRACKED_GROUPS_MIN)
-    else {
-        return refuse(stream, BUSY, &uploads.register_downloader(hash, peer, true)).await;
+    let permit = uploads.try_acquire(kind, peer);
+    let upload = permit
+        .as_ref()
+        .and_then(|_| uploads.try_start_upload(hash, peer, source.len()));
+    let Some(mut upload) = upload else {
+        drop(permit);
+        let others = uploads.downloaders.lock().register(hash, peer);
+        return refuse(stream, BUSY, &others).await;
     };
     let mut header = encode_status(FOUND, &upload.new_suggestions());
     header.extend(source.len().to_be_bytes());
     header.extend(encode_availability(&source));
     stream.write_all(&header).await?;
     stream.flush().await?;
-
-    let limit = uploads.limits.for_peer(peer);
-    while let Some(request) = next_request(stream, &mut upload, source.group_count()).await? {
-        let suggestions = upload.new_suggestions();
-        let response;
-        (source, response) = blocking(move || build_response(source, request, &suggestions)).await;
-        send(stream, &response, &limit, &uploads.counters).await?;
-    }
+    serve_requests(stream, source, &mut upload).await?;
     stream.close().await
+}
+
+/// Returns whether the last chunk group, which every downloader needs first, is present.
+fn can_prove_length(source: &VerifiedBlobReader) -> bool {
+    let last_group = source.group_count() as usize - 1;
+    source
+        .present_groups()
+        .is_none_or(|present| present.contains(last_group))
+}
+
+/// Answers the downloader's requests until it closes the stream.
+async fn serve_requests(
+    stream: &mut PeerStream,
+    mut source: VerifiedBlobReader,
+    upload: &mut ActiveUpload<'_>,
+) -> Result<(), PeerTransferError> {
+    let uploads = upload.uploads;
+    let mut limit = uploads.limits.for_peer(upload.peer);
+    let mut options = ChunkRequestOptions::default();
+    while let Some(request) = next_request(stream, upload, source.group_count()).await? {
+        let (response, data_priority) = match request {
+            UploadSessionRequest::Options(new_options) => {
+                options = new_options;
+                (encode_availability(&source), None)
+            }
+            UploadSessionRequest::Groups(groups) => {
+                let declined = upload.decline(&groups, options, &limit);
+                let suggestions = upload.new_suggestions();
+                if let Some(status) = declined {
+                    (encode_status(status, &suggestions), None)
+                } else {
+                    let response;
+                    (source, response) =
+                        blocking(move || encode_groups(source, &groups, &suggestions)).await;
+                    (response, Some(options.priority))
+                }
+            }
+        };
+        send(
+            stream,
+            &response,
+            data_priority,
+            &mut limit,
+            &uploads.counters,
+        )
+        .await?;
+    }
+    Ok(())
 }
 
 async fn refuse(
@@ -336,7 +374,10 @@ async fn next_request(
     let number =
         |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let (first, count) = match (number(0), number(4)) {
-        (_, 0) => return Ok(Some(UploadSessionRequest::Availability)),
+        (flags, 0) => {
+            let options = ChunkRequestOptions::from_flags(flags);
+            return Ok(Some(UploadSessionRequest::Options(options)));
+        }
         (LAST_GROUP, _) => (groups - 1, 1), // every blob has at least one group
         (first, count) => (first, count),
     };
@@ -347,38 +388,43 @@ async fn next_request(
         .ok_or(PeerTransferError::Oversized)
 }
 
-fn build_response(
+fn encode_groups(
     mut source: VerifiedBlobReader,
-    request: UploadSessionRequest,
+    groups: &GroupRange,
     suggestions: &[NodeId],
 ) -> (VerifiedBlobReader, Vec<u8>) {
-    let response = match request {
-        UploadSessionRequest::Availability => encode_availability(&source),
-        UploadSessionRequest::Groups(groups) => match source.encode(&groups) {
-            Ok(encoded) => [encode_status(GROUPS_FOLLOW, suggestions), encoded].concat(),
-            Err(error) => {
-                tracing::debug!(%error, "failed to read the requested chunk groups");
-                encode_status(GROUPS_MISSING, &[])
-            }
-        },
+    let response = match source.encode(groups) {
+        Ok(encoded) => [encode_status(GROUPS_FOLLOW, suggestions), encoded].concat(),
+        Err(error) => {
+            tracing::debug!(%error, "failed to read the requested chunk groups");
+            encode_status(GROUPS_MISSING, &[])
+        }
     };
     (source, response)
 }
 
-/// Sends a response, subject to the rate limit and the send window.
+/// Sends a response, subject to the rate limit and the send window. `data_priority` is `None` for a
+/// response without blob data.
 pub(super) async fn send(
     stream: &mut PeerStream,
     response: &[u8],
-    limit: &TransferLimiter,
+    data_priority: Option<BlobFetchPriority>,
+    limit: &mut TransferLimiter,
     counters: &NetworkCounters,
 ) -> Result<(), PeerTransferError> {
-    let mut rest = response;
-    for chunk in limit.chunks(response.len()) {
-        limit.throttle(chunk).await;
-        let (now, later) = rest.split_at(chunk);
-        stream.write_bulk(now).await?;
-        rest = later;
-        counters.counts.lock().bytes_sent += chunk as u64;
+    for mut piece in response.chunks(WRITE_BYTES_MAX) {
+        for chunk_bytes in limit.chunks(piece.len()) {
+            limit.throttle(chunk_bytes).await;
+            let chunk;
+            (chunk, piece) = piece.split_at(chunk_bytes);
+            stream.write_bulk(chunk).await?;
+            counters.counts.lock().bytes_sent += chunk_bytes as u64;
+            if let Some(priority) = data_priority {
+                limit
+                    .gate
+                    .record_data(priority, chunk_bytes, Instant::now());
+            }
+        }
     }
     stream.flush().await
 }
@@ -386,6 +432,8 @@ pub(super) async fn send(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const LARGE_BYTES: u64 = 100 << 20;
 
     #[test]
     fn uploads_per_blob_are_limited_and_downloaders_learn_of_later_ones() {
@@ -397,25 +445,42 @@ mod tests {
         );
         let hash = Hash::of(b"wanted");
         let node = |number: u8| NodeId::from_bytes([number; 32]);
-        let mut first = uploads.try_start_upload(hash, node(0), false).unwrap();
+        let mut first = uploads
+            .try_start_upload(hash, node(0), LARGE_BYTES)
+            .unwrap();
         assert!(first.new_suggestions().is_empty());
         let others: Vec<_> = (1..4)
-            .map(|number| uploads.try_start_upload(hash, node(number), false).unwrap())
+            .map(|number| {
+                uploads
+                    .try_start_upload(hash, node(number), LARGE_BYTES)
+                    .unwrap()
+            })
             .collect();
-        assert!(uploads.try_start_upload(hash, node(9), false).is_none());
         assert!(
-            uploads.try_start_upload(hash, node(9), true).is_some()
+            uploads
+                .try_start_upload(hash, node(9), LARGE_BYTES)
+                .is_none()
+        );
+        assert!(
+            uploads.try_start_upload(hash, node(9), 1).is_some()
                 && uploads
-                    .try_start_upload(Hash::of(b""), node(9), false)
+                    .try_start_upload(Hash::of(b""), node(9), LARGE_BYTES)
                     .is_some()
         );
-        assert_eq!(uploads.register_downloader(hash, node(9), true), [node(0)]);
+        assert_eq!(
+            uploads.downloaders.lock().register(hash, node(9)),
+            [node(0)]
+        );
         assert_eq!(
             (first.new_suggestions(), first.new_suggestions()),
             (vec![node(9)], vec![])
         );
         drop(others);
-        assert!(uploads.try_start_upload(hash, node(9), false).is_some());
+        assert!(
+            uploads
+                .try_start_upload(hash, node(9), LARGE_BYTES)
+                .is_some()
+        );
         drop(first);
         assert!(uploads.active_uploads.lock().is_empty());
     }
@@ -444,43 +509,5 @@ mod tests {
         assert_eq!(acquire_all(BlobUploadKind::Small, 0).len(), UPLOADS_MAX / 4);
         drop(taken);
         assert_eq!(acquire_all(BlobUploadKind::Large, 0).len(), UPLOADS_MAX / 4);
-    }
-
-    #[test]
-    fn new_downloader_learns_of_earlier_ones() {
-        let mut downloaders = RecentDownloaders::default();
-        let hash = Hash::of(b"wanted");
-        let other = Hash::of(b"another");
-        let node = |number: u8| NodeId::from_bytes([number; 32]);
-        assert!(
-            downloaders
-                .register_downloader(hash, node(1), false)
-                .is_empty()
-        );
-        assert!(
-            downloaders
-                .register_downloader(hash, node(1), true)
-                .is_empty()
-        );
-        assert!(
-            downloaders
-                .register_downloader(other, node(9), true)
-                .is_empty()
-        );
-        assert_eq!(
-            downloaders.register_downloader(hash, node(2), false),
-            [node(1)]
-        );
-        assert_eq!(
-            downloaders.register_downloader(hash, node(1), true),
-            [node(2)]
-        );
-        for number in 3..100 {
-            downloaders.register_downloader(hash, node(number), true);
-        }
-        assert_eq!(
-            downloaders.register_downloader(hash, node(100), true).len(),
-            SUGGESTED_SOURCES_MAX
-        );
     }
 }

@@ -17,11 +17,12 @@ use swarm_executor::{
     relative_to_host_dir,
 };
 use swarm_protocol::limits::MODULE_BYTES_MAX;
-use swarm_protocol::{AttemptLimits, Hash, NodeId, StageSpec, WasmModuleProgram, format_size};
+use swarm_protocol::{AttemptLimits, Hash, StageSpec, WasmModuleProgram, format_size};
 use tempfile::TempPath;
 
 use super::fetching::RequiredBlobs;
 use super::{PreparedStage, SpawnError, StagePrepareError, StagePreparer};
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 use crate::runner::inputs::{TaskInputSetupError, link};
 
@@ -134,9 +135,9 @@ impl StagePreparer {
         stage: &StageSpec,
         module: &WasmModuleProgram,
         limits: AttemptLimits,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<PreparedModule, StagePrepareError> {
-        let code = self.compiled_code(stage, module, source_nodes).await?;
+        let code = self.compiled_code(stage, module, sources).await?;
         let program = WasmProgram {
             cache_key: code.cache_key,
             code: PathBuf::new(),
@@ -157,13 +158,13 @@ impl StagePreparer {
         &self,
         stage: &StageSpec,
         module: &WasmModuleProgram,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Arc<CompiledCode>, StagePrepareError> {
         let codegen = WasmCompileOptions::for_stage(module);
         let seconds = COMPILE_CPU_TIME_MAX.as_secs().max(stage.run_ms_max / 1000);
         let cell = self.compiled_modules.entry((module.wasm, codegen, seconds));
         let result = cell
-            .get_or_try_init(|| self.find_or_compile(module.wasm, codegen, seconds, source_nodes))
+            .get_or_try_init(|| self.find_or_compile(module.wasm, codegen, seconds, sources))
             .await?;
         result.clone().map_err(StagePrepareError::Module)
     }
@@ -173,7 +174,7 @@ impl StagePreparer {
         module: Hash,
         codegen: WasmCompileOptions,
         seconds: u64,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<CompileResult, StagePrepareError> {
         let cache = Arc::clone(&self.code_cache);
         let in_dir = self.in_dir.clone();
@@ -185,7 +186,7 @@ impl StagePreparer {
         if let Some(file) = found {
             return Ok(Ok(Arc::new(CompiledCode { cache_key, file })));
         }
-        self.fetch_verified(RequiredBlobs::one(module), source_nodes)
+        self.fetch_verified(RequiredBlobs::one(module), sources)
             .await?;
         let file = match self.compile_with_retry(module, codegen, seconds).await? {
             Ok(file) => file,

@@ -76,13 +76,13 @@ impl StagePreparer {
         let secrets = self.secrets.variables(&process.secrets)?;
         let mut program = self.resolve_command(process).await?;
         let manifest = match &process.workspace {
-            Some(blobs) => Some(self.fetch_workspace_manifest(blobs, &batch.sources).await?),
+            Some(blobs) => Some(self.fetch_workspace_manifest(blobs, &batch.into()).await?),
             None => None,
         };
         let mut system_pin = None;
         if let Some(environment) = stage.program.environment() {
             program = self
-                .prepare_environment(program, environment, manifest.clone(), &batch.sources)
+                .prepare_environment(program, environment, manifest.clone(), &batch.into())
                 .await?;
             system_pin = self.pin_system(environment).await;
         }

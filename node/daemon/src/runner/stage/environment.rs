@@ -16,12 +16,13 @@ use swarm_layers::{
 use swarm_protocol::workspace::WorkspaceManifest;
 use swarm_protocol::{
     ENVIRONMENT_MANIFEST_BYTES_MAX, Environment, EnvironmentManifest, EnvironmentTarget, Event,
-    ExecutableName, Hash, NodeId, codec,
+    ExecutableName, Hash, codec,
 };
 use swarm_store::{BlobError, BlobStore, DiskReservation};
 
 use super::fetching::RequiredBlobs;
 use super::{StagePrepareError, StagePreparer};
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 
 /// How long a fingerprint is trusted. Computing it takes longer than a small job.
@@ -63,18 +64,18 @@ impl StagePreparer {
         program: SandboxedProgram,
         environment: &Environment,
         workspace: Option<Arc<WorkspaceManifest>>,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<SandboxedProgram, StagePrepareError> {
         let manifest = self.choose_variant(environment).await?;
         let bytes_max = ENVIRONMENT_MANIFEST_BYTES_MAX;
         let encoded = self
-            .fetch_bytes(manifest, bytes_max as u64, source_nodes)
+            .fetch_bytes(manifest, bytes_max as u64, sources)
             .await?;
         let manifest: EnvironmentManifest =
             blocking(move || codec::decode(&encoded, bytes_max)).await?;
         manifest.check()?;
         let assemble = async || {
-            let layers = self.unpack_layers(&manifest, source_nodes).await?;
+            let layers = self.unpack_layers(&manifest, sources).await?;
             let (program, manifest) = (program.clone(), manifest.clone());
             let (cache, workspace) = (Arc::clone(&self.layers), workspace.clone());
             let merge =
@@ -163,7 +164,7 @@ impl StagePreparer {
     async fn unpack_layers(
         &self,
         manifest: &EnvironmentManifest,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Vec<Arc<UnpackedLayer>>, StagePrepareError> {
         let hashes: Vec<Hash> = manifest.layers.iter().map(|layer| layer.hash).collect();
         let (cache, wanted) = (Arc::clone(&self.layers), hashes.clone());
@@ -177,7 +178,7 @@ impl StagePreparer {
         if required.is_empty() {
             return Ok(cached.into_iter().flatten().collect());
         }
-        self.fetch_verified(required, source_nodes).await?;
+        self.fetch_verified(required, sources).await?;
         let archives = Vec::from_iter(hashes.iter().map(|it| (*it, self.blobs.path(*it))));
         let cache = Arc::clone(&self.layers);
         let guard = CancelOnDrop::default();

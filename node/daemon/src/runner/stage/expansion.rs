@@ -20,6 +20,7 @@ use swarm_store::{BlobError, BlobStore};
 use super::fetching::RequiredBlobs;
 use super::fork_join::GenerationReports;
 use super::{StagePrepareError, StagePreparer};
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 
 /// Limit on the new tasks (items) that one task may spawn dynamically. It is well below the limit
@@ -117,10 +118,10 @@ impl StagePreparer {
         batch: &LeasedTaskBatch,
     ) -> Result<Option<JobId>, StagePrepareError> {
         let mut spec = JobSpec::clone(&batch.spec);
-        let source_nodes = &batch.sources;
+        let sources = &BlobSources::from(batch);
         let spans = self.generation_spans(batch).await?;
         let files = spawn_files(&spec.stages[0], &spans)?;
-        let mut job_blobs: Vec<Hash> = self.fetch_list(spec.blobs, source_nodes).await?;
+        let mut job_blobs: Vec<Hash> = self.fetch_list(spec.blobs, sources).await?;
         let mut required = RequiredBlobs::default();
         let reports = GenerationReports::collect(&spec, &spans, &mut required)?;
         files
@@ -128,7 +129,7 @@ impl StagePreparer {
             .for_each(|spawn_file| required.add(spawn_file.file.hash, &spawn_file.holders));
         // Other nodes will replicate the new job's blobs from this node.
         job_blobs.iter().for_each(|hash| required.add(*hash, &[]));
-        self.fetch_verified(required, source_nodes).await?;
+        self.fetch_verified(required, sources).await?;
         let blobs = self.blobs.clone();
         let first = spec.stages[0].elements.clone();
         let next = blocking(move || {

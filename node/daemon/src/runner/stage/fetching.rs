@@ -12,6 +12,7 @@ use swarm_protocol::codec;
 use swarm_protocol::{Hash, NodeId};
 
 use super::{StagePrepareError, StagePreparer};
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 
 /// Size limit for an encoded list of items or of a directory tree's files: about ten million short
@@ -39,11 +40,11 @@ impl RequiredBlobs {
     }
 
     /// Groups the blobs by the nodes to fetch them from: their known holders first, then
-    /// `source_nodes`.
-    fn group_by_holders(&self, source_nodes: &[NodeId]) -> BTreeMap<Vec<NodeId>, Vec<Hash>> {
+    /// `sources`.
+    fn group_by_holders(&self, sources: &BlobSources) -> BTreeMap<Vec<NodeId>, Vec<Hash>> {
         let mut by_holders = BTreeMap::<_, Vec<_>>::new();
         for (hash, holders) in &self.0 {
-            let others = source_nodes.iter().filter(|node| !holders.contains(node));
+            let others = sources.nodes.iter().filter(|node| !holders.contains(node));
             by_holders
                 .entry(holders.iter().chain(others).copied().collect())
                 .or_default()
@@ -57,10 +58,10 @@ impl StagePreparer {
     pub(super) async fn fetch_list<T: DeserializeOwned + Send + 'static>(
         &self,
         hash: Hash,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Vec<T>, StagePrepareError> {
         let bytes = self
-            .fetch_bytes(hash, LIST_BYTES_MAX as u64, source_nodes)
+            .fetch_bytes(hash, LIST_BYTES_MAX as u64, sources)
             .await?;
         Ok(blocking(move || codec::decode(&bytes, LIST_BYTES_MAX)).await?)
     }
@@ -69,9 +70,9 @@ impl StagePreparer {
         &self,
         hash: Hash,
         max: u64,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Vec<u8>, StagePrepareError> {
-        self.fetch_verified(RequiredBlobs::one(hash), source_nodes)
+        self.fetch_verified(RequiredBlobs::one(hash), sources)
             .await?;
         let blobs = self.blobs.clone();
         Ok(blocking(move || blobs.read(hash, max)).await?)
@@ -81,17 +82,17 @@ impl StagePreparer {
     pub(super) async fn fetch_verified(
         &self,
         required: RequiredBlobs,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<(), StagePrepareError> {
         if required.is_empty() {
             return Ok(());
         }
-        self.fetch(&required, source_nodes).await?;
+        self.fetch(&required, sources).await?;
         let corrupt = self.filter_corrupt(required).await;
         if corrupt.is_empty() {
             return Ok(());
         }
-        self.fetch(&corrupt, source_nodes).await?;
+        self.fetch(&corrupt, sources).await?;
         let blobs = self.blobs.clone();
         Ok(blocking(move || {
             corrupt
@@ -105,12 +106,14 @@ impl StagePreparer {
     async fn fetch(
         &self,
         required: &RequiredBlobs,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<(), StagePrepareError> {
+        let origin = sources.origin;
+        let fetch_blobs = &self.services.fetch_blobs;
         let fetches = required
-            .group_by_holders(source_nodes)
+            .group_by_holders(sources)
             .into_iter()
-            .map(|(source_nodes, hashes)| Ok((self.services.fetch_blobs)((hashes, source_nodes))));
+            .map(|(nodes, hashes)| Ok(fetch_blobs((hashes, BlobSources { nodes, origin }))));
         let all = stream::iter(fetches)
             .try_buffer_unordered(CONCURRENT_REQUESTS_MAX)
             .try_collect::<()>();

@@ -16,13 +16,14 @@ use swarm_jobfile::{
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
     CapturedOutputContent, Hash, InputFile, InputFileSource, InputSource, InputStagingMode,
-    InputTreeFile, InvalidRelativePathError, LeasedTaskBatch, NodeId, Outcome, RelativePath,
-    ShardId, StageSpec, StdinSource, TaskArrayParameter, TaskDependency, TaskIndexRange,
+    InputTreeFile, InvalidRelativePathError, LeasedTaskBatch, Outcome, RelativePath, ShardId,
+    StageSpec, StdinSource, TaskArrayParameter, TaskDependency, TaskIndexRange,
     UpstreamOutputSelector, codec,
 };
 
 use super::fetching::{CONCURRENT_REQUESTS_MAX, RequiredBlobs};
 use super::{PreparedStage, StagePrepareError, StagePreparer};
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 use crate::core::reused_results::{REUSED_RESULTS_BYTES_MAX, ReusedResults, apply_reused_results};
 use crate::runner::inputs::StageInputFiles;
@@ -101,7 +102,7 @@ impl StagePreparer {
                     workdir,
                 }),
                 InputSource::Tree(hash) => links.extend(
-                    self.tree_links(&destination()?, *hash, workdir, &batch.sources)
+                    self.tree_links(&destination()?, *hash, workdir, &batch.into())
                         .await?,
                 ),
                 InputSource::Item => items.push(input.clone()),
@@ -136,7 +137,7 @@ impl StagePreparer {
                 required.add(hash, &[]);
             }
         }
-        self.fetch_verified(required, &batch.sources).await?;
+        self.fetch_verified(required, &batch.into()).await?;
         if stage.inputs.is_empty() {
             return Ok(StageInputFiles::None);
         }
@@ -153,9 +154,9 @@ impl StagePreparer {
         input_dir: &RelativePath,
         list: Hash,
         workdir: InputStagingMode,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Vec<InputFile>, StagePrepareError> {
-        let files: Vec<InputTreeFile> = self.fetch_list(list, source_nodes).await?;
+        let files: Vec<InputTreeFile> = self.fetch_list(list, sources).await?;
         let link = |file: InputTreeFile| {
             Ok(InputFile {
                 path: input_dir.join(&file.path)?,
@@ -202,7 +203,7 @@ impl StagePreparer {
                 count,
             });
         }
-        let items = self.load_items(stage, &batch.sources).await?;
+        let items = self.load_items(stage, &batch.into()).await?;
         let params = JobParams::new(batch.spec.options.params.clone());
         let mut links = Vec::new();
         let mut known = 0;
@@ -277,7 +278,7 @@ impl StagePreparer {
             .reused_results
             .filter(|_| !stage.options.skip.is_empty())
         {
-            Some(hash) => self.fetch_reused_results(hash, &batch.sources).await?,
+            Some(hash) => self.fetch_reused_results(hash, &batch.into()).await?,
             None => ReusedResults::new(),
         };
         let mut all = Vec::new();
@@ -295,10 +296,10 @@ impl StagePreparer {
     async fn fetch_reused_results(
         &self,
         hash: Hash,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<ReusedResults, StagePrepareError> {
         let bytes = self
-            .fetch_bytes(hash, REUSED_RESULTS_BYTES_MAX as u64, source_nodes)
+            .fetch_bytes(hash, REUSED_RESULTS_BYTES_MAX as u64, sources)
             .await?;
         Ok(blocking(move || codec::decode(&bytes, REUSED_RESULTS_BYTES_MAX)).await?)
     }
@@ -353,7 +354,7 @@ impl StagePreparer {
         if per_task.is_empty() {
             return Ok(());
         }
-        self.fetch_verified(required, &batch.sources).await?;
+        self.fetch_verified(required, &batch.into()).await?;
         stage.per_task_inputs.lock().append(&mut per_task);
         Ok(())
     }
@@ -379,7 +380,7 @@ impl StagePreparer {
         // garbage collection while the job exists, which matters because a task may be queued for a
         // long time.
         for required in [RequiredBlobs::one(batch.spec.blobs), required] {
-            if let Err(error) = self.fetch_verified(required, &batch.sources).await {
+            if let Err(error) = self.fetch_verified(required, &batch.into()).await {
                 tracing::warn!(lease = ?batch.lease, %error, "failed to fetch some item files");
             }
         }

@@ -39,7 +39,7 @@ use swarm_layers::{LayerCache, LayerUnpackError};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::{
     AttemptLimits, InputFile, InvalidEnvironmentManifest, InvalidRelativePathError, JobId, JobSpec,
-    LeasedTaskBatch, NextJobGenerationError, NodeId, Program, StageSpec, StdinSource, TaskArray,
+    LeasedTaskBatch, NextJobGenerationError, Program, StageSpec, StdinSource, TaskArray,
     TaskArrayParameter, TaskResourceRequirements, format_size,
 };
 use swarm_store::{BlobError, BlobStore};
@@ -56,6 +56,7 @@ use self::fork_join::ForkJoinError;
 pub(super) use self::results::SpawnError;
 pub(super) use self::staging::TaskFiles;
 use self::workspace::PreparedWorkspace;
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 use crate::live_logs::TaskKey;
 use crate::runner::TaskRunnerCallbacks;
@@ -327,11 +328,12 @@ impl StagePreparer {
         }
         let limits = stage.attempt_limits(wanted);
         self.check_required_programs(stage).await?;
+        let sources = BlobSources::from(batch);
         // Run these concurrently: compiling is CPU-bound, and fetching is network-bound.
         let (executable, items, (), inputs) = tokio::try_join!(
             self.executable(batch, stage, limits),
-            self.load_items(stage, &batch.sources),
-            self.fetch_stdin(stage, &batch.sources),
+            self.load_items(stage, &sources),
+            self.fetch_stdin(stage, &sources),
             self.prepare_inputs(batch, stage),
         )?;
         Ok(Arc::new(PreparedStage {
@@ -359,7 +361,7 @@ impl StagePreparer {
     ) -> Result<StageExecutable, StagePrepareError> {
         match &stage.program {
             Program::Module(module) => self
-                .prepare_module(stage, module, limits, &batch.sources)
+                .prepare_module(stage, module, limits, &batch.into())
                 .await
                 .map(StageExecutable::Module),
             Program::Process(process) => self
@@ -373,13 +375,10 @@ impl StagePreparer {
     async fn fetch_stdin(
         &self,
         stage: &StageSpec,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<(), StagePrepareError> {
         match stage.stdin {
-            StdinSource::File(hash) => {
-                self.fetch_verified(RequiredBlobs::one(hash), source_nodes)
-                    .await
-            }
+            StdinSource::File(hash) => self.fetch_verified(RequiredBlobs::one(hash), sources).await,
             _ => Ok(()),
         }
     }
@@ -387,11 +386,11 @@ impl StagePreparer {
     async fn load_items(
         &self,
         stage: &StageSpec,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Option<Arc<Vec<TaskArrayParameter>>>, StagePrepareError> {
         match stage.elements {
             TaskArray::List(hash) | TaskArray::Json(hash) => {
-                Ok(Some(Arc::new(self.fetch_list(hash, source_nodes).await?)))
+                Ok(Some(Arc::new(self.fetch_list(hash, sources).await?)))
             }
             _ => Ok(None),
         }

@@ -6,10 +6,11 @@ use swarm_executor::{SandboxedProgram, WorkspaceDefinition, WorkspaceError};
 use swarm_protocol::workspace::{
     WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceManifest, WorkspaceTask,
 };
-use swarm_protocol::{LeasedTaskBatch, NodeId, codec};
+use swarm_protocol::{LeasedTaskBatch, codec};
 
 use super::fetching::RequiredBlobs;
 use super::{StagePrepareError, StagePreparer};
+use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 
 /// A workspace whose shared files are on this node.
@@ -23,11 +24,11 @@ impl StagePreparer {
     pub(super) async fn fetch_workspace_manifest(
         &self,
         blobs: &WorkspaceBlobs,
-        source_nodes: &[NodeId],
+        sources: &BlobSources,
     ) -> Result<Arc<WorkspaceManifest>, StagePrepareError> {
         let bytes_max = WORKSPACE_BLOB_BYTES_MAX;
         let encoded = self
-            .fetch_bytes(blobs.manifest, bytes_max as u64, source_nodes)
+            .fetch_bytes(blobs.manifest, bytes_max as u64, sources)
             .await?;
         blocking(move || {
             let manifest: WorkspaceManifest = codec::decode(&encoded, bytes_max)?;
@@ -46,7 +47,7 @@ impl StagePreparer {
         shell: &SandboxedProgram,
     ) -> Result<PreparedWorkspace, StagePrepareError> {
         let tasks = self
-            .fetch_list::<WorkspaceTask>(blobs.tasks, &batch.sources)
+            .fetch_list::<WorkspaceTask>(blobs.tasks, &batch.into())
             .await?;
         let shell = shell.clone();
         let definition = blocking(move || WorkspaceDefinition::new(manifest, &shell)).await?;
@@ -55,7 +56,7 @@ impl StagePreparer {
         let mut required = RequiredBlobs::one(batch.spec.blobs);
         let shared_files = definition.manifest().blobs();
         shared_files.for_each(|hash| required.add(hash, &[]));
-        self.fetch_verified(required, &batch.sources).await?;
+        self.fetch_verified(required, &batch.into()).await?;
         Ok(PreparedWorkspace {
             definition,
             tasks: tasks.into_iter().map(Arc::new).collect(),
@@ -73,6 +74,6 @@ impl StagePreparer {
         for task in indexes.filter_map(|index| workspace.tasks.get(index as usize)) {
             task.blobs().for_each(|hash| required.add(hash, &[]));
         }
-        self.fetch_verified(required, &batch.sources).await
+        self.fetch_verified(required, &batch.into()).await
     }
 }

@@ -1231,8 +1231,8 @@ fn stub_services(
 ) -> TaskRunnerCallbacks {
     TaskRunnerCallbacks {
         submit_job: Arc::new(|job| Box::pin(async move { Ok(job.id()) })),
-        fetch_blobs: Arc::new(move |(hashes, from)| {
-            assert!(from.contains(&HOLDER));
+        fetch_blobs: Arc::new(move |(hashes, sources)| {
+            assert!(sources.nodes.contains(&HOLDER));
             let missing = hashes.into_iter().find(|hash| !blobs.contains(*hash));
             Box::pin(async move { missing.map_or(Ok(()), |hash| Err(format!("not here: {hash}"))) })
         }),
