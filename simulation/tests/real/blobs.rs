@@ -125,6 +125,52 @@ fn shared_input_is_transferred_once_per_node() {
     assert_eq!(cluster.panics(), 0);
 }
 
+#[test]
+fn submitter_sends_each_input_once() {
+    const NODES: usize = 3;
+    const PHOTOS: usize = 30;
+    const PHOTO_BYTES: usize = 1_000_000;
+    let mut cluster = LocalCluster::empty(&find_swarm(None).unwrap(), 1).unwrap();
+    (0..NODES).for_each(|_| cluster.add().set_env("SWARM_DISK", "1GiB"));
+    cluster.start_all().unwrap();
+    cluster.wait_members(NODES, DEADLINE).unwrap();
+    let files = tempfile::tempdir().unwrap();
+    for number in 0..PHOTOS {
+        random_file(&files.path().join(format!("{number}.jpg")), PHOTO_BYTES);
+    }
+    let module = wat::parse_str(HEAD_WAT).unwrap();
+    fs::write(files.path().join("head.wasm"), module).unwrap();
+    let job_file = files.path().join("job.toml");
+    fs::write(&job_file, PHOTOS_JOB_FILE).unwrap();
+
+    let submitter = cluster.node(0);
+    let job = submitter.submit(&job_file).unwrap();
+    wait_until("the job to finish", JOB_DEADLINE, || {
+        Ok(submitter.show(&job)?.is_finished().then_some(()))
+    })
+    .unwrap();
+
+    assert_eq!(submitter.show(&job).unwrap().state, JobState::Done);
+    let input_bytes = (PHOTOS * PHOTO_BYTES) as u64;
+    for node in &cluster.nodes()[1..] {
+        assert!(node.status().unwrap().transfers.received_bytes >= input_bytes);
+    }
+    // On a busy machine, the submitter may replace a holder that is slow to respond.
+    let sent_bytes = submitter.status().unwrap().transfers.sent_bytes;
+    assert!(
+        sent_bytes <= input_bytes * 13 / 10,
+        "the submitter sent {sent_bytes} bytes for {input_bytes} bytes of inputs"
+    );
+    assert_eq!(cluster.panics(), 0);
+}
+
+const PHOTOS_JOB_FILE: &str = r#"name = "photos"
+[task.head]
+wasm = "head.wasm"
+each = { files = "*.jpg" }
+inputs.shared = { item = true }
+"#;
+
 /// A WASI module that prints the first 8 bytes of `/in/shared`.
 const HEAD_WAT: &str = r#"(module
   (import "wasi_snapshot_preview1" "fd_read" (func $fd_read (param i32 i32 i32 i32) (result i32)))
