@@ -10,6 +10,7 @@
 # make test-fork-join  run 13,529 recursive calls in Rust and Python, on one slot, and on five nodes while two are killed
 # make bench-run  measure `swarm run` beside GNU parallel; needs ImageMagick
 # make bench-python  measure Python calls with data beside Ray and Dask
+# make bench-data  measure jobs with large files beside GNU parallel over ssh; needs root and sshd
 # make fix        format the code
 # make fuzz       run each fuzz target for FUZZ_SECONDS; needs cargo-fuzz
 # make deny       check dependencies for advisories, licences and duplicates; needs cargo-deny
@@ -37,7 +38,7 @@ SKIPPED_LOG = $(abspath $(or $(CARGO_TARGET_DIR),target))/skipped-tests.log
 DASHBOARD = command -v node >/dev/null || exec .ci/skip missing dashboard "Node.js is not installed"; node node/cli/tests/ui.mjs $${CARGO_TARGET_DIR:-target}/release/swarm
 FORK_JOIN_TRIAL = sdk/fork-join-trial $${CARGO_TARGET_DIR:-target}/release/swarm --rust $${CARGO_TARGET_DIR:-target}/release/swarm-fibonacci
 
-.PHONY: setup build demo test test-others test-gaps test-differential test-python test-environments test-fork-join bench bench-run bench-python soak ui fix fuzz deny dist
+.PHONY: setup build demo test test-others test-gaps test-differential test-python test-environments test-fork-join bench bench-run bench-python bench-data soak ui fix fuzz deny dist
 setup:
 	@.ci/setup
 
@@ -80,6 +81,9 @@ bench-run: build
 
 bench-python: build
 	bench/python/run $${CARGO_TARGET_DIR:-target}/release/swarm
+
+bench-data: build
+	bench/data/run $${CARGO_TARGET_DIR:-target}/release/swarm
 
 soak: build
 	$${CARGO_TARGET_DIR:-target}/release/swarm-sim cluster --duration $(SOAK_TIME) --chaos kill,stop --tasks-per-second 60
