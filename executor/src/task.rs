@@ -30,7 +30,7 @@ pub struct TaskInvocation {
     pub out_dir: Option<PathBuf>,
     /// The seed of the guest's random numbers.
     pub seed: Hash,
-    /// The commands and files of a task that runs in a workspace, which uses no other field.
+    /// The commands and files of a task that runs in a workspace. Commands use no other field.
     #[serde(skip)]
     pub workspace_task: Option<Arc<WorkspaceTask>>,
 }

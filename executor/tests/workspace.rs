@@ -14,7 +14,7 @@ use swarm_executor::{
     AllowCommandsFlag, Backend as _, BatchProgressListener, CaptureFileRegion, OfferedCommands,
     PersistentWorker, ProcessBackend, ProcessBackendOptions, ProcessReuseMode, SandboxHostMount,
     SandboxedProgram, ScratchDir, TaskBatchExecutionError, TaskInvocation, TaskResult, TaskStdin,
-    WorkspaceDefinition, WorkspaceError, probe_sandbox,
+    WorkspaceDefinition, WorkspaceError, WorkspaceProgram, probe_sandbox,
 };
 use swarm_layers::{DiskQuota, LayerCache, LayerCacheOptions};
 use swarm_protocol::workspace::{
@@ -580,7 +580,9 @@ impl TestSlot {
     ) -> Result<FinishedTestTask, TaskBatchExecutionError> {
         let dir = self.dir.path();
         let definition = self.definition.get_or_insert_with(|| {
-            WorkspaceDefinition::new(self.manifest.clone(), &self.shell).unwrap()
+            let program = WorkspaceProgram::Shell;
+            WorkspaceDefinition::new(self.manifest.clone(), Vec::new(), program, &self.shell)
+                .unwrap()
         });
         self.worker.take_if(|worker| !worker.is_running());
         let worker = self.worker.get_or_insert_with(|| {

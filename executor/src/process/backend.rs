@@ -14,10 +14,12 @@ use swarm_protocol::{AttemptLimits, EnvName, EnvValue};
 
 use super::attempt::{NativeCommandAttempt, ProcessLimits};
 use super::environment::fail_if_program_missing;
-use super::persistent_worker::PersistentWorker;
+use super::persistent_worker::{PersistentWorker, task_request};
 use super::processes::SandboxCommand;
 use super::sandbox::{AttemptDirs, check_sandbox};
-use super::workspace::{BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceTaskRunner};
+use super::workspace::{
+    BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceProgram, WorkspaceTaskRunner,
+};
 use super::{SandboxedProgram, create_capture_files};
 use crate::backend::{
     Backend, BatchProgressListener, StoppableProcess, TaskBatchExecutionError, TaskDirectories,
@@ -47,7 +49,7 @@ pub enum ProcessReuseMode<'a> {
     /// The task is sent to this long-lived process, which serves many tasks and is started if it is
     /// not running.
     Persistent(&'a mut PersistentWorker),
-    /// The task's commands run in a workspace, in a sandbox that later tasks of the stage reuse.
+    /// The task runs in a workspace, in a sandbox that later tasks reuse.
     Workspace {
         /// The sandbox, which is started if it is not running.
         worker: &'a mut PersistentWorker,
@@ -160,20 +162,26 @@ impl Backend for ProcessBackend<'_> {
                 readable_dir: inputs_dir,
                 persistent_outputs: None,
             },
-            ProcessReuseMode::Workspace { .. } => TaskDirectories {
-                dir,
-                readable_dir: dir,
-                persistent_outputs: None,
-            },
-            ProcessReuseMode::Persistent(worker) => TaskDirectories {
-                dir,
-                readable_dir: worker
-                    .dirs
-                    .tasks
-                    .as_deref()
-                    .expect("`PersistentWorker::new` creates the directory"),
-                persistent_outputs: Some(&worker.dirs.outputs),
-            },
+            ProcessReuseMode::Workspace { definition, .. }
+                if definition.program() == WorkspaceProgram::Shell =>
+            {
+                TaskDirectories {
+                    dir,
+                    readable_dir: dir,
+                    persistent_outputs: None,
+                }
+            }
+            ProcessReuseMode::Persistent(worker) | ProcessReuseMode::Workspace { worker, .. } => {
+                TaskDirectories {
+                    dir,
+                    readable_dir: worker
+                        .dirs
+                        .tasks
+                        .as_deref()
+                        .expect("`PersistentWorker::new` creates the directory"),
+                    persistent_outputs: Some(&worker.dirs.outputs),
+                }
+            }
         }
     }
 
@@ -224,13 +232,7 @@ impl TaskLauncher<'_> {
     }
 
     fn send_to(&self, worker: &mut PersistentWorker) -> io::Result<FinishedTask> {
-        let name = self
-            .task
-            .out_dir
-            .as_deref()
-            .and_then(Path::to_str)
-            .ok_or(io::ErrorKind::NotFound)?;
-        let request = format!("/out/{name}\n").into_bytes();
+        let request = task_request("", self.task)?;
         let dirs = Arc::clone(&worker.dirs);
         let limits = self.limits(&dirs);
         if worker.is_running()
@@ -251,8 +253,6 @@ impl TaskLauncher<'_> {
         definition: &Arc<WorkspaceDefinition>,
         blobs: &BlobLocator<'_>,
     ) -> Result<(FinishedTask, Option<ChangeArchive>), TaskBatchExecutionError> {
-        let task = self.task.workspace_task.as_ref();
-        let task = task.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
         let dirs = Arc::clone(&worker.dirs);
         let runner = WorkspaceTaskRunner {
             definition,
@@ -267,7 +267,9 @@ impl TaskLauncher<'_> {
             blobs,
             output: self.output,
         };
-        runner.run(task).map_err(TaskBatchExecutionError::Workspace)
+        runner
+            .run(self.task)
+            .map_err(TaskBatchExecutionError::Workspace)
     }
 
     fn command_line(&self, dirs: &AttemptDirs) -> io::Result<SandboxCommand> {

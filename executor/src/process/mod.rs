@@ -10,7 +10,7 @@
 //! - `processes` starts, signals and kills the processes of a sandbox.
 //! - `attempt` supervises one command until it exits; `usage` and `cgroup` measure and limit it.
 //! - `persistent_worker` runs many tasks in one process, which `suspension` pauses between tasks.
-//! - `workspace` runs command lines in a copy of the submitter's directory.
+//! - `workspace` runs command lines or a persistent worker in a copy of the submitter's directory.
 //!
 //! See also: `swarm_protocol` matches command tasks to nodes by label.
 
@@ -70,7 +70,10 @@ use self::host_directories::resolve;
 pub use self::persistent_worker::PersistentWorker;
 use self::sandbox::{AttemptDirs, Sandbox};
 pub use self::sandbox::{SandboxUnavailable, TASK_INPUTS_MOUNT, probe_sandbox};
-pub use self::workspace::{BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceError};
+pub use self::workspace::{
+    BlobLocator, ChangeArchive, PackIndex, WORKER_DIRECTORY, WorkspaceDefinition, WorkspaceError,
+    WorkspaceProgram,
+};
 
 /// The directories searched for installed programs.
 const SYSTEM_BIN_DIRS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];

@@ -17,6 +17,8 @@
 //! /out/TASK/in   that task's inputs
 //! ```
 //!
+//! In a workspace, these paths are below [`WORKER_DIRECTORY`](super::WORKER_DIRECTORY).
+//!
 //! The worker responds with the task's exit code, as a line on file descriptor 3.
 
 use std::convert::identity;
@@ -38,7 +40,7 @@ use super::suspension::ProcessSuspendMethod;
 use super::workspace::WorkspaceState;
 use super::{AttemptDirs, SandboxedProgram};
 use crate::scratch::ScratchDir;
-use crate::task::FinishedTask;
+use crate::task::{FinishedTask, TaskInvocation};
 use crate::wasm::isolate_abstract_sockets;
 
 /// Maximum length of a persistent worker's response line.
@@ -47,7 +49,7 @@ const RESPONSE_BYTES_MAX: usize = 64;
 /// A long-lived program that runs many tasks, together with its directories.
 pub struct PersistentWorker {
     running: Option<PersistentWorkerProcess>,
-    /// Set if the worker runs the command lines of a workspace, once that has been created.
+    /// Set if the worker runs in a workspace, once that has been created.
     pub(super) workspace: Option<WorkspaceState>,
     pub(crate) dirs: Arc<AttemptDirs>,
     _shared_inputs: Option<ScratchDir>,
@@ -108,7 +110,7 @@ impl PersistentWorker {
             .is_some_and(|process| !has_exited(process))
     }
 
-    /// Whether the worker runs the command lines of a workspace.
+    /// Whether the worker runs in a workspace.
     pub const fn has_workspace(&self) -> bool {
         self.workspace.is_some()
     }
@@ -286,6 +288,13 @@ impl PersistentWorker {
         }
         Ok(Some(finished))
     }
+}
+
+/// The line that tells a worker its next task. `root` is the parent of its `/out`.
+pub(super) fn task_request(root: &str, task: &TaskInvocation) -> io::Result<Vec<u8>> {
+    let name = task.out_dir.as_deref().and_then(|path| path.to_str());
+    let name = name.ok_or(io::ErrorKind::NotFound)?;
+    Ok(format!("{root}/out/{name}\n").into_bytes())
 }
 
 /// Reads a task's exit code from a persistent worker. Returns `None` if the worker has exited.

@@ -14,7 +14,7 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, memfd_create};
 use rustix::io::{Errno, FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_process,
@@ -130,6 +130,20 @@ impl SandboxCommand {
         // SAFETY: the closure only calls `dup2`.
         unsafe { self.command.pre_exec(redirect) };
         Ok(())
+    }
+
+    /// Sets the command's file mode creation mask, which it inherits through bubblewrap.
+    #[expect(
+        unsafe_code,
+        reason = "the standard library cannot set a child's umask"
+    )]
+    pub(super) fn set_umask(&mut self, mask: u32) {
+        let set = move || {
+            rustix::process::umask(Mode::from_bits_truncate(mask));
+            Ok(())
+        };
+        // SAFETY: the closure makes one system call, which is allowed between `fork` and `exec`.
+        unsafe { self.command.pre_exec(set) };
     }
 
     /// Creates the sandbox. The command blocks until `release_start_gate` is called.

@@ -43,6 +43,10 @@ impl SandboxCommand {
         match self.never {}
     }
 
+    pub(super) fn set_umask(&mut self, _mask: u32) {
+        match self.never {}
+    }
+
     pub(super) fn start(self) -> io::Result<SandboxProcesses> {
         match self.never {}
     }

@@ -172,9 +172,9 @@ pub(super) struct SandboxUser<'a> {
 pub(crate) struct AttemptDirs {
     /// Mounted at `/in`.
     pub(crate) inputs: Option<PathBuf>,
-    /// Mounted at `/out`, the command's working directory. Holds the workspace if there is one.
+    /// Mounted at `/out`, the command's working directory.
     pub(crate) outputs: PathBuf,
-    /// Mounted at `/tmp`.
+    /// Mounted at `/tmp`. Holds the workspace instead, if there is one.
     pub(crate) temporary: PathBuf,
     /// Mounted at `/tasks`; holds the per-task inputs of a persistent worker.
     pub(crate) tasks: Option<PathBuf>,
@@ -202,6 +202,19 @@ impl AttemptDirs {
             temporary,
             tasks: None,
         })
+    }
+
+    /// Mounts the inputs and outputs below `root`, which has no trailing slash.
+    pub(super) fn mount_task_directories(&self, command: &mut Command, root: &str) {
+        for (option, from, to) in [
+            ("--ro-bind", self.inputs.as_deref(), "/in"),
+            ("--ro-bind", self.tasks.as_deref(), TASK_INPUTS_MOUNT),
+            ("--bind", Some(self.outputs.as_path()), "/out"),
+        ] {
+            if let Some(from) = from {
+                command.arg(option).arg(from).arg(format!("{root}{to}"));
+            }
+        }
     }
 }
 
@@ -293,15 +306,7 @@ impl SandboxedProgram {
     ) -> io::Result<SandboxCommand> {
         let mut sandboxed = self.begin_command(dirs, &DEFAULT_USER)?;
         let command = &mut sandboxed.command;
-        for (option, from, to) in [
-            ("--ro-bind", dirs.inputs.as_deref(), "/in"),
-            ("--ro-bind", dirs.tasks.as_deref(), TASK_INPUTS_MOUNT),
-            ("--bind", Some(dirs.outputs.as_path()), "/out"),
-        ] {
-            if let Some(from) = from {
-                command.arg(option).arg(from).arg(to);
-            }
-        }
+        dirs.mount_task_directories(command, "");
         for directory in TEMPORARY_DIRECTORIES {
             command.arg("--bind").arg(&dirs.temporary).arg(directory);
         }

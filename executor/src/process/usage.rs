@@ -20,16 +20,16 @@ pub(super) const WRITE_LIMIT_FACTOR: u64 = 4;
 const FILES_MAX: u64 = 100_000;
 /// Limit on the open file descriptors of all of a command's processes. The node inspects each
 /// descriptor once per second.
-const DESCRIPTORS_MAX: u64 = 200_000;
+pub(super) const DESCRIPTORS_MAX: u64 = 200_000;
 /// Limit on the total size of `/proc/PID/maps` for a command's processes, about half a million
-/// mappings. Only a node that runs as root reads them.
-const MAPS_BYTES_MAX: u64 = 64 << 20;
+/// mappings.
+pub(super) const MAPS_BYTES_MAX: u64 = 64 << 20;
 /// Limit on a command's directory nesting depth. The node holds one descriptor per level while
 /// measuring.
 const DEPTH_MAX: u64 = 100;
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 /// The sandbox paths whose files count against a command's disk limit.
-const WRITABLE_DIRS: [&str; 3] = ["/out/", "/tmp/", "/var/tmp/"];
+const WRITABLE_DIRS: [&str; 4] = ["/out/", "/run/swarm/out/", "/tmp/", "/var/tmp/"];
 
 /// The PIDs of a sandbox's processes, including its init process. Fails if there are too many.
 pub(super) fn sandbox_pids(init_pid: u32) -> Result<Vec<u32>, AttemptStatus> {

@@ -55,7 +55,7 @@ pub(super) async fn attach(client: &RemoteNodeClient, args: &AttachArgs) -> Resu
 }
 
 /// Creates a destination directory. Its path is canonical, because it names the journal.
-fn below(directory: &Path) -> Result<Destination, ApiError> {
+pub(crate) fn below(directory: &Path) -> Result<Destination, ApiError> {
     if directory.to_str().is_some_and(swarm_remote::is_url) {
         let message = "the files of `swarm run` can be delivered only to a directory, not to a URL";
         return Err(ApiError::new(ErrorCode::Usage, message)
@@ -76,7 +76,11 @@ async fn fetch_workspace(
     let (manifest, tasks, plan) = tokio::try_join!(
         fetch_decoded::<WorkspaceManifest>(client, detail, &blobs.manifest),
         fetch_decoded(client, detail, &blobs.tasks),
-        fetch_decoded(client, detail, &blobs.delivery),
+        fetch_decoded(
+            client,
+            detail,
+            blobs.delivery.as_deref().unwrap_or_default()
+        ),
     )?;
     let job = WorkspaceJob {
         manifest: Arc::new(manifest),
@@ -105,7 +109,8 @@ async fn fetch_workspace(
     Ok(job)
 }
 
-async fn fetch_decoded<T: DeserializeOwned>(
+/// Downloads and decodes one of the blobs that describe a job's workspace.
+pub(crate) async fn fetch_decoded<T: DeserializeOwned>(
     client: &RemoteNodeClient,
     detail: &JobDetail,
     hash: &str,
@@ -116,7 +121,10 @@ async fn fetch_decoded<T: DeserializeOwned>(
         .map_err(|error| invalid_workspace(detail, &error))
 }
 
-fn invalid_workspace(detail: &JobDetail, error: &(dyn std::error::Error + 'static)) -> ApiError {
+pub(crate) fn invalid_workspace(
+    detail: &JobDetail,
+    error: &(dyn std::error::Error + 'static),
+) -> ApiError {
     let context = format!("the workspace of {} is invalid", detail.item.id);
     ApiError::with_cause(ErrorCode::Invalid, &context, error)
         .hint("run `swarm version` to check that this client is as new as the submitter's")

@@ -13,9 +13,10 @@ use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileContent, FileTime, SharedPathCheck, WorkspaceEntries,
     WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
 };
+use swarm_protocol::{Hash, codec};
 
-use super::WorkspaceError;
 use super::tree::paths_within;
+use super::{PackIndex, WorkspaceError};
 use crate::process::environment::{EnvironmentMountKind, EnvironmentMounts};
 use crate::process::sandbox::TEMPORARY_DIRECTORIES;
 use crate::process::{SandboxHostMount, SandboxedProgram};
@@ -26,6 +27,9 @@ const DIRECTORY_MODE: u32 = 0o755;
 /// A validated workspace, from which each slot creates its own copy.
 pub struct WorkspaceDefinition {
     pub(super) manifest: WorkspaceManifest,
+    program: WorkspaceProgram,
+    /// The indexes of the manifest's packs.
+    pub(super) packs: Vec<Arc<PackIndex>>,
     /// Entries that the sandbox needs and the manifest lacks.
     implied: WorkspaceEntries,
     /// The outermost entries, each of which is a mount or a symbolic link in the sandbox.
@@ -40,6 +44,15 @@ pub struct WorkspaceDefinition {
     slot_numbers_in_use: Mutex<BTreeSet<usize>>,
 }
 
+/// What runs in a workspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WorkspaceProgram {
+    /// A shell, for the tasks' command lines.
+    Shell,
+    /// The job's own program, which receives the tasks like any persistent worker.
+    PersistentWorker,
+}
+
 /// A number from 1 that no other running task of the stage has on this node. Freed on drop.
 pub(super) struct SlotNumber<'a> {
     pub(super) value: usize,
@@ -47,7 +60,7 @@ pub(super) struct SlotNumber<'a> {
 }
 
 impl WorkspaceDefinition {
-    /// Validates a manifest for the sandbox of `shell`, and checks that the node's shared
+    /// Validates a manifest for the sandbox of `sandboxed`, and checks that the node's shared
     /// directories are the submitter's. Blocks.
     ///
     /// # Errors
@@ -55,24 +68,22 @@ impl WorkspaceDefinition {
     /// Fails if the manifest is invalid, or if this node cannot provide what it describes.
     pub fn new(
         manifest: WorkspaceManifest,
-        shell: &SandboxedProgram,
+        packs: Vec<Arc<PackIndex>>,
+        program: WorkspaceProgram,
+        sandboxed: &SandboxedProgram,
     ) -> Result<Arc<Self>, WorkspaceError> {
         manifest.check()?;
-        let is_in_workspace = |path: &WorkspacePath| path.mount_point().is_some();
-        let host_mounts: Vec<_> = shell.shared_paths().filter(is_in_workspace).collect();
-        let environment = shell.environment.as_deref();
-        let mut environment_mounts = environment.map(|it| it.mounts.clone()).unwrap_or_default();
-        environment_mounts.retain(|path, _| is_in_workspace(path));
+        let (host_mounts, environment_mounts, declared_mounts) = mounts_in_workspace(sandboxed);
         let mut definition = Self {
             manifest,
+            program,
+            packs,
             implied: WorkspaceEntries::new(),
             mount_points: BTreeSet::new(),
             host_mounts: host_mounts.clone(),
             environment_mounts: environment_mounts.clone(),
-            declared_mounts: environment
-                .map(|it| it.manifest.mounts.clone())
-                .unwrap_or_default(),
-            shared_directories: shell.shared_dirs.clone(),
+            declared_mounts,
+            shared_directories: sandboxed.shared_dirs.clone(),
             slot_numbers_in_use: Mutex::default(),
         };
         for path in TEMPORARY_DIRECTORIES
@@ -97,9 +108,44 @@ impl WorkspaceDefinition {
         Ok(Arc::new(definition))
     }
 
-    /// The manifest that the submitter sent.
-    pub const fn manifest(&self) -> &WorkspaceManifest {
-        &self.manifest
+    /// Whether [`Self::new`] would return the same definition for another job's sandbox. Blocks.
+    pub fn is_valid_for(&self, sandboxed: &SandboxedProgram) -> bool {
+        let (host_mounts, environment_mounts, declared_mounts) = mounts_in_workspace(sandboxed);
+        host_mounts == self.host_mounts
+            && environment_mounts == self.environment_mounts
+            && declared_mounts == self.declared_mounts
+            && (self.check_shared_paths(&self.manifest.shared_checks)).is_ok()
+    }
+
+    /// Hashes what cannot change while a sandbox runs. Workspaces of the same program that have the
+    /// same key differ only in their files, so one sandbox can serve them in turn.
+    pub fn sandbox_key(&self) -> Hash {
+        let manifest = &self.manifest;
+        let link_target = |path| match manifest.entries.get(path).map(|entry| &entry.kind) {
+            Some(EntryKind::Symlink(target)) => Some(target),
+            _ => None,
+        };
+        let mount_points = self.mount_points.iter().map(|it| (it, link_target(it)));
+        Hash::of(&codec::encode(&(
+            (&manifest.working_directory, &manifest.home),
+            (&manifest.user, manifest.umask, &manifest.variables),
+            &manifest.system_files,
+            Vec::from_iter(mount_points),
+            &self.host_mounts,
+            Vec::from_iter(self.environment_mounts.keys()),
+        )))
+    }
+
+    /// What runs in the workspace.
+    pub const fn program(&self) -> WorkspaceProgram {
+        self.program
+    }
+
+    /// The paths whose entries may differ in another definition.
+    pub(super) fn differences<'a>(&'a self, other: &'a Self) -> Vec<&'a WorkspacePath> {
+        let mut paths = differing_paths(&self.manifest.entries, &other.manifest.entries);
+        paths.extend(differing_paths(&self.implied, &other.implied));
+        paths
     }
 
     /// Checks that a task's entries fit the workspace, and that its files in shared directories are
@@ -257,6 +303,45 @@ impl WorkspaceDefinition {
             .starts_with(&directory.resolved)
             .then_some(resolved)
     }
+}
+
+/// The mount points in a workspace of the node's directories, of the environment, and of those parts
+/// of the environment that are copies of the submitter's own files.
+fn mounts_in_workspace(
+    sandboxed: &SandboxedProgram,
+) -> (
+    Vec<WorkspacePath>,
+    EnvironmentMounts,
+    BTreeSet<WorkspacePath>,
+) {
+    let is_in_workspace = |path: &WorkspacePath| path.mount_point().is_some();
+    let host_mounts = sandboxed.shared_paths().filter(is_in_workspace).collect();
+    let Some(environment) = &sandboxed.environment else {
+        return (host_mounts, EnvironmentMounts::new(), BTreeSet::new());
+    };
+    let mut environment_mounts = environment.mounts.clone();
+    environment_mounts.retain(|path, _| is_in_workspace(path));
+    let declared_mounts = environment.manifest.mounts.clone();
+    (host_mounts, environment_mounts, declared_mounts)
+}
+
+/// Compares two sets of entries in one pass.
+fn differing_paths<'a>(
+    first: &'a WorkspaceEntries,
+    second: &'a WorkspaceEntries,
+) -> Vec<&'a WorkspacePath> {
+    let mut paths = Vec::new();
+    let mut others = second.iter().peekable();
+    for (path, entry) in first {
+        while let Some((other, _)) = others.next_if(|(other, _)| *other < path) {
+            paths.push(other);
+        }
+        if others.next_if(|(other, _)| *other == path) != Some((path, entry)) {
+            paths.push(path);
+        }
+    }
+    paths.extend(others.map(|(path, _)| path));
+    paths
 }
 
 impl Drop for SlotNumber<'_> {

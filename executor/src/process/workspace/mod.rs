@@ -1,17 +1,20 @@
-//! Runs the command lines of `swarm run` in a copy of the submitter's directory.
+//! Runs the command lines of `swarm run`, or a persistent worker, in a copy of the submitter's
+//! directory.
 //!
 //! Creating a sandbox costs more than many commands do, and the tasks of a job trust each other. So
 //! each slot keeps one sandbox per job, as a [`PersistentWorker`](super::PersistentWorker) whose
-//! program is a `launcher` script.
+//! program is a `launcher` script. A job's own persistent worker keeps its sandbox across jobs, and
+//! its files are updated in between.
 //!
 //! Invariants:
-//! - A task sees none of the files or processes of earlier tasks.
+//! - A command line sees none of the files or processes of earlier tasks. A persistent worker keeps
+//!   its processes and its scratch space.
 //! - A task that used something that was not sent has no changes and no standard output.
 //!
-//! `run` drives a task, using the other modules:
+//! `run` drives a task, with `worker_task` for a persistent worker, using the other modules:
 //! - `definition` holds what all slots share, and `sandbox` builds the bubblewrap command.
-//! - `tree` creates and restores the files, through `root`.
-//! - `accesses`, `modifications` and `network` observe the task.
+//! - `tree` creates and restores the files, through `root` and `packs`.
+//! - `accesses`, `modifications`, `network` and `open_files` observe the task.
 //! - `scan` finds its changes, and `archive` streams them.
 
 mod accesses;
@@ -21,11 +24,14 @@ mod inotify;
 mod launcher;
 mod modifications;
 mod network;
+mod open_files;
+mod packs;
 mod root;
 mod run;
 mod sandbox;
 mod scan;
 mod tree;
+mod worker_task;
 
 use std::io;
 use std::path::PathBuf;
@@ -36,8 +42,10 @@ use swarm_protocol::workspace::{
 use swarm_protocol::{Hash, format_size};
 
 pub use self::archive::ChangeArchive;
-pub use self::definition::WorkspaceDefinition;
+pub use self::definition::{WorkspaceDefinition, WorkspaceProgram};
+pub use self::packs::PackIndex;
 pub(super) use self::run::{WorkspaceState, WorkspaceTaskRunner};
+pub use self::sandbox::WORKER_DIRECTORY;
 
 /// Returns the path of a blob on this node, after verifying its content.
 pub type BlobLocator<'a> = dyn Fn(Hash) -> io::Result<PathBuf> + 'a;

@@ -1,6 +1,9 @@
-//! Runs the commands of one task in a workspace, and reports what they did.
+//! Runs one task in a workspace, and reports what it did.
+//!
+//! See also: `worker_task`, for the tasks of a persistent worker.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -9,23 +12,24 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use swarm_protocol::workspace::{
-    CommandReport, FileTime, WorkspaceCommand, WorkspaceReport, WorkspaceTask, WorkspaceViolation,
+    CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
+    WorkspaceViolation,
 };
 use swarm_protocol::{AttemptStatus, format_size};
 
 use super::launcher::LauncherShell;
 use super::network::NetworkCounters;
-use super::root::EntryStatus;
+use super::root::{EntryStatus, WorkspaceRoot};
 use super::sandbox::{STDIN_MOUNT, launcher_command};
 use super::scan::scan;
-use super::tree::WorkspaceTree;
-use super::{BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceError};
+use super::tree::{ReplacedPaths, WorkspaceTree};
+use super::{BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceError, WorkspaceProgram};
 use crate::link_temporarily;
 use crate::process::PersistentWorker;
 use crate::process::attempt::{NativeCommandAttempt, ProcessLimits};
 use crate::process::backend::ProcessBackendOptions;
 use crate::process::environment::fail_if_program_missing;
-use crate::task::{CapturedStreamSize, FinishedTask};
+use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 
 /// What the launcher adds to the exit status if it had to kill background processes.
 const BACKGROUND_PROCESSES_FLAG: i32 = 256;
@@ -34,7 +38,7 @@ const STARTUP_MESSAGE_BYTES_MAX: usize = 1024;
 
 /// The files of a sandbox, which outlive a restart of its launcher.
 pub(in crate::process) struct WorkspaceState {
-    tree: WorkspaceTree,
+    pub(super) tree: WorkspaceTree,
     /// The counters after the previous command.
     network: NetworkCounters,
 }
@@ -53,7 +57,7 @@ pub(in crate::process) struct WorkspaceTaskRunner<'a> {
 
 /// The commands of a task that have run.
 #[derive(Default)]
-struct CommandLog {
+pub(super) struct CommandLog {
     reports: Vec<CommandReport>,
     violations: BTreeSet<WorkspaceViolation>,
 }
@@ -62,76 +66,111 @@ impl WorkspaceTaskRunner<'_> {
     /// Returns the task's status, and its change archive unless it was cut short by its node.
     pub(in crate::process) fn run(
         mut self,
-        task: &Arc<WorkspaceTask>,
+        invocation: &TaskInvocation,
     ) -> Result<(FinishedTask, Option<ChangeArchive>), WorkspaceError> {
+        let task = invocation.workspace_task.as_ref();
+        let task = task.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
         let task = self.definition.adapt_task(task)?;
-        let result = self.run_in_workspace(&task);
+        let result = match self.definition.program() {
+            WorkspaceProgram::Shell => self.run_command_lines(&task),
+            WorkspaceProgram::PersistentWorker => self.run_worker_task(&task, invocation),
+        };
         // Unless the scan has accounted for every change, the next task needs a new workspace.
         if self.worker.workspace.is_none() {
             self.worker.stop();
         }
-        let (status, archive) = match result {
-            Err(_) if self.attempt.is_stopped() => (AttemptStatus::Cancelled, None),
+        let status = match result {
+            Err(_) if self.attempt.is_stopped() => AttemptStatus::Cancelled,
             Err(error @ WorkspaceError::TooManyChanges) => {
-                (AttemptStatus::OutputTooLarge(error.to_string()), None)
+                AttemptStatus::OutputTooLarge(error.to_string())
             }
             Err(WorkspaceError::OutputPath(error)) => {
-                let reason = format!("cannot deliver a file of the task: {error}");
-                (AttemptStatus::InvalidOutput(reason), None)
+                AttemptStatus::InvalidOutput(format!("cannot deliver a file of the task: {error}"))
             }
-            result => result?,
+            result => return result,
         };
-        let captured = self.output_lengths()?.map(|len| CapturedStreamSize {
-            len,
-            is_truncated: false,
-        });
-        Ok((FinishedTask { status, captured }, archive))
+        Ok((self.finished_with(status)?, None))
     }
 
-    fn run_in_workspace(
+    fn run_command_lines(
         &mut self,
         task: &Arc<WorkspaceTask>,
-    ) -> Result<(AttemptStatus, Option<ChangeArchive>), WorkspaceError> {
+    ) -> Result<(FinishedTask, Option<ChangeArchive>), WorkspaceError> {
+        if task.commands.is_empty() {
+            return Err(InvalidWorkspace::Command.into());
+        }
+        let (mut state, _replaced) = self.prepare_workspace(task)?;
+        let started = self.file_time_now()?;
+        let log = self.run_commands(task, &mut state)?;
+        if let Some(status) = log.interruption() {
+            if matches!(status, AttemptStatus::MissingProgram(_)) {
+                self.output[0].set_len(0)?;
+            }
+            return Ok((self.finished_with(status.clone())?, None));
+        }
+        let (report, root) = self.scan_changes(state, log, started)?;
+        let mut statuses = report.commands.iter().map(|command| &command.status);
+        let failure = statuses.find(|status| !status.is_success()).cloned();
+        let status = self.violation_status(&report).or(failure);
+        let status = status.unwrap_or(AttemptStatus::Exited(0));
+        let (status, archive) = self.archive(status, report, root)?;
+        Ok((self.finished_with(status)?, archive))
+    }
+
+    /// Takes the worker's workspace or creates one, and gives it the files of `task`.
+    pub(super) fn prepare_workspace(
+        &mut self,
+        task: &Arc<WorkspaceTask>,
+    ) -> Result<(WorkspaceState, ReplacedPaths), WorkspaceError> {
         let mut state = match self.worker.workspace.take() {
             Some(state) => state,
             None => WorkspaceState {
                 tree: WorkspaceTree::create(
                     Arc::clone(self.definition),
-                    &self.worker.dirs.outputs,
+                    &self.worker.dirs.temporary,
                 )?,
                 network: NetworkCounters::default(),
             },
         };
-        let attempt = self.attempt;
+        // Locating a blob may verify it, and a pack is needed once for each of its members.
+        let located = RefCell::new(HashMap::new());
         // A manifest can list one large blob any number of times.
         let locate_while_allowed = |hash| {
-            if attempt.is_stopped() {
-                Err(io::ErrorKind::Interrupted.into())
-            } else if (self.limits.has_disk_space)() {
-                (self.blobs)(hash)
-            } else {
-                Err(io::ErrorKind::StorageFull.into())
+            if self.attempt.is_stopped() {
+                return Err(io::ErrorKind::Interrupted.into());
             }
+            if !(self.limits.has_disk_space)() {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            let known = located.borrow().get(&hash).cloned();
+            let path = known.map_or_else(|| (self.blobs)(hash), Ok)?;
+            located.borrow_mut().insert(hash, path.clone());
+            Ok(path)
         };
-        state.tree.prepare(task, &locate_while_allowed)?;
-        // File times come from a coarse clock, which may lag behind `SystemTime`.
-        let started = EntryStatus::from(&self.output[0].metadata()?).modified;
-        let mut log = self.run_commands(task, &mut state)?;
-        if let Some(status) = log.interruption() {
-            if matches!(status, AttemptStatus::MissingProgram(_)) {
-                self.output[0].set_len(0)?;
-            }
-            return Ok((status.clone(), None));
-        }
+        state.tree.switch_to(self.definition);
+        let replaced = state.tree.prepare(task, &locate_while_allowed)?;
+        Ok((state, replaced))
+    }
+
+    /// A time at or before that of any file which the task writes. File times come from a coarse
+    /// clock, which may lag behind `SystemTime`.
+    pub(super) fn file_time_now(&self) -> io::Result<FileTime> {
+        Ok(EntryStatus::from(&self.output[0].metadata()?).modified)
+    }
+
+    /// Finds what the task did, and returns the workspace to the worker if it can be used again.
+    pub(super) fn scan_changes(
+        &mut self,
+        mut state: WorkspaceState,
+        mut log: CommandLog,
+        started: FileTime,
+    ) -> Result<(WorkspaceReport, WorkspaceRoot), WorkspaceError> {
         let finished = now();
-        let scanned = scan(&mut state.tree, started..=finished, &|| {
-            attempt.is_stopped()
-        })?;
+        let is_cancelled = || self.attempt.is_stopped();
+        let scanned = scan(&mut state.tree, started..=finished, &is_cancelled)?;
         log.violations.extend(scanned.violations);
         let root = state.tree.root.try_clone()?;
         self.worker.workspace = scanned.is_reusable.then_some(state);
-
-        let status = self.task_status(&log);
         let mut report = WorkspaceReport {
             commands: log.reports,
             changes: scanned.changes,
@@ -144,6 +183,16 @@ impl WorkspaceTaskRunner<'_> {
             report.changes.clear();
             report.commands.iter_mut().for_each(|it| it.stdout_len = 0);
         }
+        Ok((report, root))
+    }
+
+    /// Returns the archive with `status`, or another status if the archive is too large.
+    pub(super) fn archive(
+        &self,
+        status: AttemptStatus,
+        report: WorkspaceReport,
+        root: WorkspaceRoot,
+    ) -> Result<(AttemptStatus, Option<ChangeArchive>), WorkspaceError> {
         let archive = ChangeArchive::new(report, root)?;
         let bytes_max = self.options.limits.outputs_bytes_max;
         if archive.total_len() > bytes_max {
@@ -296,8 +345,8 @@ impl WorkspaceTaskRunner<'_> {
         }))
     }
 
-    /// Returns `None` if the launcher had exited before it read the request.
-    fn send(&mut self, request: &[u8]) -> io::Result<Option<FinishedTask>> {
+    /// Returns `None` if the program had exited before it read the request.
+    pub(super) fn send(&mut self, request: &[u8]) -> io::Result<Option<FinishedTask>> {
         (self.worker).run_task(request, self.attempt, self.output, &self.limits)
     }
 
@@ -311,14 +360,18 @@ impl WorkspaceTaskRunner<'_> {
         counters.shows_attempt_since(&std::mem::replace(&mut state.network, counters))
     }
 
-    fn task_status(&self, log: &CommandLog) -> AttemptStatus {
-        if let Some(violation) = log.violations.first() {
-            let working_directory = &self.definition.manifest.working_directory;
-            return AttemptStatus::WorkspaceViolation(violation.describe(working_directory));
-        }
-        let mut statuses = log.reports.iter().map(|report| &report.status);
-        let failure = statuses.find(|status| !status.is_success());
-        failure.cloned().unwrap_or(AttemptStatus::Exited(0))
+    pub(super) fn violation_status(&self, report: &WorkspaceReport) -> Option<AttemptStatus> {
+        let working_directory = &self.definition.manifest.working_directory;
+        let description = report.violations.first()?.describe(working_directory);
+        Some(AttemptStatus::WorkspaceViolation(description))
+    }
+
+    fn finished_with(&self, status: AttemptStatus) -> io::Result<FinishedTask> {
+        let captured = self.output_lengths()?.map(|len| CapturedStreamSize {
+            len,
+            is_truncated: false,
+        });
+        Ok(FinishedTask { status, captured })
     }
 
     fn output_lengths(&self) -> io::Result<[u64; 2]> {
@@ -336,7 +389,7 @@ impl CommandLog {
 }
 
 /// Whether a local run could have ended the same way.
-const fn is_result_of_command(status: &AttemptStatus) -> bool {
+pub(super) const fn is_result_of_command(status: &AttemptStatus) -> bool {
     matches!(status, AttemptStatus::Exited(_) | AttemptStatus::TimedOut)
 }
 

@@ -1,4 +1,5 @@
-//! Builds the bubblewrap command that shows a workspace and starts the launcher in it.
+//! Builds the bubblewrap command that shows a workspace and starts the launcher or a persistent
+//! worker in it.
 //!
 //! Invariant: bubblewrap never creates a mount point through a symbolic link of the job, which
 //! before version 0.12 could lead to the host's files. System files are mounted before the
@@ -10,17 +11,21 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::EntryKind;
-use swarm_protocol::{EnvName, EnvValue};
+use swarm_protocol::{Argument, EnvName, EnvValue};
 
 use super::launcher::LauncherShell;
 use super::tree::WorkspaceTree;
-use super::{BlobLocator, WorkspaceError};
+use super::{BlobLocator, WorkspaceError, WorkspaceProgram};
 use crate::process::backend::ProcessBackendOptions;
 use crate::process::environment::EnvironmentMountKind;
 use crate::process::processes::SandboxCommand;
 use crate::process::sandbox::{AttemptDirs, SandboxUser, variable};
 use crate::process::{SandboxedProgram, as_path, host_path, system_paths};
+use crate::task::TaskInvocation;
 
+/// The parent of a persistent worker's `/in`, `/out` and `/tasks` in a workspace, where those paths
+/// may be the submitter's.
+pub const WORKER_DIRECTORY: &str = "/run/swarm";
 /// The directory in the sandbox that holds the standard input of the running command.
 pub(super) const STDIN_MOUNT: &str = "/run/swarm/stdin";
 /// How long a command's background processes may keep running after it has exited, in seconds.
@@ -30,63 +35,16 @@ const SHELL_VARIABLES: [&str; 4] = ["BASHOPTS", "POSIXLY_CORRECT", "SHELLOPTS", 
 /// Where the C library looks up the time zone that `TZ` names.
 const ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
 
-/// Builds the command. No process of an earlier sandbox may be running.
+/// Builds the command for the launcher. No process of an earlier sandbox may be running.
 pub(super) fn launcher_command(
     tree: &mut WorkspaceTree,
     dirs: &AttemptDirs,
     options: &ProcessBackendOptions<'_>,
     blobs: &BlobLocator<'_>,
 ) -> Result<SandboxCommand, WorkspaceError> {
-    let definition = tree.definition.clone();
-    let manifest = &definition.manifest;
+    let mut sandboxed = mount_workspace(tree, dirs, options, blobs)?;
+    let manifest = &tree.definition.manifest;
     let shell = options.program;
-    let home = manifest.home.as_ref().map(ToString::to_string);
-    let user = SandboxUser {
-        name: &manifest.user.name,
-        uid: manifest.user.uid,
-        group_name: &manifest.user.group_name,
-        gid: manifest.user.gid,
-        home: home.as_deref().unwrap_or("/"),
-    };
-    let mut sandboxed = shell.begin_command(dirs, &user)?;
-    let command = &mut sandboxed.command;
-    for file in &manifest.system_files {
-        let destination = as_path(&file.path);
-        if destination.starts_with("/usr") && !shell.has_system_file(destination) {
-            return Err(WorkspaceError::MissingSystemFile(file.path.clone()));
-        }
-        let source = blobs(file.content.hash)?;
-        command.arg("--ro-bind").arg(source).arg(destination);
-    }
-    if let Some(stdin_directory) = &dirs.tasks {
-        command
-            .arg("--ro-bind")
-            .arg(stdin_directory)
-            .arg(STDIN_MOUNT);
-    }
-    for mount_point in &definition.mount_points {
-        match tree.entry(mount_point).map(|entry| &entry.kind) {
-            Some(EntryKind::Symlink(target)) => {
-                command.arg("--symlink").arg(OsStr::from_bytes(target))
-            }
-            _ => (command.arg("--bind")).arg(host_path(&dirs.outputs, mount_point)),
-        };
-        command.arg(as_path(mount_point));
-    }
-    tree.root.invalidate_cache();
-    for mount in &definition.host_mounts {
-        (tree.root.directory(mount)).map_err(|_| WorkspaceError::NotADirectory(mount.clone()))?;
-    }
-    if let Some(environment) = &shell.environment {
-        verify_environment_mount_points(tree)?;
-        environment.mount_paths(command, dirs, true)?;
-    }
-    shell.finish_mounts(
-        &mut sandboxed,
-        &options.devices,
-        options.limits.memory_bytes_max,
-    )?;
-
     let launcher = LauncherShell::of(shell);
     let (shell_variables, variables): (Vec<_>, Vec<_>) = variables(&manifest.variables, shell)
         .into_iter()
@@ -113,6 +71,99 @@ pub(super) fn launcher_command(
         let assignment = format!("{}={}", name.as_str(), value.as_str());
         sandboxed.command.arg(assignment);
     }
+    Ok(sandboxed)
+}
+
+/// Builds the command for a persistent worker. No process of an earlier sandbox may be running.
+pub(super) fn worker_command(
+    tree: &mut WorkspaceTree,
+    dirs: &AttemptDirs,
+    options: &ProcessBackendOptions<'_>,
+    blobs: &BlobLocator<'_>,
+    task: &TaskInvocation,
+) -> Result<SandboxCommand, WorkspaceError> {
+    let mut sandboxed = mount_workspace(tree, dirs, options, blobs)?;
+    let manifest = &tree.definition.manifest;
+    let program = options.program;
+    let submitted = variables(&manifest.variables, program);
+    let mut variables = [
+        &options.default_env[..],
+        &submitted,
+        &task.env,
+        options.secret_env,
+    ]
+    .concat();
+    program.complete_search_paths(&mut variables, &options.devices)?;
+    sandboxed.set_env(&variables)?;
+    sandboxed.set_umask(manifest.umask & 0o777);
+    let arguments = task.args.iter().skip(1); // the first is the task's name
+    (sandboxed.command.arg("--chdir"))
+        .arg(as_path(&manifest.working_directory))
+        .arg("--")
+        .arg(&program.path)
+        .args(arguments.map(Argument::as_str));
+    Ok(sandboxed)
+}
+
+/// Starts a command line with all mounts of the sandbox.
+fn mount_workspace(
+    tree: &mut WorkspaceTree,
+    dirs: &AttemptDirs,
+    options: &ProcessBackendOptions<'_>,
+    blobs: &BlobLocator<'_>,
+) -> Result<SandboxCommand, WorkspaceError> {
+    let definition = tree.definition.clone();
+    let manifest = &definition.manifest;
+    let program = options.program;
+    let home = manifest.home.as_ref().map(ToString::to_string);
+    let user = SandboxUser {
+        name: &manifest.user.name,
+        uid: manifest.user.uid,
+        group_name: &manifest.user.group_name,
+        gid: manifest.user.gid,
+        home: home.as_deref().unwrap_or("/"),
+    };
+    let mut sandboxed = program.begin_command(dirs, &user)?;
+    let command = &mut sandboxed.command;
+    for file in &manifest.system_files {
+        let destination = as_path(&file.path);
+        if destination.starts_with("/usr") && !program.has_system_file(destination) {
+            return Err(WorkspaceError::MissingSystemFile(file.path.clone()));
+        }
+        let source = blobs(file.content.hash)?;
+        command.arg("--ro-bind").arg(source).arg(destination);
+    }
+    match (definition.program(), &dirs.tasks) {
+        (WorkspaceProgram::PersistentWorker, _) => {
+            dirs.mount_task_directories(command, WORKER_DIRECTORY);
+        }
+        (WorkspaceProgram::Shell, Some(stdin)) => {
+            command.arg("--ro-bind").arg(stdin).arg(STDIN_MOUNT);
+        }
+        (WorkspaceProgram::Shell, None) => {}
+    }
+    for mount_point in &definition.mount_points {
+        match tree.entry(mount_point).map(|entry| &entry.kind) {
+            Some(EntryKind::Symlink(target)) => {
+                command.arg("--symlink").arg(OsStr::from_bytes(target))
+            }
+            _ => (command.arg("--bind")).arg(host_path(&dirs.temporary, mount_point)),
+        };
+        command.arg(as_path(mount_point));
+    }
+    tree.root.invalidate_cache();
+    for mount in &definition.host_mounts {
+        (tree.root.directory(mount)).map_err(|_| WorkspaceError::NotADirectory(mount.clone()))?;
+    }
+    if let Some(environment) = &program.environment {
+        verify_environment_mount_points(tree)?;
+        environment.mount_paths(command, dirs, true)?;
+    }
+    program.finish_mounts(
+        &mut sandboxed,
+        &options.devices,
+        options.limits.memory_bytes_max,
+    )?;
     Ok(sandboxed)
 }
 

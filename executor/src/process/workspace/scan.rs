@@ -57,7 +57,7 @@ struct OriginalFile {
     access: InodeAccess,
 }
 
-/// Finds the changes that the task has made. None of its processes may be running.
+/// Finds the changes that the task has made. Its processes must have exited or be suspended.
 pub(super) fn scan(
     tree: &mut WorkspaceTree,
     run_time: RangeInclusive<FileTime>,

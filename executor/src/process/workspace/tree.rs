@@ -2,15 +2,17 @@
 //!
 //! Invariant: after [`WorkspaceTree::prepare`], the tree has exactly the entries that the task is
 //! to see, whatever earlier tasks did. The exception is hidden directories in the home directory,
-//! in which programs keep caches that are expensive to rebuild.
+//! in which programs keep caches that are expensive to rebuild, and a persistent worker's scratch
+//! space.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileContent, WorkspaceEntry, WorkspacePath, WorkspaceTask,
     WriteScope,
@@ -20,7 +22,7 @@ use super::accesses::{AccessMonitor, WatchedAccess};
 use super::inotify::WatchId;
 use super::modifications::{ModificationKind, ModificationMonitor, ModifiedPaths};
 use super::root::{EntryStatus, WorkspaceRoot, set_metadata};
-use super::{BlobLocator, WorkspaceDefinition, WorkspaceError};
+use super::{BlobLocator, WorkspaceDefinition, WorkspaceError, WorkspaceProgram};
 use crate::process::host_path;
 
 /// A workspace on disk.
@@ -39,9 +41,9 @@ pub(super) struct WorkspaceTree {
     modifications: ModificationMonitor,
     /// The paths that the next [`prepare`](Self::prepare) must restore.
     stale: ModifiedPaths,
-    /// Hidden directories that earlier tasks created in the home directory.
+    /// What earlier tasks created in scratch space, and later ones may keep using.
     kept_caches: BTreeSet<WorkspacePath>,
-    /// Whether the next [`prepare`](Self::prepare) may keep such directories.
+    /// Whether the next [`prepare`](Self::prepare) may keep such entries.
     keeps_caches: bool,
 }
 
@@ -52,6 +54,10 @@ pub(super) struct CreatedEntry {
     /// Set for a placeholder or a partial directory.
     pub(super) access_watch: Option<WatchId>,
 }
+
+/// The paths at and below which [`WorkspaceTree::prepare`] has replaced or removed the entries.
+#[derive(Default)]
+pub(super) struct ReplacedPaths(BTreeSet<WorkspacePath>);
 
 impl WorkspaceTree {
     /// Creates an empty tree in a new directory.
@@ -79,16 +85,35 @@ impl WorkspaceTree {
         })
     }
 
+    /// Has the next [`prepare`](Self::prepare) create the files of another definition, which must
+    /// have the same [key](WorkspaceDefinition::sandbox_key).
+    pub(super) fn switch_to(&mut self, definition: &Arc<WorkspaceDefinition>) {
+        if Arc::ptr_eq(&self.definition, definition) {
+            return;
+        }
+        let previous = std::mem::replace(&mut self.definition, Arc::clone(definition));
+        // An entry of the previous task may be one that its successor has from the new manifest.
+        let previous_task = std::mem::take(&mut self.task);
+        let differences = previous.differences(definition).into_iter();
+        for path in differences.chain(previous_task.entries.keys()) {
+            if previous.entry(&previous_task, path) != definition.entry(&self.task, path) {
+                let stale = self.stale.entry(path.clone());
+                stale.or_insert(ModificationKind::Updated);
+            }
+        }
+    }
+
     /// Undoes the changes of the previous task, and replaces its entries with those of `task`.
     pub(super) fn prepare(
         &mut self,
         task: &Arc<WorkspaceTask>,
         blobs: &BlobLocator<'_>,
-    ) -> Result<(), WorkspaceError> {
+    ) -> Result<ReplacedPaths, WorkspaceError> {
         let previous = std::mem::replace(&mut self.task, Arc::clone(task));
         let stale = self.take_stale(&previous);
         // Restoring an entry changes its directory's time, so directories get their metadata last.
         let mut directories = BTreeSet::new();
+        let mut replaced = ReplacedPaths::default();
         let mut recreated: Option<&WorkspacePath> = None;
         for (path, kind) in &stale {
             if recreated.is_some_and(|ancestor| path.starts_with(ancestor)) {
@@ -102,17 +127,21 @@ impl WorkspaceTree {
             }
             if !self.keep_as_cache(path)? {
                 self.recreate(path, blobs, &mut directories)?;
+                replaced.0.insert(path.clone());
             }
             recreated = Some(path);
             directories.extend(path.parent());
         }
         self.finish_directories(directories)?;
         self.keeps_caches = true;
+        self.discard_events()?;
+        Ok(replaced)
+    }
 
-        // Discard the events that the node itself has caused.
+    /// Discards the events that the node itself has caused since the last scan.
+    pub(super) fn discard_events(&mut self) -> io::Result<()> {
         self.modifications.take()?;
-        self.accesses.take_log()?;
-        Ok(())
+        self.accesses.take_log().map(drop)
     }
 
     /// Returns the paths that the task may have changed, and whether another task can use the tree.
@@ -136,7 +165,7 @@ impl WorkspaceTree {
         self.stale.insert(path.clone(), ModificationKind::Replaced);
     }
 
-    /// Has the next [`prepare`](Self::prepare) remove the hidden directories that tasks created.
+    /// Has the next [`prepare`](Self::prepare) remove what tasks created in scratch space.
     pub(super) fn discard_caches(&mut self) {
         self.keeps_caches = false;
         for cache in std::mem::take(&mut self.kept_caches) {
@@ -171,29 +200,34 @@ impl WorkspaceTree {
             }
         }
         // Changes inside a kept directory raise no events, so it cannot hold results.
-        let task = &self.task;
-        let is_used = |cache: &WorkspacePath| {
-            let mut paths = task.writable.iter().chain(task.entries.keys());
-            paths.any(|path| path.starts_with(cache))
-        };
-        for cache in self.kept_caches.extract_if(.., is_used) {
-            stale.insert(cache, ModificationKind::Replaced);
-        }
+        let caches = std::mem::take(&mut self.kept_caches).into_iter();
+        let (used, unused): (BTreeSet<_>, _) = caches.partition(|it| self.is_used_by_task(it));
+        self.kept_caches = unused;
+        stale.extend(used.into_iter().map(|it| (it, ModificationKind::Replaced)));
         stale
     }
 
-    /// Returns whether a path is a directory that later tasks may keep using.
+    /// Whether the task has an entry at or below a path, or may write results there.
+    fn is_used_by_task(&self, path: &WorkspacePath) -> bool {
+        let mut writable = (self.task.writable.iter()).chain(&self.definition.manifest.writable);
+        self.entry(path).is_some()
+            || self.write_scope(path, true) != WriteScope::Scratch
+            || writable.any(|named| named.starts_with(path))
+    }
+
+    /// Returns whether a path is scratch space that later tasks may keep using.
     fn keep_as_cache(&mut self, path: &WorkspacePath) -> io::Result<bool> {
-        let manifest = &self.definition.manifest;
-        let mut writable = self.task.writable.iter().chain(&manifest.writable);
+        // A worker that is still running expects its temporary files to exist.
+        let is_worker = self.definition.program() == WorkspaceProgram::PersistentWorker;
         let is_candidate = self.keeps_caches
-            && path.parent() == manifest.home
+            && (is_worker || path.parent() == self.definition.manifest.home)
             && !self.created.contains_key(path)
-            && self.entry(path).is_none()
-            && self.write_scope(path, true) == WriteScope::Scratch
-            && !writable.any(|named| named.starts_with(path));
+            && !self.is_used_by_task(path);
         let is_kept = is_candidate
-            && (self.root.status(path)?).is_some_and(|status| status.file_type.is_dir());
+            && self.root.status(path)?.is_some_and(|status| {
+                status.file_type.is_dir()
+                    || (is_worker && self.write_scope(path, false) == WriteScope::Scratch)
+            });
         if is_kept {
             self.kept_caches.insert(path.clone());
         }
@@ -247,7 +281,7 @@ impl WorkspaceTree {
         let access_watch = match content {
             FileContent::Sent(hash) => {
                 // Copy rather than link, since the task may write to the file.
-                if io::copy(&mut File::open(blobs(hash)?)?, &mut file)? != len {
+                if self.copy_content(hash, &mut file, blobs)? != len {
                     return Err(WorkspaceError::LengthMismatch(path.clone()));
                 }
                 self.modifications.watch(&file, path);
@@ -270,6 +304,18 @@ impl WorkspaceTree {
         self.files_by_inode.insert(status.inode, path.clone());
         self.remember(path, status, access_watch);
         Ok(())
+    }
+
+    /// Copies a blob or a member of a pack, and returns its length.
+    fn copy_content(&self, hash: Hash, to: &mut File, blobs: &BlobLocator<'_>) -> io::Result<u64> {
+        let mut packs = self.definition.packs.iter();
+        let member = packs.find_map(|pack| Some((pack.blob, pack.members.get(&hash)?)));
+        let Some((pack, range)) = member else {
+            return io::copy(&mut File::open(blobs(hash)?)?, to);
+        };
+        let mut pack = File::open(blobs(pack)?)?;
+        pack.seek(SeekFrom::Start(range.start))?;
+        io::copy(&mut pack.take(range.end - range.start), to)
     }
 
     /// Sets the modes, times and watches of directories, innermost first.
@@ -325,6 +371,16 @@ impl WorkspaceTree {
         if self.files_by_inode.get(&created.status.inode) == Some(path) {
             self.files_by_inode.remove(&created.status.inode);
         }
+    }
+}
+
+impl ReplacedPaths {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn contains_ancestor_of(&self, path: &WorkspacePath) -> bool {
+        path.ancestors().any(|ancestor| self.0.contains(&ancestor))
     }
 }
 

@@ -113,7 +113,7 @@ pub struct JobStageSummary {
     /// The hash of the blob that lists the tasks' items, if the stage has such a list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub items: Option<String>,
-    /// Present if the tasks are command lines of `swarm run`.
+    /// Present if the tasks run in a copy of the submitter's directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workspace: Option<WorkspaceBlobHashes>,
 }
@@ -125,14 +125,16 @@ pub struct WorkspaceBlobHashes {
     pub manifest: String,
     /// The command lines and files of each task.
     pub tasks: String,
-    /// How a client prints and delivers the results.
-    pub delivery: String,
+    /// How a client prints and delivers the results. Present only for `swarm run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delivery: Option<String>,
 }
 
 impl JobDetail {
     /// Returns the workspace of a job that `swarm run` submitted. All of its stages share one.
     pub fn workspace(&self) -> Option<&WorkspaceBlobHashes> {
-        self.stages.first()?.workspace.as_ref()
+        let workspace = self.stages.first()?.workspace.as_ref();
+        workspace.filter(|blobs| blobs.delivery.is_some())
     }
 }
 

@@ -5,7 +5,7 @@
 //! - A reservation is released only after its worker's processes have exited.
 //! - No task waits for a resource that an idle worker holds: the task reuses that worker, or the
 //!   worker is evicted.
-//! - At most one idle worker per slot has a workspace.
+//! - At most one idle worker per slot has a workspace, except on a node with very few slots.
 //!
 //! See also: `reservations` makes reservations; `swarm_executor` starts and suspends workers.
 
@@ -106,8 +106,7 @@ impl IdleWorkerPool {
     }
 
     /// Kills the workers with a workspace, except for the `kept` most recently used. Each holds
-    /// inotify instances, of which a user has only 128 by default, and serves a single job. Blocks
-    /// until they have exited.
+    /// inotify instances, of which a user has only 128 by default. Blocks until they have exited.
     pub(super) fn evict_old_workspaces(&self, kept: usize) {
         let has_workspace = |worker: &IdleWorkerProcess| {
             (worker.reservation).has_worker_matching(PersistentWorker::has_workspace)

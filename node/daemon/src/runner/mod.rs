@@ -300,6 +300,7 @@ impl TaskRunner {
             compiled_modules: OnceCache::new(COMPILED_MODULES_MAX),
             layers: Arc::new(layers),
             system: Default::default(),
+            workspaces: Default::default(),
             prepared: OnceCache::new(STAGES_MAX),
         };
         let runs = live_logs.history().clone();

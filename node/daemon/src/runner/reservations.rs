@@ -19,6 +19,9 @@ use super::stage::PreparedStage;
 
 /// Memory is reserved in units of one MiB.
 const MIB: u64 = 1 << 20;
+/// How many idle workers with a workspace a node keeps even if it has fewer slots. A Python process
+/// needs one for each set of packages that its functions use.
+const IDLE_WORKSPACES_MIN: usize = 8;
 
 /// The node's slots, memory and generic resources, from which tasks make reservations.
 pub(super) struct ResourcePool {
@@ -51,7 +54,8 @@ impl ResourcePool {
     /// Keeps a reservation and its persistent worker for later tasks with the same key. Blocks.
     pub(super) fn park(&self, key: WorkerKey, reservation: TaskResourceReservation) {
         self.idle_workers.park(key, reservation);
-        self.idle_workers.evict_old_workspaces(self.slot_count);
+        self.idle_workers
+            .evict_old_workspaces(self.slot_count.max(IDLE_WORKSPACES_MIN));
     }
 
     /// How many concurrent attempts of a stage the node's generic resources allow.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use swarm_api::display;
 use swarm_executor::{
     Backend, MemoryReservation, PersistentWorker, ProcessBackend, ProcessBackendOptions,
-    ProcessReuseMode, SandboxedProgram, ScratchDir,
+    ProcessReuseMode, SandboxedProgram, ScratchDir, WorkspaceProgram,
 };
 use swarm_protocol::{
     AttemptLimits, AttributePredicate, EnvName, EnvValue, Event, Hash, JobOptions, LeasedTaskBatch,
@@ -48,7 +48,7 @@ pub(in crate::runner) struct PreparedProcess {
     limits: AttemptLimits,
     /// `Some` if the stage's tasks have no memory limit.
     memory_estimate: Option<TaskMemoryEstimator>,
-    /// `Some` if the stage's tasks are command lines.
+    /// `Some` if the stage's tasks run in a workspace.
     pub(super) workspace: Option<PreparedWorkspace>,
     /// `Some` if the stage's program is a persistent worker or has a workspace.
     pub(super) worker_key: Option<WorkerKey>,
@@ -75,29 +75,31 @@ impl StagePreparer {
     ) -> Result<PreparedProcess, StagePrepareError> {
         let secrets = self.secrets.variables(&process.secrets)?;
         let mut program = self.resolve_command(process).await?;
-        let manifest = match &process.workspace {
+        let files = match &process.workspace {
             Some(blobs) => Some(self.fetch_workspace_manifest(blobs, &batch.into()).await?),
             None => None,
         };
         let mut system_pin = None;
         if let Some(environment) = stage.program.environment() {
+            let manifest = files.as_ref().map(|files| Arc::clone(&files.manifest));
             program = self
-                .prepare_environment(program, environment, manifest.clone(), &batch.into())
+                .prepare_environment(program, environment, manifest, &batch.into())
                 .await?;
             system_pin = self.pin_system(environment).await;
         }
-        let mut worker_key = process.persistent.then(|| worker_key(batch, stage));
         let mut workspace = None;
-        if let Some((blobs, manifest)) = process.workspace.as_ref().zip(manifest) {
-            let manifest = Arc::unwrap_or_clone(manifest);
-            workspace = Some(
-                self.prepare_workspace(batch, blobs, manifest, &program)
-                    .await?,
-            );
-            // Only the tasks of one stage share a sandbox.
-            let shard = batch.lease.shard;
-            worker_key = Some(Hash::of(&codec::encode(&(shard.job, shard.stage))));
+        if let Some((blobs, files)) = process.workspace.as_ref().zip(files) {
+            let prepared =
+                self.prepare_workspace(batch, blobs, files, process.persistent, &program);
+            workspace = Some(prepared.await?);
         }
+        let shard = batch.lease.shard;
+        let worker_key = match &workspace {
+            _ if process.persistent => Some(worker_key(batch, stage, process, workspace.as_ref())),
+            // Only the command lines of one stage share a sandbox.
+            Some(_) => Some(Hash::of(&codec::encode(&(shard.job, shard.stage)))),
+            None => None,
+        };
         let memory_estimate = (!stage.has_memory_limit()).then(|| TaskMemoryEstimator {
             reserved_bytes: AtomicU64::new(limits.memory_bytes_max.min(INITIAL_RESERVATION_BYTES)),
             offered_bytes: self.capacity.memory_bytes,
@@ -344,9 +346,10 @@ fn default_env(
         ("OMP_NUM_THREADS", stage.slots()),
         ("OMP_THREAD_LIMIT", stage.slots()),
     ];
-    // Disable Python's output buffering, and keep its bytecode caches out of the outputs. In a
-    // workspace, the first would change the order of output compared with a local run.
-    if stage.workspace().is_none() {
+    // Disable Python's output buffering, and keep its bytecode caches out of the outputs. For
+    // command lines, the first would change the order of output compared with a local run.
+    let program = stage.workspace().map(|it| it.definition.program());
+    if program != Some(WorkspaceProgram::Shell) {
         defaults.extend([("PYTHONUNBUFFERED", 1), ("PYTHONDONTWRITEBYTECODE", 1)]);
     }
     Ok(defaults
@@ -358,7 +361,12 @@ fn default_env(
 
 /// Hashes everything that a persistent worker is started with. The key is equal for stages of one
 /// user's jobs that would start the worker identically.
-fn worker_key(batch: &LeasedTaskBatch, stage: &StageSpec) -> WorkerKey {
+fn worker_key(
+    batch: &LeasedTaskBatch,
+    stage: &StageSpec,
+    process: &NativeCommandProgram,
+    workspace: Option<&PreparedWorkspace>,
+) -> WorkerKey {
     // Ignore options that only determine which tasks exist and where they run.
     let options = StageOptions {
         needs_finished: Vec::new(),
@@ -380,8 +388,14 @@ fn worker_key(batch: &LeasedTaskBatch, stage: &StageSpec) -> WorkerKey {
         ..
     } = &batch.spec.options;
     let user = (batch.spec.submitter, client, namespace, params, job);
+    // The files of a running worker's workspace can be updated.
+    let program = NativeCommandProgram {
+        workspace: None,
+        ..process.clone()
+    };
     let launch = (
-        &stage.program,
+        program,
+        workspace.map(|it| it.definition.sandbox_key()),
         &stage.args,
         &stage.env,
         &stage.inputs,

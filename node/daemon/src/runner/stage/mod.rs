@@ -37,6 +37,7 @@ use swarm_executor::{
 use swarm_jobfile::{JobParams, UPSTREAM_FILES_MAX};
 use swarm_layers::{LayerCache, LayerUnpackError};
 use swarm_protocol::codec::DecodeError;
+use swarm_protocol::workspace::InvalidPack;
 use swarm_protocol::{
     AttemptLimits, InputFile, InvalidEnvironmentManifest, InvalidRelativePathError, JobId, JobSpec,
     LeasedTaskBatch, NextJobGenerationError, Program, StageSpec, StdinSource, TaskArray,
@@ -55,7 +56,7 @@ use self::files::InvalidInputName;
 use self::fork_join::ForkJoinError;
 pub(super) use self::results::SpawnError;
 pub(super) use self::staging::TaskFiles;
-use self::workspace::PreparedWorkspace;
+use self::workspace::{PreparedWorkspace, WorkspaceCache};
 use crate::blobs::BlobSources;
 use crate::blocking::blocking;
 use crate::live_logs::TaskKey;
@@ -135,6 +136,8 @@ pub(super) enum StagePrepareError {
     Path(#[from] InvalidRelativePathError),
     #[error(transparent)]
     Workspace(#[from] WorkspaceError),
+    #[error(transparent)]
+    Pack(#[from] InvalidPack),
     #[error("the stage is built in and has no executable")]
     BuiltIn,
     #[error(
@@ -176,6 +179,7 @@ pub(super) struct StagePreparer {
     pub(super) compiled_modules: OnceCache<CodeKey, CompileResult>,
     pub(super) layers: Arc<LayerCache>,
     pub(super) system: tokio::sync::Mutex<SystemFingerprintState>,
+    pub(super) workspaces: WorkspaceCache,
     pub(super) prepared: OnceCache<StageKey, Arc<PreparedStage>>,
 }
 

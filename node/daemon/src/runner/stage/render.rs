@@ -56,7 +56,7 @@ impl PreparedStage {
         let Some(workspace) = self.workspace() else {
             return Ok(None);
         };
-        let task = workspace.tasks.get(index as usize);
+        let task = workspace.task(index);
         Ok(Some(Arc::clone(task.ok_or(SpawnError::NoItem)?)))
     }
 

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use swarm_executor::{
-    ScratchDir, TASK_INPUTS_MOUNT, TaskDirectories, TaskInvocation, TaskStdin, link_temporarily,
-    relative_to_host_dir,
+    ScratchDir, TASK_INPUTS_MOUNT, TaskDirectories, TaskInvocation, TaskStdin, WORKER_DIRECTORY,
+    link_temporarily, relative_to_host_dir,
 };
 use swarm_protocol::{Action, ActionStdin, DeclaredOutput, Hash, InputStagingMode, Program};
 use tempfile::TempPath;
@@ -110,7 +110,8 @@ impl PreparedStage {
             outputs,
         };
         if matches!(*program, Program::Process(_)) {
-            files.stage_for_process(directories)?;
+            let sandbox_root = self.workspace().map_or("", |_| WORKER_DIRECTORY);
+            files.stage_for_process(directories, sandbox_root)?;
         }
         Ok((task, files))
     }
@@ -147,15 +148,19 @@ impl PreparedStage {
 
 impl TaskFiles {
     /// The last step of staging for a native process, which expects the parent directories of its
-    /// outputs to exist.
-    fn stage_for_process(&mut self, directories: TaskDirectories<'_>) -> Result<(), SpawnError> {
+    /// outputs to exist. `sandbox_root` is the prefix of a persistent worker's `/in`.
+    fn stage_for_process(
+        &mut self,
+        directories: TaskDirectories<'_>,
+        sandbox_root: &str,
+    ) -> Result<(), SpawnError> {
         if let Some(dir) = &self.out_dir {
             outputs::create_parent_dirs(dir.path(), &self.outputs)
                 .map_err(SpawnError::FileTransfer)?;
         }
         match directories.persistent_outputs {
             Some(worker_outputs) => self
-                .move_to_persistent_worker(worker_outputs)
+                .move_to_persistent_worker(worker_outputs, sandbox_root)
                 .map_err(SpawnError::Command),
             None => Ok(()),
         }
@@ -163,13 +168,18 @@ impl TaskFiles {
 
     /// Symlinks the task's inputs into its output directory, and moves that directory into the
     /// persistent worker's `/out`.
-    fn move_to_persistent_worker(&mut self, worker_outputs: &Path) -> io::Result<()> {
+    fn move_to_persistent_worker(
+        &mut self,
+        worker_outputs: &Path,
+        sandbox_root: &str,
+    ) -> io::Result<()> {
         let out_dir = self.out_dir.as_mut().ok_or(io::ErrorKind::NotFound)?;
         let sandbox_path = match &self.in_dir {
             InputDir::Owned(dir) => {
-                Path::new(TASK_INPUTS_MOUNT).join(dir.path().file_name().unwrap_or_default())
+                let name = dir.path().file_name().unwrap_or_default();
+                Path::new(&format!("{sandbox_root}{TASK_INPUTS_MOUNT}")).join(name)
             }
-            _ => PathBuf::from(INPUTS_MOUNT),
+            _ => PathBuf::from(format!("{sandbox_root}{INPUTS_MOUNT}")),
         };
         let inputs = out_dir.path().join(INPUTS_LINK);
         symlink(sandbox_path, &inputs)?;

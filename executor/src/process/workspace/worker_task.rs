@@ -1,0 +1,93 @@
+//! Runs one task of a persistent worker in a workspace.
+//!
+//! The worker outlives its tasks, and may remember what it has read or keep files open. So it is
+//! restarted whenever that could make a later task differ silently:
+//! - after it has used something that was not sent;
+//! - if it can write to a result through a memory mapping, which raises no event;
+//! - if it has a file open that the node has replaced, to which its writes would be lost.
+
+use std::sync::Arc;
+
+use swarm_protocol::AttemptStatus;
+use swarm_protocol::workspace::{WorkspaceTask, WriteScope};
+
+use super::open_files::{has_deleted_file, has_writable_mapping};
+use super::run::{CommandLog, WorkspaceState, is_result_of_command};
+use super::sandbox::{WORKER_DIRECTORY, worker_command};
+use super::{ChangeArchive, WorkspaceError, WorkspaceTaskRunner};
+use crate::process::environment::fail_if_program_missing;
+use crate::process::persistent_worker::task_request;
+use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
+
+impl WorkspaceTaskRunner<'_> {
+    /// Returns the task's status, and its change archive unless there is nothing to report.
+    pub(super) fn run_worker_task(
+        &mut self,
+        task: &Arc<WorkspaceTask>,
+        invocation: &TaskInvocation,
+    ) -> Result<(FinishedTask, Option<ChangeArchive>), WorkspaceError> {
+        let (mut state, replaced) = self.prepare_workspace(task)?;
+        let is_replaced = |path: &_| replaced.contains_ancestor_of(path);
+        if let Some(init_pid) = self.worker.init_pid()
+            && !replaced.is_empty()
+            && has_deleted_file(init_pid, &is_replaced)
+        {
+            self.stop_worker_between_tasks(&mut state)?;
+        }
+        let started = self.file_time_now()?;
+        let mut finished = self.send_to_worker(invocation, &mut state)?;
+        // A worker that exits without responding has ended as a local one could.
+        let status = finished.status.clone();
+        if !is_result_of_command(&status) && status != AttemptStatus::NoResponse {
+            return Ok((finished, None));
+        }
+        let is_result = |path: &_| state.tree.write_scope(path, false) != WriteScope::Scratch;
+        if let Some(init_pid) = self.worker.init_pid()
+            && has_writable_mapping(init_pid, &is_result)
+        {
+            self.worker.stop();
+        }
+        let (report, root) = self.scan_changes(state, CommandLog::default(), started)?;
+        if report.changes.is_empty() && report.violations.is_empty() {
+            return Ok((finished, None));
+        }
+        if report.violations.iter().any(|it| it.discards_result()) {
+            self.worker.stop();
+            finished.captured[0] = CapturedStreamSize::default();
+        }
+        let status = self.violation_status(&report).unwrap_or(status);
+        let (status, archive) = self.archive(status, report, root)?;
+        Ok((FinishedTask { status, ..finished }, archive))
+    }
+
+    fn stop_worker_between_tasks(
+        &mut self,
+        state: &mut WorkspaceState,
+    ) -> Result<(), WorkspaceError> {
+        self.worker.stop();
+        // Closing the worker's other files has raised events, although nothing has changed.
+        Ok(state.tree.discard_events()?)
+    }
+
+    fn send_to_worker(
+        &mut self,
+        invocation: &TaskInvocation,
+        state: &mut WorkspaceState,
+    ) -> Result<FinishedTask, WorkspaceError> {
+        let request = task_request(WORKER_DIRECTORY, invocation)?;
+        let mut finished = None;
+        if self.worker.is_running() {
+            finished = self.send(&request)?;
+        }
+        if finished.is_none() {
+            // A surviving process could replace the mount points that the new command relies on.
+            self.worker.stop();
+            let (tree, dirs) = (&mut state.tree, &self.worker.dirs);
+            let command = worker_command(tree, dirs, self.options, self.blobs, invocation)?;
+            self.worker.start(command)?;
+            finished = self.send(&request)?;
+        }
+        let finished = finished.expect("a new worker has no earlier task");
+        Ok(fail_if_program_missing(finished, &self.worker.dirs)?)
+    }
+}
