@@ -38,6 +38,7 @@ use super::schema::{
 };
 use super::syntax::{Located, LocatedString, TomlValue};
 use super::walk::ExcludePatterns;
+use super::workspace::PrebuiltWorkspace;
 use super::{naming, params};
 
 /// Valid memory limits, from one WebAssembly page to the maximum for native commands. Modules have
@@ -83,6 +84,7 @@ const COMMAND_ONLY_KEYS: &[&str] = &[
     "with",
     "ship",
     "environment",
+    "workspace",
 ];
 /// The keys that expand a task table into multiple tasks.
 pub(super) const FAN_OUT_KEYS: &[&str] = &["array", "matrix", "each"];
@@ -144,6 +146,7 @@ pub(super) struct JobFileTaskDefinition {
     pub(super) shared_directories: Vec<Located<String>>,
     pub(super) secrets: Vec<Located<SecretName>>,
     pub(super) software: SoftwareKeys,
+    pub(super) workspace: Option<Located<PrebuiltWorkspace>>,
     pub(super) args: Vec<LocatedString>,
     pub(super) env: TableEntries<LocatedString>,
     pub(super) stdin: Option<InputSourceConfig>,
@@ -182,6 +185,7 @@ impl Default for JobFileTaskDefinition {
             shared_directories: Vec::new(),
             secrets: Vec::new(),
             software: SoftwareKeys::default(),
+            workspace: None,
             args: Vec::new(),
             env: TableEntries::default(),
             stdin: None,
@@ -456,6 +460,9 @@ fn inheritable_keys() -> JobFileTableSchema<JobFileTaskDefinition> {
         ship: one_of(SHIP_SETTINGS).spanned().map_value(Some) => it.software.ship,
         /// An environment that is already stored in the swarm, as printed by `swarm pack`.
         environment: prebuilt_environment().spanned().map_value(Some) => it.software.environment,
+        /// A copy of the submitter's directory in which a persistent worker runs, as stored in the
+        /// swarm by the Python SDK.
+        workspace: prebuilt_workspace().spanned().map_value(Some) => it.workspace,
         /// The exported WebAssembly function to call. Defaults to "_start".
         entry: validated_string(naming::check_function_name) => it.entry,
         /// Command-line arguments. Supports templates.
@@ -563,6 +570,22 @@ fn prebuilt_environment() -> JobFileValueSchema<PrebuiltEnvironment> {
         layers: list("strings", hash()) => it.layers,
     }
     .requires("", &["variants"])
+    .build()
+}
+
+fn prebuilt_workspace() -> JobFileValueSchema<PrebuiltWorkspace> {
+    let hash = || parsed_string("a string", environment::parse_blob_hash);
+    keys! { PrebuiltWorkspace, "{ manifest = \"blake3:HEX\", tasks = \"blake3:HEX\" }";
+        /// The blob that describes the files and variables of all tasks, as "blake3:HEX".
+        manifest: hash().map_value(Some) => it.manifest,
+        /// The blob that describes the further files of each task, as "blake3:HEX".
+        tasks: hash().map_value(Some) => it.tasks,
+        /// The blobs that those two refer to, as "blake3:HEX".
+        blobs: list("strings", hash()) => it.blobs,
+        /// The path of a file that lists further blobs, one per line.
+        blob_list: string().map_value(Some) => it.blob_list,
+    }
+    .requires("", &["manifest", "tasks"])
     .build()
 }
 

@@ -18,7 +18,7 @@ use super::keys::{
     FAN_OUT_KEYS, JobFileTaskDefinition, PROGRAM_KEYS, TaskDependencyConfig, TaskProgram,
 };
 use super::walk::output_matches;
-use super::{conditions, fan_out, inputs, naming, template};
+use super::{conditions, fan_out, inputs, naming, template, workspace};
 
 impl JobFileTaskDefinition {
     /// Returns whether all of these keys were parsed without errors.
@@ -69,6 +69,7 @@ pub(super) fn resolve_task(
     blobs.set_shared_dirs(Vec::new());
     diagnostics.ok_or_record(resolve_program(task, blobs));
     diagnostics.ok_or_record(apply_persistent(task));
+    diagnostics.ok_or_record(workspace::apply_prebuilt(task, blobs));
     diagnostics.ok_or_record(apply_secrets(task));
     let sources = task.inputs.clone();
     let mut paths: Vec<_> = sources

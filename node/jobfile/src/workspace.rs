@@ -1,7 +1,8 @@
-//! Turns a job of native commands into a job of `swarm run`, whose tasks run in a workspace.
+//! Gives a job of native commands a workspace.
 //!
-//! A job file cannot describe a workspace. `swarm run` has the job's options validated like those
-//! of any job file, and attaches the workspace to the result.
+//! A job file cannot describe one. `swarm run` has the job's options validated like those of any
+//! job file, and attaches the workspace to the result. For a persistent worker, the `workspace` key
+//! names one that is already stored in the swarm.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +12,14 @@ use swarm_protocol::workspace::{
     WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceManifest, WorkspaceTask,
 };
 use swarm_protocol::{
-    Hash, JobFileText, Program, STAGE_TASKS_MAX, StageSpec, TaskArray, TaskArrayParameter, codec,
+    Hash, InputStagingMode, JobFileText, Program, STAGE_TASKS_MAX, StageSpec, TaskArray,
+    TaskArrayParameter, codec,
 };
 
+use crate::blobs::{JobBlobLoader, PathWithTaskName};
+use crate::error::JobFileErrorWithSpan;
+use crate::keys::JobFileTaskDefinition;
+use crate::syntax::LocatedString;
 use crate::{BlobContentSource, JobReadyToSign, LIST_BYTES_MAX, LocalBlobToUpload};
 
 /// What [`JobReadyToSign::attach_workspace`] adds to a job.
@@ -41,6 +47,16 @@ pub enum AttachWorkspaceError {
         len: usize,
         len_max: usize,
     },
+}
+
+/// The `workspace` key. The schema requires `manifest` and `tasks`.
+#[derive(Clone, Default)]
+pub(super) struct PrebuiltWorkspace {
+    pub(super) manifest: Option<Hash>,
+    pub(super) tasks: Option<Hash>,
+    pub(super) blobs: Vec<Hash>,
+    /// For more blobs than fit into a job file.
+    pub(super) blob_list: Option<LocatedString>,
 }
 
 /// The blobs of a job, by hash.
@@ -115,4 +131,42 @@ impl JobBlobSet {
         self.0.insert(hash, blob);
         Ok(hash)
     }
+}
+
+/// Validates the `workspace` key, and adds it to the task's program.
+pub(super) fn apply_prebuilt(
+    task: &mut JobFileTaskDefinition,
+    blobs: &mut JobBlobLoader<'_>,
+) -> Result<(), JobFileErrorWithSpan> {
+    let (Some(key), Program::Process(process)) = (&task.workspace, &mut task.spec.program) else {
+        return Ok(());
+    };
+    if !task.persistent.value {
+        return Err(key.error("`workspace` requires `persistent = true`"));
+    }
+    let mut modes = task.inputs.values().map(|input| &input.value.workdir);
+    if let Some(mode) = modes.find(|mode| mode.value != InputStagingMode::Absent) {
+        return Err(mode.error("`workdir` cannot be combined with `workspace`"));
+    }
+    let workspace = &key.value;
+    let (Some(manifest), Some(tasks)) = (workspace.manifest, workspace.tasks) else {
+        return Ok(());
+    };
+    if let Some(path) = &workspace.blob_list {
+        let task = &task.name.value;
+        for line in blobs.read_lines(PathWithTaskName { path, task })? {
+            let path = &path.with_value(line);
+            blobs.add_reference(PathWithTaskName { path, task })?;
+        }
+    }
+    for hash in workspace.blobs.iter().chain([&manifest, &tasks]) {
+        blobs.add_stored(*hash);
+    }
+    process.workspace = Some(Box::new(WorkspaceBlobs {
+        manifest,
+        tasks,
+        // The submitter delivers the results by itself, so there is no plan.
+        delivery: Hash::of(b""),
+    }));
+    Ok(())
 }

@@ -78,6 +78,27 @@ fn prebuilt_environment_needs_no_submitter() {
 }
 
 #[test]
+fn prebuilt_workspace_lists_its_blobs_and_needs_a_persistent_worker() {
+    let hashes = [b"m", b"t", b"a", b"b"].map(|bytes| Hash::of(bytes));
+    let [manifest, tasks, inline, listed] = hashes.map(|it| format!("blake3:{}", it.to_hex()));
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("list"), listed).unwrap();
+    let parse_with = |line: &str| {
+        let lines = format!(
+            "workspace.manifest = '{manifest}'\nworkspace.tasks = '{tasks}'\n\
+             workspace.blobs = ['{inline}']\nworkspace.blob_list = 'list'\n{line}"
+        );
+        parse_job(&job(&lines), directory.path(), "job.toml")
+    };
+    let plan = parse_with("persistent = true").unwrap();
+    let workspace = plan.spec.stages[0].program.workspace().unwrap();
+    assert_eq!([workspace.manifest, workspace.tasks], hashes[..2]);
+    assert!(hashes.iter().all(|hash| listed_blobs(&plan).contains(hash)));
+    let error = parse_with("").unwrap_err().to_string();
+    assert!(error.contains("requires `persistent = true`"), "{error}");
+}
+
+#[test]
 fn keys_of_the_submitter_are_errors_on_a_node() {
     for lines in [
         "image = 'docker://a'",
