@@ -139,6 +139,7 @@ impl CapturedCommands {
             line: command.line.clone(),
             items: command.items.clone(),
             stdin: command.stdin.clone(),
+            values: Vec::new(),
         };
         let tasks = commands.tasks();
         let mut excludes = args.exclude.clone();
@@ -262,7 +263,7 @@ fn create_spool_directory() -> io::Result<PathBuf> {
 
 /// Returns the pattern that excludes the node's data directory, if it is inside the working
 /// directory. It holds the node's private key, and its files change all the time.
-fn node_dir_pattern(node_dir: &Path, working_directory: &Path) -> Option<String> {
+pub(crate) fn node_dir_pattern(node_dir: &Path, working_directory: &Path) -> Option<String> {
     let node_dir = node_dir.canonicalize().ok()?;
     let relative = node_dir.strip_prefix(working_directory).ok()?.to_str()?;
     (!relative.is_empty()).then(|| format!("/{}", glob::Pattern::escape(relative)))

@@ -141,10 +141,20 @@ impl ChangeApplier {
         manifest: Arc<WorkspaceManifest>,
         options: ApplyOptions,
     ) -> Result<Self, ApplyError> {
-        let layout = DestinationLayout::new(&manifest.working_directory, &options.destination)?;
-        let journal = Journal::open(&options.journal, layout.root())?;
+        let applier = Self::open_without_expiry(manifest, &options)?;
         journal::remove_expired(&options.journal);
         trash::remove_expired(&options.trash);
+        Ok(applier)
+    }
+
+    /// Like [`Self::open`], but does not examine the journals and trash of other runs. For a
+    /// process that delivers many runs.
+    pub fn open_without_expiry(
+        manifest: Arc<WorkspaceManifest>,
+        options: &ApplyOptions,
+    ) -> Result<Self, ApplyError> {
+        let layout = DestinationLayout::new(&manifest.working_directory, &options.destination)?;
+        let journal = Journal::open(&options.journal, layout.root())?;
         let mut applier = Self {
             manifest,
             trusts_volunteers: options.trusts_volunteers,

@@ -85,6 +85,11 @@ pub(super) enum Refusal {
 }
 
 impl ApplyProblem {
+    /// Whether the user or another task has changed the same path.
+    pub const fn is_conflict(&self) -> bool {
+        matches!(self.kind, ProblemKind::Conflict(..))
+    }
+
     /// What the user can do about the problem.
     pub fn hint(&self) -> Option<String> {
         let hint = match &self.kind {

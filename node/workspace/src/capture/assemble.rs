@@ -19,13 +19,14 @@ use super::file_system::local_path;
 use super::hashing::{HashedFile, HashedFiles, hash_files};
 use super::plan::{PathUse, PathUses, WorkspacePlanner, paths_used_as};
 use super::shared::SharedChecks;
+use super::stamps::HashCache;
 use super::{
     CaptureError, CaptureProgress, CapturedBlob, CapturedBlobSource, CapturedWorkspace,
     CommandToCapture,
 };
 
-struct WorkspaceAssembler<'a> {
-    planner: WorkspacePlanner<'a>,
+struct WorkspaceAssembler<'a, 'b> {
+    planner: &'a mut WorkspacePlanner<'b>,
     hashed: HashedFiles,
     /// The manifest's entries. Empty while they are being built.
     common_entries: WorkspaceEntries,
@@ -33,9 +34,10 @@ struct WorkspaceAssembler<'a> {
 }
 
 pub(super) fn assemble(
-    mut planner: WorkspacePlanner<'_>,
+    planner: &mut WorkspacePlanner<'_>,
     task_uses: &[PathUses],
     checks: SharedChecks,
+    cache: &mut HashCache,
 ) -> Result<CapturedWorkspace, CaptureError> {
     let request = planner.request;
     let environment = request.environment;
@@ -44,7 +46,7 @@ pub(super) fn assemble(
     if system_paths.len() > SYSTEM_FILES_MAX {
         return Err(CaptureError::TooManySystemFiles);
     }
-    let hashed = hash_planned_files(&mut planner, task_uses)?;
+    let hashed = hash_planned_files(planner, task_uses, cache)?;
     let common = mem::take(&mut planner.common);
     let mut assembler = WorkspaceAssembler {
         planner,
@@ -65,25 +67,25 @@ pub(super) fn assemble(
 
     let planner = assembler.planner;
     let mut warnings = environment.warnings.clone();
-    warnings.extend(planner.warnings);
+    warnings.extend(mem::take(&mut planner.warnings));
     let shares = planner.used_shares.iter();
     Ok(CapturedWorkspace {
         manifest: WorkspaceManifest {
-            home: planner.home,
+            home: planner.home.clone(),
             umask: environment.umask,
             variables: environment.variables.clone(),
             entries: assembler.common_entries,
             writable: paths_used_as(&common, PathUse::Writable).cloned().collect(),
-            caches: planner.caches,
+            caches: mem::take(&mut planner.caches),
             system_files,
             shared_checks: checks.job,
-            ..WorkspaceManifest::new(planner.working_directory, environment.user.clone())
+            ..WorkspaceManifest::new(planner.working_directory.clone(), environment.user.clone())
         },
         tasks,
         blobs,
         sent_paths: assembler.sent_paths,
         shared_directories: shares.map(|it| local_path(it).to_owned()).collect(),
-        programs: planner.programs,
+        programs: mem::take(&mut planner.programs),
         warnings,
     })
 }
@@ -91,13 +93,21 @@ pub(super) fn assemble(
 fn hash_planned_files(
     planner: &mut WorkspacePlanner<'_>,
     task_uses: &[PathUses],
+    cache: &mut HashCache,
 ) -> Result<HashedFiles, CaptureError> {
     let all_uses = task_uses.iter().chain([&planner.common]);
     let sent = all_uses.flat_map(|uses| paths_used_as(uses, PathUse::Sent));
     let mut sizes = BTreeMap::<PathBuf, u64>::new();
+    let mut known = HashedFiles::new();
+    let mut stamps = Vec::new();
     for path in sent.chain(planner.system_files.values()) {
-        let len = planner.file_system.file(path).map_or(0, |file| file.len());
-        sizes.insert(local_path(path).to_owned(), len);
+        let (file, path) = (planner.file_system.file(path), local_path(path));
+        if let Some(hashed) = file.as_ref().and_then(|it| cache.get(path, it.stamp)) {
+            known.insert(path.into(), Ok(hashed.clone()));
+        } else {
+            sizes.insert(path.to_owned(), file.as_ref().map_or(0, |it| it.len()));
+            stamps.extend(file.map(|it| (path, it.stamp)));
+        }
     }
     let commands = planner.request.tasks.iter().flatten();
     for path in commands.filter_map(|command| command.stdin.as_ref()) {
@@ -109,10 +119,16 @@ fn hash_planned_files(
         files: sizes.len() as u64,
         bytes: sizes.values().copied().fold(0, u64::saturating_add),
     });
-    hash_files(sizes.into_keys().collect(), on_progress)
+    known.extend(hash_files(sizes.into_keys().collect(), on_progress)?);
+    for (path, stamp) in stamps {
+        if let Some(Ok(hashed)) = known.get(path.as_os_str()) {
+            cache.insert(path, stamp, hashed);
+        }
+    }
+    Ok(known)
 }
 
-impl WorkspaceAssembler<'_> {
+impl WorkspaceAssembler<'_, '_> {
     fn task(
         &mut self,
         commands: &[CommandToCapture],
@@ -238,14 +254,18 @@ impl WorkspaceAssembler<'_> {
 
     /// Returns `None` for an unreadable file, which remains a placeholder.
     fn sent_entry(&mut self, path: &WorkspacePath) -> Option<WorkspaceEntry> {
-        let HashedFile { content, entry } = self.hashed.get(local_path(path))?.as_ref().ok()?;
+        let HashedFile { content, entry } = self
+            .hashed
+            .get(local_path(path).as_os_str())?
+            .as_ref()
+            .ok()?;
         self.sent_paths.insert(path.clone(), content.len);
         Some(entry.clone())
     }
 
     /// The content of a file that cannot be a placeholder.
     fn required_content(&self, path: &Path) -> Result<BlobRef, CaptureError> {
-        let result = self.hashed[path].as_ref();
+        let result = self.hashed[path.as_os_str()].as_ref();
         result
             .map(|file| file.content)
             .map_err(|error| CaptureError::Read {
@@ -277,7 +297,7 @@ impl WorkspaceAssembler<'_> {
             // be when it is uploaded.
             let source = match len {
                 0 => CapturedBlobSource::Memory(Vec::new()),
-                _ => CapturedBlobSource::File(path.clone()),
+                _ => CapturedBlobSource::File(path.into()),
             };
             blobs
                 .entry(hash)

@@ -21,3 +21,14 @@ pub enum CapturedBlobSource {
     File(PathBuf),
     Memory(Vec<u8>),
 }
+
+impl CapturedBlob {
+    /// Hashes bytes that exist only in memory.
+    pub fn in_memory(bytes: Vec<u8>) -> Self {
+        Self {
+            hash: Hash::of(&bytes),
+            len: bytes.len() as u64,
+            source: CapturedBlobSource::Memory(bytes),
+        }
+    }
+}

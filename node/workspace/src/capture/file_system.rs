@@ -18,6 +18,8 @@ use swarm_protocol::workspace::{
     is_cache_name,
 };
 
+use super::stamps::{FileStamp, ObservedPaths, PathObservation};
+
 /// Maximum number of symbolic links in one path, as on Linux.
 const SYMLINKS_MAX: usize = 40;
 /// Directories whose content describes the machine or the process that looks at it.
@@ -29,6 +31,7 @@ pub(super) struct LocalFile {
     /// A placeholder, a partial directory or a symbolic link.
     pub entry: WorkspaceEntry,
     pub file_type: fs::FileType,
+    pub stamp: FileStamp,
 }
 
 /// Where a path leads.
@@ -87,6 +90,8 @@ impl LocalFileSystem {
         if let Some(names) = self.listings.get(directory) {
             return (names.len() <= count_max).then(|| names.clone());
         }
+        // Take the stamp first, so that a change during the listing makes it outdated.
+        self.file(directory);
         let mut names = Vec::new();
         for child in fs::read_dir(local_path(directory)).ok()? {
             if names.len() == count_max {
@@ -98,6 +103,26 @@ impl LocalFileSystem {
         let names = DirectoryNames::from(names);
         self.listings.insert(directory.clone(), names.clone());
         Some(names)
+    }
+
+    /// Whether the names in a directory have been read.
+    pub(super) fn is_listed(&self, directory: &WorkspacePath) -> bool {
+        self.listings.contains_key(directory)
+    }
+
+    pub(super) fn into_observed_paths(self) -> ObservedPaths {
+        let observe = |(path, file): (&WorkspacePath, &Option<Rc<LocalFile>>)| {
+            let observation = match file {
+                None => PathObservation::Absent,
+                Some(file) if file.file_type.is_dir() && !self.is_listed(path) => {
+                    PathObservation::UnlistedDirectory(file.stamp)
+                }
+                Some(file) => PathObservation::Stamped(file.stamp),
+            };
+            (local_path(path).to_owned(), observation)
+        };
+        let files = self.files.iter().filter(|(path, _)| !is_kernel_path(path));
+        ObservedPaths(files.map(observe).collect())
     }
 
     pub(super) fn directory_kind(&mut self, directory: &WorkspacePath) -> DirectoryKind {
@@ -196,6 +221,7 @@ impl LocalFile {
         Some(Self {
             entry: entry_with_metadata(kind, &metadata),
             file_type: metadata.file_type(),
+            stamp: FileStamp::from(&metadata),
         })
     }
 

@@ -59,12 +59,16 @@ impl<'a> ItemFragments<'a> {
 impl WorkspacePlanner<'_> {
     /// Whether the path that was guessed from `text` must be neither sent nor writable.
     pub(super) fn is_withheld_guess(&self, text: &[u8], resolved: &ResolvedPath) -> bool {
-        let is_private = !resolved.path.starts_with(&self.working_directory)
+        self.leads_to_credential(resolved)
+            || (self.is_private(resolved) && self.item_fragments.may_have_chosen(text))
+    }
+
+    /// Whether a path is hidden, or outside the working directory.
+    pub(super) fn is_private(&self, resolved: &ResolvedPath) -> bool {
+        !resolved.path.starts_with(&self.working_directory)
             || self
                 .own_ancestors(&resolved.path)
-                .any(|it| it.file_name().is_some_and(has_dot_component));
-        self.leads_to_credential(resolved)
-            || (is_private && self.item_fragments.may_have_chosen(text))
+                .any(|it| it.file_name().is_some_and(has_dot_component))
     }
 
     /// Whether `..` follows something that is no directory, as in `http://a/../../x`. Such text

@@ -3,6 +3,7 @@
 //! Invariant: a file's size, mode and time come from the open file whose bytes are hashed.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::io::{self, Read};
 use std::num::NonZero;
@@ -23,13 +24,15 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of threads, beyond which the disk is the limit.
 const THREADS_MAX: usize = 8;
 
+#[derive(Clone)]
 pub(super) struct HashedFile {
     pub content: BlobRef,
     pub entry: WorkspaceEntry,
 }
 
-/// The result for each file. Files that are gone, or that the user may not read, have an error.
-pub(super) type HashedFiles = BTreeMap<PathBuf, io::Result<HashedFile>>;
+/// The result for each file. Files that are gone, or that the user may not read, have an error. The
+/// keys are strings, which compare much faster than paths.
+pub(super) type HashedFiles = BTreeMap<OsString, io::Result<HashedFile>>;
 
 /// Hashes the files, and reports progress on the calling thread.
 pub(super) fn hash_files(
@@ -57,7 +60,7 @@ pub(super) fn hash_files(
         results
     };
     let results: Vec<_> = thread::scope(|scope| {
-        let senders = vec![progress_sender; cores.min(THREADS_MAX)];
+        let senders = vec![progress_sender; cores.min(THREADS_MAX).min(paths.len())];
         let spawn = |sender| scope.spawn(move || work(sender));
         let threads = Vec::from_iter(senders.into_iter().map(spawn));
         for bytes in progress {
@@ -70,7 +73,7 @@ pub(super) fn hash_files(
     });
     let check = |(path, result): (PathBuf, io::Result<_>)| match result {
         Err(source) if !is_unavailable(&source) => Err(CaptureError::Read { path, source }),
-        result => Ok((path, result)),
+        result => Ok((path.into(), result)),
     };
     results.into_iter().map(check).collect()
 }

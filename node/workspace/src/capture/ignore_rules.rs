@@ -46,6 +46,12 @@ impl IgnoreRules {
         })
     }
 
+    /// The ignore files that have been looked for, whether or not they exist.
+    pub(super) fn examined_files(&self) -> impl Iterator<Item = WorkspacePath> {
+        let directories = self.files.keys();
+        directories.filter_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok())
+    }
+
     /// Whether a pattern matches the path itself. Callers track ignored ancestors.
     pub(super) fn matches(
         &mut self,

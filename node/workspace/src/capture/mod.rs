@@ -10,7 +10,8 @@
 //!   the configuration that `user_configuration` recognizes.
 //!
 //! `shell` reads the lines; `tasks`, `named`, `writable`, `programs`, `shared` and `listing` fill
-//! in the `plan`; `hashing` and `assemble` turn it into the result.
+//! in the `plan`; `hashing` and `assemble` turn it into the result. For function calls, `session`
+//! repeats this cheaply, with `values`, `stamps` and `packing`.
 
 mod assemble;
 mod blob;
@@ -24,14 +25,18 @@ mod hashing;
 mod ignore_rules;
 mod listing;
 mod named;
+mod packing;
 mod plan;
 mod programs;
+mod session;
 mod shared;
 mod shell;
+mod stamps;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod user_configuration;
+mod values;
 mod writable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,8 +61,11 @@ pub use self::listing::{
 };
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};
 pub use self::programs::InvokedPrograms;
+pub use self::session::{CallCaptureError, CallWorkspace, CallerContext, CaptureSession};
 pub use self::shell::{ScriptReferences, script_references};
+use self::stamps::HashCache;
 pub use self::tasks::{SHARED_NAMED_BYTES_MAX, SHARED_NAMED_FILES_MAX};
+pub use self::values::PathValue;
 
 /// The commands of a job, and where they are submitted.
 pub struct CaptureRequest<'a> {
@@ -92,8 +100,8 @@ pub enum SoftwareSource<'a> {
     Image,
 }
 
-/// One rendered command line.
-#[derive(Clone, Debug)]
+/// One rendered command line, or the function calls of one task.
+#[derive(Clone, Debug, Default)]
 pub struct CommandToCapture {
     /// The number of the command among all of the job's, from 1.
     pub sequence: u64,
@@ -102,6 +110,8 @@ pub struct CommandToCapture {
     pub items: Vec<OsString>,
     /// A regular file with the command's standard input.
     pub stdin: Option<PathBuf>,
+    /// The strings of the function calls.
+    pub values: Vec<PathValue>,
 }
 
 /// How far [`capture`] has come.
@@ -138,10 +148,18 @@ pub struct CapturedWorkspace {
 ///
 /// If a line needs something that cannot be sent, such as a pipe or a withheld variable.
 pub fn capture(request: CaptureRequest<'_>) -> Result<CapturedWorkspace, CaptureError> {
+    capture_with_cache(&request, &mut HashCache::default()).map(|(workspace, _)| workspace)
+}
+
+/// Also returns the planner, which knows the paths that were examined.
+fn capture_with_cache<'a>(
+    request: &'a CaptureRequest<'a>,
+    hashes: &mut HashCache,
+) -> Result<(CapturedWorkspace, WorkspacePlanner<'a>), CaptureError> {
     let mut offered_shares = shared::usable_shares(request.shared_directories);
     let mut warnings = BTreeSet::new();
     loop {
-        let mut planner = WorkspacePlanner::new(&request, offered_shares.clone())?;
+        let mut planner = WorkspacePlanner::new(request, offered_shares.clone())?;
         planner.add_includes()?;
         let tasks = planner.plan_tasks()?;
         planner.show_user_configuration();
@@ -162,9 +180,9 @@ pub fn capture(request: CaptureRequest<'_>) -> Result<CapturedWorkspace, Capture
         }
         planner.warnings.append(&mut warnings);
         let common = planner.common.clone();
-        let workspace = assemble::assemble(planner, &tasks, checks)?;
+        let workspace = assemble::assemble(&mut planner, &tasks, checks, hashes)?;
         disk_usage::check_measured_directories(&workspace, &common, &tasks)?;
-        return Ok(workspace);
+        return Ok((workspace, planner));
     }
 }
 

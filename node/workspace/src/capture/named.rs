@@ -29,7 +29,7 @@ const INDEX_EXTENSIONS: [(&str, &[&str]); 6] = [
 
 /// How much of a directory is sent, besides what ignore patterns leave out.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TreeContent {
+pub(super) enum TreeContent {
     /// Everything but credentials that links lead to outside it. `tar` needs `.env` and `.git`.
     Complete,
     WithoutCredentials,
@@ -356,7 +356,7 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Sends a directory with everything in it that is neither ignored nor withheld by `content`.
-    fn add_tree(
+    pub(super) fn add_tree(
         &mut self,
         root: &WorkspacePath,
         content: TreeContent,

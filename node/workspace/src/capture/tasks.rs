@@ -12,7 +12,7 @@ use swarm_protocol::workspace::{CommandPart, WorkspacePath};
 use super::plan::{PathUse, PathUses, WorkspacePlanner, paths_used_as};
 use super::programs::searched_programs;
 use super::shell::{self, LineAnalysis, ShellEnvironment, ShellWord, UNKNOWN};
-use super::{CaptureError, CommandToCapture};
+use super::{CaptureError, CommandToCapture, PathValue};
 
 /// If all named files together are at most this many bytes, every task gets all of them, as it
 /// gets the small files that nobody names.
@@ -25,6 +25,7 @@ pub const SHARED_NAMED_FILES_MAX: usize = 200;
 enum FileReference {
     Word(ShellWord),
     Item(Vec<u8>),
+    Value(PathValue),
     Program { name: String, is_required: bool },
 }
 
@@ -86,6 +87,7 @@ impl WorkspacePlanner<'_> {
         });
         let mut references = Vec::from_iter(items.chain(programs));
         references.extend(analysis.words.into_iter().map(FileReference::Word));
+        references.extend(command.values.iter().cloned().map(FileReference::Value));
         Ok(references)
     }
 
@@ -116,6 +118,7 @@ impl WorkspacePlanner<'_> {
         match &reference {
             FileReference::Word(word) => self.add_word(word, &mut uses)?,
             FileReference::Item(item) => self.add_item(item, &mut uses)?,
+            FileReference::Value(value) => self.add_value(value, &mut uses)?,
             FileReference::Program { name, is_required } => {
                 self.add_program(name, *is_required, &mut uses)?;
             }

@@ -445,7 +445,7 @@ impl TestSubmitter {
                     line.replace("{}", item).into_bytes().into(),
                 )],
                 items: vec![item.into()],
-                stdin: None,
+                ..CommandToCapture::default()
             }]
         };
         capture(CaptureRequest {

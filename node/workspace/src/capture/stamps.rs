@@ -1,0 +1,143 @@
+//! Recognizes unchanged files by their metadata, as git's index does.
+//!
+//! Invariant: a stamp is trusted only if any later change would alter it. That excludes a file that
+//! changed within the last tick of its file system's clock, and one that the calling process can
+//! write to through a memory mapping.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use super::hashing::HashedFile;
+
+/// How far file times may lag behind the system's clock: two ticks of a kernel with 100 Hz.
+const CLOCK_LAG_MAX: Duration = Duration::from_millis(20);
+/// The same for a file system with whole seconds, of which FAT stores only the even ones.
+const COARSE_CLOCK_LAG_MAX: Duration = Duration::from_secs(3);
+/// Maximum number of files whose hashes are remembered, which takes about 50 MB.
+const CACHED_HASHES_MAX: usize = 200_000;
+
+/// The metadata that changes whenever a file or the names in a directory do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FileStamp {
+    device: u64,
+    inode: u64,
+    mode: u32,
+    len: u64,
+    /// Seconds and nanoseconds.
+    modified: (i64, i64),
+    changed: (i64, i64),
+}
+
+/// Decides which of the stamps that are read from now on can be trusted.
+pub(super) struct StampPolicy {
+    started: SystemTime,
+    mapped_inodes: HashSet<u64>,
+}
+
+/// The hashes of files, for as long as their stamps stay the same.
+#[derive(Default)]
+pub(super) struct HashCache {
+    files: HashMap<PathBuf, (FileStamp, HashedFile)>,
+    /// Without a policy, nothing is remembered.
+    pub(super) policy: Option<StampPolicy>,
+}
+
+/// What a capture found at each path that it examined.
+pub(super) struct ObservedPaths(pub(super) Vec<(PathBuf, PathObservation)>);
+
+/// What a capture relies on at one path.
+pub(super) enum PathObservation {
+    Absent,
+    Stamped(FileStamp),
+    /// A directory whose names were not read. Others, such as `/tmp`, change all the time.
+    UnlistedDirectory(FileStamp),
+}
+
+impl From<&Metadata> for FileStamp {
+    fn from(metadata: &Metadata) -> Self {
+        Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            mode: metadata.mode(),
+            len: metadata.len(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
+}
+
+impl StampPolicy {
+    /// `process` is the caller, whose memory mappings are known only on Linux.
+    pub(super) fn starting_now(process: u32) -> Self {
+        let started = SystemTime::now();
+        let maps = fs::read(format!("/proc/{process}/maps")).unwrap_or_default();
+        // A line has the address range, permissions, offset, device, inode and path.
+        let writable_inode = |line: &str| {
+            let mut fields = line.split(' ');
+            let permissions = fields.nth(1)?;
+            let is_writable = permissions.contains('w') && permissions.ends_with('s');
+            fields.nth(2).filter(|_| is_writable)?.parse().ok()
+        };
+        let maps = String::from_utf8_lossy(&maps);
+        Self {
+            started,
+            mapped_inodes: maps.lines().filter_map(writable_inode).collect(),
+        }
+    }
+
+    fn trusts(&self, stamp: &FileStamp) -> bool {
+        let (seconds, nanoseconds) = stamp.changed;
+        let lag = match nanoseconds {
+            0 => COARSE_CLOCK_LAG_MAX,
+            _ => CLOCK_LAG_MAX,
+        };
+        let changed = Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
+            + Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0));
+        let started = self.started.duration_since(SystemTime::UNIX_EPOCH);
+        started.is_ok_and(|started| changed + lag < started)
+            && !self.mapped_inodes.contains(&stamp.inode)
+    }
+}
+
+impl HashCache {
+    pub(super) fn get(&self, path: &Path, stamp: FileStamp) -> Option<&HashedFile> {
+        let (known, hashed) = self.files.get(path)?;
+        (*known == stamp).then_some(hashed)
+    }
+
+    /// Remembers the hash of a file that had `stamp` before it was read.
+    pub(super) fn insert(&mut self, path: &Path, stamp: FileStamp, hashed: &HashedFile) {
+        if self.policy.as_ref().is_some_and(|it| it.trusts(&stamp)) {
+            if self.files.len() == CACHED_HASHES_MAX {
+                self.files.clear();
+            }
+            self.files.insert(path.to_owned(), (stamp, hashed.clone()));
+        }
+    }
+}
+
+impl ObservedPaths {
+    /// Whether [`Self::are_unchanged`] will notice every change.
+    pub(super) fn are_trusted(&self, policy: &StampPolicy) -> bool {
+        self.0.iter().all(|(_, observation)| match observation {
+            PathObservation::Stamped(stamp) => policy.trusts(stamp),
+            PathObservation::Absent | PathObservation::UnlistedDirectory(_) => true,
+        })
+    }
+
+    pub(super) fn are_unchanged(&self) -> bool {
+        self.0.iter().all(|(path, observation)| {
+            let now = fs::symlink_metadata(path).ok();
+            match (observation, now.as_ref().map(FileStamp::from)) {
+                (PathObservation::Absent, now) => now.is_none(),
+                (PathObservation::Stamped(stamp), now) => now == Some(*stamp),
+                (PathObservation::UnlistedDirectory(stamp), now) => now.is_some_and(|now| {
+                    (now.device, now.inode, now.mode) == (stamp.device, stamp.inode, stamp.mode)
+                }),
+            }
+        })
+    }
+}

@@ -1,0 +1,119 @@
+//! Turns the strings in a function call into the paths that they name.
+//!
+//! Unlike the words of a command line, most strings are data, which may be untrusted.
+//!
+//! Invariants:
+//! - A string never sends a credential, and only an argument sends a whole directory.
+//! - For volunteers, a string reaches nothing that is hidden or outside the working directory.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path};
+
+use super::CaptureError;
+use super::file_system::{DirectoryKind, ResolvedPath};
+use super::named::TreeContent;
+use super::plan::{PathUse, PathUses, WorkspacePlanner};
+use super::shell::WordRole;
+
+/// A string of a function call that may be a path.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PathValue {
+    /// An argument, which is sent like an item.
+    Argument(OsString),
+    /// Any other string, such as a constant of the function. A directory is only listed, and its
+    /// smallest files are sent.
+    Mention(OsString),
+    /// A directory that the interpreter lists in order to find modules.
+    SearchDirectory(OsString),
+}
+
+impl PathValue {
+    /// Whether the value may affect the workspace. A missing path in the working directory does
+    /// not, because tasks may write there anyway.
+    pub(super) fn is_relevant(&self, working_directory: &Path) -> bool {
+        let text = Path::new(self.text());
+        let exists = |path: &OsStr| fs::symlink_metadata(working_directory.join(path)).is_ok();
+        let mut components = text.components().filter(|it| *it != Component::CurDir);
+        match components.next() {
+            // Separators such as `/` and `..` are common in code.
+            _ if matches!(self, Self::Mention(_)) && text.file_name().is_none() => false,
+            Some(Component::Normal(first)) => exists(first),
+            Some(Component::RootDir) => components.next().is_some_and(|first| {
+                let top = Path::new("/").join(first);
+                exists(top.as_os_str())
+            }),
+            Some(_) => true,
+            None => false,
+        }
+    }
+
+    fn text(&self) -> &OsStr {
+        let (Self::Argument(text) | Self::Mention(text) | Self::SearchDirectory(text)) = self;
+        text
+    }
+}
+
+impl WorkspacePlanner<'_> {
+    pub(super) fn add_value(
+        &mut self,
+        value: &PathValue,
+        uses: &mut PathUses,
+    ) -> Result<(), CaptureError> {
+        let text = value.text().as_bytes();
+        let Some(resolved) = self.file_system.resolve(&self.working_directory, text) else {
+            return Ok(());
+        };
+        let is_argument = matches!(value, PathValue::Argument(_));
+        let is_for_volunteers = self.request.for_volunteers;
+        let is_system_path = resolved.path.mount_point().is_none();
+        if self.leaves_missing_directory(&resolved)
+            || (!is_argument && (is_for_volunteers || is_system_path))
+            || (is_for_volunteers && self.is_private(&resolved))
+        {
+            return Ok(());
+        }
+        if self.leads_to_credential(&resolved) {
+            if resolved.file.is_some() {
+                uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
+            }
+            return Ok(());
+        }
+        match value {
+            PathValue::Argument(_) => self.add_argument(&resolved, uses),
+            PathValue::Mention(_) if resolved.is_fifo() => Ok(()),
+            PathValue::Mention(_) => self.add_resolved(&resolved, WordRole::Argument, uses),
+            PathValue::SearchDirectory(_) => {
+                if resolved.is_directory() {
+                    self.parent_directories.insert(resolved.path.clone());
+                }
+                self.add_resolved(&resolved, WordRole::Text, uses)
+            }
+        }
+    }
+
+    fn add_argument(
+        &mut self,
+        resolved: &ResolvedPath,
+        uses: &mut PathUses,
+    ) -> Result<(), CaptureError> {
+        let path = &resolved.path;
+        let is_item = !self.is_protected(path) && !self.working_directory.starts_with(path);
+        if is_item
+            && resolved.is_directory()
+            && self.file_system.directory_kind(path) != DirectoryKind::VirtualEnvironment
+        {
+            let content = match self.request.for_volunteers {
+                true => TreeContent::Public,
+                false => TreeContent::WithoutCredentials,
+            };
+            self.add_tree(path, content, uses)?;
+        }
+        if is_item && resolved.file.is_some() {
+            let paths = resolved.link.iter().chain([path]);
+            uses.extend(paths.map(|path| (PathUse::Item, path.clone())));
+        }
+        self.add_resolved(resolved, WordRole::Argument, uses)
+    }
+}
