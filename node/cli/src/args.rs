@@ -217,6 +217,9 @@ pub(super) enum CliSubcommand {
     /// `layers`, `mounts` and `variables` for nodes that use their own programs instead.
     #[command(after_help = examples!(r#"echo '{"programs": ["sort"]}' | swarm pack"#))]
     Pack,
+    /// Capture workspaces and apply their changes for an SDK, which sends requests as JSON lines
+    #[command(hide = true)]
+    WorkspaceHelper,
     /// Print the JSON Schema of job files or of a command's -o json output
     #[command(after_help = examples!("swarm schema job > job.schema.json", "swarm schema swarm.nodes/1"))]
     Schema(PrintJsonSchemaArgs),

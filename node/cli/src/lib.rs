@@ -58,6 +58,7 @@ mod ui;
 mod upload;
 mod value_parsers;
 mod wait;
+mod workspace_helper;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::panic::AssertUnwindSafe;
@@ -189,6 +190,7 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Run(args) => run::run(&global, &args).await,
         CliSubcommand::Validate(args) => submit::validate(&global, &args).await,
         CliSubcommand::Pack => environment::pack(&client(&global)?).await,
+        CliSubcommand::WorkspaceHelper => workspace_helper::serve(client(&global)?).await,
         CliSubcommand::Version => version(&global),
         CliSubcommand::Plan(args) => plan::plan(&global, &args).await,
         CliSubcommand::Service(command) => service::service(&command),

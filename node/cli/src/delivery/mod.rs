@@ -39,9 +39,9 @@ use swarm_workspace::apply::Destination;
 
 pub(crate) use self::interrupts::restore_terminal;
 pub(crate) use self::problems::{abbreviate_item, shell_word};
-pub(crate) use self::reader::read_bounded;
+pub(crate) use self::reader::{ResultDownloader, TaskResultReader, read_bounded};
 pub(crate) use self::session::{DeliveryRole, DeliverySession};
-pub(crate) use self::state::{record_submission, was_submitted_here};
+pub(crate) use self::state::{LocalRunState, record_submission, was_submitted_here};
 use crate::environment::EnvironmentSummary;
 use crate::node::CliNodeConnection;
 

@@ -23,7 +23,7 @@ const PREFETCHED_BYTES_MAX: u64 = 64 << 10;
 const RESUMPTIONS_MAX: u32 = 3;
 
 /// The connection through which results are downloaded.
-pub(super) struct ResultDownloader {
+pub(crate) struct ResultDownloader {
     client: RemoteNodeClient,
     runtime: Handle,
     /// Cleared once waiting for an unreachable node is pointless.
@@ -31,7 +31,7 @@ pub(super) struct ResultDownloader {
 }
 
 /// Reads one output stream or change archive. Must not be read on an async thread.
-pub(super) struct TaskResultReader {
+pub(crate) struct TaskResultReader {
     downloader: Arc<ResultDownloader>,
     content: CapturedOutputContent,
     holders: Arc<[String]>,
@@ -67,7 +67,7 @@ pub(crate) async fn read_bounded(
 
 impl ResultDownloader {
     /// Opens another connection to the node of `client`.
-    pub(super) fn new(client: &RemoteNodeClient) -> Arc<Self> {
+    pub(crate) fn new(client: &RemoteNodeClient) -> Arc<Self> {
         Arc::new(Self {
             client: RemoteNodeClient::keep_alive(client.data_dir()),
             runtime: Handle::current(),
@@ -108,7 +108,7 @@ impl ResultDownloader {
 }
 
 impl TaskResultReader {
-    pub(super) fn new(
+    pub(crate) fn new(
         downloader: Arc<ResultDownloader>,
         content: CapturedOutputContent,
         holders: Arc<[String]>,
@@ -131,7 +131,7 @@ impl TaskResultReader {
     }
 
     /// The hash of the whole content.
-    pub(super) fn hash(&self) -> Hash {
+    pub(crate) fn hash(&self) -> Hash {
         match &self.content {
             CapturedOutputContent::Inline(bytes) => Hash::of(bytes),
             CapturedOutputContent::Blob { hash, .. } => *hash,

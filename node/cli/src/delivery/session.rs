@@ -172,7 +172,7 @@ impl RunningSession<'_> {
         let is_in_place = matches!(destination, Destination::InPlace);
         let (manifest, options) = (
             Arc::clone(&job.manifest),
-            state.apply_options(&job, destination),
+            state.apply_options(destination, job.plan.trusts_volunteers),
         );
         let applier = blocking(move || ChangeApplier::open(manifest, options))
             .await

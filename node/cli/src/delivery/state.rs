@@ -25,9 +25,9 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 const RECORDS_DIRECTORY: &str = "submitted";
 
 /// The local state of one run, which `swarm retry` continues.
-pub(super) struct LocalRunState {
+pub(crate) struct LocalRunState {
     pub directory: PathBuf,
-    /// The hash of the job's blobs.
+    /// The name of the run's files.
     key: String,
 }
 
@@ -56,10 +56,13 @@ pub(crate) fn was_submitted_here(
 impl LocalRunState {
     pub(super) fn open(job: &WorkspaceJob) -> Result<Self, ApiError> {
         let encoded = codec::encode(&(&*job.manifest, &job.tasks, &job.plan));
-        Ok(Self {
-            directory: state_directory()?,
-            key: Hash::of(&encoded).to_hex(),
-        })
+        Self::with_key(Hash::of(&encoded).to_hex())
+    }
+
+    /// Opens the state of the run that these hexadecimal digits identify.
+    pub(crate) fn with_key(key: String) -> Result<Self, ApiError> {
+        let directory = state_directory()?;
+        Ok(Self { directory, key })
     }
 
     pub(super) fn record_submission(&self, job: &WorkspaceJob) -> Result<(), ApiError> {
@@ -74,10 +77,10 @@ impl LocalRunState {
     }
 
     /// Returns the options for delivering the run to `destination`, which has its own journal.
-    pub(super) fn apply_options(
+    pub(crate) fn apply_options(
         &self,
-        job: &WorkspaceJob,
         destination: Destination,
+        trusts_volunteers: bool,
     ) -> ApplyOptions {
         let name = match &destination {
             Destination::InPlace => self.key.clone(),
@@ -90,7 +93,7 @@ impl LocalRunState {
             destination,
             journal: self.directory.join("journals").join(name),
             trash: self.directory.join("trash"),
-            trusts_volunteers: job.plan.trusts_volunteers,
+            trusts_volunteers,
         }
     }
 

@@ -152,6 +152,6 @@ fn variant_table(variant: &EnvironmentVariant) -> JobFileTable {
         .with("manifest", blob_reference(variant.manifest))
 }
 
-fn blob_reference(hash: Hash) -> String {
+pub(crate) fn blob_reference(hash: Hash) -> String {
     format!("blake3:{}", hash.to_hex())
 }

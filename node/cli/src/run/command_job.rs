@@ -247,7 +247,7 @@ fn abbreviate(words: impl Iterator<Item = impl AsRef<str>>, bytes_max: usize) ->
     text
 }
 
-fn blob_to_upload(blob: CapturedBlob) -> LocalBlobToUpload {
+pub(crate) fn blob_to_upload(blob: CapturedBlob) -> LocalBlobToUpload {
     LocalBlobToUpload {
         hash: blob.hash,
         len: blob.len,

@@ -33,7 +33,9 @@ use swarm_api::view::SubmitResponse;
 use swarm_jobfile::JobReadyToSign;
 
 use self::command_job::CommandJobBuilder;
+pub(crate) use self::command_job::blob_to_upload;
 pub(crate) use self::command_line::parse_command_line;
+pub(crate) use self::commands::node_dir_pattern;
 use self::commands::{CapturedCommands, CommandList};
 use self::program::WasmProgram;
 use self::software::SubmitterShell;

@@ -1,0 +1,213 @@
+//! Captures the workspace of a job of function calls, and uploads what the node lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use swarm_api::display::{format_bytes, pluralize};
+use swarm_api::{ApiError, ErrorCode};
+use swarm_jobfile::{BlobContentSource, LocalBlobToUpload};
+use swarm_protocol::{Hash, codec};
+use swarm_workspace::capture::{
+    CallCaptureError, CallWorkspace, CallerContext, CaptureError, CaptureProgress, CaptureSession,
+    CapturedBlob, PathValue,
+};
+
+use super::{BlockingNodeClient, ByteString, send_message};
+use crate::environment::blob_reference;
+use crate::output::library_error;
+use crate::progress::ANNOUNCED_BYTES_MIN;
+use crate::run::{blob_to_upload, node_dir_pattern};
+use crate::upload::{FileGrowthPolicy, find_missing, upload};
+
+/// How often a workspace is captured if its files change before they have been uploaded.
+const CAPTURE_ATTEMPTS_MAX: u32 = 3;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CaptureCallsRequest {
+    working_directory: ByteString,
+    variables: Vec<(ByteString, ByteString)>,
+    umask: Option<u32>,
+    /// The strings of the function, and of each task's calls.
+    common: CallStrings,
+    tasks: Vec<CallStrings>,
+    include: Vec<ByteString>,
+    exclude: Vec<String>,
+    shared_directories: Vec<PathBuf>,
+    volunteers: bool,
+}
+
+/// The [`PathValue`]s of some calls.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct CallStrings {
+    arguments: Vec<ByteString>,
+    mentions: Vec<ByteString>,
+    search_directories: Vec<ByteString>,
+}
+
+#[derive(Serialize)]
+pub(super) struct CaptureCallsResponse {
+    /// The value of the job file key `workspace`.
+    workspace: WorkspaceKeyValue,
+    partial_search_directories: Vec<ByteString>,
+    /// Why tasks lack each of these variables.
+    withheld: BTreeMap<String, String>,
+    warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct WorkspaceKeyValue {
+    manifest: String,
+    tasks: String,
+    blobs: Vec<String>,
+}
+
+/// Handles [`CaptureCallsRequest`]s.
+pub(super) struct WorkspaceUploader<'a> {
+    node: &'a BlockingNodeClient,
+    session: CaptureSession,
+}
+
+impl<'a> WorkspaceUploader<'a> {
+    pub(super) fn new(node: &'a BlockingNodeClient) -> Self {
+        Self {
+            node,
+            session: CaptureSession::new(std::os::unix::process::parent_id()),
+        }
+    }
+
+    pub(super) fn capture(
+        &mut self,
+        mut request: CaptureCallsRequest,
+    ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
+        let tasks = std::mem::take(&mut request.tasks).into_iter();
+        let tasks = Vec::from_iter(tasks.map(CallStrings::into_values));
+        let mut context = request.into_context();
+        let node_dir = self.node.client.data_dir();
+        let node_files = node_dir_pattern(node_dir, &context.working_directory);
+        context.excludes.extend(node_files);
+        let mut attempts = 1;
+        loop {
+            match self.capture_once(context.clone(), tasks.clone()) {
+                Err(error) if error.code == ErrorCode::Integrity => {
+                    if attempts == CAPTURE_ATTEMPTS_MAX {
+                        return Err(error.hint("if calls do not need it, add it to `--exclude`"));
+                    }
+                    attempts += 1;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn capture_once(
+        &mut self,
+        context: CallerContext,
+        tasks: Vec<BTreeSet<PathValue>>,
+    ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
+        let captured = self.session.capture(context, tasks, &announce_large_files);
+        let (workspace, tasks) = captured.map_err(|error| capture_error(&error))?;
+        let tasks = CapturedBlob::in_memory(codec::encode(&tasks));
+        let blobs = workspace.blobs.iter().map(Arc::as_ref);
+        self.upload_missing(
+            &blobs
+                .clone()
+                .chain([&tasks])
+                .map(|it| (it.hash, it))
+                .collect(),
+        )?;
+        let partial_directories = workspace.partial_search_directories.iter().cloned();
+        let withheld = workspace.withheld.iter();
+        let response = CaptureCallsResponse {
+            workspace: WorkspaceKeyValue {
+                manifest: blob_reference(workspace.manifest_hash),
+                tasks: blob_reference(tasks.hash),
+                blobs: blobs.map(|blob| blob_reference(blob.hash)).collect(),
+            },
+            partial_search_directories: partial_directories.map(ByteString).collect(),
+            withheld: (withheld.map(|(name, why)| (name.clone(), why.to_string()))).collect(),
+            warnings: workspace.warnings.clone(),
+        };
+        Ok((response, workspace))
+    }
+
+    /// Asks the node each time, since it may have removed blobs or been replaced.
+    fn upload_missing(&self, blobs: &BTreeMap<Hash, &CapturedBlob>) -> Result<(), ApiError> {
+        // The query needs no content, and copying the packs would take longer than the rest.
+        let without_content = |blob: &&CapturedBlob| LocalBlobToUpload {
+            hash: blob.hash,
+            len: blob.len,
+            location: BlobContentSource::Memory(Vec::new()),
+        };
+        let queried = Vec::from_iter(blobs.values().map(without_content));
+        let client = &self.node.client;
+        self.node.runtime.block_on(async {
+            let missing = find_missing(client, &queried).await?;
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let missing = missing.iter().map(|it| blobs[&it.hash].clone());
+            let missing = Vec::from_iter(missing.map(blob_to_upload));
+            upload(
+                client,
+                &Vec::from_iter(&missing),
+                FileGrowthPolicy::UploadPrefix,
+            )
+            .await
+        })
+    }
+}
+
+impl CaptureCallsRequest {
+    fn into_context(self) -> CallerContext {
+        let variables = self.variables.into_iter();
+        CallerContext {
+            working_directory: self.working_directory.0.into(),
+            variables: variables.map(|(name, value)| (name.0, value.0)).collect(),
+            umask: self.umask,
+            common_values: self.common.into_values(),
+            includes: self.include.into_iter().map(|it| it.0.into()).collect(),
+            excludes: self.exclude,
+            shared_directories: self.shared_directories,
+            for_volunteers: self.volunteers,
+        }
+    }
+}
+
+impl CallStrings {
+    fn into_values(self) -> BTreeSet<PathValue> {
+        let values = |texts: Vec<ByteString>, kind: fn(_) -> PathValue| {
+            texts.into_iter().map(move |text| kind(text.0))
+        };
+        values(self.arguments, PathValue::Argument)
+            .chain(values(self.mentions, PathValue::Mention))
+            .chain(values(self.search_directories, PathValue::SearchDirectory))
+            .collect()
+    }
+}
+
+fn announce_large_files(progress: CaptureProgress) {
+    if let CaptureProgress::Planned { files, bytes } = progress
+        && bytes > ANNOUNCED_BYTES_MIN
+    {
+        let (files, bytes) = (pluralize(files, "file"), format_bytes(bytes));
+        send_message(format!("sending {files} of {bytes}"));
+    }
+}
+
+fn capture_error(error: &CallCaptureError) -> ApiError {
+    let hint = match error {
+        CallCaptureError::Files(CaptureError::Pipe(_)) => Some("use a regular file".to_owned()),
+        CallCaptureError::Files(error) => error.hint(),
+        CallCaptureError::Environment(error) => error.hint(),
+    };
+    // A file that shrinks while it is hashed may be intact at the next attempt.
+    let code = match error {
+        CallCaptureError::Files(CaptureError::Read { .. }) => ErrorCode::Integrity,
+        _ => ErrorCode::Invalid,
+    };
+    library_error(code, error, hint)
+}
