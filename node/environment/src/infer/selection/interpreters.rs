@@ -201,8 +201,10 @@ impl ProgramSelection<'_> {
                 .for_each(|it| self.add_module_libraries(it));
             self.files.add_mount(directory);
         }
-        // One mount for the prefix replaces dozens for its libraries.
-        if !self.request.has_workspace && self.may_hide(prefix) {
+        // One mount for the prefix replaces dozens for its libraries. Python calls run in the
+        // working directory, so it must stay visible.
+        let contains_working_directory = self.working_directory.starts_with(prefix);
+        if !self.request.has_workspace && !contains_working_directory && self.may_hide(prefix) {
             self.files.add_mount(prefix.to_owned());
         }
         Ok(())
