@@ -1,6 +1,7 @@
 """Semantic search over files, with a model that each worker process loads once."""
 
 import functools
+from pathlib import Path
 
 import numpy
 import swarm
@@ -8,13 +9,14 @@ from huggingface_hub import hf_hub_download
 from onnxruntime import InferenceSession
 from tokenizers import Tokenizer
 
-NAMES = ["tokenizer.json", "onnx/model_quantized.onnx"]
-FILES = [swarm.File(hf_hub_download("Xenova/all-MiniLM-L6-v2", name)) for name in NAMES]
+MODEL = "Xenova/all-MiniLM-L6-v2"
 
 
 @functools.cache
 def load_model():
-    return Tokenizer.from_file(str(FILES[0])).compile(), InferenceSession(FILES[1])
+    tokenizer = Tokenizer.from_file(hf_hub_download(MODEL, "tokenizer.json")).compile()
+    session = InferenceSession(hf_hub_download(MODEL, "onnx/model_quantized.onnx"))
+    return tokenizer, session
 
 
 def embed(text):
@@ -30,8 +32,11 @@ def embed(text):
     return mean / numpy.linalg.norm(mean)
 
 
-paths = swarm.files("../../docs/decisions/*.md")
+paths = sorted(Path("../../docs/decisions").glob("*.md"))
+# This downloads the model into the cache, from which `models` sends it.
 question = embed("How does a new computer get into the swarm?")
-similarities = swarm.map(lambda path: question @ embed(path.read_text()), paths)
+similarities = swarm.map(
+    lambda path: question @ embed(path.read_text()), paths, models=[MODEL]
+)
 for similarity, path in sorted(zip(similarities, paths), reverse=True)[:3]:
     print(f"{similarity:.2f} {path}")

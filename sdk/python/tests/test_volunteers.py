@@ -4,6 +4,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -42,3 +43,22 @@ def test_calls_reach_a_volunteer_only_on_request(volunteer_niceness: int) -> Non
     )
     assert list(on_volunteer) == [volunteer_niceness]
     assert volunteer_niceness not in list(swarm.map(nice_value, range(12), chunksize=1))
+
+
+@pytest.mark.usefixtures("volunteer_niceness")
+def test_volunteer_gets_only_named_files_and_cannot_create_hidden_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copy(name: str, prefix: str) -> bool:
+        Path(prefix + name).write_text(Path(name).read_text())
+        return os.path.exists("private")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in ("named", "private"):
+        Path(name).write_text(name)
+    with swarm.Executor(volunteers=True, where="node = volunteer") as pool:
+        assert pool.submit(copy, "named", "new-").result() is False
+        with pytest.raises(swarm.WorkspaceError, match="may not create"):
+            pool.submit(copy, "named", ".").result()
+    assert sorted(os.listdir()) == ["named", "new-named", "private"]

@@ -27,6 +27,7 @@ if typing.TYPE_CHECKING:
         ReplayError,
         SerializationError,
         WorkerCrashError,
+        WorkspaceError,
     )
     from ._executor import Executor
     from ._fork_join import Call, call, gather
@@ -51,6 +52,7 @@ __all__ = [
     "Result",
     "SerializationError",
     "WorkerCrashError",
+    "WorkspaceError",
     "call",
     "gather",
     "job",

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import cloudpickle
 
-from . import _wire
+from . import _paths, _wire
 from ._blobs import BlobPool
 from ._errors import warn
 from ._future import Future
@@ -37,6 +37,7 @@ from ._pickle import (
     is_instance,
     pickling_error,
 )
+from ._workspace import InheritedState
 
 K = TypeVar("K")
 # The function, the positional arguments, and the items of the keyword arguments.
@@ -70,6 +71,8 @@ class CapturedCall:
 
     Attributes:
         name: The function's name.
+        inherited: The working directory and variables with which it runs.
+        argument_paths: Its arguments that may name files.
     """
 
     name: str
@@ -77,6 +80,8 @@ class CapturedCall:
     definitions: CapturedDefinitions | None
     arguments: dict[int, Pickled]
     context: _wire.CallerContext
+    inherited: InheritedState
+    argument_paths: _paths.CallPaths = _paths.NO_PATHS
 
     @property
     def parts(self) -> list[Pickled]:
@@ -115,6 +120,11 @@ class CallCapturer:
         self._context = current_context()
         self._generators: dict[int, tuple[Any, bytes]] = {}
         self._has_warned = False
+
+    @functools.cached_property
+    def inherited(self) -> InheritedState:
+        """This process's state at the first call, when a local pool would start."""
+        return InheritedState.current()
 
     def start_pass(self) -> CapturePass:
         """Start capturing calls during which their functions do not change."""
@@ -185,11 +195,19 @@ class CapturePass:
             pairs = itertools.combinations(picklers, 2)
             if any(one.shares_objects(other) for one, other in pairs):
                 picklers = [self._pickle(body, is_self_contained=True)]
-                call = CapturedCall(name, picklers[0].output, None, {}, self._context)
+                call = CapturedCall(
+                    name,
+                    picklers[0].output,
+                    None,
+                    {},
+                    self._context,
+                    self._capturer.inherited,
+                )
         except Exception as cause:
             positional = {f"args[{index}]": value for index, value in enumerate(args)}
             error = pickling_error(cause, {name: function, **positional, **kwargs})
             raise error from None
+        call.argument_paths = _paths.in_arguments([*args, *kwargs.values()])
         generators = {id(it): it for pickler in picklers for it in pickler.generators}
         for generator in generators.values():
             self._capturer.check_generator(generator)
@@ -216,7 +234,14 @@ class CapturePass:
             definitions = CapturedDefinitions(scope, generation, keys, pickler.output)
             picklers.append(pickler)
         pickles = {key: pickler.output for key, pickler in arguments.items()}
-        call = CapturedCall(name, main.output, definitions, pickles, self._context)
+        call = CapturedCall(
+            name,
+            main.output,
+            definitions,
+            pickles,
+            self._context,
+            self._capturer.inherited,
+        )
         return call, picklers
 
     def _pickle_body(

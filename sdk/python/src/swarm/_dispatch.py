@@ -295,7 +295,7 @@ class Dispatcher:
     ) -> None:
         try:
             for index, record in job.finished_tasks():
-                result = job.read_task(record, len(tasks[index].calls))
+                result = job.read_task(index, record, len(tasks[index].calls))
                 self._finish_task(tasks.pop(index), result, cancellations)
         except Exception as error:
             with contextlib.suppress(Error):

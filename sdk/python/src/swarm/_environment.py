@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _command, _managers, _packages, _wire
+from . import _command, _managers, _models, _packages, _wire
 from ._client import NodeClient, NodeRecord
 from ._errors import Error
 from ._installation import (
@@ -142,7 +142,8 @@ def prepare(
     Raises:
         Error: If the environment cannot be packed or uploaded.
     """
-    extra = as_strings(job_options.with_)
+    models = _models.directories(as_strings(job_options.models))
+    extra = (*as_strings(job_options.with_), *models)
     options = SoftwareOptions(extra, job_options.ship, job_options.volunteers)
     nodes = client.list_nodes(volunteers=options.volunteers)
     with cache.lock:

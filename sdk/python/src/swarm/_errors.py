@@ -14,6 +14,7 @@ CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 # Options of the `swarm` command in a message, and the keyword arguments that replace them.
 KEYWORD_ARGUMENTS = {
     r"`--with ([^`]+)`": r'`with_=["\1"]`',
+    r"`--(include|exclude)`": r"`\1`",
     r"`--ship (\w+)`": r'`ship="\1"`',
     r'`resources\.memory`|`--memory SIZE`|resources\.memory(?= = ")': "`memory`",
 }
@@ -87,6 +88,14 @@ class MissingProgramError(Error):
             f"a call started `{self.program}`, which was not shipped\n"
             f'hint: pass `with_=["{self.program}"]`'
         )
+
+
+class WorkspaceError(Error):
+    """The files or variables of a call differ from those that it would have locally.
+
+    The call needed a file or variable that was not sent, or not all of its changes could be
+    applied, for example because another call wrote to the same file.
+    """
 
 
 class RemoteError(Exception):

@@ -56,6 +56,9 @@ class Executor(futures.Executor):
         gpus: The GPUs that each call reserves.
         resources: Other resources that each call reserves.
         where: Conditions that a node must meet.
+        include: Files and directories to send in addition to the detected ones.
+        exclude: Patterns for files to send only if a call names them.
+        models: Models in this machine's Hugging Face cache to send.
         packages: Modules to send in addition to the detected ones.
         with_: Programs and other software to send.
         ship: When to send system software.
@@ -94,6 +97,9 @@ class Executor(futures.Executor):
         gpus: int | None = None,
         resources: Mapping[str, int] | None = None,
         where: str | Sequence[str] | Mapping[str, Any] | None = None,
+        include: Sequence[StrPath] = (),
+        exclude: Sequence[str] = (),
+        models: Sequence[str] = (),
         packages: Sequence[str] = (),
         with_: Sequence[StrPath] = (),
         ship: ShipPolicy = "auto",

@@ -9,7 +9,7 @@ import urllib.parse
 from collections.abc import Generator, Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from . import _node, _progress, _wire
+from . import _node, _progress, _wire, _workspace
 from ._capture import CapturedCall
 from ._errors import CallCancelledError, Error, print_message
 from ._remote import CallResult, RemoteJob, TaskResult
@@ -250,7 +250,7 @@ class ResultCollector:
                 batch = batches.pop(index)
                 can_repeat = self._submitter is not None and not self.is_dynamic
                 call_count = len(batch.calls) if can_repeat else 1
-                task = job.read_task(record, call_count)
+                task = job.read_task(index, record, call_count)
                 if task.needs_isolation(call_count) and not self._is_cancelled:
                     self._repeat_singly(batch)
                 else:
@@ -281,10 +281,12 @@ class ResultCollector:
         while successor := self._next_generation(generation):
             generation = successor
             for index, record in generation.finished_tasks():
-                task = generation.read_task(record)
-                if index >= generation.fork_join_tasks:
+                is_spawned = index >= generation.fork_join_tasks
+                is_repeated = not is_spawned and record["state"] != "done"
+                task = generation.read_task(index, record, is_repeated=is_repeated)
+                if is_spawned:
                     self._add_spawned(generation.first_task + index, task)
-                elif record["state"] == "done":  # otherwise the node repeats its calls
+                elif not is_repeated:
                     self._add_resumed(task)
         self._publish(list(self._suspended.values()))
 
@@ -310,8 +312,9 @@ class ResultCollector:
         self._add(number, range(start, start + count), task)
 
     def _add_resumed(self, task: TaskResult) -> None:
-        if task.error:
-            raise task.error
+        # The children among its calls have no result in which to report a conflict.
+        if error := task.error or task.file_error:
+            raise error
         results = []
         for call in task.calls:
             # A call is unknown if the task that suspended it has been reported as failed.
@@ -374,7 +377,8 @@ def split_into_batches(
 def job(id: str) -> Job[Any]:
     """Reconnect to a job that was submitted earlier, possibly from another machine.
 
-    What the calls printed is shown again. Ctrl-C does not cancel such a job.
+    What the calls printed is shown again. Their files go below the working directory, unless
+    they have been delivered there before. Ctrl-C does not cancel such a job.
 
     Args:
         id: The job's id, as in `Job.id`.
@@ -391,8 +395,8 @@ def job(id: str) -> Job[Any]:
         >>> list(swarm.job(job_id))
         [1, 2]
     """
-    client = _node.connect().client
-    details = client.get(f"/v1/jobs/{urllib.parse.quote(id, safe='')}")
+    connection = _node.connect()
+    details = connection.client.get(f"/v1/jobs/{urllib.parse.quote(id, safe='')}")
     job_id = details["id"]
     labels = details["labels"]
     if labels.get(FORMAT_LABEL) != _wire.FORMAT_VERSION:
@@ -404,5 +408,7 @@ def job(id: str) -> Job[Any]:
     batches = split_into_batches(call_count, int(labels[CALLS_PER_TASK_LABEL]))
     is_dynamic = len(details["stages"]) > 1
     collector = ResultCollector(call_count, is_dynamic=is_dynamic, is_detached=True)
-    collector.follow(RemoteJob(client, job_id, len(batches)), batches)
+    directory = _workspace.working_directory()
+    remote_job = RemoteJob(connection, job_id, len(batches), attached_in=directory)
+    collector.follow(remote_job, batches)
     return Job(job_id, collector)

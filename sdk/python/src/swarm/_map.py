@@ -14,6 +14,7 @@ from ._errors import Error
 from ._job import Job, ResultCollector
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._submit import JobSubmitter
+from ._workspace import InheritedState
 
 T = TypeVar("T")
 
@@ -39,6 +40,9 @@ def map(
     gpus: int | None = None,
     resources: Mapping[str, int] | None = None,
     where: str | Sequence[str] | Mapping[str, Any] | None = None,
+    include: Sequence[StrPath] = (),
+    exclude: Sequence[str] = (),
+    models: Sequence[str] = (),
     packages: Sequence[str] = (),
     with_: Sequence[StrPath] = (),
     ship: ShipPolicy = "auto",
@@ -79,6 +83,10 @@ def map(
         resources: Other resources that each call reserves, such as ``{"licence": 1}``.
         where: Conditions that a node must meet, such as ``"arch = x86_64"``, or a table
             like the ``where`` of a job file.
+        include: Files and directories to send, besides those that the calls name and the
+            small files of the working directory.
+        exclude: Patterns, as in ``.gitignore``, for files to send only if a call names them.
+        models: Models in this machine's Hugging Face cache to send, by their names.
         packages: Modules to send in addition to the detected ones.
         with_: Programs that the function starts, and paths of libraries and other software
             that it needs. They are sent too.
@@ -100,6 +108,7 @@ def map(
 
     Raises:
         SerializationError: If the function or an argument cannot be sent.
+        WorkspaceError: If a file cannot be sent.
         ValueError: If an option is invalid.
         Error: If the environment cannot be packed, or the node rejects the job or is
             unavailable.
@@ -170,7 +179,9 @@ def capture_call(
 ) -> CapturedCall:
     """Capture a `swarm.call` outside of a worker."""
     capturer = capturer_for_calls(_node.connect())
-    return capturer.start_pass().capture(function, args, kwargs)
+    call = capturer.start_pass().capture(function, args, kwargs)
+    call.inherited = InheritedState.current()  # the capturer has that of its first call
+    return call
 
 
 @functools.lru_cache(maxsize=1)

@@ -20,6 +20,7 @@ from . import _local, _wire
 from ._blobs import BlobPool
 from ._client import NodeClient, data_dir
 from ._errors import Error, print_message
+from ._helper import WorkspaceHelper
 
 # A process that exits says what it is waiting for after this time.
 EXIT_NOTICE_SECONDS = 5
@@ -41,6 +42,7 @@ class Connection:
     def __init__(self, directory: Path, *, is_temporary: bool = False) -> None:
         self.client = NodeClient(directory)
         self.pool = BlobPool(self.client)
+        self.helper = WorkspaceHelper(directory)
         self.is_temporary = is_temporary
 
 
@@ -133,6 +135,8 @@ def finish() -> None:
                     work.cancel()
         for callback in state.exit_callbacks:
             callback()
+        for connection in filter(None, [state.connection, state.temporary_connection]):
+            connection.helper.close()
 
 
 def wait_for_unfinished() -> None:

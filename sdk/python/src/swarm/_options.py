@@ -34,6 +34,9 @@ class JobOptions:
     gpus: int | None = None
     resources: Mapping[str, int] | None = None
     where: str | Sequence[str] | Mapping[str, Any] | None = None
+    include: Sequence[StrPath] = ()
+    exclude: Sequence[str] = ()
+    models: Sequence[str] = ()
     packages: Sequence[str] = ()
     with_: Sequence[StrPath] = ()
     ship: ShipPolicy = "auto"

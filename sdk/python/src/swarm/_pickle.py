@@ -23,7 +23,7 @@ from typing import Any
 
 import cloudpickle
 
-from . import _wire
+from . import _paths, _wire
 from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
 from ._errors import Error, SerializationError
 from ._future import Future
@@ -69,6 +69,10 @@ RANDOM_GENERATOR_CLASSES = [
     ("numpy.random", "RandomState"),
 ]
 
+paths_of_blobs: weakref.WeakKeyDictionary[CapturedBlob, _paths.CallPaths] = (
+    weakref.WeakKeyDictionary()
+)
+
 
 class MachineLocalStateError(Exception):
     """An object refers to state that only the processes of this machine share."""
@@ -83,12 +87,14 @@ class Pickled:
         buffers: Its out-of-band buffers.
         modules: The top-level modules that the worker must be able to import.
         futures: The futures that it refers to, by their ids.
+        paths: Its strings that may name files.
     """
 
     data: bytes | CapturedBlob = b""
     buffers: list[CapturedBlob] = field(default_factory=list)
     modules: set[str] = field(default_factory=set)
     futures: dict[int, Future[Any]] = field(default_factory=dict)
+    paths: _paths.CallPaths = _paths.NO_PATHS
 
     @property
     def blobs(self) -> list[CapturedBlob]:
@@ -166,7 +172,18 @@ class DependencyPickler(cloudpickle.Pickler):
         self.file.close()
         is_large = len(data) >= _wire.BLOB_BYTES_MIN
         self.output.data = self.buffers.pool.capture(data) if is_large else data
+        self.output.paths = self.find_paths()
         return self.output
+
+    def find_paths(self) -> _paths.CallPaths:
+        """Return the paths among the pickled objects, examining a large pickle only once."""
+        blob = None if isinstance(self.output.data, bytes) else self.output.data
+        if blob and blob in paths_of_blobs:
+            return paths_of_blobs[blob]
+        paths = _paths.in_pickled(value for _, value in self.memo.copy().values())
+        if blob:
+            paths_of_blobs[blob] = paths
+        return paths
 
     @functools.cached_property
     def mutable_objects(self) -> dict[int, Any]:

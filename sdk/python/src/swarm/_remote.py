@@ -6,6 +6,7 @@ Invariant: what a task printed, warned and logged is passed on before its result
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import math
 import pickle
@@ -13,11 +14,11 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TextIO
 
-from . import _node, _progress, _wire
+from . import _node, _progress, _wire, _workspace
 from ._blobs import StoredBlob
 from ._client import NodeClient, parse_error
 from ._errors import (
@@ -68,10 +69,12 @@ class TaskResult(NamedTuple):
     Attributes:
         calls: The results of its calls, without those that the worker handed back.
         error: What kept the task from reporting on any of its calls.
+        file_error: Why not all of its files have arrived. Each of `calls` has it too.
     """
 
     calls: Sequence[CallResult] = ()
     error: Error | None = None
+    file_error: Error | None = None
 
     def needs_isolation(self, call_count: int) -> bool:
         """Return whether to repeat each call alone, to find the one that caused `error`."""
@@ -112,19 +115,26 @@ class RemoteJob:
         task_count: The number of tasks.
         modules: The top-level modules that its calls can import.
         placement: Equal for jobs that the same nodes can run.
+        attached_in: If another process submitted it, the directory that gets its files.
         unschedulable: Why it was cancelled, if no node can run it.
         first_task: The number of its first task, counted across all generations.
         fork_join_tasks: How many of its first tasks run calls that the node scheduled.
     """
 
-    client: NodeClient
+    connection: _node.Connection
     id: str
     task_count: int
     modules: frozenset[str] = frozenset()
     placement: object = None
+    attached_in: str | None = None
     unschedulable: Error | None = None
     first_task: int = 0
     fork_join_tasks: int = 0
+
+    @property
+    def client(self) -> NodeClient:
+        """The client for its node."""
+        return self.connection.client
 
     def details(self, wait_ms: int = 0) -> dict[str, Any]:
         """Return the API's description of the job, once it has finished or after a wait."""
@@ -149,9 +159,7 @@ class RemoteJob:
             if not details["stages"][EXPANSION_STAGE]["done"]:
                 raise self._expansion_error()
             return None
-        successor = RemoteJob(
-            self.client, successor_id, 0, self.modules, self.placement
-        )
+        successor = dataclasses.replace(self, id=successor_id, task_count=0)
         details = successor.details()
         successor.task_count = details["stages"][0]["tasks"]
         successor.first_task = details["stages"][0].get("first_index", 0)
@@ -177,8 +185,19 @@ class RemoteJob:
         finally:
             finished.set()
 
-    def read_task(self, record: TaskRecord, call_count: int = 1) -> TaskResult:
-        """Download the results of a finished task, and pass on its output."""
+    def read_task(
+        self,
+        index: int,
+        record: TaskRecord,
+        call_count: int = 1,
+        *,
+        is_repeated: bool = False,
+    ) -> TaskResult:
+        """Download the results of a finished task, and pass on its files and output.
+
+        The files of a failed task are dropped if its calls run again: if `is_repeated`, or
+        if `call_count` calls need isolation.
+        """
         files = [*record["outputs"], *record.get("failed_outputs", [])]
         blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
         outputs = TaskOutputs(self.client, blobs, record["holders"], self.modules)
@@ -188,8 +207,12 @@ class RemoteJob:
             failure = TaskResult(error=self._task_error(record, stderr))
             if not failure.needs_isolation(call_count):
                 write_output(sys.stdout, stdout)
+                if not is_repeated:
+                    problem = self._deliver_files(index, record, appended=())
+                    return TaskResult(error=problem or failure.error)
             return failure
         report: _wire.TaskReport = pickle.loads(outputs.read(_wire.RESULTS_FILE))
+        problem = self._deliver_files(index, record, report.appended)
         write_output(sys.stdout, stdout)
         write_output(sys.stderr, stderr[: len(stderr) - report.log_bytes])
         if truncation := record.get("truncation"):
@@ -199,16 +222,23 @@ class RemoteJob:
                 replay_event(event)
         for event in report.other_events:
             replay_event(event)
-        return TaskResult(
-            [
-                CallResult(
-                    interpret(it, outputs),
-                    it.seconds,
-                    it.kind == "suspended",
-                    it.origin,
-                )
-                for it in report.outcomes
-            ]
+        # Some of the files have arrived, so the calls cannot be repeated to find the culprit.
+        results = [
+            CallResult(
+                problem or _workspace.lost_file_error(it) or interpret(it, outputs),
+                it.seconds,
+                it.kind == "suspended" and not problem,
+                it.origin,
+            )
+            for it in report.outcomes
+        ]
+        return TaskResult(results, file_error=problem)
+
+    def _deliver_files(
+        self, index: int, record: TaskRecord, appended: Collection[str]
+    ) -> Error | None:
+        return _workspace.deliver(
+            self.connection, self.id, index, record, appended, self.attached_in
         )
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:

@@ -15,7 +15,7 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from typing import Any
 
-from . import _wire
+from . import _wire, _workspace
 from ._blobs import StoredBlob
 from ._client import NodeClient
 from ._errors import (
@@ -173,6 +173,7 @@ def restore_exception(value: RemoteValue, details: str) -> BaseException:
     except Error as failure:
         error = failure
     hints = [hint for pattern, hint in HINTS.items() if pattern.search(details)]
+    hints += filter(None, [_workspace.missing_file_hint(error)])
     details += "".join(f"\nhint: {hint}" for hint in hints)
     error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
     return error

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from . import _environment, _wire
+from . import _environment, _models, _paths, _wire, _workspace
 from ._blobs import CapturedBlob
 from ._capture import CapturedCall
 from ._client import RequestRejectedError
@@ -108,7 +108,11 @@ class JobSubmitter:
         modules = frozenset(self.modules)
         environment = _environment.prepare(client, modules, self.options)
         task = self._task_definition(environment)
-        encode = functools.partial(self._encode_task, setup, environment.module_files)
+        workspace = self._capture_workspace(batches, setup, environment)
+        task["workspace"] = workspace.key
+        encode = functools.partial(
+            self._encode_task, setup, environment.module_files, workspace.settings
+        )
         if self.dynamic:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
         files = self._store_calls(list(map(encode, batches)))
@@ -118,13 +122,13 @@ class JobSubmitter:
         if max_parallel:
             definition["max_parallel"] = max_parallel
         try:
-            job_id = self._post(definition, files)
+            job_id = self._post(definition, files, workspace.attachments)
         except RequestRejectedError as error:
             # A node with a full disk deletes unused layers early.
             _environment.cache.expire()
             raise explain_rejection(error) from None
         placement = (environment.id, repr(self.options.task_keys()))
-        return RemoteJob(client, job_id, len(batches), modules, placement)
+        return RemoteJob(self.connection, job_id, len(batches), modules, placement)
 
     def _upload(self, calls: Sequence[CapturedCall]) -> None:
         """Upload the blobs of some calls, and add their modules to `modules`."""
@@ -138,8 +142,35 @@ class JobSubmitter:
                 self.modules |= future._remote_value().outputs.modules
         self.connection.pool.upload(blobs)
 
+    def _capture_workspace(
+        self,
+        batches: Sequence[Batch],
+        setup: Batch,
+        environment: _environment.Environment,
+    ) -> _workspace.CapturedWorkspace:
+        common = paths_of([*setup, self.initializer] if self.initializer else setup)
+        # A traceback opens the source files of the user's modules.
+        sources = frozenset(environment.module_files.values())
+        common.add(_paths.CallPaths(mentions=sources))
+        tasks = [paths_of(batch) | common for batch in batches]
+        if self.dynamic:
+            # A spawned call may use any path that its parent has.
+            tasks = [set.union(*tasks)]
+        search_paths = {call.context.path for batch in batches for call in batch}
+        return _workspace.capture(
+            self.connection,
+            batches[0][0].inherited,
+            self.options,
+            tasks,
+            search_directories={entry for path in search_paths for entry in path},
+        )
+
     def _encode_task(
-        self, setup: Batch, module_files: dict[str, str], batch: Batch
+        self,
+        setup: Batch,
+        module_files: dict[str, str],
+        workspace: _wire.WorkspaceSettings,
+        batch: Batch,
     ) -> EncodedTask:
         encoder = TaskEncoder()
         settings = _wire.WorkerSettings(
@@ -152,6 +183,7 @@ class JobSubmitter:
             else None,
             dynamic=self.dynamic,
             module_files=module_files,
+            workspace=workspace,
         )
         task = _wire.WireTask(settings, list(map(encoder.encode_call, batch)))
         return EncodedTask(pickle.dumps(task, pickle.HIGHEST_PROTOCOL), encoder.files)
@@ -193,9 +225,14 @@ class JobSubmitter:
             or (self.needs_fresh_modules and environment.has_own_modules)
         )
         caller = self.private_worker_id if is_private else caller_id(os.getpid())
+        models = (
+            {_models.CACHE_VARIABLE: str(_models.cache_directory())}
+            if self.options.models
+            else {}
+        )
         variables = {
             name: value.replace("{{", '{{ "{{" }}')  # the node expands templates
-            for name, value in (self.options.env or {}).items()
+            for name, value in {**models, **(self.options.env or {})}.items()
         }
         outputs = {
             _wire.RESULTS_FILE: {"required": True},
@@ -226,16 +263,26 @@ class JobSubmitter:
             "task": {"call": task},
         }
 
-    def _post(self, definition: Mapping[str, Any], files: list[TaskFiles]) -> str:
+    def _post(
+        self,
+        definition: Mapping[str, Any],
+        files: list[TaskFiles],
+        attachments: Mapping[str, str],
+    ) -> str:
         """Send the job and the list of its tasks, and return the job's id."""
         boundary = uuid.uuid4().hex
         body = []
-        for name, document in {"tasks.json": files, "job": definition}.items():
+        parts = {
+            **attachments,
+            "tasks.json": json.dumps(files),
+            "job": json.dumps(definition, default=mapping_as_dict),
+        }
+        for name, text in parts.items():
             header = (
                 f'--{boundary}\r\nContent-Disposition: form-data; name="{name}"\r\n'
                 "Content-Type: application/json\r\n\r\n"
             )
-            body += [header, json.dumps(document, default=mapping_as_dict), "\r\n"]
+            body += [header, text, "\r\n"]
         with self.connection.client.open(
             "POST",
             "/v1/jobs",
@@ -322,6 +369,18 @@ def worker_command() -> list[str]:
         value = sys._xoptions[name]
         flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
     return [_environment.interpreter().name, *sorted(flags), "-c", WORKER_ENTRY_POINT]
+
+
+def paths_of(calls: Sequence[CapturedCall]) -> set[_paths.CallPaths]:
+    """Return the strings of some calls that may name files."""
+    paths = set()
+    for call in calls:
+        paths.add(call.argument_paths)
+        paths.update(part.paths for part in call.parts)
+        for future in call.futures.values():
+            if (value := future._remote_value()).is_small:
+                paths.add(_paths.in_arguments([value.load()]))
+    return paths - {_paths.NO_PATHS}
 
 
 def blob_entry(hash: str, size: int) -> dict[str, Any]:

@@ -105,6 +105,18 @@ class WireCall(NamedTuple):
     context: CallerContext | None
 
 
+class WorkspaceSettings(NamedTuple):
+    """What a worker must know about the copy of the caller's directory.
+
+    Attributes:
+        unlisted_directories: The entries of `sys.path` that an import must not list.
+        withheld: Why the worker lacks each of these variables of the caller.
+    """
+
+    unlisted_directories: frozenset[str]
+    withheld: dict[str, str]
+
+
 class WorkerSettings(NamedTuple):
     """How a worker runs the calls of a job.
 
@@ -116,6 +128,7 @@ class WorkerSettings(NamedTuple):
         initializer: The call that each process runs next.
         dynamic: Whether calls may spawn more calls.
         module_files: The caller's path of each own module in its working directory.
+        workspace: What the workspace lacks.
     """
 
     timeout: float | None
@@ -125,6 +138,7 @@ class WorkerSettings(NamedTuple):
     initializer: WireCall | None
     dynamic: bool
     module_files: dict[str, str]
+    workspace: WorkspaceSettings
 
 
 class WireTask(NamedTuple):
@@ -165,6 +179,20 @@ class MissedImport(NamedTuple):
 Event = WarningRecord | LogRecord | MissedImport
 
 
+class FileUsage(NamedTuple):
+    """What the node cannot tell from the files that a call leaves. Paths are absolute.
+
+    Attributes:
+        appended: The files that it opened only for appending.
+        overwritten: The other files that it opened for writing.
+        returned_temporary: The paths in its return value that exist in a temporary directory.
+    """
+
+    appended: tuple[str, ...] = ()
+    overwritten: tuple[str, ...] = ()
+    returned_temporary: tuple[str, ...] = ()
+
+
 class CallOutcome(NamedTuple):
     """How a call ended.
 
@@ -176,6 +204,7 @@ class CallOutcome(NamedTuple):
         seconds: The time spent on the call, without loading its definitions.
         events: Its warnings and log records, in order.
         origin: Set if the call was suspended in an earlier generation.
+        files: ``None`` if there is nothing to report.
     """
 
     kind: Literal["returned", "raised", "crashed", "timed out", "broken", "suspended"]
@@ -184,6 +213,7 @@ class CallOutcome(NamedTuple):
     seconds: float = 0
     events: tuple[Event, ...] = ()
     origin: CallOrigin | None = None
+    files: FileUsage | None = None
 
 
 class TaskReport(NamedTuple):
@@ -195,11 +225,13 @@ class TaskReport(NamedTuple):
         log_bytes: The length of the tracebacks at the end of the task's standard error.
             They are for `swarm logs`; the caller gets them with the exceptions.
         other_events: The warnings and log records of the calls without an outcome.
+        appended: The files that the calls opened only for appending.
     """
 
     outcomes: list[CallOutcome]
     log_bytes: int
     other_events: tuple[Event, ...] = ()
+    appended: frozenset[str] = frozenset()
 
 
 class FunctionWrapper:

@@ -25,6 +25,7 @@ import cloudpickle
 from .. import _wire
 from .._errors import SerializationError, with_keyword_arguments
 from .context import InheritedContext, keep_warning_filters
+from .files import WorkspaceObserver
 from .loading import CallLoader, LoadedCall
 from .replay import Replay
 from .scheduling import Fork, ScheduledCall
@@ -114,6 +115,7 @@ class CallRunner:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.context = InheritedContext()
+        self.workspace = WorkspaceObserver()
         self.loader = CallLoader()
         self.setup_outcomes: dict[_wire.Payload | None, _wire.CallOutcome] = {}
         self.initializer_outcome: _wire.CallOutcome | None = None
@@ -129,6 +131,7 @@ class CallRunner:
                 return
             task = TaskDirectory(request.directory)
             self.context.set_module_files(task.settings.module_files)
+            self.workspace.apply(task.settings.workspace)
             seconds = 0.0
             for index in request.indexes:
                 finished = self.initialize(task) or self.run_at(task, index)
@@ -183,6 +186,7 @@ class CallRunner:
             root = task.root_call
             call = root._replace(body=call.body, arguments={})
         description = "the call"
+        value = None
         started_at = time.monotonic()
         try:
             self.context.apply(call.context)
@@ -215,7 +219,10 @@ class CallRunner:
         ):  # the call has forked, and returned in both processes
             os._exit(0)
         seconds = time.monotonic() - started_at
-        outcome = outcome._replace(seconds=seconds, events=self.context.take_events())
+        # The initializer's files are reported with those of the first call.
+        files = None if is_initializer else self.workspace.take_usage(value)
+        events = self.context.take_events()
+        outcome = outcome._replace(seconds=seconds, events=events, files=files)
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
 

@@ -1,0 +1,272 @@
+"""Gives calls a copy of this process's working directory, and delivers their changes.
+
+Invariant: this module decides nothing about files. The helper chooses and sends them, and
+validates and applies the changes, by the rules of `swarm run`.
+
+See also: `_paths` finds the strings of a call, and `_worker.files` observes it on the node.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from . import _wire
+from ._errors import Error, WorkspaceError, print_message
+from ._node import Connection
+from ._options import JobOptions, as_strings
+from ._paths import CallPaths
+
+# A job definition lists up to this many blobs itself. It may have 1 MiB.
+INLINE_BLOBS_MAX = 1000
+# The name under which a longer list is uploaded with the job.
+BLOB_LIST_NAME = "workspace-blobs"
+# The number of problems of one task that its error describes.
+DESCRIBED_PROBLEMS_MAX = 5
+UMASK_LINE = re.compile(rb"^Umask:\s*([0-7]+)$", re.MULTILINE)
+# The remedy for each kind of problem that the helper reports.
+HINTS = {
+    "not_sent": "pass the path as an argument, or add `include=[{path}]`",
+    "forbidden_write": "pass the path, or its directory, as an argument of the call",
+    "other_violation": "remove the file before the call returns, or create it in `/tmp`",
+    "conflict": "give each call its own files, or return the data and write it in the caller",
+}
+
+printed_warnings: set[str] = set()
+
+
+@dataclass(frozen=True)
+class InheritedState:
+    """What a local pool's processes would inherit when the first call starts them.
+
+    Strings are in the helper's encoding.
+    """
+
+    working_directory: str
+    variables: list[tuple[str, str]]
+    umask: int | None
+
+    @classmethod
+    def current(cls) -> InheritedState:
+        """Return the state of this process.
+
+        Raises:
+            WorkspaceError: If its working directory has been removed.
+        """
+        variables = list(os.environb.items())
+        return cls(
+            encode(working_directory()),
+            [(name.decode("latin-1"), it.decode("latin-1")) for name, it in variables],
+            current_umask(),
+        )
+
+
+@dataclass(frozen=True)
+class CapturedWorkspace:
+    """A workspace that the node has stored.
+
+    Attributes:
+        key: The value of the job's `workspace` key.
+        attachments: The files to upload with the job, by name.
+        settings: What the worker must know about it.
+    """
+
+    key: dict[str, Any]
+    attachments: dict[str, str]
+    settings: _wire.WorkspaceSettings
+
+
+def capture(
+    connection: Connection,
+    inherited: InheritedState,
+    options: JobOptions,
+    tasks: Sequence[set[CallPaths]],
+    search_directories: Collection[str],
+) -> CapturedWorkspace:
+    """Upload the files that some tasks need, unless the node has them.
+
+    Args:
+        connection: The connection to the node.
+        inherited: The working directory and variables for the calls.
+        options: The job's options.
+        tasks: The strings of each task. There is at least one.
+        search_directories: Where the calls look for modules.
+
+    Raises:
+        WorkspaceError: If a file or a variable cannot be sent.
+        Error: If the node is unavailable.
+    """
+    common = set.intersection(*tasks)
+    # The job sets these itself, so they are neither inherited nor withheld.
+    overridden = {*(options.env or ()), *as_strings(options.secrets)}
+    request = {
+        "working_directory": inherited.working_directory,
+        "variables": [it for it in inherited.variables if it[0] not in overridden],
+        "umask": inherited.umask,
+        "common": {
+            **describe(common),
+            # An empty entry is the working directory, under whose path its finder is cached.
+            "search_directories": [
+                encode(it) or inherited.working_directory for it in search_directories
+            ],
+        },
+        "tasks": [describe(paths - common) for paths in tasks],
+        "include": encode_all(map(os.path.expanduser, as_strings(options.include))),
+        "exclude": as_strings(options.exclude),
+        "shared_directories": as_strings(options.folders),
+        "volunteers": options.volunteers,
+    }
+    response = connection.helper.request("capture", request)
+    for warning in response["warnings"]:
+        if warning not in printed_warnings:
+            printed_warnings.add(warning)
+            print_message(f"warning: {warning}")
+    key = response["workspace"]
+    attachments = {}
+    if len(key["blobs"]) > INLINE_BLOBS_MAX:
+        attachments[BLOB_LIST_NAME] = "\n".join(key.pop("blobs"))
+        key["blob_list"] = BLOB_LIST_NAME
+    unlisted = frozenset(map(decode, response["partial_search_directories"]))
+    settings = _wire.WorkspaceSettings(unlisted, response["withheld"])
+    return CapturedWorkspace(key, attachments, settings)
+
+
+def deliver(
+    connection: Connection,
+    job_id: str,
+    task_index: int,
+    record: Mapping[str, Any],
+    appended: Collection[str],
+    attached_in: str | None,
+) -> WorkspaceError | None:
+    """Apply the changes of a finished task, unless that has been done before.
+
+    Args:
+        connection: The connection to the node.
+        job_id: The task's job.
+        task_index: The task's index in that job.
+        record: The API's description of the task.
+        appended: The files that its calls opened only for appending.
+        attached_in: If another process submitted the job, where its files go.
+
+    Returns:
+        The error for the task's calls, if the files differ from those of local calls.
+    """
+    if "changes" not in record:
+        return None
+    request = {
+        "job": job_id,
+        "task": task_index,
+        "changes": record["changes"],
+        "holders": record["holders"],
+        "by_volunteer": record.get("by_volunteer", False),
+        "appended": encode_all(appended),
+        "attached_in": attached_in and encode(attached_in),
+    }
+    try:
+        send = functools.partial(connection.helper.request, "deliver", request)
+        problems = connection.client.retry(send)["problems"]
+    except Error as error:
+        return WorkspaceError(
+            f"cannot deliver the files of a call: {error}\n"
+            f'hint: fix the cause, and read `swarm.job("{job_id}")` to try again'
+        )
+    if not problems:
+        return None
+    lines = list(map(describe_problem, problems[:DESCRIBED_PROBLEMS_MAX]))
+    if omitted := problems[DESCRIBED_PROBLEMS_MAX:]:
+        lines.append(f"and {len(omitted)} more")
+    if hint := HINTS.get(problems[0]["kind"]):
+        path = json.dumps(problems[0]["path"], ensure_ascii=False)
+        lines.append(f"hint: {hint.format(path=path)}")
+    return WorkspaceError("\n".join(lines))
+
+
+def lost_file_error(outcome: _wire.CallOutcome) -> WorkspaceError | None:
+    """Return an error if a call returned the path of a file that stayed on its node."""
+    for path in outcome.files.returned_temporary if outcome.files else ():
+        if not os.path.lexists(path):
+            return WorkspaceError(
+                f"a call returned the path `{path}`, but temporary files stay on the node\n"
+                "hint: create the file in the working directory, or in a directory that you "
+                "pass as an argument"
+            )
+    return None
+
+
+def missing_file_hint(error: BaseException) -> str | None:
+    """Return the remedy if a call did not find a file that this machine has."""
+    path = error.filename if isinstance(error, FileNotFoundError) else None
+    if not (isinstance(path, (str, os.PathLike)) and os.path.exists(path)):
+        return None
+    quoted = json.dumps(os.fspath(path), ensure_ascii=False)
+    return f"the file was not sent; {HINTS['not_sent'].format(path=quoted)}"
+
+
+def working_directory() -> str:
+    """Return this process's working directory.
+
+    Raises:
+        WorkspaceError: If it has been removed.
+    """
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        raise WorkspaceError(
+            "the working directory no longer exists\nhint: call `os.chdir` first"
+        ) from None
+
+
+def describe(parts: Collection[CallPaths]) -> dict[str, list[str]]:
+    if not parts:
+        return {}
+    arguments = {text for part in parts for text in part.arguments}
+    mentions = {text for part in parts for text in part.mentions}
+    return {
+        "arguments": encode_all(arguments),
+        "mentions": encode_all(mentions - arguments),
+    }
+
+
+def describe_problem(problem: Mapping[str, Any]) -> str:
+    match problem["kind"]:
+        case "forbidden_write":
+            return f"a call changed `{problem['path']}`, outside the working directory"
+        case "not_sent" | "other_violation":
+            return f"a call {problem['message']}"
+    return f"cannot deliver all files of a call: {problem['message']}"
+
+
+def encode(path: str) -> str:
+    """Represent the bytes of a path as characters, because JSON cannot hold any bytes."""
+    return path if path.isascii() else os.fsencode(path).decode("latin-1")
+
+
+def encode_all(paths: Iterable[str]) -> list[str]:
+    """Encode some strings, and drop those that no file can have as its name."""
+    encoded = []
+    for path in paths:
+        try:
+            encoded.append(encode(path))
+        except UnicodeEncodeError:
+            continue
+    return encoded
+
+
+def decode(text: str) -> str:
+    return os.fsdecode(text.encode("latin-1"))
+
+
+def current_umask() -> int | None:
+    """Return the umask on Linux. Reading it with `os.umask` would affect other threads."""
+    try:
+        found = UMASK_LINE.search(Path("/proc/self/status").read_bytes())
+    except OSError:
+        return None
+    return int(found[1], 8) if found else None
