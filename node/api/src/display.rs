@@ -189,6 +189,12 @@ fn format_cause(cause: &TaskStateCause, now_unix_ms: u64) -> String {
                 sanitize(&files.join(", "))
             )
         }
+        TaskStateCause::InputsOffline { nodes } => {
+            format!(
+                "waits for inputs that are only on nodes that are offline: {}",
+                format_node_names(nodes)
+            )
+        }
         TaskStateCause::Unreachable { custodians } => {
             format!(
                 "the replicas of these tasks are unreachable: {}",

@@ -21,7 +21,13 @@ const ACTIVE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Stall causes that the user can act on, which are always reported.
-const BLOCKING_CAUSES: [&str; 4] = ["no_node", "nodes_gone", "blobs_missing", "unreachable"];
+const BLOCKING_CAUSES: [&str; 5] = [
+    "no_node",
+    "nodes_gone",
+    "blobs_missing",
+    "inputs_offline",
+    "unreachable",
+];
 /// Causes that show tasks on their way to a result.
 const ACTIVE_CAUSES: [&str; 3] = ["starting", "running", "recording"];
 /// Transient stall causes, which are reported only while none of the job's tasks is running.

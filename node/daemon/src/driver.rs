@@ -464,6 +464,8 @@ impl ProtocolCoreDriver {
             ClientNotification::Done { token, .. }
             | ClientNotification::BlobsMarked { token, .. }
             | ClientNotification::HandshakeChecked { token, .. }
+            | ClientNotification::JobsRemoved { token, .. }
+            | ClientNotification::SpaceReleased { token, .. }
             | ClientNotification::RosterPropagated { token, .. }
             | ClientNotification::QueryAnswered { token, .. } => {
                 self.core_client.complete(token, notice);

@@ -15,6 +15,7 @@ pub struct StateChangeEventView {
     /// The time of the event, according to this node's clock.
     pub at: String,
     /// The event type: `node_started`, `job_known`, `job_stopped`, `job_finished`, `job_expired`,
+    /// `job_inputs_released`, `job_results_released`,
     /// `tasks_granted`, `tasks_done`, `tasks_failed`, `tasks_cancelled`, `attempts_failed`,
     /// `tasks_changed` (a mix of task changes), `node_alive`, `node_suspect`, `node_down`,
     /// `node_draining`, `node_left`, or `gap` (events before `seq` are no longer available).

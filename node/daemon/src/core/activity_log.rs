@@ -15,7 +15,7 @@ use swarm_protocol::{
     AttemptFailure, AttemptStatus, JobId, JobStatus, JobStopCause, LeaseId, LeasedTaskBatch,
     MemberLivenessState, MemberView, NodeId, NodeStateChange,
 };
-use tracing::{Span, info, info_span};
+use tracing::{Span, info, info_span, warn};
 
 use crate::core::clock::unix_ms;
 
@@ -75,6 +75,17 @@ pub(crate) fn log_state_change(change: &NodeStateChange, me: NodeId) {
         }
         NodeStateChange::LeaseExpired { lease, worker } => {
             info!(parent: &lease_span(*lease), ?worker, "lease expired")
+        }
+        NodeStateChange::JobReleased { job, release } => {
+            let data = format!("{release:?}").to_lowercase();
+            info!(parent: &job_span(*job), data, "job's data released to free disk space");
+        }
+        NodeStateChange::OutputsUnderReplicated { job, bytes } => {
+            warn!(
+                parent: &job_span(*job),
+                bytes,
+                "results have fewer copies than usual, because no other node could store them"
+            );
         }
         NodeStateChange::JobExpired(_) | NodeStateChange::Tasks { .. } => {}
     }

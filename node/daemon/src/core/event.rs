@@ -128,6 +128,10 @@ pub(crate) fn state_change(change: NodeStateChange) -> Option<StateChangeEventVi
             job: Some(job.to_hex()),
             ..now("job_expired")
         },
+        NodeStateChange::JobReleased { job, release } => StateChangeEventView {
+            job: Some(job.to_hex()),
+            ..now(format!("job_{release:?}_released").to_lowercase())
+        },
         NodeStateChange::Tasks {
             shard,
             stage,
@@ -147,6 +151,7 @@ pub(crate) fn state_change(change: NodeStateChange) -> Option<StateChangeEventVi
         }
         NodeStateChange::JobFinished { .. }
         | NodeStateChange::AttemptsFailed { .. }
+        | NodeStateChange::OutputsUnderReplicated { .. }
         | NodeStateChange::ShardTakenOver { .. }
         | NodeStateChange::LeaseExpired { .. } => return None,
     };

@@ -110,6 +110,7 @@ fn suggest_next_step(root_cause: Option<&TaskStateCause>, id: &str, state: JobSt
             | TaskStateCause::NodesGone { .. }
             | TaskStateCause::Unreachable { .. }
             | TaskStateCause::BlobsMissing { .. }
+            | TaskStateCause::InputsOffline { .. }
             | TaskStateCause::Busy { .. }
             | TaskStateCause::NotAcknowledged { .. },
         ) => "run `swarm nodes` to check the nodes".into(),
