@@ -242,8 +242,8 @@ pub enum Message {
     },
     /// Response to `Hold`.
     Held { number: u64, status: HoldStatus },
-    /// The sender is draining, and asks a shard's replica to have the outputs that it holds
-    /// replicated elsewhere. Answered by `HandedOver`.
+    /// The sender is draining, or is the submitter and its client has detached. It asks a shard's
+    /// replica to have the outputs that it holds replicated elsewhere. Answered by `HandedOver`.
     HandoverRequest(ShardId),
     /// Remaining nodes have confirmed that they hold these outputs.
     HandedOver {

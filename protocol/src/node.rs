@@ -233,7 +233,10 @@ impl Node {
                 self.on_message(from, message);
             }
             Event::Submit { token, job } => self.on_submit(token, job),
-            Event::Detach { token, job } => self.jobs.on_detach(&mut self.cx, token, job),
+            Event::Detach { token, job } => {
+                self.blobs
+                    .on_detach(&mut self.cx, &mut self.jobs, token, job);
+            }
             Event::TasksDelivered { job, stage, tasks } => {
                 self.jobs
                     .on_tasks_delivered(&mut self.cx, job, stage, &tasks)
@@ -463,7 +466,9 @@ impl Node {
                 shard,
                 blobs,
                 is_last,
-            } => self.blobs.on_handed_over(&self.cx, shard, blobs, is_last),
+            } => self
+                .blobs
+                .on_handed_over(&mut self.cx, &mut self.jobs, shard, blobs, is_last),
 
             Message::Prepare(shards) => {
                 self.shards
@@ -620,7 +625,7 @@ impl Node {
             self.maintain_jobs();
             self.modules.every_heartbeat(&mut self.cx);
             self.expire_old_jobs();
-            self.blobs.every_heartbeat(&mut self.cx, &self.jobs);
+            self.blobs.every_heartbeat(&mut self.cx, &mut self.jobs);
             self.worker.every_heartbeat(&mut self.cx);
             self.continue_drain();
             self.worker

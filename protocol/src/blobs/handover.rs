@@ -21,7 +21,7 @@ use crate::{Hash, HeldContent, JobId, Message, NodeId, OutputBlob, ShardId, Time
 /// Maximum number of outputs in one message about a handover.
 pub(crate) const HANDOVER_BLOBS_MAX: usize = 2048;
 /// Maximum number of shards that are being handed over at a time.
-const SHARDS_AT_ONCE_MAX: usize = 64;
+pub(super) const SHARDS_AT_ONCE_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct BlobHandover {
@@ -103,11 +103,15 @@ impl BlobReplicator {
     /// Handles a replica's report that remaining nodes hold these outputs.
     pub(crate) fn on_handed_over(
         &mut self,
-        cx: &NodeContext,
+        cx: &mut NodeContext,
+        jobs: &mut JobTable,
         shard: ShardId,
         blobs: Vec<Hash>,
         is_last: bool,
     ) {
+        if is_last {
+            self.on_shard_repaired(cx, jobs, shard);
+        }
         if !cx.record().draining {
             return;
         }

@@ -7,13 +7,14 @@
 //! - Only copies on trusted nodes count.
 //!
 //! Submodules: `references` (what this node holds, and its disk space), `holds` (serving requests
-//! to store blobs), `copies` (making such requests), `placement` (placing and repairing bundles)
-//! and `handover` (leaving the swarm).
+//! to store blobs), `copies` (making such requests), `placement` (placing and repairing bundles),
+//! `handover` (leaving the swarm) and `detachment` (a client that leaves its job).
 //!
 //! See also: `jobs::data` records the holders of bundles; `shards::replication::outputs` replicates
 //! and repairs the outputs of tasks; the daemon transfers and deletes the blobs.
 
 mod copies;
+mod detachment;
 mod handover;
 mod holds;
 mod placement;
@@ -22,6 +23,7 @@ mod references;
 use core::time::Duration;
 
 use self::copies::BlobCopier;
+use self::detachment::PendingDetachment;
 use self::handover::BlobHandover;
 use self::holds::IncomingHolds;
 use self::placement::BundlePlacer;
@@ -52,6 +54,7 @@ pub(crate) struct BlobReplicator {
     copier: BlobCopier,
     placer: BundlePlacer,
     handover: BlobHandover,
+    detachments: Vec<PendingDetachment>,
 }
 
 impl BlobReplicator {
@@ -105,7 +108,8 @@ impl BlobReplicator {
         self.copier.mark_changed();
     }
 
-    pub(crate) fn every_heartbeat(&mut self, cx: &mut NodeContext, jobs: &JobTable) {
+    pub(crate) fn every_heartbeat(&mut self, cx: &mut NodeContext, jobs: &mut JobTable) {
+        self.advance_detachments(cx, jobs);
         self.copier.mark_changed();
         self.placer.on_heartbeat();
         self.incoming.expire_parked(cx);

@@ -41,9 +41,11 @@ type BundleDemand = (u64, BTreeSet<NodeId>);
 
 impl JobTable {
     /// Acknowledges the job once its bundles are replicated, and then answers `token`.
-    pub(super) fn await_bundles(&mut self, cx: &mut NodeContext, id: JobId, token: Option<u64>) {
-        let has_bundles = |job: &LocalJobEntry| !job.spec.options.bundles.is_empty();
-        if !self.get(id).is_some_and(has_bundles) {
+    pub(crate) fn await_bundles(&mut self, cx: &mut NodeContext, id: JobId, token: Option<u64>) {
+        let Some(job) = self.get(id) else {
+            return reply(cx, token, &Err(UserRequestRejection::Unknown));
+        };
+        if job.spec.options.bundles.is_empty() {
             return reply(cx, token, &Ok(()));
         }
         let pending = self
@@ -60,15 +62,25 @@ impl JobTable {
         self.advance_acknowledgement(cx, id);
     }
 
-    /// Handles an attached client that stops following its job.
-    pub(crate) fn on_detach(&mut self, cx: &mut NodeContext, token: u64, id: JobId) {
-        if self.get(id).is_none() {
-            return reply(cx, Some(token), &Err(UserRequestRejection::Unknown));
-        }
+    /// Records that a job's client has stopped following it.
+    ///
+    /// # Errors
+    ///
+    /// If the job is unknown, or its bundles do not fit on the other nodes.
+    pub(crate) fn detach(
+        &mut self,
+        cx: &mut NodeContext,
+        id: JobId,
+    ) -> Result<(), UserRequestRejection> {
         self.mark_detached(cx, id);
-        match self.get(id).and_then(|job| self.space_rejection(cx, job)) {
-            Some(rejection) => reply(cx, Some(token), &Err(rejection)),
-            None => self.await_bundles(cx, id, Some(token)),
+        let job = self.get(id).ok_or(UserRequestRejection::Unknown)?;
+        self.space_rejection(cx, job).map_or(Ok(()), Err)
+    }
+
+    /// Sends the facts about a job's data to a node.
+    pub(crate) fn send_data_state(&self, cx: &mut NodeContext, to: NodeId, id: JobId) {
+        if let Some(job) = self.get(id) {
+            send_states(cx, to, vec![(id, job.data.state.clone())], false);
         }
     }
 

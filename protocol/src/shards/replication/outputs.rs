@@ -48,7 +48,7 @@ pub(crate) struct OutputReplication {
     checks: BTreeMap<ShardId, Time>,
     /// The shards that are under repair or whose last repair was incomplete.
     rounds: BTreeMap<ShardId, RepairRound>,
-    /// The draining nodes that wait for each shard's next repair.
+    /// The departing nodes that wait for each shard's next repair.
     handover_requests: BTreeMap<ShardId, BTreeSet<NodeId>>,
 }
 
@@ -69,7 +69,7 @@ struct RepairRound {
     active: usize,
     has_failed: bool,
     backoff: Duration,
-    /// The draining nodes that are told which of their outputs are on other nodes.
+    /// The departing nodes that are told which of their outputs are on other nodes.
     leaving: BTreeSet<NodeId>,
 }
 
@@ -289,7 +289,8 @@ impl ShardTable {
         }
     }
 
-    /// Handles a draining node's request to have its outputs of a shard replicated elsewhere.
+    /// Handles the request of a draining node, or of a submitter whose client has detached, to have
+    /// its outputs of a shard replicated elsewhere.
     pub(crate) fn on_handover_request(
         &mut self,
         cx: &mut NodeContext,
@@ -297,8 +298,11 @@ impl ShardTable {
         from: NodeId,
         id: ShardId,
     ) {
-        if cx.holder_state(from) != HolderState::Gone {
-            return; // its record has not arrived yet, so its copies would still count
+        let has_detached = jobs
+            .get(id.job)
+            .is_some_and(|job| job.spec.submitter == from && job.data.state.is_detached);
+        if cx.holder_state(from) != HolderState::Gone && !has_detached {
+            return; // the news has not arrived yet, so its copies would still count
         }
         if !self.shards.contains_key(&id) {
             return send_handover(cx, from, id, Vec::new(), true);
