@@ -19,7 +19,8 @@
 //!
 //! See also: the lock of [`RocksStore`](crate::RocksStore) ensures that only one process uses the
 //! directory, so open that first. `partial` receives blobs in chunk groups, `source` serves them,
-//! and `tree` has the hash trees for both. Callers decide which blobs to retain.
+//! and `tree` has the hash trees for both. Callers decide which blobs to retain, with `guard` and
+//! `sweep`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,9 +35,10 @@ use parking_lot::{Mutex, MutexGuard};
 use swarm_protocol::Hash;
 
 use crate::CrashPoint;
+use crate::guard::{BlobGuard, BlobGuardTable};
 use crate::partial::{self, PartialBlob};
 use crate::source::VerifiedBlobReader;
-use crate::space::{self, DiskQuota, OutOfSpace};
+use crate::space::{DiskBudget, DiskQuota, DiskSpaceManager, FileSystemSpace, OutOfSpace};
 use crate::tree::{self, BlobMerkleTreeHasher, Outboard};
 use crate::verification_cache::BlobVerificationCache;
 
@@ -52,7 +54,11 @@ const PENDING_FILES_MAX: usize = 64;
 
 /// A content-addressed store of blobs in one directory. Clones are handles to the same store.
 #[derive(Clone, Debug)]
-pub struct BlobStore(Arc<BlobStoreInner>);
+pub struct BlobStore {
+    inner: Arc<BlobStoreInner>,
+    /// Receives every blob that is written or claimed through this handle.
+    attached_guard: Option<BlobGuard>,
+}
 
 struct BlobStoreInner {
     root: PathBuf,
@@ -63,6 +69,7 @@ struct BlobStoreInner {
     /// Downloads in progress, whose received chunk groups other nodes can already fetch.
     partial_blobs: Mutex<BTreeMap<Hash, Weak<partial::PartialBlobInner>>>,
     verification_cache: BlobVerificationCache,
+    guards: BlobGuardTable,
     space: DiskQuota,
     failed: AtomicBool,
     on_failure: OnceLock<DiskFailureCallback>,
@@ -98,7 +105,7 @@ pub enum BlobError {
     /// The blob does not fit on the disk or in the storage budget. Nothing was stored.
     #[error("not enough space for more blobs")]
     OutOfSpace {
-        #[source]
+        #[from]
         cause: OutOfSpace,
     },
     /// A file system operation failed.
@@ -137,87 +144,150 @@ impl BlobStore {
         sync_dir(root)?;
         sync_dir(&root.join(".."))?; // persists the directory entry of `root`, which may be new
         partial::remove_stale(&root.join(partial::PARTIAL_DIR));
-        Ok(Self(Arc::new(BlobStoreInner {
+        let used =
+            directory_size(root).map_err(|error| io_error("measure the size of", root, error))?;
+        let inner = Arc::new(BlobStoreInner {
             root: root.into(),
             temp_number: AtomicU64::new(0),
             rename_lock: Mutex::default(),
             partial_blobs: Mutex::default(),
             verification_cache: BlobVerificationCache::default(),
-            space: DiskQuota::new(),
+            guards: BlobGuardTable::default(),
+            space: DiskQuota::new(root, used),
             failed: AtomicBool::new(false),
             on_failure: OnceLock::new(),
-        })))
+        });
+        Ok(Self {
+            inner,
+            attached_guard: None,
+        })
+    }
+
+    /// Returns a guard that keeps these blobs from being removed.
+    pub fn guard(&self, hashes: impl IntoIterator<Item = Hash>) -> BlobGuard {
+        let guard = self.inner.guards.new_guard();
+        guard.add(hashes);
+        guard
+    }
+
+    /// Returns a handle that adds every blob that is written or claimed through it to `guard`. This
+    /// protects a blob whose hash is not known beforehand. The handle keeps the guard alive.
+    #[must_use]
+    pub fn with_guard(&self, guard: &BlobGuard) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            attached_guard: Some(guard.clone()),
+        }
+    }
+
+    /// Adds blobs to the guard of a handle from [`Self::with_guard`], before they are stored.
+    pub fn extend_guard(&self, hashes: impl IntoIterator<Item = Hash>) {
+        if let Some(guard) = &self.attached_guard {
+            guard.add(hashes);
+        }
     }
 
     /// Registers a callback for the first disk failure. Only the first registration takes effect.
     pub fn on_failure(&self, callback: impl Fn(String) + Send + Sync + 'static) {
-        let _already_set = self.0.on_failure.set(Box::new(callback));
+        let _already_set = self.inner.on_failure.set(Box::new(callback));
     }
 
-    /// Limits the total size of all blobs to `budget` bytes, and measures the current usage.
-    pub fn set_budget(&self, budget: u64) -> Result<(), BlobError> {
-        let used = directory_size(&self.0.root)
-            .map_err(|error| self.io_failure("measure the size of", &self.0.root, error))?;
-        self.0.space.set_budget(budget, used);
-        Ok(())
+    /// Registers who makes room when a write does not fit. Only the first registration takes
+    /// effect.
+    pub fn set_space_manager(&self, manager: impl DiskSpaceManager + 'static) {
+        self.inner.space.set_manager(Box::new(manager));
+    }
+
+    /// Limits the total size of all blobs and [reservations](crate::DiskReservation).
+    pub fn set_budget(&self, budget: DiskBudget) {
+        self.inner.space.set_budget(budget);
     }
 
     /// Sets how many bytes of the disk to keep free for other files.
     pub fn set_reserve(&self, bytes: u64) {
-        self.0.space.set_reserve(bytes);
+        self.inner.space.set_reserve(bytes);
     }
 
     /// Returns how many bytes of the disk are kept free for other files.
     pub fn reserve(&self) -> u64 {
-        self.0.space.reserve_of(&self.0.root)
+        self.inner.space.reserve()
     }
 
     /// Returns whether `bytes` fit on the disk without using the space that is kept free for the
     /// database. For callers that write other files to the same disk.
     pub fn disk_has_space(&self, bytes: u64) -> bool {
-        self.0.space.check_disk(&self.0.root, bytes).is_ok()
+        self.inner.space.check_disk(bytes).is_ok()
     }
 
-    /// Returns the total size of all blobs in bytes. Only accurate once a budget is set.
+    /// Returns the total size of all blobs and reservations in bytes.
     pub fn used_bytes(&self) -> u64 {
-        self.0.space.used()
+        self.inner.space.used()
     }
 
     /// Returns `bytes` to the storage budget.
     pub fn release_space(&self, bytes: u64) {
-        self.0.space.release(bytes);
+        self.inner.space.release(bytes);
     }
 
-    /// Returns the reason if new blobs are currently rejected for lack of space.
+    /// Returns the [used bytes](Self::used_bytes) at which new blobs are rejected, by the budget or
+    /// because the disk is full.
+    pub fn capacity_bytes(&self) -> u64 {
+        self.inner.space.capacity()
+    }
+
+    /// Returns whether other files on the disk leave less space than the budget allows. The
+    /// capacity can then change at any time.
+    pub fn is_limited_by_disk(&self) -> bool {
+        self.inner.space.is_limited_by_disk()
+    }
+
+    /// Returns the reason if hardly any new blob fits, or if one that was rejected within the last
+    /// minute still does not.
     pub fn out_of_space(&self) -> Option<OutOfSpace> {
-        self.0.space.check(&self.0.root, CHUNK_BYTES as u64).err()
+        self.inner.space.shortage()
     }
 
-    /// Charges `bytes` to the storage budget. The caller must [release](Self::release_space) them
-    /// if they are not stored.
-    pub(crate) fn reserve_space(&self, bytes: u64) -> Result<(), BlobError> {
-        self.0
-            .space
-            .allocate(&self.0.root, bytes)
-            .map_err(|cause| BlobError::OutOfSpace { cause })
+    /// Checks that `bytes` more fit without freeing anything.
+    pub fn check_space(&self, bytes: u64) -> Result<(), OutOfSpace> {
+        self.inner.space.check(bytes)
+    }
+
+    /// Fails with [`OutOfSpace::Capacity`] if `bytes` would not fit even if the store were empty.
+    pub fn check_capacity(&self, bytes: u64) -> Result<(), OutOfSpace> {
+        match self.check_space(bytes) {
+            Err(cause @ OutOfSpace::Capacity { .. }) => Err(cause),
+            _ => Ok(()),
+        }
+    }
+
+    /// Has the [space manager](Self::set_space_manager) make room for `bytes` more, unless they fit
+    /// already. Writes do this by themselves, but only chunk by chunk. The room is not reserved.
+    pub fn make_room(&self, bytes: u64) -> Result<(), OutOfSpace> {
+        self.inner.space.make_room(bytes)
+    }
+
+    /// Charges `bytes` to the storage budget, for a file that already has `written` bytes. The
+    /// caller must [release](Self::release_space) them if they are not stored.
+    pub(crate) fn reserve_space(&self, written: u64, bytes: u64) -> Result<(), BlobError> {
+        Ok(self.inner.space.allocate(written, bytes)?)
     }
 
     /// Returns the root directory of the blob store.
     pub fn root(&self) -> &Path {
-        &self.0.root
+        &self.inner.root
     }
 
     /// Returns whether a disk failure has been observed.
     pub fn has_failed(&self) -> bool {
-        self.0.failed.load(Ordering::Relaxed)
+        self.inner.failed.load(Ordering::Relaxed)
     }
 
     /// Marks the disk as failed and invokes the failure callback, if `error` indicates a disk
     /// failure.
     pub fn report_io_error(&self, operation: &str, path: &Path, error: &io::Error) {
-        if is_disk_failure(error) && !self.0.failed.swap(true, Ordering::Relaxed) {
+        if is_disk_failure(error) && !self.inner.failed.swap(true, Ordering::Relaxed) {
             let message = format!("{operation} `{}`: {error}", path.display());
-            if let Some(callback) = self.0.on_failure.get() {
+            if let Some(callback) = self.inner.on_failure.get() {
                 callback(message);
             }
         }
@@ -288,7 +358,7 @@ impl BlobStore {
     /// disk are verified again.
     pub fn open_partial(&self, hash: Hash, len: u64) -> Result<PartialBlob, BlobError> {
         let partial = PartialBlob::open(self, hash, len)?;
-        let mut partial_blobs = self.0.partial_blobs.lock();
+        let mut partial_blobs = self.inner.partial_blobs.lock();
         partial_blobs.retain(|_, partial| partial.strong_count() > 0);
         partial_blobs.insert(hash, partial.shared());
         Ok(partial)
@@ -311,7 +381,7 @@ impl BlobStore {
             other => return other,
         }
         let partial = self
-            .0
+            .inner
             .partial_blobs
             .lock()
             .get(&hash)
@@ -418,7 +488,7 @@ impl BlobStore {
     }
 
     fn prefix_dir(&self, hash: Hash) -> PathBuf {
-        self.0.root.join(&hash.to_hex()[..2])
+        self.inner.root.join(&hash.to_hex()[..2])
     }
 
     pub(crate) fn sync_prefix_dir(&self, hash: Hash) -> Result<(), BlobError> {
@@ -442,10 +512,9 @@ impl BlobStore {
         source: io::Error,
     ) -> BlobError {
         if is_disk_full(&source) {
-            let free = space::free_and_total_bytes(&self.0.root).map_or(0, |(free, _)| free);
-            return BlobError::OutOfSpace {
-                cause: OutOfSpace::Disk { free },
-            };
+            let disk = FileSystemSpace::of(&self.inner.root);
+            let cause = disk.map_or(OutOfSpace::Disk { free: 0 }, FileSystemSpace::shortage);
+            return cause.into();
         }
         self.report_io_error(operation, path, &source);
         io_error(operation, path, source)
@@ -471,11 +540,15 @@ impl BlobStore {
         }
         let mut temp = self.create_temp()?;
         temp.write(tree)?;
-        let path = self.tree_path(hash);
-        fs::rename(&temp.path, &path)
-            .map_err(|error| self.io_failure("rename to", &path, error))?;
+        self.rename_tree(&temp.path, hash)?;
         temp.mark_persisted();
         Ok(())
+    }
+
+    /// Renames a hash tree into place, replacing an existing one.
+    pub(crate) fn rename_tree(&self, from: &Path, hash: Hash) -> Result<(), BlobError> {
+        let _rename_guard = self.lock_renames();
+        self.replace_file(from, &self.tree_path(hash))
     }
 
     /// Syncs a file before it is renamed into place.
@@ -497,17 +570,34 @@ impl BlobStore {
     /// Renames a synced file into place; the rename is durable once the directory is synced. An
     /// existing file of the same blob, whether identical or corrupt, is replaced.
     pub(crate) fn rename(&self, from: &Path, hash: Hash) -> Result<(), BlobError> {
-        let path = self.path(hash);
         let _rename_guard = self.lock_renames();
-        let replaced = fs::metadata(&path).map_or(0, |replaced| replaced.len());
-        fs::rename(from, &path).map_err(|error| self.io_failure("rename to", &path, error))?;
+        self.record_use(hash);
+        self.replace_file(from, &self.path(hash))
+    }
+
+    fn replace_file(&self, from: &Path, to: &Path) -> Result<(), BlobError> {
+        let replaced = fs::metadata(to).map_or(0, |replaced| replaced.len());
+        fs::rename(from, to).map_err(|error| self.io_failure("rename to", to, error))?;
         self.release_space(replaced);
         Ok(())
     }
 
+    /// Protects a blob from the running sweeps, and with this handle's guard. The caller holds the
+    /// rename lock.
+    pub(crate) fn record_use(&self, hash: Hash) {
+        self.inner.guards.record_use(hash);
+        self.extend_guard([hash]);
+    }
+
+    pub(crate) fn guards(&self) -> &BlobGuardTable {
+        &self.inner.guards
+    }
+
     fn create_temp(&self) -> Result<TempFile, BlobError> {
-        let number = self.0.temp_number.fetch_add(1, Ordering::Relaxed);
-        let path = self.0.root.join("tmp").join(number.to_string());
+        // Even an empty file needs an inode.
+        self.make_room(0)?;
+        let number = self.inner.temp_number.fetch_add(1, Ordering::Relaxed);
+        let path = self.inner.root.join("tmp").join(number.to_string());
         let file = File::options()
             .read(true)
             .write(true)
@@ -539,7 +629,7 @@ impl BlobStore {
     /// Quarantines a corrupt blob file, unless a good copy has replaced it in the meantime.
     pub(crate) fn quarantine(&self, hash: Hash, found: &File) -> BlobError {
         let path = self.path(hash);
-        let quarantine_path = self.0.root.join("damaged").join(hash.to_hex());
+        let quarantine_path = self.inner.root.join("damaged").join(hash.to_hex());
         let _rename_guard = self.lock_renames();
         if is_same_file(found, &path).unwrap_or(false) {
             CrashPoint::DamagedFound.hit();
@@ -555,11 +645,11 @@ impl BlobStore {
     }
 
     pub(crate) fn verification_cache(&self) -> &BlobVerificationCache {
-        &self.0.verification_cache
+        &self.inner.verification_cache
     }
 
     pub(crate) fn lock_renames(&self) -> MutexGuard<'_, ()> {
-        self.0.rename_lock.lock()
+        self.inner.rename_lock.lock()
     }
 }
 
@@ -615,7 +705,8 @@ struct TempFile {
 
 impl TempFile {
     fn write(&mut self, chunk: &[u8]) -> Result<(), BlobError> {
-        self.blobs.reserve_space(chunk.len() as u64)?;
+        self.blobs
+            .reserve_space(self.reserved_bytes, chunk.len() as u64)?;
         self.reserved_bytes += chunk.len() as u64;
         self.file
             .write_all(chunk)

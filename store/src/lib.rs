@@ -11,6 +11,7 @@ mod blobs;
 mod commit_marker;
 mod contract;
 mod crash_point;
+mod guard;
 mod layout;
 mod memory;
 mod partial;
@@ -26,14 +27,15 @@ mod writer;
 pub use blobs::{BlobError, BlobStore, BlobWriter, is_disk_full};
 pub use contract::{StorageEngineError, Store, StoreError};
 pub use crash_point::{CRASH_POINT_VARIABLE, CrashPoint};
+pub use guard::BlobGuard;
 pub use layout::FORMAT_VERSION;
 pub use memory::MemoryStore;
 pub use partial::PartialBlob;
 pub use reservation::DiskReservation;
 pub use rocks::{RocksStore, StoreOpenError};
 pub use source::VerifiedBlobReader;
-pub use space::OutOfSpace;
-pub use sweep::StoredBlobMetadata;
+pub use space::{DiskBudget, DiskSpaceManager, FileSystemSpace, OutOfSpace};
+pub use sweep::{BlobSweep, StoredBlobMetadata, SweepOutcome};
 pub use tree::{GROUP_BYTES, GroupRange, encoded_bytes, group_count};
 pub use writer::{
     CommitCallback, DiskFullCallback, StoreWriteEnqueueError, StoreWriter, WRITER_QUEUE_MAX,

@@ -27,6 +27,7 @@ use swarm_protocol::Hash;
 
 use crate::blobs::BLOB_MODE;
 use crate::blobs::{BlobError, BlobStore, is_disk_full};
+use crate::guard::BlobGuard;
 use crate::tree::{self, GroupRange, MerkleProofError};
 
 /// The subdirectory of the blob store that holds partial blobs.
@@ -47,6 +48,7 @@ pub(crate) struct PartialBlobInner {
     len: u64,
     data: File,
     state: RwLock<PartialBlobState>,
+    _guard: BlobGuard,
 }
 
 #[derive(Debug)]
@@ -64,10 +66,12 @@ pub(crate) fn partial_len(blobs: &BlobStore, hash: Hash) -> Option<u64> {
 
 /// Removes a partial blob, if it exists, and releases its reserved disk space.
 pub(crate) fn discard(blobs: &BlobStore, hash: Hash) {
-    if let Some(len) = partial_len(blobs, hash) {
-        remove(&data_path(blobs, hash));
-        remove(&tree_path(blobs, hash));
-        blobs.release_space(len);
+    for path in [data_path(blobs, hash), tree_path(blobs, hash)] {
+        if let Ok(file) = fs::metadata(&path)
+            && fs::remove_file(&path).is_ok()
+        {
+            blobs.release_space(file.len());
+        }
     }
 }
 
@@ -108,14 +112,17 @@ fn remove(path: &Path) {
 impl PartialBlob {
     pub(crate) fn open(blobs: &BlobStore, hash: Hash, len: u64) -> Result<Self, BlobError> {
         let shape = tree::geometry(len);
-        let is_new = partial_len(blobs, hash) != Some(len);
+        let guard = blobs.guard([hash]);
+        let is_new = {
+            // A sweep may have been removing the files before the guard existed.
+            let _rename_guard = blobs.lock_renames();
+            partial_len(blobs, hash) != Some(len)
+        };
         if is_new {
-            blobs.reserve_space(len)?;
+            discard(blobs, hash);
+            create_files(blobs, hash, len)?;
         }
         let data = open_with_len(blobs, &data_path(blobs, hash), len)?;
-        if is_new {
-            preallocate(blobs, &data_path(blobs, hash), &data, len)?;
-        }
         let hashes = open_with_len(blobs, &tree_path(blobs, hash), shape.outboard_size())?;
         let tree = PreOrderOutboard {
             root: tree::to_blake3(hash),
@@ -138,6 +145,7 @@ impl PartialBlob {
             len,
             data,
             state: RwLock::new(PartialBlobState { tree, present }),
+            _guard: guard,
         })))
     }
 
@@ -179,10 +187,7 @@ impl PartialBlob {
             blobs, hash, data, ..
         } = &*self.0;
         let partial_path = data_path(blobs, *hash);
-        let tree = tree_path(blobs, *hash);
-        let final_tree_path = blobs.tree_path(*hash);
-        fs::rename(&tree, &final_tree_path)
-            .map_err(|error| blobs.io_failure("rename to", &final_tree_path, error))?;
+        blobs.rename_tree(&tree_path(blobs, *hash), *hash)?;
         blobs.sync(data, &partial_path)?;
         blobs.rename(&partial_path, *hash)?;
         blobs.sync_prefix_dir(*hash)
@@ -248,18 +253,29 @@ impl PartialBlobInner {
     }
 }
 
+/// Creates the files of a download and charges them to the budget, or leaves nothing behind.
+fn create_files(blobs: &BlobStore, hash: Hash, len: u64) -> Result<(), BlobError> {
+    let tree_len = tree::geometry(len).outboard_size();
+    let total_len = len.saturating_add(tree_len);
+    blobs.reserve_space(0, total_len)?;
+    let (data_path, tree_path) = (data_path(blobs, hash), tree_path(blobs, hash));
+    let created = open_with_len(blobs, &tree_path, tree_len)
+        .and_then(|_| open_with_len(blobs, &data_path, len))
+        .and_then(|data| preallocate(blobs, &data_path, &data, len));
+    if created.is_err() {
+        // A failed `fallocate` keeps the blocks that it did allocate.
+        remove(&data_path);
+        remove(&tree_path);
+        blobs.release_space(total_len);
+    }
+    created
+}
+
 /// Preallocates a new file, which makes writes a third cheaper and keeps them from running out of
 /// space. Does nothing if the file system lacks support.
 fn preallocate(blobs: &BlobStore, path: &Path, file: &File, len: u64) -> Result<(), BlobError> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len).map_err(io::Error::from) {
-        Err(error) if is_disk_full(&error) => {
-            // A failed `fallocate` keeps the blocks that it did allocate, so truncate the file to
-            // release them.
-            file.set_len(0)
-                .map_err(|error| blobs.io_failure("truncate", path, error))?;
-            blobs.release_space(len);
-            Err(blobs.io_failure("preallocate", path, error))
-        }
+        Err(error) if is_disk_full(&error) => Err(blobs.io_failure("preallocate", path, error)),
         _ => Ok(()),
     }
 }

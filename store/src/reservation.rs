@@ -26,7 +26,7 @@ impl DiskReservation {
     /// disk. The reservation is then unchanged.
     pub fn grow_to(&mut self, bytes: u64) -> Result<(), BlobError> {
         if bytes > self.bytes {
-            self.blobs.reserve_space(bytes - self.bytes)?;
+            self.blobs.reserve_space(self.bytes, bytes - self.bytes)?;
             self.bytes = bytes;
         }
         Ok(())

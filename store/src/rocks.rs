@@ -25,7 +25,7 @@ use swarm_protocol::{StoreWrite, Table};
 use crate::commit_marker::{LastCommitMarkerFile, RocksCommitPosition, RocksManifestPosition};
 use crate::contract::matching_prefix;
 use crate::layout::{self, FORMAT_KEY, FORMAT_VERSION};
-use crate::{CrashPoint, StorageEngineError, Store, StoreError, is_disk_full, space};
+use crate::{CrashPoint, FileSystemSpace, StorageEngineError, Store, StoreError, is_disk_full};
 
 /// The lock file that keeps other processes out. RocksDB's own `LOCK` does too, but reports a
 /// conflict only as an error string.
@@ -203,8 +203,10 @@ impl RocksStore {
     }
 
     fn reopen(&self) -> Result<OpenDatabase, StoreError> {
-        let has_space = space::free_and_total_bytes(&self.dir)
-            .is_none_or(|(free, total)| free >= REOPEN_FREE_BYTES.min(total / REOPEN_DISK_DIVISOR));
+        let has_space = FileSystemSpace::of(&self.dir).is_none_or(|disk| {
+            let needed_bytes = REOPEN_FREE_BYTES.min(disk.total_bytes / REOPEN_DISK_DIVISOR);
+            disk.free_bytes >= needed_bytes && !disk.is_out_of_inodes()
+        });
         if !has_space {
             return Err(StoreError::DiskFull {
                 source: StorageEngineError("not enough free space to reopen the database".into()),

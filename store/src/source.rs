@@ -11,10 +11,12 @@ use fixedbitset::FixedBitSet;
 use swarm_protocol::Hash;
 
 use crate::blobs::{BlobError, BlobStore};
+use crate::guard::BlobGuard;
 use crate::partial::PartialBlobInner;
 use crate::tree::{self, GROUP_BYTES, GroupRange, MerkleProofError, Outboard, group_count};
 
-/// A blob opened for verified reading. It stays readable even if its file is removed or renamed.
+/// A blob opened for verified reading. It is guarded, and stays readable even if its file is
+/// renamed.
 #[derive(Debug)]
 pub struct VerifiedBlobReader {
     blobs: BlobStore,
@@ -28,12 +30,14 @@ enum BlobReaderKind {
         len: u64,
         file: File,
         tree: Outboard,
+        _guard: BlobGuard,
     },
     Partial(Arc<PartialBlobInner>),
 }
 
 impl VerifiedBlobReader {
     pub(crate) fn open_complete(blobs: &BlobStore, hash: Hash) -> Result<Self, BlobError> {
+        let guard = blobs.guard([hash]);
         let (file, len) = blobs.open_with_len(hash)?;
         if len == 0 && hash != Hash::of(&[]) {
             return Err(blobs.quarantine(hash, &file)); // an empty file has no chunk group whose proof could fail
@@ -46,6 +50,7 @@ impl VerifiedBlobReader {
                 len,
                 file,
                 tree,
+                _guard: guard,
             },
         })
     }
@@ -87,6 +92,7 @@ impl VerifiedBlobReader {
                 len,
                 file,
                 tree,
+                ..
             } => (*hash, *len, file, tree),
         };
         let mut encoded = tree::encode(tree, file, groups);

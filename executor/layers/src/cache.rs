@@ -241,6 +241,22 @@ impl LayerCache {
         self.enforce_limits();
     }
 
+    /// Deletes the least recently used layer or root. Returns `false` if all are in use.
+    pub fn evict_oldest(&self) -> bool {
+        let _eviction = self.eviction.lock();
+        let mut state = self.state.lock();
+        let oldest = [oldest_unused(&state.layers), oldest_unused(&state.roots)];
+        let Some((_, key)) = oldest.into_iter().flatten().min() else {
+            return false;
+        };
+        let root = state.roots.remove(&key);
+        let layer = self.take_layer(&mut state, key);
+        // Deleting is slow, and must not delay lookups.
+        drop(state);
+        drop((root, layer));
+        true
+    }
+
     fn load_layers(&self) -> io::Result<()> {
         let mut stored = Vec::new();
         for entry in fs::read_dir(self.layers_directory())? {
@@ -382,22 +398,6 @@ impl LayerCache {
         }
         let (_, key) = oldest_unused(&state.roots)?;
         state.roots.remove(&key)
-    }
-
-    /// Deletes the least recently used layer or root. Returns `false` if all are in use.
-    fn evict_oldest(&self) -> bool {
-        let _eviction = self.eviction.lock();
-        let mut state = self.state.lock();
-        let oldest = [oldest_unused(&state.layers), oldest_unused(&state.roots)];
-        let Some((_, key)) = oldest.into_iter().flatten().min() else {
-            return false;
-        };
-        let root = state.roots.remove(&key);
-        let layer = self.take_layer(&mut state, key);
-        // Deleting is slow, and must not delay lookups.
-        drop(state);
-        drop((root, layer));
-        true
     }
 
     /// Removes a layer that is in use, unless it has been unpacked again since.

@@ -7,7 +7,7 @@
 //! - The core keeps running briefly while a round is being synced. Effects stay in order.
 //! - The core is a local variable of [`ProtocolCoreDriver::run`]. If it panics, its fetches and
 //!   tasks are cancelled. The next run rebuilds it from the stored records and replays the current
-//!   links and addresses.
+//!   links, addresses and disk usage.
 //! - The event queue is bounded, so a slow core applies backpressure to the network readers, and
 //!   through them to peers.
 //! - Messages from all volunteers together take at most half of the core's time.
@@ -20,14 +20,15 @@ use std::time::Duration;
 
 use swarm_protocol::admission::{NodeAdmissionState, Role};
 use swarm_protocol::{
-    BlobFetchRequest, ClientNotification, Effects, Event, JobId, MemberLivenessState, MemberView,
-    Node, NodeId, NodeRecord, NodeRestoreError, PENDING_ROUNDS_MAX, PERSIST_LAG_MAX,
-    ProtocolCoreConfig, ShardId, StoreWrite, Table, WantedBlobs, codec,
+    BlobFetchRequest, ClientNotification, DiskUsage, Effects, Event, JobId, MemberLivenessState,
+    MemberView, Node, NodeId, NodeRecord, NodeRestoreError, NodeStateChange, PENDING_ROUNDS_MAX,
+    PERSIST_LAG_MAX, ProtocolCoreConfig, ShardId, StoreWrite, Table, WantedBlobs, codec,
 };
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::blobs::collector::BlobGarbageCollector;
 use crate::blobs::{BlobFetcher, BlobSources, JobBlobFetchError};
 use crate::core::activity_log::{self, RecentlyLoggedStages};
 use crate::core::clock::ProtocolTimeConverter;
@@ -58,6 +59,7 @@ pub(crate) struct ProtocolCoreDriver {
     pub(crate) network: Network,
     pub(crate) work: TaskRunner,
     pub(crate) fetcher: BlobFetcher,
+    pub(crate) collector: BlobGarbageCollector,
     pub(crate) core_client: ProtocolCoreHandle,
     pub(crate) published: NodeStateSnapshot,
     pub(crate) events: EventLog,
@@ -98,6 +100,7 @@ pub(crate) struct ProtocolEventInbox {
     initial_core: Option<(Node, Effects)>,
     links: BTreeSet<NodeId>,
     addresses: Vec<String>,
+    disk_usage: Option<DiskUsage>,
     /// The member addresses that are currently persisted.
     peers: BTreeMap<NodeId, Vec<String>>,
     /// The last published state of each member.
@@ -118,6 +121,7 @@ impl ProtocolEventInbox {
             initial_core: Some(initial_core),
             links,
             addresses,
+            disk_usage: None,
             peers,
             states,
             volunteer_budget: ProcessingTimeLimiter::new(Instant::now()),
@@ -125,7 +129,7 @@ impl ProtocolEventInbox {
         }
     }
 
-    /// Tracks link and address changes, so that they can be replayed to a rebuilt core.
+    /// Tracks links, addresses and disk usage, so that they can be replayed to a rebuilt core.
     fn track(&mut self, event: &Event, published: &NodeStateSnapshot) {
         match event {
             Event::LinkUp(peer) => self.track_link(*peer, BTreeSet::insert, published),
@@ -136,6 +140,7 @@ impl ProtocolEventInbox {
                 self.addresses.clone_from(addresses);
                 published.addresses.send_replace(addresses.clone());
             }
+            Event::DiskMeasured(usage) => self.disk_usage = Some(*usage),
             _ => {}
         }
     }
@@ -270,6 +275,9 @@ impl ProtocolCoreDriver {
         };
         let (mut node, mut effects) = Node::start(config, now, records)?;
         effects.append(node.handle(now, Event::AddressesChanged(inbox.addresses.clone())));
+        if let Some(usage) = inbox.disk_usage {
+            effects.append(node.handle(now, Event::DiskMeasured(usage)));
+        }
         for peer in &inbox.links {
             effects.append(node.handle(now, Event::LinkUp(*peer)));
         }
@@ -436,6 +444,11 @@ impl ProtocolCoreDriver {
         }
         for change in effects.state_changes {
             activity_log::log_state_change(&change, self.config.record.node);
+            if let NodeStateChange::JobReleased { job, .. } | NodeStateChange::JobExpired(job) =
+                change
+            {
+                self.collector.on_job_released(job);
+            }
             if let Some(event) = event::state_change(change) {
                 self.events.push(event);
             }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use swarm_protocol::Hash;
-use swarm_store::{BlobError, BlobStore, OutOfSpace};
+use swarm_store::{BlobError, BlobStore, DiskBudget, OutOfSpace};
 use tempfile::TempDir;
 
 #[test]
@@ -295,7 +295,7 @@ fn disk_failure_is_reported_once_and_full_disk_is_not_a_failure() {
 fn blobs_above_high_water_mark_are_rejected_without_eviction() {
     let (_dir, blobs) = empty_store();
     let old = blobs.put(&[1; 50_000]).unwrap();
-    blobs.set_budget(100_000).unwrap();
+    blobs.set_budget(DiskBudget::Bytes(100_000));
     assert_eq!(blobs.used_bytes(), 50_000);
     let refused = blobs.put(&[2; 50_000]).unwrap_err();
     let OutOfSpace::Budget {

@@ -8,7 +8,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use swarm_protocol::{StoreWrite, Table};
-use swarm_store::{BlobStore, RocksStore, Store, StoreError, StoreOpenError, StoreWriter};
+use swarm_store::{
+    BlobStore, DiskBudget, RocksStore, Store, StoreError, StoreOpenError, StoreWriter,
+};
 use tempfile::TempDir;
 
 const SIZE: &str = "size=16m";
@@ -147,6 +149,28 @@ fn blobs_cannot_use_reserved_disk_space() {
     blobs.set_reserve(4 << 20);
     blobs.put(&[7; 2 << 20]).unwrap();
     assert!(blobs.disk_has_space(1 << 20) && !blobs.disk_has_space(12 << 20));
+}
+
+#[test]
+fn default_budget_is_half_of_the_free_space_and_survives_a_restart() {
+    let Some(disk) = SmallDisk::mount() else {
+        return;
+    };
+    let open = || {
+        let blobs = BlobStore::open(&disk.0.path().join("blobs")).unwrap();
+        blobs.set_budget(DiskBudget::HalfOfFreeSpace);
+        blobs
+    };
+    // A store that is opened on a full disk must not keep its tiny budget.
+    drop(open());
+    disk.fill();
+    let blobs = open();
+    assert_eq!(blobs.capacity_bytes(), 0);
+    std::fs::remove_file(disk.filler()).unwrap();
+    blobs.put(&vec![7; 4 << 20]).unwrap();
+
+    let capacity_mib = |blobs: &BlobStore| blobs.capacity_bytes() >> 20;
+    assert_eq!([capacity_mib(&blobs), capacity_mib(&open())], [7, 7]);
 }
 
 /// A small tmpfs that is unmounted on drop, even if the test fails.

@@ -105,7 +105,7 @@ pub struct NodeStatus {
     /// Blob traffic since the node started.
     #[serde(default)]
     pub transfers: BlobTransferTotals,
-    /// Total size of the node's blobs in bytes, if a disk budget is set.
+    /// Total size of the node's blobs and unpacked layers in bytes.
     #[serde(default)]
     pub blob_bytes: u64,
     /// Why writes are paused, if the disk is full. Jobs are not counted in that case.

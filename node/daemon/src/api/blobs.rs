@@ -86,22 +86,22 @@ async fn missing_blobs(
     State(api): State<ApiState>,
     Json(request): Json<BlobHashes>,
 ) -> ApiResult<Json<BlobHashes>> {
-    let mut blobs = request
+    let requested = request
         .blobs
         .iter()
         .map(|hex| parse_blob_hash(hex))
         .collect::<ApiResult<Vec<_>>>()?;
-    check_batch_size(blobs.len())?;
+    check_batch_size(requested.len())?;
+    let _guard = api.handle.blobs.guard(requested.iter().copied());
     let store = api.handle.blobs.clone();
-    // Verify each blob so that the client re-uploads corrupt ones, and protect it from garbage
-    // collection for a while, since the client is about to submit a job that uses it.
-    blobs = blocking(move || {
-        blobs.retain(|hash| store.verify_cached(*hash).is_err() || !store.claim(*hash));
-        blobs
-    })
-    .await;
+    // Verify each blob so that the client re-uploads corrupt ones.
+    let is_present = move |hash: &Hash| store.verify_cached(*hash).is_ok() && store.claim(*hash);
+    let (present, missing): (Vec<_>, Vec<_>) =
+        blocking(move || requested.into_iter().partition(is_present)).await;
+    // The client skips these uploads, and is about to submit a job that uses them.
+    api.handle.collector.on_uploaded(&present);
     Ok(Json(BlobHashes {
-        blobs: blobs.into_iter().map(|hash| hash.to_hex()).collect(),
+        blobs: missing.into_iter().map(|hash| hash.to_hex()).collect(),
     }))
 }
 
@@ -126,7 +126,8 @@ async fn post_batch(
     let batch: Vec<ByteBuf> =
         codec::decode(&body, BATCH_BODY_BYTES_MAX).map_err(|error| unreadable(&error))?;
     check_batch_size(batch.len())?;
-    let store = api.handle.blobs.clone();
+    let guard = api.handle.blobs.guard([]);
+    let store = api.handle.blobs.with_guard(&guard);
     let stored = blocking(move || {
         let hashes = store.put_all(batch.iter().map(|blob| blob.as_slice()))?;
         Ok(hashes
@@ -135,6 +136,7 @@ async fn post_batch(
             .collect::<Vec<_>>())
     });
     let stored = stored.await.map_err(|error| blob_api_error(&error))?;
+    api.handle.collector.on_uploaded(&guard.hashes());
     // Small blobs are never announced to other nodes, and queueing them would delay the
     // announcement of large ones.
     let large = stored.iter().filter(|(_, len)| *len > GROUP_BYTES);
@@ -160,7 +162,8 @@ pub(super) async fn receive_blob<E>(
     handle: &NodeHandle,
     mut body: impl Stream<Item = Result<Bytes, E>> + Unpin,
 ) -> ApiResult<BlobInfo> {
-    let stored = write_stream(handle.blobs.clone(), &mut body).await;
+    let guard = handle.blobs.guard([]);
+    let stored = write_stream(handle.blobs.with_guard(&guard), &mut body).await;
     if stored.is_err() {
         // Discard the rest of the body: most clients read the response only after sending the whole
         // request.
@@ -172,6 +175,7 @@ pub(super) async fn receive_blob<E>(
         }
     }
     let (hash, len_bytes) = stored?;
+    handle.collector.on_uploaded(&[hash]);
     handle.fetcher.notify_stored(hash);
     Ok(BlobInfo {
         hash: hash.to_hex(),

@@ -22,9 +22,9 @@ pub(super) fn to_api_error(error: UserRequestError) -> ApiError {
         UserRequestError::Placement(_) => {
             (ErrorCode::Invalid, "run `swarm nodes` to check the nodes")
         }
-        UserRequestError::Fetch(BlobUnavailable::Disk { .. }) => {
-            (ErrorCode::Failed, DISK_FULL_HINT)
-        }
+        UserRequestError::Fetch(
+            BlobUnavailable::Disk { .. } | BlobUnavailable::OutOfSpace { .. },
+        ) => (ErrorCode::Failed, DISK_FULL_HINT),
         UserRequestError::Fetch(_) => (ErrorCode::NotFound, "run `swarm nodes` to check the nodes"),
         UserRequestError::Random(_) | UserRequestError::File { .. } => (ErrorCode::Failed, ""),
         UserRequestError::DrainNotStarted => (

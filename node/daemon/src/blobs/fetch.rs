@@ -163,6 +163,9 @@ pub(super) async fn fetch(
             hash,
             has_offline_source: fetch.candidates.has_offline_source(),
         },
+        Err(BlobFetchError::Disk(BlobError::OutOfSpace { cause })) => {
+            BlobUnavailable::OutOfSpace { hash, cause }
+        }
         Err(BlobFetchError::Disk(error)) => BlobUnavailable::Disk {
             hash,
             reason: format_error_chain(&error),

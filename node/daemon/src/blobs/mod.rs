@@ -38,7 +38,7 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use swarm_protocol::{BlobFetchPriority, Hash, NodeId, WantedBlobs, codec};
-use swarm_store::{BlobError, BlobStore};
+use swarm_store::{BlobError, BlobStore, OutOfSpace};
 use tokio::sync::{mpsc, watch};
 
 use crate::blocking::blocking;
@@ -73,6 +73,15 @@ pub enum BlobUnavailable {
         /// Whether a node that the request named did not answer, so that the blob may become
         /// available when that node returns.
         has_offline_source: bool,
+    },
+    /// The blob does not fit in the local store.
+    #[error("{hash} cannot be stored here: not enough space for more blobs")]
+    OutOfSpace {
+        /// The hash of the requested blob.
+        hash: Hash,
+        /// The limit that was reached.
+        #[source]
+        cause: OutOfSpace,
     },
     /// The blob could not be written to the local disk.
     #[error("{hash} cannot be stored here: {reason}")]

@@ -138,10 +138,13 @@ impl NodeHandle {
         self.members.borrow().clone()
     }
 
-    /// Stores bytes as a blob.
+    /// Stores bytes as a blob, which is protected like an upload until its job is submitted.
     pub async fn put_blob(&self, bytes: Vec<u8>) -> Result<Hash, UserRequestError> {
-        let blobs = self.blobs.clone();
-        Ok(blocking(move || blobs.put(&bytes)).await?)
+        let guard = self.blobs.guard([]);
+        let blobs = self.blobs.with_guard(&guard);
+        let hash = blocking(move || blobs.put(&bytes)).await?;
+        self.collector.on_uploaded(&[hash]);
+        Ok(hash)
     }
 
     /// Opens a blob for reading. Chunk groups are verified as they are read. A corrupt blob then
@@ -185,6 +188,7 @@ impl NodeHandle {
         from: &[NodeId],
         read: impl Fn(&BlobStore) -> Result<T, BlobError> + Clone + Send + 'static,
     ) -> Result<T, UserRequestError> {
+        let _guard = self.blobs.guard([hash]);
         let mut may_refetch = true;
         loop {
             self.fetcher.ensure(vec![hash], from).await?;

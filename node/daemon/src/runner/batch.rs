@@ -13,6 +13,7 @@ use swarm_executor::{
     TaskBatchExecutionError, TaskResult,
 };
 use swarm_protocol::{AttemptStatus, Outcome};
+use swarm_store::BlobStore;
 
 use super::metrics::TaskAttemptCounters;
 use super::reservations::TaskResourceReservation;
@@ -43,6 +44,8 @@ pub(super) struct BatchSlotResources<'a> {
 pub(super) struct TaskBatchRunner<'a> {
     stage: &'a PreparedStage,
     tasks: &'a LeasedTaskQueue,
+    /// Guards the outputs until the lease has reported them.
+    blobs: &'a BlobStore,
     context: BatchSlotResources<'a>,
     /// Cancels this batch of tasks. Set when the tasks are dequeued; the lease's task queue keeps a
     /// clone with each running task, so that it can stop the task.
@@ -75,6 +78,7 @@ impl<'a> TaskBatchRunner<'a> {
         Self {
             stage: &request.stage,
             tasks: &request.tasks,
+            blobs: &request.blobs,
             context,
             cancel_handle: None,
             in_flight: VecDeque::new(),
@@ -147,7 +151,7 @@ impl<'a> TaskBatchRunner<'a> {
             };
             let outcome = self
                 .stage
-                .collect_outcome(result, files, &|| self.is_cancelled(&task));
+                .collect_outcome(result, files, self.blobs, &|| self.is_cancelled(&task));
             self.unreported.push_back(UnreportedTaskOutcome {
                 task,
                 outcome,

@@ -6,15 +6,18 @@
 //!   reported before the tokio task exits.
 //! - Tasks that no slot took, and all tasks of a lease that panicked, are reported as lost so that
 //!   they run elsewhere.
+//! - Tasks that cannot start yet are released, which costs them no attempt.
 
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_api::format_error_chain;
 use swarm_protocol::{
     AttemptStatus, CapturedOutputContent, Event, LeaseId, LeasedTaskBatch, Outcome, TaskIndexRange,
 };
+use swarm_store::BlobGuard;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -23,7 +26,7 @@ use tracing::Instrument as _;
 use super::TaskRunner;
 use super::outcomes::RunLengthEncodedOutcomes;
 use super::slots::WorkRequest;
-use super::stage::PreparedStage;
+use super::stage::{LeasePrepareFailure, LeasePrepareFailureKind, PreparedStage};
 use super::tasks::LeasedTaskQueue;
 use crate::core::activity_log::lease_span;
 
@@ -38,6 +41,10 @@ const IDLE_SLOT_REPORT_DELAY: Duration = Duration::from_millis(2);
 /// If preparing a lease (fetching inputs, compiling) takes longer than this, the node requests
 /// other tasks for its slots in the meantime. Such a request takes much less time than this.
 const SLOW_PREPARE_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// The average time for which a lease that cannot start yet keeps its slots before it is released.
+/// The node may be granted the same tasks again at once.
+const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A handle for stopping a running lease.
 pub(super) struct LeaseStopHandle {
@@ -185,8 +192,8 @@ impl LeasedBatchRunner {
             return self.run_expansion().await;
         }
         match self.prepare().await {
-            Ok(stage) => self.run_tasks(stage).await,
-            Err(reason) => self.on_prepare_failed(reason).await,
+            Ok((stage, guard)) => self.run_tasks(stage, &guard).await,
+            Err(failure) => self.on_prepare_failed(failure).await,
         }
         self.finish_queued(AttemptStatus::Lost).await;
     }
@@ -194,13 +201,9 @@ impl LeasedBatchRunner {
     /// Runs the built-in expansion task, which submits the tasks that this job added dynamically as
     /// a new job, and prints the new job's id.
     async fn run_expansion(&self) {
-        match self
-            .runner
-            .0
-            .stages
-            .submit_next_generation(&self.batch)
-            .await
-        {
+        let guard = self.runner.0.stages.blobs.guard([]);
+        let stages = self.runner.0.stages.with_guard(&guard);
+        match stages.submit_next_generation(&self.batch).await {
             Ok(next) => {
                 let stdout = next
                     .map(|job| job.to_hex().into_bytes())
@@ -215,23 +218,18 @@ impl LeasedBatchRunner {
                 ))
                 .await;
             }
-            Err(error) => self.on_prepare_failed(format_error_chain(&error)).await,
+            Err(error) => {
+                let failure = stages.classify_failure(error, guard.hashes(), &self.batch);
+                self.on_prepare_failed(failure.await).await;
+            }
         }
     }
 
     /// Prepares the lease's stage. If that is slow, notifies the core so that the node takes other
     /// tasks in the meantime.
-    async fn prepare(&self) -> Result<Arc<PreparedStage>, String> {
+    async fn prepare(&self) -> Result<(Arc<PreparedStage>, BlobGuard), LeasePrepareFailure> {
         let lease = self.batch.lease;
-        let stages = &self.runner.0.stages;
-        let prepare = async {
-            let prepared = stages.prepare(&self.batch).await;
-            match prepared.is_err() && stages.is_disk_full() && stages.wait_for_disk_space().await {
-                true => stages.prepare(&self.batch).await,
-                false => prepared,
-            }
-        };
-        let mut prepare = pin!(prepare);
+        let mut prepare = pin!(self.prepare_viable_tasks());
         if let Ok(prepared) = timeout(SLOW_PREPARE_THRESHOLD, &mut prepare).await {
             return prepared;
         }
@@ -249,8 +247,40 @@ impl LeasedBatchRunner {
         prepared
     }
 
-    /// Dispatches the tasks to slots, and reports outcomes until the last slot is done.
-    async fn run_tasks(&self, stage: Arc<PreparedStage>) {
+    /// Prepares the lease, giving up those tasks whose inputs keep the others from starting.
+    /// Returns the stage, and the guard of the remaining tasks' inputs.
+    async fn prepare_viable_tasks(
+        &self,
+    ) -> Result<(Arc<PreparedStage>, BlobGuard), LeasePrepareFailure> {
+        let stages = &self.runner.0.stages;
+        let mut batch = Cow::Borrowed(&self.batch);
+        loop {
+            let guard = stages.blobs.guard([]);
+            let failure = match stages.prepare(&batch, &guard).await {
+                Ok(stage) => return Ok((stage, guard)),
+                Err(failure) => failure,
+            };
+            match failure.kind {
+                LeasePrepareFailureKind::TooManyInputs => {
+                    let indexes = batch.tasks.iter().flat_map(|(range, _)| range.indexes());
+                    let indexes = Vec::from_iter(indexes);
+                    let later_half = BTreeSet::from_iter(&indexes[indexes.len() / 2..]);
+                    let released = self.tasks.withdraw(|task| later_half.contains(&task));
+                    self.release(released).await;
+                }
+                LeasePrepareFailureKind::MissingInputOf(tasks) => {
+                    let rejected = self.tasks.withdraw(|task| tasks.contains(&task));
+                    self.reject(&rejected, failure.reason).await;
+                }
+                _ => return Err(failure),
+            }
+            batch.to_mut().tasks = self.tasks.queued();
+        }
+    }
+
+    /// Dispatches the tasks to slots, and reports outcomes until the last slot is done. Their
+    /// outputs are added to `guard`.
+    async fn run_tasks(&self, stage: Arc<PreparedStage>, guard: &BlobGuard) {
         let tasks = self
             .tasks
             .ranges()
@@ -262,6 +292,7 @@ impl LeasedBatchRunner {
         let work_request = |done| WorkRequest {
             stage: Arc::clone(&stage),
             tasks: Arc::clone(&self.tasks),
+            blobs: self.runner.0.stages.blobs.with_guard(guard),
             done,
         };
         for _ in 0..slots {
@@ -290,18 +321,40 @@ impl LeasedBatchRunner {
         self.report_outcomes(self.tasks.take_outcomes()).await;
     }
 
-    async fn on_prepare_failed(&self, reason: String) {
+    async fn on_prepare_failed(&self, LeasePrepareFailure { kind, reason }: LeasePrepareFailure) {
         let lease = self.batch.lease;
+        let is_temporary = match kind {
+            LeasePrepareFailureKind::Temporary => true,
+            // Running tasks may have the space, since their layers cannot be evicted.
+            LeasePrepareFailureKind::LayersDoNotFit => self.runner.slots_busy() > 0,
+            _ => false,
+        };
         if self.runner.0.stages.disk_failed() {
             // The node is about to stop. Unreported tasks run elsewhere or after the restart.
             tracing::warn!(?lease, %reason, "cannot prepare lease: disk failure");
             self.tasks.take_queued();
-        } else if self.runner.0.stages.is_disk_full() {
-            tracing::warn!(?lease, %reason, "cannot prepare lease: out of disk space");
+        } else if is_temporary {
+            tracing::warn!(?lease, %reason, "cannot prepare lease yet; releasing its tasks");
+            // The jitter separates leases that take the disk space from each other.
+            tokio::time::sleep(RELEASE_PAUSE.mul_f32(0.5 + fastrand::f32())).await;
+            self.release(self.tasks.take_queued()).await;
         } else {
-            tracing::warn!(?lease, %reason, "cannot prepare lease; rejecting its tasks");
-            self.finish_queued(AttemptStatus::Rejected(reason)).await;
+            self.reject(&self.tasks.take_queued(), reason).await;
         }
+    }
+
+    /// Returns tasks that have not started to their arbiter.
+    async fn release(&self, tasks: Vec<TaskIndexRange>) {
+        let lease = self.batch.lease;
+        (self.runner.0.services.send_event)(Event::Released { lease, tasks }).await;
+    }
+
+    async fn reject(&self, tasks: &[TaskIndexRange], reason: String) {
+        let lease = self.batch.lease;
+        tracing::warn!(?lease, %reason, "cannot prepare lease; rejecting its tasks");
+        let outcome = Outcome::without_output(AttemptStatus::Rejected(reason));
+        self.report_outcomes(RunLengthEncodedOutcomes::uniform(tasks, &outcome))
+            .await;
     }
 
     /// Reports all tasks that no slot has taken with the given status.

@@ -8,8 +8,11 @@
 //! ```
 //!
 //! Invariants:
-//! - Every task of a batch gets exactly one outcome, unless it is cancelled. A task that cannot be
-//!   started is `Rejected`; one that was running during an internal failure is `Lost`.
+//! - Every task of a batch gets exactly one outcome, unless it is cancelled, or released because it
+//!   cannot start yet. A task that can never start here is `Rejected`; one that was running during
+//!   an internal failure is `Lost`.
+//! - The inputs of a stage are guarded while it is prepared. The inputs and outputs of a lease's
+//!   tasks are guarded until their outcomes are in the core's queue.
 //! - Paths, templates and lists from a job are validated before they are used on disk.
 //!
 //! See also: `swarm_executor` provides the sandboxes; `swarm_protocol` decides which tasks run
@@ -29,6 +32,7 @@ mod reservations;
 mod secrets;
 mod shared_directories;
 mod slots;
+mod space;
 mod stage;
 mod tasks;
 #[cfg(test)]
@@ -55,7 +59,7 @@ use swarm_protocol::{
 };
 use swarm_store::BlobStore;
 
-use crate::blobs::{BlobFetcher, BlobSources};
+use crate::blobs::{BlobFetcher, BlobSources, BlobUnavailable};
 use crate::core::commands::ProtocolCoreHandle;
 
 use crate::live_logs::LiveTaskOutputRegistry;
@@ -148,7 +152,9 @@ type BlobsToFetch = (Vec<Hash>, BlobSources);
 #[derive(Clone)]
 struct TaskRunnerCallbacks {
     /// Fetches blobs, and returns once all are stored locally.
-    fetch_blobs: Arc<RequestFn<BlobsToFetch, ()>>,
+    fetch_blobs: Arc<RequestFn<BlobsToFetch, (), BlobUnavailable>>,
+    /// Returns the total size in bytes of blobs on other nodes, without fetching them.
+    measure_blobs: Arc<RequestFn<BlobsToFetch, u64, BlobUnavailable>>,
     /// Queries the recorded outcomes of a shard whose tasks have all finished.
     query_shard: Arc<RequestFn<(ShardId, TaskIndexRange), Vec<Span>>>,
     /// Submits a job; returns once it is acknowledged.
@@ -157,13 +163,14 @@ struct TaskRunnerCallbacks {
     send_event: Arc<SendEventFn>,
 }
 
-/// An async request to the rest of the node. The error is a human-readable message.
-type RequestFn<Q, A> = dyn Fn(Q) -> BoxFuture<'static, Result<A, String>> + Send + Sync;
+/// An async request to the rest of the node. By default, the error is a human-readable message.
+type RequestFn<Q, A, E = String> = dyn Fn(Q) -> BoxFuture<'static, Result<A, E>> + Send + Sync;
 
 impl TaskRunnerCallbacks {
     fn new(fetcher: BlobFetcher, commands: ProtocolCoreHandle) -> Self {
         let for_events = commands.clone();
         let for_submit = commands.clone();
+        let for_measuring = fetcher.clone();
         Self {
             fetch_blobs: Arc::new(move |(hashes, sources)| {
                 let fetcher = fetcher.clone();
@@ -171,7 +178,14 @@ impl TaskRunnerCallbacks {
                     fetcher
                         .ensure_from(hashes, sources, BlobFetchPriority::Immediate)
                         .await
-                        .map_err(|error| format_error_chain(&error))
+                })
+            }),
+            measure_blobs: Arc::new(move |(hashes, sources)| {
+                let fetcher = for_measuring.clone();
+                Box::pin(async move {
+                    let located = fetcher.locate(hashes, &sources.nodes).await?;
+                    let lengths = located.iter().map(|(blob, _)| blob.len);
+                    Ok(lengths.fold(0, u64::saturating_add))
                 })
             }),
             query_shard: Arc::new(move |(shard, tasks)| {
@@ -207,10 +221,10 @@ async fn run_maintenance(inner: Weak<TaskRunnerInner>) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         let Some(inner) = inner.upgrade() else { return };
-        let retention = if inner.stages.is_disk_full() {
-            Duration::ZERO
-        } else {
-            CACHE_RETENTION
+        // The database needs its space even if no blob is being written.
+        let retention = match inner.stages.blobs.disk_has_space(0) {
+            true => CACHE_RETENTION,
+            false => Duration::ZERO,
         };
         inner.stages.remove_unused(retention).await;
         inner.stages.recheck_missing_programs().await;
@@ -294,14 +308,14 @@ impl TaskRunner {
                 memory_bytes,
             },
             services: services.clone(),
-            commands,
+            commands: Arc::new(commands),
             secrets: options.secrets,
-            missing_programs: Mutex::default(),
-            compiled_modules: OnceCache::new(COMPILED_MODULES_MAX),
+            missing_programs: Arc::default(),
+            compiled_modules: Arc::new(OnceCache::new(COMPILED_MODULES_MAX)),
             layers: Arc::new(layers),
             system: Default::default(),
             workspaces: Default::default(),
-            prepared: OnceCache::new(STAGES_MAX),
+            prepared: Arc::new(OnceCache::new(STAGES_MAX)),
         };
         let runs = live_logs.history().clone();
         let first_host = wasm_hosts.take()?;

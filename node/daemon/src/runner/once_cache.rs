@@ -64,13 +64,19 @@ impl<K: PartialEq, T> OnceCache<K, Arc<T>> {
     /// Removes and returns the values that are not in use and were not requested within
     /// `retention`.
     pub(super) fn take_unused(&self, retention: Duration) -> Vec<Arc<T>> {
+        self.take_unused_if(|_, idle_time| idle_time >= retention)
+    }
+
+    /// Removes and returns the values that are not in use, and that `is_obsolete` selects by their
+    /// key and the time since they were last requested.
+    pub(super) fn take_unused_if(&self, is_obsolete: impl Fn(&K, Duration) -> bool) -> Vec<Arc<T>> {
         let mut entries = self.entries.lock();
         let is_kept = |entry: &OnceCacheEntry<K, Arc<T>>| {
             let is_shared = entry
                 .value
                 .get()
                 .is_some_and(|value| Arc::strong_count(value) > 1);
-            is_shared || entry.is_in_use() || entry.last_used.elapsed() < retention
+            is_shared || entry.is_in_use() || !is_obsolete(&entry.key, entry.last_used.elapsed())
         };
         let (kept, unused): (VecDeque<_>, VecDeque<_>) = entries.drain(..).partition(is_kept);
         *entries = kept;

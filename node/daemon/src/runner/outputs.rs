@@ -25,6 +25,8 @@ use swarm_protocol::{
 };
 use swarm_store::{BlobError, BlobStore};
 
+use super::space::wait_for_room;
+
 /// An error storing outputs that is not the task's fault.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OutputStorageError {
@@ -180,6 +182,10 @@ pub(super) fn collect(
         }
     }
     retain_portable(&mut found, &mut omitted);
+    if !found.is_empty() {
+        let found_bytes = found.iter().map(|(_, len)| len).sum();
+        wait_for_room(blobs, found_bytes, is_cancelled)?;
+    }
     let store = |(path, len): (String, u64)| match open_output(&dir, &path)? {
         OutputPathLookupResult::File(file, _) => {
             let is_executable = file

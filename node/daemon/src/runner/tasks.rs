@@ -116,6 +116,33 @@ impl LeasedTaskQueue {
             .collect()
     }
 
+    /// Returns the queued tasks of a lease that has not started any, with their previous attempts.
+    pub(super) fn queued(&self) -> Vec<(TaskIndexRange, u16)> {
+        self.state.lock().queued.iter().copied().collect()
+    }
+
+    /// Removes and returns the selected tasks of a lease that has not started any. They count as
+    /// stopped.
+    pub(super) fn withdraw(&self, is_selected: impl Fn(u32) -> bool) -> Vec<TaskIndexRange> {
+        let mut state = self.state.lock();
+        let mut withdrawn = Vec::new();
+        for (range, attempts) in std::mem::take(&mut state.queued) {
+            let indexes = Vec::from_iter(range.indexes());
+            for run in indexes.chunk_by(|a, b| is_selected(*a) == is_selected(*b)) {
+                let part = TaskIndexRange {
+                    first: run[0],
+                    count: run[run.len() - 1] - run[0] + 1,
+                };
+                match is_selected(part.first) {
+                    true => withdrawn.push(part),
+                    false => state.queued.push_back((part, attempts)),
+                }
+            }
+        }
+        state.stopped.extend_from_slice(&withdrawn);
+        withdrawn
+    }
+
     /// Records the outcome of a task that occupied a slot for `busy`.
     pub(super) fn finish(&self, task: &DequeuedTask, outcome: Outcome, busy: Duration) {
         let mut state = self.state.lock();

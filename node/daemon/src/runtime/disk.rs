@@ -8,7 +8,7 @@
 use std::fs::{File, TryLockError};
 use std::path::Path;
 
-use swarm_store::BlobStore;
+use swarm_store::{BlobStore, DiskBudget};
 
 use super::saved_settings::SavedNodeSettings;
 use super::{NodeRuntimeOptions, NodeStartError, data_dir};
@@ -52,10 +52,8 @@ impl OpenedDataDir {
         let storage = AsyncRecordStoreHandle::open(&records)
             .map_err(|error| NodeStartError::storage(records, error.is_corruption(), error))?;
         let blobs = BlobStore::open(&dir.join(BLOBS_DIR))?;
-        options
-            .disk_bytes
-            .map(|bytes| blobs.set_budget(bytes))
-            .transpose()?;
+        let budget = options.disk_bytes.map(DiskBudget::Bytes);
+        blobs.set_budget(budget.unwrap_or(DiskBudget::HalfOfFreeSpace));
         if let Some(bytes) = options.disk_reserve_bytes {
             blobs.set_reserve(bytes);
         }

@@ -9,6 +9,8 @@
 //! ├─ provider      announces the large blobs that this node stores
 //! ├─ driver        owns the core; after a restart, rebuilds it from the stored records
 //! ├─ collector     garbage-collects unreferenced blobs
+//! ├─ evictor       makes room for writes when the blob store is full
+//! ├─ usage         reports the disk usage to the core
 //! ├─ scrub         periodically verifies the stored blobs
 //! ├─ pins          takes over the pinned blobs of nodes that leave
 //! └─ api           serves API requests
@@ -41,7 +43,7 @@ use swarm_protocol::{
 use tokio::sync::{Mutex, mpsc};
 
 use crate::api::{ApiServer, HttpServerOptions};
-use crate::blobs::collector::{BlobGarbageCollector, BlobGcConfig};
+use crate::blobs::collector::{BlobGarbageCollector, BlobGcConfig, DiskSpaceEvictor};
 use crate::blobs::{BlobAnnouncer, BlobFetcher};
 use crate::blocking::blocking;
 use crate::core::clock::ProtocolTimeConverter;
@@ -225,7 +227,7 @@ impl NodeComponents {
             facts_bytes_max: FACTS_BYTES_MAX,
             // A fifth of the machine's memory.
             jobs_bytes_max: usize::try_from(memory_bytes() / 5).unwrap_or(usize::MAX),
-            repair_delay: swarm_protocol::REPAIR_DELAY_DEFAULT,
+            repair_delay: options.repair_delay,
             bug: None,
         };
         config.record.check()?;
@@ -305,6 +307,7 @@ impl NodeComponents {
             storage.clone(),
             core_client.clone(),
             fetcher.clone(),
+            Arc::new(work.clone()),
             times,
         );
         let handle = NodeHandle {
@@ -327,7 +330,7 @@ impl NodeComponents {
             network: network.clone(),
             live_logs,
             work: work.clone(),
-            collector,
+            collector: collector.clone(),
             events: event_log.clone(),
             submissions,
         };
@@ -343,6 +346,7 @@ impl NodeComponents {
             network,
             work,
             fetcher,
+            collector,
             core_client,
             published,
             events: event_log,
@@ -400,7 +404,8 @@ impl NodeComponents {
         }
         let watched = storage.clone();
         let served = api.clone();
-        let [collector, scrub, pin_collector] = [(); 3].map(|()| handle.collector.clone());
+        let [collector, usage, scrub, pin_collector] = [(); 4].map(|()| handle.collector.clone());
+        let evictor = DiskSpaceEvictor::new(handle.collector.clone());
         let disk = subscribe_blob_failure(&handle.blobs);
         let work = handle.work.clone();
         let children = vec![
@@ -420,6 +425,12 @@ impl NodeComponents {
             driver,
             SupervisedService::new("collector", RestartPolicy::Restart, move || {
                 collector.clone().run()
+            }),
+            SupervisedService::new("evictor", RestartPolicy::Restart, move || {
+                evictor.clone().run()
+            }),
+            SupervisedService::new("usage", RestartPolicy::Restart, move || {
+                usage.clone().report_usage()
             }),
             SupervisedService::new("scrub", RestartPolicy::Restart, move || {
                 scrub.clone().scrub()

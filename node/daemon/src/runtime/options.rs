@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use swarm_executor::AllowCommandsFlag;
 use swarm_protocol::admission::InvitationCode;
-use swarm_protocol::{EnvValue, NodeName, SecretName};
+use swarm_protocol::{EnvValue, NodeName, REPAIR_DELAY_DEFAULT, SecretName};
 
 use super::machine::memory_bytes;
 use crate::api::HttpServerOptions;
@@ -60,8 +60,10 @@ pub struct NodeRuntimeOptions {
     pub slots: usize,
     /// The total memory available to tasks and the compiler, in bytes.
     pub memory_bytes: u64,
-    /// How long an unreferenced blob is kept before it is garbage-collected.
+    /// How long an upload is protected, and an unreferenced blob is kept if there is room.
     pub gc_grace: Duration,
+    /// How long a node may be silent before the blobs that it holds are copied to other nodes.
+    pub repair_delay: Duration,
     /// How often all blobs are verified.
     pub scrub_interval: Duration,
     /// How long running tasks may take to finish when the node leaves.
@@ -91,7 +93,8 @@ pub struct NodeRuntimeOptions {
     pub resources: BTreeMap<String, u32>,
     /// Labels that the node advertises for placement constraints.
     pub labels: BTreeMap<String, String>,
-    /// The size limit of the blob store, in bytes. `None` means unlimited.
+    /// The size limit of the blob store, in bytes. `None` means half of the space that would be free
+    /// without it.
     pub disk_bytes: Option<u64>,
     /// The disk space that blobs, outputs and compiled code must leave free, in bytes. `None` uses
     /// the default.
@@ -128,6 +131,7 @@ impl NodeRuntimeOptions {
             slots: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: memory_bytes() / 2,
             gc_grace: GRACE,
+            repair_delay: REPAIR_DELAY_DEFAULT,
             scrub_interval: SCRUB_INTERVAL,
             drain_timeout: DRAIN_TIMEOUT,
             code_cache: None,

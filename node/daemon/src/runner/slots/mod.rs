@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ractor::{ActorRef, ActorRuntime, SpawnErr};
 use swarm_executor::{WasmHostHandle, WasmHostProcessPool};
+use swarm_store::BlobStore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub(super) use self::abort::AbortSignal;
@@ -38,6 +39,8 @@ const QUEUE_MAX: usize = 64;
 pub(super) struct WorkRequest {
     pub(super) stage: Arc<PreparedStage>,
     pub(super) tasks: Arc<LeasedTaskQueue>,
+    /// The blob store, with the lease's guard.
+    pub(super) blobs: BlobStore,
     /// Receives a message when the request is dropped, and closes when all of the lease's are.
     pub(super) done: mpsc::Sender<()>,
 }

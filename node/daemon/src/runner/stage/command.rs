@@ -24,7 +24,7 @@ use super::workspace::PreparedWorkspace;
 use super::{PreparedStage, StageExecutable, StagePrepareError, StagePreparer};
 use crate::blocking::blocking;
 use crate::runner::generic_resources::ReservedResourceUnits;
-use crate::runner::idle_workers::WorkerKey;
+use crate::runner::idle_workers::{WorkerKey, workspace_worker_key};
 use crate::runner::reservations::TaskResourceReservation;
 use crate::runner::shared_directories::shared_file_matches;
 
@@ -97,7 +97,7 @@ impl StagePreparer {
         let worker_key = match &workspace {
             _ if process.persistent => Some(worker_key(batch, stage, process, workspace.as_ref())),
             // Only the command lines of one stage share a sandbox.
-            Some(_) => Some(Hash::of(&codec::encode(&(shard.job, shard.stage)))),
+            Some(_) => Some(workspace_worker_key(shard.job, shard.stage)),
             None => None,
         };
         let memory_estimate = (!stage.has_memory_limit()).then(|| TaskMemoryEstimator {

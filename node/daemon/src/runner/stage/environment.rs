@@ -9,10 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use swarm_executor::{EnvironmentSetupError, SandboxedProgram};
-use swarm_layers::{
-    DiskQuota, LayerMergeError, LayerUnpackError, UnpackedLayer, system_fingerprint,
-};
+use swarm_executor::SandboxedProgram;
+use swarm_layers::{DiskQuota, UnpackedLayer, system_fingerprint};
 use swarm_protocol::workspace::WorkspaceManifest;
 use swarm_protocol::{
     ENVIRONMENT_MANIFEST_BYTES_MAX, Environment, EnvironmentManifest, EnvironmentTarget, Event,
@@ -74,21 +72,13 @@ impl StagePreparer {
         let manifest: EnvironmentManifest =
             blocking(move || codec::decode(&encoded, bytes_max)).await?;
         manifest.check()?;
-        let assemble = async || {
-            let layers = self.unpack_layers(&manifest, sources).await?;
-            let (program, manifest) = (program.clone(), manifest.clone());
-            let (cache, workspace) = (Arc::clone(&self.layers), workspace.clone());
-            let merge =
-                move || program.with_environment(manifest, &layers, &cache, workspace.as_deref());
-            Ok(blocking(merge).await?)
-        };
-        let assembled = assemble().await;
-        if !assembled.as_ref().is_err_and(exceeds_disk_budget) {
-            return assembled;
-        }
-        // Idle stages and workers hold on to their layers, which may be what fills the budget.
-        self.remove_unused(Duration::ZERO).await;
-        assemble().await
+        // Once they are unpacked, the archives are only a cache.
+        let unpacker = self.with_guard(&self.blobs.guard([]));
+        let layers = unpacker.unpack_layers(&manifest, sources).await?;
+        let cache = Arc::clone(&self.layers);
+        let merge =
+            move || program.with_environment(manifest, &layers, &cache, workspace.as_deref());
+        Ok(blocking(merge).await?)
     }
 
     /// Returns the fingerprint of the node's installed software, and announces it if it has changed.
@@ -172,12 +162,16 @@ impl StagePreparer {
         let cached: Vec<_> =
             blocking(move || wanted.into_iter().map(|hash| cache.get(hash)).collect()).await;
         let mut required = RequiredBlobs::default();
-        for (hash, _) in hashes.iter().zip(&cached).filter(|(_, it)| it.is_none()) {
-            required.add(*hash, &[]);
+        let mut archive_bytes = 0u64;
+        let layers = manifest.layers.iter().zip(&cached);
+        for (layer, _) in layers.filter(|(_, it)| it.is_none()) {
+            required.add(layer.hash, &[]);
+            archive_bytes = archive_bytes.saturating_add(layer.len);
         }
         if required.is_empty() {
             return Ok(cached.into_iter().flatten().collect());
         }
+        (self.blobs.check_capacity(archive_bytes)).map_err(BlobError::from)?;
         self.fetch_verified(required, sources).await?;
         let archives = Vec::from_iter(hashes.iter().map(|it| (*it, self.blobs.path(*it))));
         let cache = Arc::clone(&self.layers);
@@ -204,14 +198,4 @@ impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
-}
-
-const fn exceeds_disk_budget(error: &StagePrepareError) -> bool {
-    matches!(
-        error,
-        StagePrepareError::Layer(LayerUnpackError::Quota(_))
-            | StagePrepareError::Environment(EnvironmentSetupError::Merge(LayerMergeError::Quota(
-                _
-            )))
-    )
 }

@@ -1,6 +1,8 @@
 //! Fetches and verifies the blobs that a stage needs.
 //!
-//! Invariant: a blob that is corrupt on the local disk is fetched again.
+//! Invariants:
+//! - A blob that is corrupt on the local disk is fetched again.
+//! - A blob is guarded before it is fetched.
 //!
 //! See also: `blobs` transfers blobs between nodes.
 
@@ -9,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 use swarm_protocol::codec;
-use swarm_protocol::{Hash, NodeId};
+use swarm_protocol::{BundleUsage, Hash, LeasedTaskBatch, NodeId};
 
 use super::{StagePrepareError, StagePreparer};
 use crate::blobs::BlobSources;
@@ -87,6 +89,7 @@ impl StagePreparer {
         if required.is_empty() {
             return Ok(());
         }
+        self.blobs.extend_guard(required.0.keys().copied());
         self.fetch(&required, sources).await?;
         let corrupt = self.filter_corrupt(required).await;
         if corrupt.is_empty() {
@@ -103,6 +106,36 @@ impl StagePreparer {
         .await?)
     }
 
+    /// Keeps the inputs that all of a job's tasks share in the cache for as long as the job exists.
+    pub(super) fn cache_shared_bundles(&self, batch: &LeasedTaskBatch) {
+        self.cache_bundles(batch, |usage| usage == BundleUsage::Shared);
+    }
+
+    /// Like [`Self::cache_shared_bundles`], for the inputs of the leased tasks.
+    pub(super) fn cache_task_bundles(&self, batch: &LeasedTaskBatch) {
+        let stage = batch.lease.shard.stage;
+        self.cache_bundles(batch, |usage| {
+            let mut ranges = batch.tasks.iter();
+            ranges.any(|(tasks, _)| usage.tasks_within(stage, *tasks).is_some())
+        });
+    }
+
+    /// Fetches the lists of some bundles in the background. Without its list, garbage collection
+    /// takes a bundle's blobs for unreferenced.
+    fn cache_bundles(&self, batch: &LeasedTaskBatch, is_used: impl Fn(BundleUsage) -> bool) {
+        let bundles = batch.spec.options.bundles.iter();
+        let lists = Vec::from_iter(bundles.filter(|it| is_used(it.usage)).map(|it| it.list));
+        if lists.is_empty() {
+            return;
+        }
+        let fetch = (self.services.fetch_blobs)((lists, batch.into()));
+        tokio::spawn(async move {
+            if let Err(error) = fetch.await {
+                tracing::debug!(%error, "failed to fetch the lists of cached inputs");
+            }
+        });
+    }
+
     async fn fetch(
         &self,
         required: &RequiredBlobs,
@@ -117,7 +150,7 @@ impl StagePreparer {
         let all = stream::iter(fetches)
             .try_buffer_unordered(CONCURRENT_REQUESTS_MAX)
             .try_collect::<()>();
-        all.await.map_err(StagePrepareError::Fetch)
+        Ok(all.await?)
     }
 
     async fn filter_corrupt(&self, mut required: RequiredBlobs) -> RequiredBlobs {

@@ -271,7 +271,7 @@ impl StagePreparer {
             .buffered(CONCURRENT_REQUESTS_MAX)
             .try_collect()
             .await
-            .map_err(StagePrepareError::Fetch)?;
+            .map_err(StagePrepareError::Query)?;
         let reused = match batch
             .spec
             .options
@@ -359,31 +359,34 @@ impl StagePreparer {
         Ok(())
     }
 
-    /// Fetches the item files of a batch's tasks. A missing file affects only its own task.
-    pub(super) async fn fetch_items(&self, stage: &PreparedStage, batch: &LeasedTaskBatch) {
-        let spec = stage.spec();
-        let uses_file = spec.stdin == StdinSource::Item
-            || matches!(stage.inputs, StageInputFiles::PerTask { .. });
-        let Some(items) = stage.items.as_ref().filter(|_| uses_file) else {
-            return;
-        };
+    /// Fetches the submitted files that only the tasks of this batch need.
+    pub(super) async fn fetch_submitted_files(
+        &self,
+        stage: &PreparedStage,
+        batch: &LeasedTaskBatch,
+    ) -> Result<(), StagePrepareError> {
         let indexes = batch.tasks.iter().flat_map(|(range, _)| range.indexes());
-        let files = indexes
-            .filter_map(|index| items.get(index as usize))
-            .flat_map(TaskArrayParameter::blobs);
         let mut required = RequiredBlobs::default();
-        files.for_each(|hash| required.add(hash, &[]));
-        if required.is_empty() {
-            return;
+        for hash in indexes.flat_map(|index| stage.submitted_files_of(index)) {
+            required.add(hash, &[]);
         }
-        // Also fetch the job's blob list. A node that has the list protects the listed blobs from
-        // garbage collection while the job exists, which matters because a task may be queued for a
-        // long time.
-        for required in [RequiredBlobs::one(batch.spec.blobs), required] {
-            if let Err(error) = self.fetch_verified(required, &batch.into()).await {
-                tracing::warn!(lease = ?batch.lease, %error, "failed to fetch some item files");
-            }
-        }
+        self.fetch_verified(required, &batch.into()).await
+    }
+}
+
+impl PreparedStage {
+    /// The blobs of a task's item, and of its own files in the workspace.
+    pub(super) fn submitted_files_of(&self, task: u32) -> Vec<Hash> {
+        let uses_item_files = self.spec().stdin == StdinSource::Item
+            || matches!(self.inputs, StageInputFiles::PerTask { .. });
+        let items = self.items.as_ref().filter(|_| uses_item_files);
+        let item = items.and_then(|items| items.get(task as usize));
+        let item_files = item.into_iter().flat_map(TaskArrayParameter::blobs);
+        let workspace_files = self
+            .workspace()
+            .into_iter()
+            .flat_map(|it| it.blobs_of(task));
+        item_files.chain(workspace_files).collect()
     }
 }
 

@@ -7,12 +7,14 @@
 //! `command` (native processes, with `environment` and `workspace`) prepares its program for a backend. Once per
 //! task: `render` builds its action, `staging` puts its files in place, and `results` builds its
 //! outcome. `expansion` submits dynamic tasks, which needs no backend, and `fork_join` adds the
-//! calls that are runnable.
+//! calls that are runnable. `failure` decides what
+//! becomes of a lease that cannot be prepared.
 
 mod code;
 mod command;
 mod environment;
 mod expansion;
+mod failure;
 mod fetching;
 mod files;
 mod fork_join;
@@ -27,10 +29,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_api::format_error_chain;
 use swarm_executor::{
     EnvironmentSetupError, OfferedCommands, WasmHostError, WasmHostProcessPool, WorkspaceError,
 };
@@ -43,7 +44,7 @@ use swarm_protocol::{
     LeasedTaskBatch, NextJobGenerationError, Program, StageSpec, StdinSource, TaskArray,
     TaskArrayParameter, TaskResourceRequirements, format_size,
 };
-use swarm_store::{BlobError, BlobStore};
+use swarm_store::{BlobError, BlobGuard, BlobStore};
 
 use self::code::{CodeKey, CompileResult, PreparedModule};
 pub(super) use self::command::OutOfMemoryAction;
@@ -51,13 +52,14 @@ use self::command::PreparedProcess;
 pub(super) use self::environment::LayerDiskQuota;
 use self::environment::SystemFingerprintState;
 use self::expansion::ExpansionLimitError;
+pub(super) use self::failure::{LeasePrepareFailure, LeasePrepareFailureKind};
 use self::fetching::RequiredBlobs;
 use self::files::InvalidInputName;
 use self::fork_join::ForkJoinError;
 pub(super) use self::results::SpawnError;
 pub(super) use self::staging::TaskFiles;
 use self::workspace::{PreparedWorkspace, WorkspaceCache};
-use crate::blobs::BlobSources;
+use crate::blobs::{BlobSources, BlobUnavailable};
 use crate::blocking::blocking;
 use crate::live_logs::TaskKey;
 use crate::runner::TaskRunnerCallbacks;
@@ -79,19 +81,16 @@ pub(super) const CACHE_RETENTION: Duration = Duration::from_secs(600);
 /// How long an idle persistent worker stays alive. This is short because it may hold a lot of
 /// memory.
 const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a task waits for disk space before it is reported as lost. Another node may have space,
-/// but each loss counts towards `retry.lost_max`.
-const DISK_SPACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to check for disk space.
-const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Error preparing a stage on this node.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StagePrepareError {
     #[error("the job has no stage {0}")]
     NoStage(u16),
+    #[error("cannot fetch an input")]
+    Unavailable(#[from] BlobUnavailable),
     #[error("{0}")]
-    Fetch(String),
+    Query(String),
     #[error("{0}")]
     Module(String),
     #[error("native commands are disabled on this node (swarm start --allow-commands)")]
@@ -162,25 +161,27 @@ pub(super) enum StagePrepareError {
     },
 }
 
-/// Prepares stages for running on this node, and caches the results.
+/// Prepares stages for running on this node, and caches the results. Clones share the caches.
+#[derive(Clone)]
 pub(super) struct StagePreparer {
     pub(super) wasm_hosts: Arc<WasmHostProcessPool>,
     pub(super) resource_pool: Arc<ResourcePool>,
     pub(super) code_cache: Arc<CompiledCodeCache>,
+    /// Guards what is fetched or stored through it; see [`Self::with_guard`].
     pub(super) blobs: BlobStore,
     /// The directory under which inputs and code are hard-linked for wasm hosts.
     pub(super) in_dir: PathBuf,
     pub(super) capacity: NodeCapacity,
     pub(super) services: TaskRunnerCallbacks,
-    pub(super) commands: OfferedCommands,
+    pub(super) commands: Arc<OfferedCommands>,
     pub(super) secrets: NodeSecrets,
     /// Programs that tasks requested but that are not installed.
-    pub(super) missing_programs: Mutex<BTreeSet<String>>,
-    pub(super) compiled_modules: OnceCache<CodeKey, CompileResult>,
+    pub(super) missing_programs: Arc<Mutex<BTreeSet<String>>>,
+    pub(super) compiled_modules: Arc<OnceCache<CodeKey, CompileResult>>,
     pub(super) layers: Arc<LayerCache>,
-    pub(super) system: tokio::sync::Mutex<SystemFingerprintState>,
-    pub(super) workspaces: WorkspaceCache,
-    pub(super) prepared: OnceCache<StageKey, Arc<PreparedStage>>,
+    pub(super) system: Arc<tokio::sync::Mutex<SystemFingerprintState>>,
+    pub(super) workspaces: Arc<WorkspaceCache>,
+    pub(super) prepared: Arc<OnceCache<StageKey, Arc<PreparedStage>>>,
 }
 
 /// The slots and memory that this node offers to tasks.
@@ -240,35 +241,41 @@ pub(super) struct PreparedStage {
     /// Upstream outputs for individual tasks that are about to run, keyed by task index.
     per_task_inputs: Mutex<BTreeMap<u32, Result<Vec<InputFile>, InvalidInputName>>>,
     blobs: BlobStore,
+    /// Guards the blobs that all tasks share.
+    guard: BlobGuard,
     /// The directory under which the inputs of commands are linked.
     in_dir: PathBuf,
 }
 
 impl StagePreparer {
-    /// Prepares a batch's stage and fetches the inputs of its tasks. The error is a human-readable
-    /// message.
+    /// Prepares a batch's stage and fetches the inputs of its tasks, which it adds to `guard`.
     pub(super) async fn prepare(
         &self,
         batch: &LeasedTaskBatch,
-    ) -> Result<Arc<PreparedStage>, String> {
-        let key = (batch.lease.shard.job, batch.lease.shard.stage);
-        self.prepared
-            .remove_if(&key, |stage| stage.is_program_uninstalled());
-        let cell = self.prepared.entry(key);
-        let prepared = cell.get_or_try_init(|| self.prepare_uncached(batch)).await;
-        let stage = prepared
-            .inspect_err(|error| report_disk_errors(&self.blobs, error))
-            .map_err(|error| format_error_chain(&error))?;
-        self.fetch_items(stage, batch).await;
-        if let Some(workspace) = stage.workspace() {
-            self.fetch_workspace_files(workspace, batch)
-                .await
-                .map_err(|error| format_error_chain(&error))?;
+        guard: &BlobGuard,
+    ) -> Result<Arc<PreparedStage>, LeasePrepareFailure> {
+        let stage = self.prepare_stage(batch).await?;
+        let fetched = self
+            .with_guard(guard)
+            .fetch_task_inputs(&stage, batch)
+            .await;
+        let Err(error) = fetched else {
+            self.cache_task_bundles(batch);
+            return Ok(stage);
+        };
+        let inputs = BTreeSet::from_iter([stage.guard.hashes(), guard.hashes()].concat());
+        let inputs = Vec::from_iter(inputs);
+        Err(self
+            .classify_task_failure(error, inputs, &stage, batch)
+            .await)
+    }
+
+    /// Returns a preparer that adds every blob that it fetches or stores to `guard`.
+    pub(super) fn with_guard(&self, guard: &BlobGuard) -> Self {
+        Self {
+            blobs: self.blobs.with_guard(guard),
+            ..self.clone()
         }
-        self.fetch_per_task_inputs(stage, batch)
-            .await
-            .map_err(|error| format_error_chain(&error))?;
-        Ok(Arc::clone(stage))
     }
 
     /// How many tasks of a stage an otherwise idle node can run concurrently.
@@ -286,11 +293,6 @@ impl StagePreparer {
         self.blobs.has_failed()
     }
 
-    /// Whether the blob store is currently out of space.
-    pub(super) fn is_disk_full(&self) -> bool {
-        self.blobs.out_of_space().is_some()
-    }
-
     /// Evicts the persistent workers, prepared stages and merged layers that no lease has used
     /// within `retention`. If that is zero, also evicts the unpacked layers.
     pub(super) async fn remove_unused(&self, retention: Duration) {
@@ -302,20 +304,44 @@ impl StagePreparer {
         blocking(move || layers.evict_unused(retention)).await;
     }
 
-    /// Evicts unused cache entries and waits a limited time for free disk space. Returns whether
-    /// space is available.
-    pub(super) async fn wait_for_disk_space(&self) -> bool {
-        self.remove_unused(Duration::ZERO).await;
-        let deadline = Instant::now() + DISK_SPACE_TIMEOUT;
-        while self.is_disk_full() && Instant::now() < deadline {
-            tokio::time::sleep(DISK_SPACE_POLL_INTERVAL).await;
-        }
-        !self.is_disk_full()
+    async fn prepare_stage(
+        &self,
+        batch: &LeasedTaskBatch,
+    ) -> Result<Arc<PreparedStage>, LeasePrepareFailure> {
+        let key = (batch.lease.shard.job, batch.lease.shard.stage);
+        self.prepared
+            .remove_if(&key, |stage| stage.is_program_uninstalled());
+        let prepare = || async {
+            let guard = self.blobs.guard([]);
+            match self
+                .with_guard(&guard)
+                .prepare_uncached(batch, &guard)
+                .await
+            {
+                Ok(stage) => {
+                    self.cache_shared_bundles(batch);
+                    Ok(stage)
+                }
+                Err(error) => Err(self.classify_failure(error, guard.hashes(), batch).await),
+            }
+        };
+        let cell = self.prepared.entry(key);
+        cell.get_or_try_init(prepare).await.cloned()
+    }
+
+    async fn fetch_task_inputs(
+        &self,
+        stage: &PreparedStage,
+        batch: &LeasedTaskBatch,
+    ) -> Result<(), StagePrepareError> {
+        self.fetch_submitted_files(stage, batch).await?;
+        self.fetch_per_task_inputs(stage, batch).await
     }
 
     async fn prepare_uncached(
         &self,
         batch: &LeasedTaskBatch,
+        guard: &BlobGuard,
     ) -> Result<Arc<PreparedStage>, StagePrepareError> {
         let job = batch.lease.shard.job;
         let position = batch.lease.shard.stage;
@@ -353,6 +379,7 @@ impl StagePreparer {
             items,
             inputs,
             blobs: self.blobs.clone(),
+            guard: guard.clone(),
             in_dir: self.in_dir.clone(),
         }))
     }
@@ -460,6 +487,10 @@ impl PreparedStage {
 
     pub(super) const fn job(&self) -> JobId {
         self.job
+    }
+
+    pub(super) const fn position(&self) -> u16 {
+        self.position
     }
 
     /// The key that identifies the task with this index across jobs.

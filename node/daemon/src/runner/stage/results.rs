@@ -4,11 +4,9 @@
 //! Invariant: a failure caused by this node's disk being full or broken does not count against the
 //! task.
 
-use std::error::Error;
 use std::io::{self, Read};
 use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use swarm_api::format_error_chain;
 use swarm_executor::{CaptureFileRegion, ChangeArchive, FinishedTask, TaskResult, WorkspaceError};
@@ -17,15 +15,13 @@ use swarm_protocol::{
     AttemptStatus, CapturedOutputContent, INLINE_BYTES_MAX, InputSource, InvalidArgOrEnvTextError,
     Outcome, UpstreamOutputSelector, format_size,
 };
-use swarm_store::{BlobError, OutOfSpace, is_disk_full};
+use swarm_store::{BlobError, BlobStore, OutOfSpace, is_disk_full};
 
 use super::files::InvalidInputName;
-use super::{
-    DISK_SPACE_POLL_INTERVAL, DISK_SPACE_TIMEOUT, PreparedStage, StageExecutable, TaskFiles,
-    expansion, report_disk_errors,
-};
+use super::{PreparedStage, StageExecutable, TaskFiles, expansion, report_disk_errors};
 use crate::runner::inputs::TaskInputSetupError;
 use crate::runner::outputs::{self, CancellableReader, InvalidOutputName, OutputStorageError};
+use crate::runner::space::{shortage_behind, wait_for_room};
 use crate::runner::tasks::DequeuedTask;
 
 /// Target total run time of the tasks in one wasm host request: a few hundred times the request's
@@ -125,18 +121,15 @@ impl PreparedStage {
     /// Waits a limited time for free disk space. Returns whether space is available and the task
     /// was not stopped.
     pub(in crate::runner) fn wait_for_disk_space(&self, is_stopped: impl Fn() -> bool) -> bool {
-        let deadline = Instant::now() + DISK_SPACE_TIMEOUT;
-        while self.blobs.out_of_space().is_some() && Instant::now() < deadline && !is_stopped() {
-            thread::sleep(DISK_SPACE_POLL_INTERVAL);
-        }
-        self.blobs.out_of_space().is_none() && !is_stopped()
+        wait_for_room(&self.blobs, PROBE_BYTES as u64, &is_stopped).is_ok() && !is_stopped()
     }
 
-    /// Stores a finished task's results and builds its outcome.
+    /// Stores a finished task's results through `blobs`, which guards them, and builds its outcome.
     pub(in crate::runner) fn collect_outcome(
         &self,
         result: TaskResult,
         files: TaskFiles,
+        blobs: &BlobStore,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Outcome {
         let outcome = self
@@ -145,9 +138,16 @@ impl PreparedStage {
                 files,
                 result.output,
                 result.changes,
+                blobs,
                 is_cancelled,
             )
-            .unwrap_or_else(|error| Outcome::without_output(self.status_for_error(&error)));
+            .unwrap_or_else(|error| {
+                let status = self.status_for_error(&error);
+                Outcome::without_output(match is_cancelled() {
+                    true => AttemptStatus::Cancelled,
+                    false => status,
+                })
+            });
         Outcome {
             usage: result.usage.map(Box::new),
             ..outcome
@@ -158,10 +158,12 @@ impl PreparedStage {
     /// node is about to stop, and the task runs elsewhere or after the restart.
     pub(in crate::runner) fn status_for_error(&self, error: &SpawnError) -> AttemptStatus {
         report_disk_errors(&self.blobs, error);
+        let is_short_of_space =
+            shortage_behind(error).is_some_and(|it| !matches!(it, OutOfSpace::Capacity { .. }));
         match error {
             _ if self.blobs.has_failed() => AttemptStatus::Cancelled,
             // A full disk is not the task's fault, and another node may have free space.
-            error if is_out_of_space(error) => AttemptStatus::Lost,
+            _ if is_short_of_space => AttemptStatus::Lost,
             // Report an invalid task as failed, not as rejected by this node: a rejected task would
             // be retried on every node, and each of them would then avoid the stage's other tasks
             // (decision 0095).
@@ -199,6 +201,7 @@ impl PreparedStage {
         mut files: TaskFiles,
         captured: [CaptureFileRegion; 2],
         changes: Option<ChangeArchive>,
+        blobs: &BlobStore,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome, SpawnError> {
         let spec = self.spec();
@@ -240,7 +243,7 @@ impl PreparedStage {
                     &files.outputs,
                     &files.added_inputs,
                     bytes_max,
-                    &self.blobs,
+                    blobs,
                     is_cancelled,
                 )?
             }
@@ -258,21 +261,12 @@ impl PreparedStage {
             Err(status) => (status, Default::default()),
         };
         let [stdout, stderr] = captured;
-        let stdout = self.store_captured(stdout, "")?;
-        let stderr = self.store_captured(stderr, &collected.omitted_warning())?;
+        let stdout = self.store_captured(stdout, "", blobs, is_cancelled)?;
+        let stderr =
+            self.store_captured(stderr, &collected.omitted_warning(), blobs, is_cancelled)?;
         let changes = changes
-            .map(|archive| {
-                let len = archive.total_len();
-                let reader = CancellableReader {
-                    source: archive,
-                    is_cancelled,
-                };
-                self.store_content(len, reader)
-            })
-            .transpose();
-        if is_cancelled() && changes.is_err() {
-            return Ok(Outcome::without_output(AttemptStatus::Cancelled));
-        }
+            .map(|archive| self.store_content(archive.total_len(), archive, blobs, is_cancelled))
+            .transpose()?;
         let truncated = summaries.map(|summary| summary.is_truncated);
         let outputs_omitted = u32::try_from(collected.omitted.len()).unwrap_or(u32::MAX);
         Ok(Outcome {
@@ -281,7 +275,7 @@ impl PreparedStage {
             outputs: collected.files,
             truncated,
             outputs_omitted,
-            changes: changes?.map(Box::new),
+            changes: changes.map(Box::new),
             ..Outcome::without_output(status)
         })
     }
@@ -307,11 +301,13 @@ impl PreparedStage {
         &self,
         mut captured: CaptureFileRegion,
         note: &str,
+        blobs: &BlobStore,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<CapturedOutputContent, SpawnError> {
         // The wasm host is not trusted to enforce the limit.
         captured.len = captured.len.min(self.spec().limits.stdout_bytes_max);
         let len = captured.len + note.len() as u64;
-        self.store_content(len, captured.chain(note.as_bytes()))
+        self.store_content(len, captured.chain(note.as_bytes()), blobs, is_cancelled)
     }
 
     /// Stores `len` bytes, inline or as a blob.
@@ -319,11 +315,16 @@ impl PreparedStage {
         &self,
         len: u64,
         mut content: impl Read,
+        blobs: &BlobStore,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<CapturedOutputContent, SpawnError> {
         if len > INLINE_BYTES_MAX as u64 {
-            let (hash, len) = self
-                .blobs
-                .put_from(content, &self.in_dir)
+            let reader = CancellableReader {
+                source: content,
+                is_cancelled,
+            };
+            let (hash, len) = wait_for_room(blobs, len, is_cancelled)
+                .and_then(|()| blobs.put_from(reader, &self.in_dir))
                 .map_err(SpawnError::StoreCapturedOutput)?;
             return Ok(CapturedOutputContent::Blob { hash, len });
         }
@@ -335,10 +336,4 @@ impl PreparedStage {
         }
         Ok(CapturedOutputContent::Inline(bytes))
     }
-}
-
-/// Whether an error was caused by a lack of disk space.
-fn is_out_of_space(error: &(dyn Error + 'static)) -> bool {
-    let mut causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.any(|cause| cause.is::<OutOfSpace>() || cause.downcast_ref().is_some_and(is_disk_full))
 }

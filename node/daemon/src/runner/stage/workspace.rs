@@ -93,9 +93,7 @@ impl StagePreparer {
             false => shared_files.define(WorkspaceProgram::Shell, &sandboxed),
         })
         .await?;
-        // A node that has the job's blob list protects the listed blobs from garbage collection,
-        // which matters because each new sandbox reads them again.
-        let mut required = RequiredBlobs::one(batch.spec.blobs);
+        let mut required = RequiredBlobs::default();
         files.blobs.iter().for_each(|hash| required.add(*hash, &[]));
         self.fetch_verified(required, &batch.into()).await?;
         Ok(PreparedWorkspace {
@@ -103,21 +101,6 @@ impl StagePreparer {
             files,
             tasks: tasks.into_iter().map(Arc::new).collect(),
         })
-    }
-
-    /// Fetches the files that only the leased tasks need.
-    pub(super) async fn fetch_workspace_files(
-        &self,
-        workspace: &PreparedWorkspace,
-        batch: &LeasedTaskBatch,
-    ) -> Result<(), StagePrepareError> {
-        let indexes = batch.tasks.iter().flat_map(|(range, _)| range.indexes());
-        let mut required = RequiredBlobs::default();
-        for task in indexes.filter_map(|index| workspace.task(index)) {
-            let blobs = task.blobs().filter(|it| !workspace.files.is_packed(*it));
-            blobs.for_each(|hash| required.add(hash, &[]));
-        }
-        self.fetch_verified(required, &batch.into()).await
     }
 
     async fn fetch_pack(
@@ -137,6 +120,12 @@ impl StagePreparer {
 }
 
 impl PreparedWorkspace {
+    /// The blobs that only this task needs.
+    pub(super) fn blobs_of(&self, index: u32) -> impl Iterator<Item = Hash> {
+        let blobs = self.task(index).into_iter().flat_map(|task| task.blobs());
+        blobs.filter(|hash| !self.files.is_packed(*hash))
+    }
+
     pub(super) fn task(&self, index: u32) -> Option<&Arc<WorkspaceTask>> {
         match (self.definition.program(), &self.tasks[..]) {
             (WorkspaceProgram::PersistentWorker, [common]) => Some(common),

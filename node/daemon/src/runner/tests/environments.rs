@@ -7,9 +7,11 @@ use swarm_protocol::{
     AttemptStatus, BlobRef, EnvironmentManifest, EnvironmentRoot, EnvironmentTarget,
     EnvironmentVariant, MISSING_PROGRAMS_FILE, StageSpec, StdinSource, codec,
 };
+use swarm_store::DiskBudget;
 
 use super::TestNode;
 use super::commands::{node, process_of, run, shell, text};
+use crate::blobs::collector::ExecutionCaches as _;
 
 /// Copies bash and its libraries into the current directory.
 const COPY_BASH: &str = "cp --parents /bin/bash $(ldd /bin/bash | grep -o '/[^ ]*') .";
@@ -156,7 +158,7 @@ async fn unpacked_layer_is_not_fetched_again() {
 #[tokio::test]
 async fn layer_that_exceeds_the_disk_budget_is_rejected() {
     let Some(mut node) = node() else { return };
-    node.blobs.set_budget(10 << 20).unwrap();
+    node.blobs.set_budget(DiskBudget::Bytes(10 << 20));
     // The second layer has little data, but each of its many small files takes a whole block.
     for script in [
         "head -c 20M /dev/zero > data",
@@ -176,15 +178,15 @@ async fn layer_that_exceeds_the_disk_budget_is_rejected() {
 #[tokio::test]
 async fn layer_of_a_finished_job_makes_room_for_the_next() {
     let Some(mut node) = node() else { return };
-    node.blobs.set_budget(10 << 20).unwrap();
+    node.blobs.set_budget(DiskBudget::Bytes(10 << 20));
     for name in ["first", "second"] {
         let script = format!("mkdir data && head -c 6M /dev/zero > data/{name}");
         let stage = with_environment(&node, shell("true"), &with_data(layer(&node, &script)));
         let outcome = run(&mut node, stage).await;
         assert_eq!(outcome.status, AttemptStatus::Exited(0), "{name}");
         assert_eq!(node.blobs.used_bytes() >> 20, 6, "{name}");
-        node.wait_until(|work| work.0.leases.lock().is_empty())
-            .await;
+        // The node's evictor does this when space is short.
+        node.wait_until(|work| work.evict_idle_stages()).await;
     }
 }
 

@@ -6,8 +6,9 @@ mod commands;
 #[cfg(target_os = "linux")]
 mod environments;
 mod slot_restarts;
+mod space;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,12 +26,13 @@ use swarm_protocol::{
     TaskArrayParameter, TaskIndexRange, TaskOutputLimits, TaskParameterFiles,
     TaskResourceRequirements, UpstreamOutputSelector, WasmModuleProgram, codec,
 };
-use swarm_store::BlobStore;
+use swarm_store::{BlobError, BlobStore};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{GenericResources, NodeSecrets, TaskRunner, TaskRunnerCallbacks, TaskRunnerOptions};
+use crate::blobs::BlobUnavailable;
 use crate::live_logs::LiveTaskOutputRegistry;
 
 pub(super) const SLOTS: usize = 2;
@@ -266,7 +268,7 @@ async fn missing_item_affects_only_its_own_task() {
     stage.stdin = StdinSource::Item;
     let outcomes = node.run(stage).await;
     assert_eq!(text(&outcomes[0].1), "here");
-    assert!(rejection(&outcomes[1].1).starts_with("cannot read the task's standard input"));
+    assert!(rejection(&outcomes[1].1).starts_with("cannot fetch an input: no reachable node has"));
     assert_eq!(
         rejection(&outcomes[2].1),
         "the stage's item list has no entry for this task"
@@ -495,7 +497,7 @@ async fn unpreparable_stage_is_rejected_with_a_reason() {
         ..node.stage("returns")
     };
     for (stage, reason) in [
-        (nothing, "not here"),
+        (nothing, "cannot fetch an input: no reachable node has"),
         (text, "this is not a WebAssembly module"),
         (entry, "the module does not export a function `main`"),
         (escape, "\"../x\" is not a normalized relative path"),
@@ -882,6 +884,7 @@ pub(super) struct TestNode {
     pub(super) work: TaskRunner,
     pub(super) blobs: BlobStore,
     events: mpsc::UnboundedReceiver<Event>,
+    remote_blobs: RemoteBlobs,
     upstream_results: Arc<std::sync::Mutex<Vec<Span>>>,
     lease_count: std::cell::Cell<u64>,
     pub(super) dir: TempDir,
@@ -918,7 +921,13 @@ impl TestNode {
         let blobs = BlobStore::open(&dir.path().join("blobs")).unwrap();
         let (event_sender, events) = mpsc::unbounded_channel();
         let upstream_results = Arc::<std::sync::Mutex<Vec<Span>>>::default();
-        let services = stub_services(blobs.clone(), Arc::clone(&upstream_results), event_sender);
+        let remote_blobs = RemoteBlobs::default();
+        let services = stub_services(
+            blobs.clone(),
+            Arc::clone(&remote_blobs),
+            Arc::clone(&upstream_results),
+            event_sender,
+        );
         let options = TaskRunnerOptions {
             host_command: test_host_command(),
             code_cache: dir.path().join("cache"),
@@ -939,10 +948,15 @@ impl TestNode {
             work,
             blobs,
             events,
+            remote_blobs,
             upstream_results,
             lease_count: std::cell::Cell::new(0),
             dir,
         }
+    }
+
+    fn add_remote_blob(&self, hash: Hash, blob: RemoteBlob) {
+        self.remote_blobs.lock().unwrap().insert(hash, blob);
     }
 
     fn module(&self, guest: &str) -> Hash {
@@ -1224,17 +1238,52 @@ impl TestNode {
     }
 }
 
+/// A blob on another node.
+enum RemoteBlob {
+    Available(Vec<u8>),
+    Offline,
+}
+
+type RemoteBlobs = Arc<std::sync::Mutex<BTreeMap<Hash, RemoteBlob>>>;
+
+fn stub_fetch(blobs: &BlobStore, remote: &RemoteBlobs, hash: Hash) -> Result<(), BlobUnavailable> {
+    match remote.lock().unwrap().get(&hash) {
+        _ if blobs.contains(hash) => Ok(()),
+        Some(RemoteBlob::Available(content)) => match blobs.put(content) {
+            Err(BlobError::OutOfSpace { cause }) => {
+                Err(BlobUnavailable::OutOfSpace { hash, cause })
+            }
+            stored => stored.map(drop).map_err(|error| panic!("{error:?}")),
+        },
+        other => Err(BlobUnavailable::NoSource {
+            hash,
+            has_offline_source: other.is_some(),
+        }),
+    }
+}
+
 fn stub_services(
     blobs: BlobStore,
+    remote_blobs: RemoteBlobs,
     upstream_results: Arc<std::sync::Mutex<Vec<Span>>>,
     event_sender: mpsc::UnboundedSender<Event>,
 ) -> TaskRunnerCallbacks {
+    let measured_blobs = Arc::clone(&remote_blobs);
     TaskRunnerCallbacks {
+        measure_blobs: Arc::new(move |(hashes, _)| {
+            let len = |hash| match measured_blobs.lock().unwrap().get(hash) {
+                Some(RemoteBlob::Available(content)) => content.len() as u64,
+                _ => 0,
+            };
+            let total_bytes = hashes.iter().map(len).sum();
+            Box::pin(async move { Ok(total_bytes) })
+        }),
         submit_job: Arc::new(|job| Box::pin(async move { Ok(job.id()) })),
         fetch_blobs: Arc::new(move |(hashes, sources)| {
             assert!(sources.nodes.contains(&HOLDER));
-            let missing = hashes.into_iter().find(|hash| !blobs.contains(*hash));
-            Box::pin(async move { missing.map_or(Ok(()), |hash| Err(format!("not here: {hash}"))) })
+            let fetch = |hash| stub_fetch(&blobs, &remote_blobs, hash);
+            let fetched = hashes.into_iter().try_for_each(fetch);
+            Box::pin(async move { fetched })
         }),
         query_shard: Arc::new(move |(shard, _)| {
             assert_eq!(shard.stage, 0);

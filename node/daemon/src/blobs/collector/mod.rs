@@ -1,43 +1,56 @@
 //! Garbage collection, scrubbing and pinning of the blobs on this node.
 //!
 //! Invariants:
-//! - A blob is retained if the core or a blob list in use references it, if a user has pinned it,
-//!   or if it was written or claimed within the grace period.
-//! - The grace period's cutoff is computed before the core is queried for blobs in use, so a blob
-//!   that came into use in between was also claimed after the cutoff.
-//! - If the core does not respond, nothing is removed.
+//! - A blob is retained if the core requires it, a user has pinned it, it is guarded, or it was
+//!   uploaded within the grace period for a job that is yet to be submitted.
+//! - Any other blob may be removed at any time. One that no job references goes after the grace
+//!   period, or when a job is released or removed. The cached inputs of existing jobs go only when
+//!   space is short.
 //!
-//! See also: the core (`swarm_protocol`) decides which blobs are in use; `swarm_store::Blobs`
-//! serializes claims and removals.
+//! See also: the core (`swarm_protocol`) decides which blobs are in use; `pass` marks and sweeps;
+//! `eviction` makes room for writes; `usage` tells the core how full the disk is.
 
-use std::collections::{BTreeSet, HashSet};
+mod eviction;
+mod pass;
+mod uploads;
+mod usage;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures::{StreamExt, stream};
 use parking_lot::Mutex as SyncMutex;
 use swarm_api::format_error_chain;
 use swarm_api::view::GcReport;
-use swarm_protocol::codec::{self, DecodeError};
-use swarm_protocol::{BlobsInUse, ClientNotification, Event, Hash, NodeId, StoreWrite, Table};
+use swarm_protocol::codec::DecodeError;
+use swarm_protocol::{Hash, JobId, NodeId, StoreWrite, Table};
 use swarm_store::{BlobError, BlobStore, StoredBlobMetadata};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, Notify, mpsc};
 
-use crate::blobs::{BLOB_LIST_BYTES_MAX, BlobFetcher, BlobUnavailable};
+pub(crate) use self::eviction::DiskSpaceEvictor;
+use self::pass::{CollectionPass, RemovalReason};
+use self::uploads::UnsubmittedUploads;
+use crate::blobs::{BlobFetcher, BlobUnavailable};
 use crate::blocking::blocking;
 use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
 use crate::core::storage::{AsyncRecordStoreHandle, StorageReadError, StoreCommitError};
 use crate::network::BlobPinHandoverRequest;
 use crate::supervisor::ServiceError;
 
-/// How long an unused blob is retained: far longer than the time between uploading inputs and
-/// submitting the job, or between fetching a blob and recording it.
+/// How long an upload is protected, and an unreferenced blob is kept if there is room: far longer
+/// than the time between uploading inputs and submitting the job.
 pub(crate) const GRACE: Duration = Duration::from_secs(3600);
 /// The shortest garbage collection grace period that a user may configure.
 pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
 /// The interval between garbage collections. Each collection lists all blobs.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(600);
+/// The shortest pause between two collections for released jobs, so that a stream of expiring jobs
+/// shares them.
+const RELEASE_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// That pause is at least this many times as long as the last collection took.
+const RELEASE_PAUSE_FACTOR: u32 = 50;
 /// The default interval between scrubs (integrity checks) of all blobs, and the delay before the
 /// first.
 pub(crate) const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -55,6 +68,9 @@ const SCRUB_PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(crate) enum BlobMaintenanceError {
     #[error("cannot query the blobs in use")]
     Core(#[from] ProtocolCoreCommandError),
+    /// Lists of blobs that this node holds are missing or were corrupt.
+    #[error("{} blob lists of jobs are missing on this node", .0.len())]
+    MissingLists(BTreeSet<Hash>),
     /// A job's blob list is missing locally and could not be fetched.
     #[error("a job's blob list is missing on this node")]
     List(#[from] BlobUnavailable),
@@ -97,6 +113,19 @@ pub(crate) struct BlobScrubStats {
     pub lost: BTreeSet<Hash>,
 }
 
+/// The caches of task execution that take disk space or guard blobs. All methods block.
+pub(crate) trait ExecutionCaches: Send + Sync {
+    /// Drops what was prepared for these jobs, unless a lease uses it.
+    fn evict_jobs(&self, jobs: &BTreeSet<JobId>);
+
+    /// Drops the prepared stages that no lease uses. Returns whether there were any.
+    fn evict_idle_stages(&self) -> bool;
+
+    /// Deletes the least recently used layer, or else stops an idle worker, which may hold on to
+    /// layers. Returns whether there was either.
+    fn evict_layer_or_worker(&self) -> bool;
+}
+
 /// Garbage-collects, scrubs and pins the blobs of this node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct BlobGarbageCollector {
@@ -109,8 +138,23 @@ pub(crate) struct BlobGarbageCollector {
     scrub_stats: Arc<SyncMutex<BlobScrubStats>>,
     /// Set once this node is leaving the swarm and no longer takes over pins from other nodes.
     is_leaving: Arc<AtomicBool>,
-    // Held during a garbage collection, because two concurrent ones would duplicate work.
-    collect_lock: Arc<Mutex<()>>,
+    caches: Arc<dyn ExecutionCaches>,
+    uploads: Arc<SyncMutex<UnsubmittedUploads>>,
+    /// The jobs that were released or removed, and whose caches may still exist.
+    released_jobs: Arc<SyncMutex<BTreeSet<JobId>>>,
+    /// Held while the data of released jobs is deleted, so that a second caller does not return
+    /// before the jobs that the first has taken are gone.
+    release_lock: Arc<Mutex<()>>,
+    /// Held during a pass, so that no other removes a blob list that it is about to read.
+    pass_lock: Arc<Mutex<()>>,
+    /// Notified when the next collection should not wait for its interval.
+    collection_due: Arc<Notify>,
+    /// [`DiskUsage::unmanaged_bytes`](swarm_protocol::DiskUsage) as of the last pass.
+    unmanaged_bytes: Arc<AtomicU64>,
+    /// Whether `unmanaged_bytes` should be measured again.
+    have_pins_changed: Arc<AtomicBool>,
+    /// Notified when the disk usage may have changed.
+    usage_changed: Arc<Notify>,
 }
 
 /// Timing settings for blob garbage collection and scrubbing.
@@ -128,12 +172,12 @@ impl BlobGarbageCollector {
         storage: AsyncRecordStoreHandle,
         commands: ProtocolCoreHandle,
         fetcher: BlobFetcher,
+        caches: Arc<dyn ExecutionCaches>,
         BlobGcConfig {
             grace,
             scrub_interval,
         }: BlobGcConfig,
     ) -> Self {
-        let (scrub_stats, is_leaving, collect_lock) = Default::default();
         Self {
             blobs,
             storage,
@@ -141,9 +185,17 @@ impl BlobGarbageCollector {
             fetcher,
             grace,
             scrub_interval,
-            scrub_stats,
-            is_leaving,
-            collect_lock,
+            caches,
+            scrub_stats: Arc::default(),
+            is_leaving: Arc::default(),
+            uploads: Arc::default(),
+            released_jobs: Arc::default(),
+            release_lock: Arc::default(),
+            pass_lock: Arc::default(),
+            collection_due: Arc::default(),
+            unmanaged_bytes: Arc::default(),
+            have_pins_changed: Arc::new(AtomicBool::new(true)),
+            usage_changed: Arc::default(),
         }
     }
 
@@ -151,19 +203,56 @@ impl BlobGarbageCollector {
         self.scrub_stats.lock().clone()
     }
 
-    /// Runs garbage collection periodically. Never returns.
+    /// Protects blobs that a client has uploaded or found present, until their job is
+    /// [submitted](Self::on_submitted) or the grace period ends. The caller still guards them.
+    pub(crate) fn on_uploaded(&self, hashes: &[Hash]) {
+        let now = Instant::now();
+        let mut uploads = self.uploads.lock();
+        hashes.iter().for_each(|hash| uploads.add(*hash, now));
+    }
+
+    /// Ends the protection of one upload of each blob. Call this once per submission, after the core
+    /// has accepted or refused it.
+    pub(crate) fn on_submitted(&self, hashes: &[Hash]) {
+        let mut uploads = self.uploads.lock();
+        hashes.iter().for_each(|hash| uploads.remove(*hash));
+    }
+
+    /// Schedules the deletion of what a released, removed or expired job has left on this node.
+    pub(crate) fn on_job_released(&self, job: JobId) {
+        self.released_jobs.lock().insert(job);
+        self.collection_due.notify_one();
+    }
+
+    /// Runs garbage collection periodically, and when jobs are released. Never returns.
     pub(crate) async fn run(self) -> Result<(), ServiceError> {
+        let mut periodic_at = tokio::time::Instant::now() + COLLECT_INTERVAL;
         loop {
-            tokio::time::sleep(COLLECT_INTERVAL).await;
-            match self.collect(None).await {
-                Ok(GcReport { removed: 0, .. }) => {}
-                Ok(collected) => tracing::info!(?collected, "collected blobs"),
-                Err(error) => tracing::warn!(
-                    error = format_error_chain(&error),
-                    "blob garbage collection failed"
-                ),
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(periodic_at) => {
+                    log_collection(self.collect(None).await);
+                    periodic_at = tokio::time::Instant::now() + COLLECT_INTERVAL;
+                }
+                () = self.collection_due.notified() => {
+                    // The stopped tasks of a removed job need a moment to drop their guards.
+                    if self.free_released_and_pause().await {
+                        self.free_released_and_pause().await;
+                    }
+                }
             }
         }
+    }
+
+    /// Returns whether some unreferenced blobs were still in use.
+    async fn free_released_and_pause(&self) -> bool {
+        let started_at = Instant::now();
+        let pass = self.remove_unreferenced().await;
+        let has_spared_blobs = pass.as_ref().is_ok_and(|pass| pass.has_spared_blobs);
+        log_collection(pass.map(|pass| pass.report));
+        let pause = started_at.elapsed() * RELEASE_PAUSE_FACTOR;
+        tokio::time::sleep(pause.clamp(RELEASE_PAUSE_MIN, COLLECT_INTERVAL)).await;
+        has_spared_blobs
     }
 
     /// Scrubs all blobs periodically. Never returns.
@@ -182,25 +271,61 @@ impl BlobGarbageCollector {
         &self,
         grace: Option<Duration>,
     ) -> Result<GcReport, BlobMaintenanceError> {
-        let _guard = self.collect_lock.lock().await;
+        let grace = grace.unwrap_or(self.grace);
         let cutoff = SystemTime::now()
-            .checked_sub(grace.unwrap_or(self.grace))
+            .checked_sub(grace)
             .unwrap_or(SystemTime::UNIX_EPOCH);
-        let mut retained = self.used_blobs().await?;
-        retained.extend(self.pins().await?);
-        let blobs = self.blobs.clone();
-        Ok(blocking(move || sweep(&blobs, &retained, cutoff)).await?)
+        let mut pass = self.with_lists(|| self.begin_pass(grace)).await?;
+        blocking(move || {
+            pass.remove_if(|it| {
+                it.reason == RemovalReason::Unreferenced && it.blob.claimed < cutoff
+            })?;
+            Ok(pass.report)
+        })
+        .await
+    }
+
+    /// Deletes what released, removed and expired jobs have left on this node, along with any other
+    /// unreferenced blobs, regardless of their age.
+    pub(crate) async fn free_released(&self) -> Result<(), BlobMaintenanceError> {
+        self.remove_unreferenced().await.map(drop)
+    }
+
+    async fn remove_unreferenced(&self) -> Result<CollectionPass, BlobMaintenanceError> {
+        let _exclusive = self.release_lock.lock().await;
+        let jobs = std::mem::take(&mut *self.released_jobs.lock());
+        let caches = Arc::clone(&self.caches);
+        blocking(move || caches.evict_jobs(&jobs)).await;
+        let mut pass = self.with_lists(|| self.begin_pass(self.grace)).await?;
+        blocking(move || {
+            pass.remove_if(|it| it.reason == RemovalReason::Unreferenced)?;
+            Ok(pass)
+        })
+        .await
+    }
+
+    /// Runs an operation that marks blobs. If it misses blob lists, fetches them and runs it again.
+    async fn with_lists<T, F: Future<Output = Result<T, BlobMaintenanceError>>>(
+        &self,
+        operation: impl Fn() -> F,
+    ) -> Result<T, BlobMaintenanceError> {
+        let lists = match operation().await {
+            Err(BlobMaintenanceError::MissingLists(lists)) => lists,
+            result => return result,
+        };
+        self.fetcher.ensure(Vec::from_iter(lists), &[]).await?;
+        operation().await
     }
 
     /// Lists all blobs stored on this node.
     pub(crate) async fn list(&self) -> Result<Vec<RetainedBlob>, BlobMaintenanceError> {
-        let used = self.used_blobs().await?;
+        let marked = self.with_lists(|| self.mark()).await?;
         let pins = self.pins().await?;
         let blobs = self.blobs.clone();
         let stored = blocking(move || blobs.list()).await?;
         let kept = |blob: StoredBlobMetadata| {
             let pinned = pins.contains(&blob.hash);
-            let used = used.contains(&blob.hash);
+            let used = marked.required.contains(&blob.hash) || marked.cached.contains(&blob.hash);
             RetainedBlob { blob, pinned, used }
         };
         Ok(stored.into_iter().map(kept).collect())
@@ -221,6 +346,7 @@ impl BlobGarbageCollector {
         if fetched.is_err() && !was_pinned {
             self.unpin(hash).await?;
         }
+        self.on_pins_changed();
         fetched.map_err(BlobMaintenanceError::PinFetch)
     }
 
@@ -230,6 +356,7 @@ impl BlobGarbageCollector {
         self.storage
             .commit(vec![StoreWrite::remove(Table::Pins, *hash.as_bytes())])
             .await?;
+        self.on_pins_changed();
         Ok(was_pinned)
     }
 
@@ -333,6 +460,7 @@ impl BlobGarbageCollector {
                 tracing::debug!(?fetched, "finished fetching a pinned blob for handoff")
             })
             .await;
+        self.on_pins_changed();
         let present = self.pinned().await?;
         let missing = new.iter().filter(|hash| !present.contains(hash));
         Ok(self
@@ -345,68 +473,17 @@ impl BlobGarbageCollector {
             .await?)
     }
 
+    fn on_pins_changed(&self) {
+        self.have_pins_changed.store(true, Ordering::Relaxed);
+        self.usage_changed.notify_one();
+    }
+
     async fn pins(&self) -> Result<BTreeSet<Hash>, BlobMaintenanceError> {
         let records = self.storage.table(Table::Pins).await?;
         let pin = |(_, key, _): (Table, Vec<u8>, Vec<u8>)| {
             Some(Hash::from_bytes(key.as_slice().try_into().ok()?))
         };
         Ok(records.into_iter().filter_map(pin).collect())
-    }
-
-    /// Returns all blobs in use, including those referenced by jobs' blob lists.
-    async fn used_blobs(&self) -> Result<HashSet<Hash>, BlobMaintenanceError> {
-        let marked = |notice| {
-            if let ClientNotification::BlobsMarked { in_use, .. } = notice {
-                Some(in_use)
-            } else {
-                None
-            }
-        };
-        let in_use = self
-            .commands
-            .command(|token| Event::MarkBlobs { token }, marked)
-            .await?;
-        let BlobsInUse {
-            held_lists,
-            lists,
-            blobs,
-        } = in_use;
-        let mut used: HashSet<Hash> = blobs.into_iter().collect();
-        for list in held_lists.union(&lists) {
-            used.insert(*list);
-            if let Some(names) = self.list_entries(*list, held_lists.contains(list)).await? {
-                used.extend(names);
-            }
-        }
-        Ok(used)
-    }
-
-    /// Returns the hashes in a job's blob list. If the list itself is missing or corrupt locally,
-    /// fetches it if `needed` is set, and otherwise returns `None`.
-    async fn list_entries(
-        &self,
-        list: Hash,
-        needed: bool,
-    ) -> Result<Option<Vec<Hash>>, BlobMaintenanceError> {
-        match self.read_list(list).await {
-            Err(BlobMaintenanceError::Blobs(
-                BlobError::Missing { .. } | BlobError::Corrupt { .. },
-            )) if !needed => Ok(None),
-            Err(BlobMaintenanceError::Blobs(
-                BlobError::Missing { .. } | BlobError::Corrupt { .. },
-            )) => {
-                self.fetcher.ensure(vec![list], &[]).await?;
-                self.read_list(list).await.map(Some)
-            }
-            read => read.map(Some),
-        }
-    }
-
-    async fn read_list(&self, hash: Hash) -> Result<Vec<Hash>, BlobMaintenanceError> {
-        let blobs = self.blobs.clone();
-        let bytes = blocking(move || blobs.read(hash, BLOB_LIST_BYTES_MAX as u64)).await?;
-        codec::decode(&bytes, BLOB_LIST_BYTES_MAX)
-            .map_err(|source| BlobMaintenanceError::Decode { hash, source })
     }
 
     /// Verifies every blob. A corrupt blob is moved aside, and fetched again if it is in use.
@@ -430,7 +507,8 @@ impl BlobGarbageCollector {
     }
 
     async fn repair(&self, hash: Hash) -> Result<(), BlobMaintenanceError> {
-        if !self.used_blobs().await?.contains(&hash) && !self.pins().await?.contains(&hash) {
+        let marked = self.with_lists(|| self.mark()).await?;
+        if !marked.required.contains(&hash) && !self.pins().await?.contains(&hash) {
             self.scrub_stats.lock().lost.remove(&hash);
             return Ok(());
         }
@@ -451,25 +529,13 @@ impl BlobGarbageCollector {
     }
 }
 
-fn sweep(
-    blobs: &BlobStore,
-    retained: &HashSet<Hash>,
-    cutoff: SystemTime,
-) -> Result<GcReport, BlobError> {
-    let mut collected = GcReport::default();
-    for StoredBlobMetadata { hash, .. } in blobs.list()? {
-        let removed = if retained.contains(&hash) {
-            None
-        } else {
-            blobs.remove_unclaimed(hash, cutoff)?
-        };
-        match removed {
-            Some(len) => {
-                collected.removed += 1;
-                collected.removed_bytes += len;
-            }
-            None => collected.kept += 1,
-        }
+fn log_collection(result: Result<GcReport, BlobMaintenanceError>) {
+    match result {
+        Ok(GcReport { removed: 0, .. }) => {}
+        Ok(collected) => tracing::info!(?collected, "collected blobs"),
+        Err(error) => tracing::warn!(
+            error = format_error_chain(&error),
+            "blob garbage collection failed"
+        ),
     }
-    Ok(collected)
 }
