@@ -431,10 +431,14 @@ pub(super) struct StartNodeArgs {
     /// Total memory limit for tasks, such as 4GiB [default: half of the machine's memory]
     #[arg(long, value_name = "SIZE", env = "SWARM_MEMORY", value_parser = parse_memory)]
     pub(super) memory: Option<u64>,
-    /// Time to keep blobs that no pin, job or published module references, such as 30m [default:
-    /// 1h]
+    /// Time to keep uploads that no pin, job or published module references, such as 30m
+    /// [default: 1h]
     #[arg(long, value_name = "TIME", env = "SWARM_GC_GRACE", value_parser = parse_duration)]
     pub(super) gc_grace: Option<Duration>,
+    /// Time that a node may be offline before the data that it holds is copied to other nodes
+    /// [default: 10m]
+    #[arg(long, value_name = "TIME", env = "SWARM_REPAIR_DELAY", value_parser = parse_duration)]
+    pub(super) repair_delay: Option<Duration>,
     /// Interval for verifying all stored blobs and refetching corrupt ones [default: 24h]
     #[arg(long, value_name = "TIME", env = "SWARM_SCRUB_EVERY", value_parser = parse_duration)]
     pub(super) scrub_every: Option<Duration>,
@@ -488,8 +492,8 @@ pub(super) struct StartNodeArgs {
     /// Time to let running tasks finish on shutdown before they are rescheduled [default: 30s]
     #[arg(long, value_name = "TIME", env = "SWARM_DRAIN_TIMEOUT", value_parser = parse_duration)]
     pub(super) drain_timeout: Option<Duration>,
-    /// Disk quota for blobs and unpacked archives, such as 100GiB; new ones are rejected at 90%
-    /// [default: all but --disk-reserve]
+    /// Disk quota for blobs and unpacked archives, such as 100GiB; at 90%, caches and finished
+    /// jobs make room for new data [default: half of the free space]
     #[arg(long, value_name = "SIZE", env = "SWARM_DISK", value_parser = parse_size)]
     pub(super) disk: Option<u64>,
     /// Disk space reserved for the node's database, such as 1GiB; blobs, outputs and compiled

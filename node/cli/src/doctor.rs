@@ -29,6 +29,8 @@ use super::start::runtime_options;
 pub(super) const CHECKS_SCHEMA: &str = "swarm.checks/1";
 /// Threshold for the low disk space warning. Below it, a few jobs with outputs can fill the disk.
 const FREE_BYTES_MIN: u64 = 2 << 30;
+/// Threshold for the low inode warning. One environment can have this many files.
+const FREE_INODES_MIN: u64 = 10_000;
 /// Timeout for connecting to a bootstrap address. A reachable machine accepts much sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clock skew that triggers a warning. Clocks without NTP drift this far within days. Only ages and
@@ -175,6 +177,17 @@ fn data_dir_check(dir: &Path) -> DoctorCheckResult {
 fn check_disk_space(dir: &Path) -> Option<DoctorCheckResult> {
     let disk = rustix::fs::statvfs(dir).ok()?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    // File systems that allocate inodes on demand report none at all.
+    if disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN {
+        let found = format!(
+            "{} free, but only {} inodes",
+            format_bytes(free),
+            disk.f_favail
+        );
+        let next =
+            "check `df -i` and delete files, or use another disk with `swarm start --data DIR`";
+        return Some(DoctorCheckResult::warning("disk", found, next));
+    }
     let found = format!("{} free", format_bytes(free));
     Some(match free < FREE_BYTES_MIN {
         true => DoctorCheckResult::warning(
@@ -329,6 +342,9 @@ async fn check_bootstrap(addresses: &[String]) -> Option<DoctorCheckResult> {
     }
 }
 
+/// The hint for when the node is full of data that it must keep.
+const FULL_BUDGET_HINT: &str = "find large jobs with `swarm df` and delete them with `swarm rm`, \
+                                or give the node more space (`df`, `swarm start --disk`)";
 const PEERS_CHECK: &str = "other nodes";
 /// The hint for when another node is unreachable.
 const UNREACHABLE_HINT: &str = "pass `--bootstrap` an address that this machine can reach; a firewall or guest Wi-Fi may \
@@ -371,17 +387,20 @@ async fn check_running_node(
 }
 
 fn check_node_storage(status: &NodeStatus) -> DoctorCheckResult {
-    match status
-        .disk_full_reason
-        .as_ref()
-        .or(status.blob_store_full_reason.as_ref())
-    {
-        Some(why) => DoctorCheckResult::problem(
-            "node",
-            format!("cannot store new data: {why}"),
-            "run `swarm blob gc` to free up space, or check the disk with `df -h`",
+    let problem = |reason: &str, next: String| {
+        DoctorCheckResult::problem("node", format!("cannot store new data: {reason}"), next)
+    };
+    match (&status.disk_full_reason, &status.blob_store_full_reason) {
+        // The node cannot even delete jobs while its database is paused.
+        (Some(reason), _) => problem(
+            reason,
+            "check `df -h` and `df -i`, and delete other files on the disk".into(),
         ),
-        None => DoctorCheckResult::ok("node", format!("{} is running", status.name)),
+        (None, Some(reason)) => problem(
+            reason,
+            format!("{FULL_BUDGET_HINT}; `swarm blob gc --grace 1s` deletes abandoned uploads"),
+        ),
+        (None, None) => DoctorCheckResult::ok("node", format!("{} is running", status.name)),
     }
 }
 

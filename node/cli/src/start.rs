@@ -264,6 +264,7 @@ pub(super) fn runtime_options(
         memory_bytes: args.memory.unwrap_or(defaults.memory_bytes),
         drain_timeout: args.drain_timeout.unwrap_or(defaults.drain_timeout),
         gc_grace: args.gc_grace.unwrap_or(defaults.gc_grace),
+        repair_delay: args.repair_delay.unwrap_or(defaults.repair_delay),
         scrub_interval: args.scrub_every.map_or(defaults.scrub_interval, |every| {
             every.max(SCRUB_INTERVAL_MIN)
         }),
