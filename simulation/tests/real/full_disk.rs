@@ -209,6 +209,32 @@ fn full_disk_pauses_writes_without_losing_acknowledged_data() {
     fixture.assert_jobs_succeed(&[jobs[0].clone(), last]);
 }
 
+#[test]
+fn disk_without_inodes_is_reported_and_the_node_recovers() {
+    let Some(mut fixture) = FullDiskFixture::start(1) else {
+        return;
+    };
+    fixture.disk.0.limit_inodes(1000);
+    let filler_dir = fixture.disk.filler();
+    fs::create_dir(&filler_dir).unwrap();
+    let mut names = (0..).map(|number: u32| filler_dir.join(number.to_string()));
+    while fs::File::create(names.next().unwrap()).is_ok() {}
+
+    let job = work(&fixture.files, BLOB_OUTPUTS, 0);
+    let submit = fixture.cli(&["submit", job.job_file().to_str().unwrap()]);
+    assert_refused(&submit, "the disk has run out of inodes");
+    let doctor = fixture.cli(&["doctor"]);
+    let report = String::from_utf8(doctor.stdout).unwrap();
+    assert!(
+        doctor.code == Some(1) && report.contains("inodes"),
+        "{report}"
+    );
+
+    fs::remove_dir_all(filler_dir).unwrap();
+    let job = fixture.submit(BLOB_OUTPUTS, 1);
+    fixture.assert_jobs_succeed(&[job]);
+}
+
 fn assert_refused(output: &CommandOutput, expected: &str) {
     let lines = output.stderr.lines().count();
     assert!(

@@ -5,6 +5,7 @@
 
 mod blobs;
 mod cluster;
+mod data;
 mod full_disk;
 mod gaps;
 mod logs;

@@ -23,6 +23,14 @@ impl TmpfsMount {
         None
     }
 
+    /// Limits the number of files and directories.
+    pub(crate) fn limit_inodes(&self, count: usize) {
+        let options = format!("remount,nr_inodes={count}");
+        let mut mount = Command::new("mount");
+        let status = mount.args(["-o", &options]).arg(&self.0).status();
+        assert!(status.unwrap().success());
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }

@@ -26,6 +26,8 @@ pub(super) struct NodeClient {
     /// could fill up.
     output_prefix: PathBuf,
     command_count: Arc<AtomicU64>,
+    /// The directory in which commands run, if not the current one.
+    working_dir: Option<PathBuf>,
 }
 
 /// The captured output and exit code of a `swarm` command.
@@ -46,6 +48,15 @@ impl NodeClient {
             data_dir: data_dir.into(),
             output_prefix: data_dir.into(),
             command_count: Arc::default(),
+            working_dir: None,
+        }
+    }
+
+    /// Returns a client whose commands run in `dir`, with a cache of their own.
+    pub(super) fn in_directory(&self, dir: &Path) -> Self {
+        Self {
+            working_dir: Some(dir.into()),
+            ..self.clone()
         }
     }
 
@@ -62,6 +73,10 @@ impl NodeClient {
         });
         let mut command = Command::new(&self.program);
         command.arg("--node").arg(&self.data_dir).args(args);
+        if let Some(dir) = &self.working_dir {
+            let cache_dir = self.output_prefix.with_extension("cache");
+            command.current_dir(dir).env("XDG_CACHE_HOME", cache_dir);
+        }
         command
             .stdin(Stdio::null())
             .stdout(create(&out)?)

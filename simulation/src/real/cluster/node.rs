@@ -368,6 +368,11 @@ impl NodeProcess {
         self.client.run(args, DEADLINE * 2)
     }
 
+    /// Like [`Self::cli`], but runs the command in `dir`.
+    pub fn cli_in(&self, dir: &Path, args: &[&str]) -> Result<CommandOutput, TestClusterError> {
+        self.client.in_directory(dir).run(args, DEADLINE * 2)
+    }
+
     /// Submits a job file and returns the job's id.
     pub fn submit(&self, file: &Path) -> Result<String, TestClusterError> {
         self.client.submit(file, DEADLINE * 2)
