@@ -46,7 +46,11 @@ pub(crate) struct PartialBlobInner {
     blobs: BlobStore,
     hash: Hash,
     len: u64,
+    /// Read-only, because readers may keep it open after the blob is finished.
     data: File,
+    /// Closed before the blob enters the store: executing a file that is open for writing fails
+    /// with `ETXTBSY`.
+    writer: RwLock<Option<File>>,
     state: RwLock<PartialBlobState>,
     _guard: BlobGuard,
 }
@@ -122,7 +126,9 @@ impl PartialBlob {
             discard(blobs, hash);
             create_files(blobs, hash, len)?;
         }
-        let data = open_with_len(blobs, &data_path(blobs, hash), len)?;
+        let path = data_path(blobs, hash);
+        let writer = open_with_len(blobs, &path, len)?;
+        let data = File::open(&path).map_err(|error| blobs.io_failure("open", &path, error))?;
         let hashes = open_with_len(blobs, &tree_path(blobs, hash), shape.outboard_size())?;
         let tree = PreOrderOutboard {
             root: tree::to_blake3(hash),
@@ -144,6 +150,7 @@ impl PartialBlob {
             hash,
             len,
             data,
+            writer: RwLock::new(Some(writer)),
             state: RwLock::new(PartialBlobState { tree, present }),
             _guard: guard,
         })))
@@ -184,11 +191,16 @@ impl PartialBlob {
     /// Moves the blob into the store. Call this once all chunk groups are present.
     pub fn finish(self) -> Result<(), BlobError> {
         let PartialBlobInner {
-            blobs, hash, data, ..
+            blobs,
+            hash,
+            writer,
+            ..
         } = &*self.0;
         let partial_path = data_path(blobs, *hash);
         blobs.rename_tree(&tree_path(blobs, *hash), *hash)?;
-        blobs.sync(data, &partial_path)?;
+        if let Some(writer) = writer.write().take() {
+            blobs.sync(&writer, &partial_path)?;
+        }
         blobs.rename(&partial_path, *hash)?;
         blobs.sync_prefix_dir(*hash)
     }
@@ -229,9 +241,12 @@ impl PartialBlobInner {
             BaoContentItem::Parent(parent) => parents.push(parent),
             BaoContentItem::Leaf(leaf) => leaves.push(leaf),
         });
+        let writer = self.writer.read();
+        let Some(file) = writer.as_ref() else {
+            return Ok(()); // a late duplicate: the blob is finished
+        };
         for Leaf { offset, data } in leaves {
-            self.data
-                .write_all_at(&data, offset)
+            file.write_all_at(&data, offset)
                 .map_err(|error| self.io_failure("write", error))?;
         }
         let mut state = self.state.write();

@@ -202,6 +202,31 @@ fn missing_or_corrupt_tree_is_rebuilt_and_corrupt_blob_is_not_served() {
     assert!(!source.contains(hash));
 }
 
+/// Otherwise a task that executes the blob fails with `ETXTBSY`.
+#[test]
+#[cfg(target_os = "linux")]
+fn finished_blob_is_not_open_for_writing_while_it_is_served() {
+    let len = 2 * GROUP_BYTES;
+    let (_source_dir, source, hash, _) = store_with_blob(len);
+    let (_dir, blobs) = empty_store();
+    let partial = blobs.open_partial(hash, len).unwrap();
+    let encoded = encode(&source, hash, &(0..2));
+    partial.write_groups(&(0..2), &encoded).unwrap();
+    let mut reader = blobs.source(hash).unwrap();
+    let slow_session = partial.clone();
+
+    partial.finish().unwrap();
+    slow_session.write_groups(&(0..2), &encoded).unwrap();
+
+    // The permissions of a link in this directory show how its file was opened.
+    let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let blob_path = blobs.path(hash).canonicalize().unwrap();
+    let of_blob = descriptors.filter(|fd| fs::read_link(fd.path()).is_ok_and(|it| it == blob_path));
+    let write_bits = of_blob.map(|fd| fd.metadata().unwrap().mode() & 0o200);
+    assert_eq!(Vec::from_iter(write_bits), [0]);
+    assert_eq!(encoded_from(&mut reader, &(0..2)), encoded);
+}
+
 fn empty_store() -> (TempDir, BlobStore) {
     let dir = tempfile::tempdir().unwrap();
     let blobs = BlobStore::open(dir.path()).unwrap();
