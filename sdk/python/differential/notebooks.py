@@ -6,9 +6,9 @@ import pathlib
 import select
 import subprocess
 
-from machine import PROJECT, TIMEOUT_SECONDS
+from machine import PROJECT
 from verdict import diff_bytes, diff_trees
-from workstation import Workstation, Workstations
+from workstation import TIMEOUT_SECONDS, Workstation, Workstations
 
 KERNEL_SOURCE = pathlib.Path(__file__).with_name("kernel.py").read_text()
 

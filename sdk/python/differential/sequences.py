@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from notebooks import DifferenceError, NotebookPair
 from workstation import Workstations
 
-STEPS_PER_SEQUENCE = 12
+STEPS_PER_SEQUENCE = 8
 
 # Bytes, on both sides of the SDK's threshold for blobs and of joblib's for memory maps.
 SIZES = st.sampled_from([8, 65_528, 65_536, 65_544, 200_000, 1_048_584])

@@ -112,10 +112,12 @@ def _check_sequences(workstations: Workstations, options: argparse.Namespace) ->
             selection = f"--sequences={options.sequences}", f"--seed={options.seed}"
             _print_repeat_command(options, *selection, "--shrink")
             return False
-    tally = ", ".join(
-        f"{count} {name}" for name, count in sorted(session.counts.items())
-    )
-    print(f"sequences: no difference ({tally}; {time.monotonic() - started:.0f} s)")
+        finally:
+            # Also after Ctrl-C, which is a way to end a long run.
+            tally = ", ".join(
+                f"{count} {name}" for name, count in sorted(session.counts.items())
+            )
+            print(f"checked in {time.monotonic() - started:.0f} s: {tally}")
     return True
 
 

@@ -17,10 +17,14 @@ from tree import Tree, read_tree
 
 # Where programs see the virtual environment in which this process runs.
 VENV = f"{HOME}/.venv"
+# Generous, because a loaded machine is slow to ship NumPy.
+TIMEOUT_SECONDS = 240
 
 
 class Workstation(UserMachine):
     """A user's machine with an activated virtual environment."""
+
+    timeout_seconds = TIMEOUT_SECONDS
 
     def __init__(
         self,
