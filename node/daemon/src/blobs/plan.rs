@@ -37,6 +37,9 @@ const SLOW_AFTER: Duration = Duration::from_millis(1000);
 /// A source that only defers requests for this long no longer counts as responsive, since it owes a
 /// response every [`TRICKLE_INTERVAL`].
 const DEFERRAL_MAX: Duration = TRICKLE_INTERVAL.saturating_mul(3);
+/// Replaces [`ORIGIN_WAIT`] for a withheld group while another source is responsive. That is
+/// probably the group's recipient, and may be waiting for it in the origin's queue.
+const WITHHELD_WAIT: Duration = Duration::from_secs(2);
 
 /// Identifies a download session with one source, within a blob's fetch.
 pub(super) type SessionId = u64;
@@ -303,8 +306,11 @@ impl ChunkDownloadTracker {
             return None;
         }
         let mut wanted = self.offered_by(source, self.only_at_origin(now))?;
-        // The other node needs about one response time of the origin to receive a group.
-        let wait = ORIGIN_WAIT.max(self.origin.response_time * HEDGE_FACTOR);
+        let wait = match self.responsive_sources(now) {
+            0 => ORIGIN_WAIT,
+            _ => WITHHELD_WAIT,
+        };
+        let wait = wait.max(self.origin.response_time * HEDGE_FACTOR);
         self.origin.has_withheld_in_vain |= self.origin.withheld.iter().any(|(groups, at)| {
             now.duration_since(*at) > wait && wanted.contains_any_in_range(indexes(groups))
         });
@@ -523,7 +529,7 @@ mod tests {
     fn withheld_group_is_requested_again_only_if_it_does_not_appear_elsewhere() {
         let mut plan = plan_with_origin(1);
         let now = Instant::now();
-        let later = now + ORIGIN_WAIT * 2;
+        let later = now + WITHHELD_WAIT * 2;
         assert_eq!(plan.next_request(ORIGIN, now), Some(0..1));
         plan.record_withheld(ORIGIN, 0..1, now);
         assert_eq!(plan.next_request(ORIGIN, now), None);

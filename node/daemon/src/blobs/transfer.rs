@@ -120,7 +120,7 @@ impl SharedBlobDownloadState {
         Ok(())
     }
 
-    /// Receives the next response, and passes on the sources that it suggests.
+    /// Receives the next response, and passes on the availability and suggestions in it.
     async fn receive(
         &self,
         session_id: SessionId,
@@ -128,6 +128,8 @@ impl SharedBlobDownloadState {
     ) -> Result<ChunkResponse, PeerTransferError> {
         self.plan.lock().record_waiting(session_id, Instant::now());
         let response = session.receive().await?;
+        let available = session.available().clone();
+        self.plan.lock().set_available(session_id, available);
         let suggested = session.take_suggested_sources();
         if !suggested.is_empty() {
             self.suggested_sources.lock().extend(suggested);
@@ -144,9 +146,9 @@ impl SharedBlobDownloadState {
     ) -> Result<(), PeerTransferError> {
         if session.available().is_some() {
             session.refresh().await?;
+            let available = session.available().clone();
+            self.plan.lock().set_available(session_id, available);
         }
-        let available = session.available().clone();
-        self.plan.lock().set_available(session_id, available);
         Ok(())
     }
 

@@ -25,6 +25,8 @@ use crate::network::rpc::{PeerRequest, encode_frame};
 
 /// How long to wait for the peer to close the stream after its last response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a busy session asks a partial source which chunk groups it has by now.
+const AVAILABILITY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A session for downloading one blob from a peer that has all or part of it.
 #[derive(Debug)]
@@ -32,6 +34,7 @@ pub(crate) struct DownloadSession {
     stream: PeerStream,
     len: u64,
     available: AvailableGroups,
+    availability_requested_at: Instant,
     /// The requests that have not been answered yet, oldest first.
     pending: VecDeque<SentChunkRequest>,
     /// The options that the peer applies to the next request.
@@ -113,6 +116,7 @@ impl DownloadSession {
             stream,
             len,
             available,
+            availability_requested_at: Instant::now(),
             pending,
             options,
             unused_allowance_bytes: 0,
@@ -164,8 +168,12 @@ impl DownloadSession {
         if !self.limit.is_unlimited() {
             self.throttle(encoded_bytes(self.len, &groups)).await;
         }
-        let follows_options = std::mem::replace(&mut self.options, options) != options;
+        let is_availability_stale = self.available.is_some()
+            && self.availability_requested_at.elapsed() > AVAILABILITY_INTERVAL;
+        let follows_options = self.options != options || is_availability_stale;
         if follows_options {
+            self.options = options;
+            self.availability_requested_at = Instant::now();
             self.stream.write_all(&encode_options(options)).await?;
         }
         self.stream
