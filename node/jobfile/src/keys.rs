@@ -107,6 +107,8 @@ pub(super) struct ParsedJobFile {
     pub(super) name: String,
     pub(super) description: Option<String>,
     pub(super) max_failures: Option<FailedTaskLimit>,
+    /// The value of `keep`.
+    pub(super) retention_ms: Option<u64>,
     pub(super) options: JobOptions,
     pub(super) labels: TableEntries<String>,
     pub(super) params: TableEntries<params::JobParamDeclaration>,
@@ -299,9 +301,10 @@ pub(super) static JOB_KEYS: LazyLock<JobFileTableSchema<ParsedJobFile>> = LazyLo
         /// Allow untrusted volunteer nodes to run this job. They can read the job, its inputs and
         /// its results, and can falsify results.
         volunteers: boolean() => it.options.volunteers,
-        /// How long to retain results and logs after the job finishes. Defaults to 30 days, or one
-        /// day on nodes that are low on memory for jobs.
-        keep: duration(RETENTION_RANGE) => it.options.retention_ms,
+        /// How long to retain results and logs after the job finishes. If set, the job's data is
+        /// never released early. Defaults to 30 days, or one day once the results are delivered or
+        /// on nodes that are low on memory for jobs.
+        keep: duration(RETENTION_RANGE).map_value(Some) => it.retention_ms,
         /// Parameters that can be set at submission, as in `swarm submit job.toml --set size=8192`.
         params: map("[params]", naming::check_identifier, param()).with_len(0..=PARAMS_MAX) => it.params,
         /// Default settings for every task. A task's tables are merged with these, and its lists

@@ -322,6 +322,8 @@ fn prepare_job(
                 * fraction) as u32
         }
     });
+    job.options.has_explicit_retention = job.retention_ms.is_some();
+    job.options.retention_ms = job.retention_ms.unwrap_or(job.options.retention_ms);
     job.options.params = JobParams::unwrap_or_clone(params);
     job.options.labels = job
         .labels
