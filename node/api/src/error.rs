@@ -186,6 +186,13 @@ impl ApiError {
         .hint("run `swarm nodes` to see which machines are trusted")
     }
 
+    /// The error for results that the swarm has deleted. `subject` names the job or its tasks.
+    pub fn results_released(subject: &str) -> Self {
+        let message = format!("the results of {subject} were released to free disk space");
+        Self::new(ErrorCode::NotFound, message)
+            .hint("submit the job again; set `keep` to prevent the release of its data")
+    }
+
     /// Converts the error to an HTTP response, overriding the status that its code maps to.
     pub fn with_status(self, status: StatusCode) -> Response {
         let title = status.canonical_reason().unwrap_or_default();

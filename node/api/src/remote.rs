@@ -20,8 +20,9 @@ use crate::client::{LocalApiClient, percent_encode};
 use crate::view::{
     ApiTokenListEntry, BlobAvailability, BlobHashes, BlobInfo, BlobListEntry,
     CreateApiTokenRequest, CreatedApiToken, DrainResponse, GcReport, InviteRequest, InviteResponse,
-    JobDetail, JobListEntry, JobRetryScope, JobStatusExplanation, ListResponse, LogChunkResponse,
-    MakeSwarmInviteOnlyResponse, NodeListEntry, NodeRemovalResponse, NodeStatus,
+    JobDataStatus, JobDetail, JobDiskUsageEntry, JobListEntry, JobRemovalReport, JobRetryScope,
+    JobStatusExplanation, ListResponse, LogChunkResponse, MakeSwarmInviteOnlyResponse,
+    NodeDiskUsageEntry, NodeListEntry, NodeRemovalResponse, NodeStatus, PruneJobsRequest,
     PublishModuleRequest, PublishedModuleInfo, RevokeInvitesResponse, RunningTask,
     StateChangeEventView, SubmitResponse, TaskRangeListEntry, parse_hash,
 };
@@ -78,9 +79,17 @@ impl RemoteNodeClient {
         readmit(node: &str) -> NodeRemovalResponse = POST "/v1/nodes/{node}/readmit";
         close() -> MakeSwarmInviteOnlyResponse = POST "/v1/close";
         jobs() -> ListResponse<JobListEntry> = GET "/v1/jobs";
-        filtered_jobs(limit: usize, state: &str, label: &str) -> ListResponse<JobListEntry> = GET "/v1/jobs?limit={limit}&state={state}&label={label}";
+        filtered_jobs(limit: usize, state: &str, label: &str, sizes: bool) -> ListResponse<JobListEntry> = GET "/v1/jobs?limit={limit}&state={state}&label={label}&sizes={sizes}";
         job(id: &str) -> JobDetail = GET "/v1/jobs/{id}";
         wait_for_job(id: &str, wait_ms: u128) -> JobDetail = GET "/v1/jobs/{id}?wait_ms={wait_ms}";
+        wait_attached(id: &str, wait_ms: u128) -> JobDetail = GET "/v1/jobs/{id}?wait_ms={wait_ms}&attached=true";
+        job_with_size(id: &str) -> JobDetail = GET "/v1/jobs/{id}?sizes=true";
+        job_data(id: &str) -> JobDataStatus = GET "/v1/jobs/{id}/data";
+        detach(id: &str) -> () = POST "/v1/jobs/{id}/detach";
+        report_delivered(id: &str) -> () = POST "/v1/jobs/{id}/delivered";
+        remove_job(id: &str, force: bool) -> JobRemovalReport = DELETE "/v1/jobs/{id}?force={force}";
+        node_disk_usage() -> ListResponse<NodeDiskUsageEntry> = GET "/v1/disk-usage/nodes";
+        job_disk_usage() -> ListResponse<JobDiskUsageEntry> = GET "/v1/disk-usage/jobs";
         cancel(id: &str) -> JobDetail = POST "/v1/jobs/{id}/cancel";
         running(id: &str, stage: u16, from: u32) -> ListResponse<RunningTask> = GET "/v1/jobs/{id}/running?stage={stage}&from={from}";
         log_chunk(id: &str, stage: u16, task: u32, stdout: u64, stderr: u64) -> LogChunkResponse = GET "/v1/jobs/{id}/live-output?stage={stage}&task={task}&stdout={stdout}&stderr={stderr}";
@@ -124,10 +133,37 @@ impl RemoteNodeClient {
         self.post_json("/v1/tokens", request).await
     }
 
-    /// `POST /v1/jobs`.
+    /// `POST /v1/prune`.
+    pub async fn prune(&self, request: &PruneJobsRequest) -> Result<JobRemovalReport, ApiError> {
+        self.post_json("/v1/prune", request).await
+    }
+
+    /// `POST /v1/jobs`: submits a job, and waits until it is acknowledged.
     pub async fn submit(&self, spec: &JobSpec) -> Result<SubmitResponse, ApiError> {
         self.0
             .request_json(Method::POST, "/v1/jobs", CBOR, codec::encode(spec))
+            .await
+    }
+
+    /// `POST /v1/jobs`: submits a job that this client will follow, without waiting for its inputs
+    /// to be replicated.
+    pub async fn submit_attached(&self, spec: &JobSpec) -> Result<SubmitResponse, ApiError> {
+        let path = "/v1/jobs?attached=true";
+        self.0
+            .request_json(Method::POST, path, CBOR, codec::encode(spec))
+            .await
+    }
+
+    /// `POST /v1/jobs`: submits a job. If its inputs are not replicated after `wait`, the response
+    /// is not [`acknowledged`](SubmitResponse::acknowledged), and [`Self::detach`] waits for that.
+    pub async fn submit_within(
+        &self,
+        spec: &JobSpec,
+        wait: Duration,
+    ) -> Result<SubmitResponse, ApiError> {
+        let path = format!("/v1/jobs?wait_ms={}", wait.as_millis());
+        self.0
+            .request_json(Method::POST, &path, CBOR, codec::encode(spec))
             .await
     }
 
@@ -231,11 +267,16 @@ impl RemoteNodeClient {
     }
 
     /// `GET /v1/jobs/{id}/tasks`: streams each task once, when it finishes, until the job ends.
+    /// `attached` says that this client submitted the job as attached, and writes its results.
     pub async fn follow_tasks(
         &self,
         id: &str,
+        attached: bool,
     ) -> Result<JsonLinesReader<TaskRangeListEntry>, ApiError> {
-        let path = format!("/v1/jobs/{}/tasks?follow=true", percent_encode(id));
+        let path = format!(
+            "/v1/jobs/{}/tasks?follow=true&attached={attached}",
+            percent_encode(id)
+        );
         self.0.stream_items(&path).await
     }
 

@@ -17,6 +17,7 @@ use super::logging::LogFormat;
 use super::output::CliOutputFormat;
 use super::schemas::{self, JOB_FILE_SCHEMA};
 use super::secrets::SecretSource;
+use super::storage::FinishedJobState;
 use super::value_parsers::{
     BootstrapPeer, HttpListenSetting, job_reference_parser, parse_blob_hash, parse_bootstrap_peer,
     parse_duration, parse_http_listen, parse_label, parse_label_filter, parse_listen_address,
@@ -167,6 +168,19 @@ pub(super) enum CliSubcommand {
         "swarm retry @last job.toml --set size=64",
     ))]
     Retry(RetryJobArgs),
+    /// Remove finished jobs, with their inputs and results, from all nodes
+    #[command(after_help = examples!("swarm rm @last", "swarm rm @last --force"))]
+    Rm(RemoveJobsArgs),
+    /// Remove all finished jobs that match the filters and do not set `keep`
+    #[command(after_help = examples!(
+        "swarm prune --dry-run",
+        "swarm prune --older-than 7d --yes",
+        "swarm prune --state failed --state cancelled --yes",
+    ))]
+    Prune(PruneJobsArgs),
+    /// Show the disk usage of nodes or jobs
+    #[command(after_help = examples!("swarm df", "swarm df --jobs"))]
+    Df(DiskUsageArgs),
     /// Drain a node: finish its tasks, hand off its data and leave the swarm
     #[command(after_help = examples!("swarm drain", "swarm drain anna --drain-timeout 10s", "swarm drain -o json"))]
     Drain(DrainArgs),
@@ -690,7 +704,8 @@ pub(super) struct RunArgs {
     /// The job's priority (-100 to 100) [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true, help_heading = JOB_HEADING)]
     pub(super) priority: Option<i32>,
-    /// Time to keep the results in the swarm, such as 7d [default: 30d]
+    /// Time to keep the job in the swarm, such as 7d, even if disk space is short [default: 30d, or
+    /// 1d once the results are delivered]
     #[arg(long, value_name = "TIME", help_heading = JOB_HEADING)]
     pub(super) keep: Option<String>,
 
@@ -934,6 +949,43 @@ pub(super) struct CancelArgs {
     /// The jobs to cancel
     #[arg(required = true, value_name = "JOB", value_parser = job_reference_parser(), add = complete_jobs())]
     pub(super) ids: Vec<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct RemoveJobsArgs {
+    /// The jobs to remove, each with the jobs that run its dynamic tasks
+    #[arg(required = true, value_name = "JOB", value_parser = job_reference_parser(), add = complete_jobs())]
+    pub(super) ids: Vec<String>,
+    /// Cancel a job that is still running, then remove it
+    #[arg(short, long)]
+    pub(super) force: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct PruneJobsArgs {
+    /// Remove only jobs that were submitted at least this long ago, such as 7d
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub(super) older_than: Option<Duration>,
+    /// Remove only jobs in this state (repeatable)
+    #[arg(long, value_name = "STATE", value_delimiter = ',')]
+    pub(super) state: Vec<FinishedJobState>,
+    /// Remove only jobs with this label, such as team=art; a key alone matches any value
+    /// (repeatable)
+    #[arg(long = "label", value_name = "K[=V]", value_parser = parse_label_filter)]
+    pub(super) labels: Vec<String>,
+    /// List the jobs instead of removing them
+    #[arg(short = 'n', long)]
+    pub(super) dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long, alias = "force", short_alias = 'f')]
+    pub(super) yes: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct DiskUsageArgs {
+    /// List the jobs that take disk space, largest first, instead of the nodes
+    #[arg(long)]
+    pub(super) jobs: bool,
 }
 
 #[derive(Clone, Debug, Args)]

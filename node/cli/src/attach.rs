@@ -28,6 +28,10 @@ pub(super) async fn attach(client: &RemoteNodeClient, args: &AttachArgs) -> Resu
             "run `swarm logs {id} --follow` for its output, and `swarm get {id}` for its files"
         )));
     };
+    let data = client.job_data(&detail.item.job).await?;
+    if data.results_released {
+        return Err(ApiError::results_released(id));
+    }
     let job = fetch_workspace(client, &detail, blobs).await?;
     let is_local_node_submitter = client.status().await?.node == detail.item.submitter;
     let is_owner = was_submitted_here(&job, is_local_node_submitter)?;
@@ -45,6 +49,9 @@ pub(super) async fn attach(client: &RemoteNodeClient, args: &AttachArgs) -> Resu
         client,
         id,
         full_id: &detail.item.job,
+        // Whether the submitter must stay on is its own client's concern.
+        is_acknowledged: true,
+        are_inputs_released: data.inputs_released,
         role: if is_owner {
             DeliveryRole::Owner
         } else {

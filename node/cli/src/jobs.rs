@@ -35,8 +35,14 @@ pub(super) async fn ls(
     args: &args::LsArgs,
 ) -> Result<(), ApiError> {
     let limit = if args.all { usize::MAX } else { args.limit };
+    let shows_sizes = global.output != CliOutputFormat::Id;
     let jobs = client
-        .filtered_jobs(limit, &args.state.join(","), &args.labels.join("\n"))
+        .filtered_jobs(
+            limit,
+            &args.state.join(","),
+            &args.labels.join("\n"),
+            shows_sizes,
+        )
         .await?;
     if jobs.items.is_empty() && client.status().await?.role == NodeRole::Volunteer {
         return Err(ApiError::refused_to_volunteer());
@@ -54,7 +60,7 @@ pub(super) async fn show(
         return print_bytes(&client.source(&args.id).await?);
     }
     let target = JobOrTaskSelector::parse(&args.id)?;
-    let job = match client.job(&target.job).await {
+    let job = match client.job_with_size(&target.job).await {
         // No job matches, so try the argument as a node name. An ambiguous job name does not get
         // here: its error, which lists the matching jobs, is returned instead.
         Err(unknown) if is_job_not_found(&unknown) && target.is_whole_job() && !args.tasks => {
@@ -77,7 +83,8 @@ pub(super) async fn show(
     } else {
         None
     };
-    output::print_job(global.output, &job, outcomes.as_deref())
+    let data = client.job_data(&job.item.job).await?;
+    output::print_job(global.output, &job, Some(data), outcomes.as_deref())
 }
 
 /// Returns whether a job lookup found nothing or was denied, in which case the argument may name a
@@ -212,7 +219,7 @@ pub(super) async fn wait(
             wait_until_finished(client, &job.job, false, deadline, WaitDisplayMode::Progress);
         let finished = detach_on_interrupt(&job.id, false, finished).await?;
         if global.output != CliOutputFormat::Table {
-            output::print_job(global.output, &finished, None)?;
+            output::print_job(global.output, &finished, None, None)?;
         }
         report_job_result(client, &finished, false).await
     });
@@ -238,7 +245,7 @@ pub(super) async fn cancel(
             _ => stderr_line!("{} {}", job.item.id, variant_name(&job.item.state)),
         }
         if global.output != CliOutputFormat::Table {
-            output::print_job(global.output, &job, None)?;
+            output::print_job(global.output, &job, None, None)?;
         }
         Ok(())
     });

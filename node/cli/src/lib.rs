@@ -19,6 +19,7 @@ mod cache;
 mod complete;
 mod config;
 mod delivery;
+mod delivery_report;
 mod doctor;
 mod download_dir;
 mod environment;
@@ -39,6 +40,7 @@ mod output;
 mod plan;
 mod progress;
 mod remote;
+mod replication;
 mod restart;
 mod retry;
 mod run;
@@ -49,6 +51,7 @@ mod service;
 mod stall_monitor;
 mod start;
 mod stdin;
+mod storage;
 mod submit;
 mod table;
 mod target;
@@ -206,6 +209,9 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Attach(args) => attach::attach(&client(&global)?, &args).await,
         CliSubcommand::Wait(args) => jobs::wait(&client(&global)?, &global, &args).await,
         CliSubcommand::Cancel(args) => jobs::cancel(&client(&global)?, &global, &args).await,
+        CliSubcommand::Rm(args) => storage::rm(&client(&global)?, &global, &args).await,
+        CliSubcommand::Prune(args) => storage::prune(&client(&global)?, &global, &args).await,
+        CliSubcommand::Df(args) => storage::df(&client(&global)?, &global, &args).await,
         CliSubcommand::Status => jobs::status(&client(&global)?, &global).await,
         CliSubcommand::Ui(args) => ui::ui(&client(&global)?, &args).await,
         CliSubcommand::Token(command) => token::token(&client(&global)?, &global, &command).await,

@@ -14,6 +14,8 @@ pub(super) struct UnretrievedTaskOutputs {
     rejected: Vec<String>,
     /// The first notice about output files that a task wrote but the node did not keep.
     omission: Option<String>,
+    /// The names of tasks or stages whose outputs the swarm has released.
+    released: Vec<String>,
 }
 
 impl UnretrievedTaskOutputs {
@@ -52,13 +54,21 @@ impl UnretrievedTaskOutputs {
         self.rejected.push(name.to_owned());
     }
 
+    /// Records that the outputs of a task were released, and so are not fetched.
+    pub(super) fn record_release(&mut self, name: &str) {
+        if self.released.last().is_none_or(|last| last != name) {
+            self.released.push(name.to_owned());
+        }
+    }
+
     /// Records that the node did not keep all of a task's output files.
     pub(super) fn record_omission(&mut self, notice: String) {
         self.omission.get_or_insert(notice);
     }
 
-    /// Fails with a list of the lost or rejected outputs, if there are any.
+    /// Fails with a list of the lost, released or rejected outputs, if there are any.
     pub(super) fn ensure_none(&self) -> Result<(), ApiError> {
+        self.ensure_none_released()?;
         let Some(code) = self.code else {
             return self.ensure_none_rejected();
         };
@@ -66,6 +76,15 @@ impl UnretrievedTaskOutputs {
         let message = format!("some outputs are lost: {names}");
         Err(ApiError::new(code, message)
             .hint("run `swarm nodes` to look for an offline node that may still have a copy"))
+    }
+
+    /// Fails with a list of the released outputs, if there are any.
+    pub(super) fn ensure_none_released(&self) -> Result<(), ApiError> {
+        if self.released.is_empty() {
+            return Ok(());
+        }
+        let names = sanitize(&display::abbreviate_list(&self.released));
+        Err(ApiError::results_released(&names))
     }
 
     fn ensure_none_rejected(&self) -> Result<(), ApiError> {

@@ -10,13 +10,15 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::excluded_nodes::describe_excluded_nodes;
+use super::replication::{describe_missing_space, describe_progress};
 pub(super) use super::stdio::{print, print_bytes};
 use super::table::{TableColumns, render_table};
 pub(super) use swarm_api::display::{format_bytes, sanitize};
 use swarm_api::display::{format_duration, short_hex, variant_name};
 use swarm_api::view::{
-    BlobAvailability, BlobInfo, BlobTransferTotals, JOB_SCHEMA, JobDetail, JobListEntry,
-    JobStageSummary, ListResponse, NodeListEntry, NodeRole, NodeStatus, TaskListEntry,
+    BlobAvailability, BlobInfo, BlobTransferTotals, JOB_SCHEMA, JobDataStatus, JobDetail,
+    JobListEntry, JobStageSummary, ListResponse, NodeListEntry, NodeRole, NodeStatus,
+    TaskListEntry,
 };
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_protocol::SYSTEM_LABEL;
@@ -73,12 +75,20 @@ impl TableRow for NodeListEntry {
         "INVITED BY",
         "FREE/SLOTS",
         "MEMORY",
+        "FREE DISK",
         "VERSION",
         "HEARD",
         "ADDRESS",
     ];
-    const OPTIONAL_COLUMNS: &'static [&'static str] =
-        &["INVITED BY", "VERSION", "MEMORY", "HEARD", "ROLE", "LINK"];
+    const OPTIONAL_COLUMNS: &'static [&'static str] = &[
+        "INVITED BY",
+        "VERSION",
+        "MEMORY",
+        "FREE DISK",
+        "HEARD",
+        "ROLE",
+        "LINK",
+    ];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -94,6 +104,9 @@ impl TableRow for NodeListEntry {
                 .into(),
             format!("{}/{}", self.slots_free, self.slots),
             format_bytes(self.memory_bytes),
+            self.disk
+                .map(|disk| format_bytes(disk.available_bytes))
+                .unwrap_or_default(),
             sanitize(&self.version),
             format_short_duration(Duration::from_millis(self.last_seen_ago_ms)),
             // Omit the peer id: the address can be dialed without it, and it would overflow most
@@ -124,8 +137,8 @@ impl TableRow for BlobInfo {
 }
 
 impl TableRow for JobListEntry {
-    const HEADER: &'static [&'static str] = &["ID", "STATE", "PROGRESS", "FAILED", "AGE"];
-    const OPTIONAL_COLUMNS: &'static [&'static str] = &["AGE", "FAILED"];
+    const HEADER: &'static [&'static str] = &["ID", "STATE", "PROGRESS", "FAILED", "AGE", "SIZE"];
+    const OPTIONAL_COLUMNS: &'static [&'static str] = &["SIZE", "AGE", "FAILED"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -136,6 +149,7 @@ impl TableRow for JobListEntry {
             elapsed_since(&self.submitted)
                 .map(format_short_duration)
                 .unwrap_or_default(),
+            self.size_bytes.map(format_bytes).unwrap_or_default(),
         ]
     }
 
@@ -252,6 +266,14 @@ pub(super) fn format_node(node: &NodeListEntry) -> String {
         ("arch", sanitize(&node.arch)),
         ("address", sanitize(&node.address)),
     ];
+    lines.extend(node.disk.map(|disk| {
+        let [used, capacity, available] =
+            [disk.used_bytes, disk.capacity_bytes, disk.available_bytes].map(format_bytes);
+        (
+            "disk",
+            format!("{used} used of {capacity}, {available} available"),
+        )
+    }));
     lines.extend(node.role.iter().map(|role| ("role", role.clone())));
     lines.extend(
         node.invited_by
@@ -367,26 +389,34 @@ pub(super) struct JobWithTasks<'a> {
     #[serde(flatten)]
     job: &'a JobDetail,
     #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<JobDataStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     outcomes: Option<&'a [TaskListEntry]>,
 }
 
-/// Prints a job, including its tasks if `outcomes` is given.
+/// Prints a job, including the state of its data and its tasks if they are given.
 pub(super) fn print_job(
     format: CliOutputFormat,
     job: &JobDetail,
+    data: Option<JobDataStatus>,
     outcomes: Option<&[TaskListEntry]>,
 ) -> Result<(), ApiError> {
     print_object(
         format,
         JOB_SCHEMA,
-        &JobWithTasks { job, outcomes },
+        &JobWithTasks {
+            job,
+            data,
+            outcomes,
+        },
         &job.item.id,
-        || format_job(job, outcomes, terminal_width()),
+        || format_job(job, data, outcomes, terminal_width()),
     )
 }
 
 fn format_job(
     job: &JobDetail,
+    data: Option<JobDataStatus>,
     outcomes: Option<&[TaskListEntry]>,
     width_max: Option<u16>,
 ) -> String {
@@ -419,13 +449,11 @@ fn format_job(
     if !job.description.is_empty() {
         lines.push(("about", sanitize(&job.description)));
     }
-    lines.push((
-        "results",
-        format!(
-            "kept for {} after the job finishes",
-            format_short_duration(Duration::from_millis(job.keep_ms))
-        ),
-    ));
+    let size = item.size_bytes.filter(|bytes| *bytes > 0).map(format_bytes);
+    lines.extend(size.map(|size| ("size", format!("{size}, counting all copies"))));
+    let data = data.unwrap_or_default();
+    lines.extend(describe_inputs(item, &data).map(|text| ("inputs", text)));
+    lines.push(("results", describe_results(job, &data)));
     let mut text = format_key_values(&lines);
     let stage = |stage: &JobStageSummary| {
         let numbers = [stage.done, stage.failed, stage.cancelled, stage.tasks]
@@ -449,6 +477,32 @@ fn format_job(
         text.push_str(&format_rows(outcomes, width_max));
     }
     text
+}
+
+/// Returns `None` if the inputs are small enough to be stored with the job.
+fn describe_inputs(job: &JobListEntry, data: &JobDataStatus) -> Option<String> {
+    let size = format_bytes(data.input_bytes);
+    (data.input_bytes > 0).then(|| match data {
+        _ if data.inputs_released => format!("{size}, released to free disk space"),
+        _ if job.is_finished() => size,
+        _ if data.acknowledged => format!("{size}, replicated"),
+        _ if data.missing_bytes > 0 => describe_missing_space(data),
+        _ => format!("{}; keep the submitter on", describe_progress(data)),
+    })
+}
+
+fn describe_results(job: &JobDetail, data: &JobDataStatus) -> String {
+    if data.results_released {
+        return "delivered, then released to free disk space".into();
+    }
+    let retention = format_short_duration(Duration::from_millis(job.keep_ms));
+    match data.delivered {
+        true if !job.has_explicit_keep => {
+            "delivered; kept for a day, unless disk space is short".into()
+        }
+        true => format!("delivered; kept for {retention} after the job finishes"),
+        false => format!("kept for {retention} after the job finishes"),
+    }
 }
 
 /// Formats a job's task counts, such as `3 done, 1 failed of 10`.
@@ -565,10 +619,12 @@ mod tests {
             submitter: "cd".repeat(32),
             labels: std::collections::BTreeMap::from([("team".into(), "art".into())]),
             priority: 0,
+            size_bytes: None,
         };
         let stage = JobStageSummary {
             first_index: 0,
             needs: Vec::new(),
+            intermediate: false,
             compiling_bytes: None,
             items: None,
             workspace: None,
@@ -584,6 +640,7 @@ mod tests {
             item,
             description: "Tiles.".into(),
             keep_ms: 2_592_000_000,
+            has_explicit_keep: false,
             stages: vec![stage],
             next_generation: None,
             exclusions: Default::default(),
@@ -607,9 +664,9 @@ mod tests {
     fn piped_table_has_plain_columns() {
         let nodes = ListResponse::new(NODES_SCHEMA, vec![node("anna"), node("")]);
         assert_snapshot!(format_list(CliOutputFormat::Table, &nodes, None).unwrap(), @r"
-        ID            NAME  STATE  LINK      ROLE  INVITED-BY  FREE/SLOTS  MEMORY   VERSION  HEARD  ADDRESS
-        abababababab  anna  alive  over vps  -     -           3/4         24.0GiB  0.1.0    1m     /ip4/127.0.0.1/tcp/4001
-        abababababab  -     alive  over vps  -     -           3/4         24.0GiB  0.1.0    1m     /ip4/127.0.0.1/tcp/4001
+        ID            NAME  STATE  LINK      ROLE  INVITED-BY  FREE/SLOTS  MEMORY   FREE-DISK  VERSION  HEARD  ADDRESS
+        abababababab  anna  alive  over vps  -     -           3/4         24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
+        abababababab  -     alive  over vps  -     -           3/4         24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
         ");
     }
 
@@ -636,7 +693,7 @@ mod tests {
 
     #[test]
     fn a_job_is_shown_with_its_stages_and_tasks() {
-        assert_snapshot!(format_job(&detail(), Some(&[task()]), None), @r"
+        assert_snapshot!(format_job(&detail(), None, Some(&[task()]), None), @r"
         id         poster-abcdef
         job        abcdef
         state      failed
@@ -658,6 +715,7 @@ mod tests {
     fn job_json_includes_tasks_only_on_request() {
         let with = json_line(&JobWithTasks {
             job: &detail(),
+            data: None,
             outcomes: Some(&[task()]),
         })
         .unwrap();
@@ -668,6 +726,7 @@ mod tests {
         assert!(
             !json_line(&JobWithTasks {
                 job: &detail(),
+                data: None,
                 outcomes: None
             })
             .unwrap()

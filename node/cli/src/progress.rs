@@ -27,6 +27,8 @@ pub(super) struct JobProgressDisplay {
     started: Instant,
     initially_finished: Option<u64>,
     last_line: (Instant, String),
+    /// The state of the job's replication, which only the bar shows.
+    replication: Option<String>,
 }
 
 impl JobProgressDisplay {
@@ -38,7 +40,13 @@ impl JobProgressDisplay {
             started,
             initially_finished: None,
             last_line: (started, String::new()),
+            replication: None,
         }
+    }
+
+    /// Sets the text about the job's replication for the next update.
+    pub(super) fn set_replication(&mut self, text: Option<String>) {
+        self.replication = text;
     }
 
     /// Returns how often `update` should be called.
@@ -82,6 +90,7 @@ impl JobProgressDisplay {
             text.push_str(&format!(", compiling a module of {}", format_bytes(len)));
         }
         if let Some(bar) = &self.bar {
+            text.extend(self.replication.iter().flat_map(|it| [", ", it]));
             bar.set_length(item.tasks);
             bar.set_position(item.finished());
             bar.set_message(text);
@@ -141,6 +150,18 @@ impl TransferProgressBar {
         let progress = Self::new(1, total);
         progress.bar.set_message("reading files");
         progress
+    }
+
+    /// Creates a progress bar for replicating `total` bytes to other nodes.
+    pub(super) fn for_replication(total: u64) -> Self {
+        let progress = Self::new(1, total);
+        progress.bar.set_message("replicating the inputs");
+        progress
+    }
+
+    /// Sets the number of bytes transferred so far.
+    pub(super) fn set_position(&self, len: u64) {
+        self.bar.set_position(len);
     }
 
     /// Adds `len` bytes to the total, and describes them with `message`.
@@ -220,6 +241,7 @@ mod tests {
             submitter: String::new(),
             labels: std::collections::BTreeMap::new(),
             priority: 0,
+            size_bytes: None,
         };
         let ten_seconds = Duration::from_secs(10);
         assert_eq!(

@@ -13,9 +13,10 @@ use schemars::{JsonSchema, Schema};
 use serde_json::{Value, json};
 use swarm_api::view::{
     self, ApiTokenListEntry, BlobAvailability, BlobInfo, BlobListEntry, CreatedApiToken,
-    DrainResponse, GcReport, InviteResponse, JobDryRunResponse, JobListEntry, JobStatusExplanation,
-    ListResponse, MakeSwarmInviteOnlyResponse, NodeListEntry, NodeRemovalResponse, NodeStatus,
-    PublishedModuleInfo, RevokeInvitesResponse, StateChangeEventView, SubmitResponse,
+    DrainResponse, GcReport, InviteResponse, JobDiskUsageEntry, JobDryRunResponse, JobListEntry,
+    JobRemovalReport, JobStatusExplanation, ListResponse, MakeSwarmInviteOnlyResponse,
+    NodeDiskUsageEntry, NodeListEntry, NodeRemovalResponse, NodeStatus, PublishedModuleInfo,
+    RevokeInvitesResponse, StateChangeEventView, SubmitResponse,
 };
 use swarm_api::{ApiError, ErrorCode};
 use swarm_jobfile as jobfile;
@@ -36,7 +37,7 @@ pub(super) const JOB_FILE_SCHEMA: &str = "job";
 type SchemaBuilder = fn(&str) -> Schema;
 
 /// The name and schema builder of every JSON document that commands print.
-const DOCUMENTS: [(&str, SchemaBuilder); 30] = [
+const DOCUMENTS: [(&str, SchemaBuilder); 33] = [
     (view::BLOB_SCHEMA, list_schema::<BlobAvailability>),
     (view::BLOBS_SCHEMA, list_schema::<BlobListEntry>),
     (CHECKS_SCHEMA, list_schema::<DoctorCheckResult>),
@@ -54,12 +55,21 @@ const DOCUMENTS: [(&str, SchemaBuilder); 30] = [
     (DOWNLOAD_SCHEMA, object_schema::<DownloadReport<'static>>),
     (view::INVITATION_SCHEMA, object_schema::<InviteResponse>),
     (view::JOB_SCHEMA, object_schema::<JobWithTasks<'static>>),
+    (
+        view::JOB_DISK_USAGE_SCHEMA,
+        list_schema::<JobDiskUsageEntry>,
+    ),
+    (view::JOB_REMOVAL_SCHEMA, object_schema::<JobRemovalReport>),
     (view::JOBS_SCHEMA, list_schema::<JobListEntry>),
     (LOGS_SCHEMA, list_schema::<TaskStdoutAndStderr>),
     (MODULE_SCHEMA, object_schema::<PublishedModuleInfo>),
     (INSPECTION_SCHEMA, object_schema::<ModuleInspectionReport>),
     (view::MODULES_SCHEMA, list_schema::<PublishedModuleInfo>),
     (view::NODE_SCHEMA, object_schema::<NodeListEntry>),
+    (
+        view::NODE_DISK_USAGE_SCHEMA,
+        list_schema::<NodeDiskUsageEntry>,
+    ),
     (view::NODES_SCHEMA, list_schema::<NodeListEntry>),
     (view::PLAN_SCHEMA, object_schema::<JobDryRunResponse>),
     (view::REMOVED_SCHEMA, object_schema::<NodeRemovalResponse>),

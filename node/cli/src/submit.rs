@@ -2,7 +2,6 @@
 
 use std::io::Read;
 use std::path::Path;
-use std::pin::pin;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -18,10 +17,10 @@ use swarm_jobfile::{
     SubmitterResolver, text,
 };
 use swarm_protocol::{Hash, LABELS_MAX};
-use tokio::time::timeout;
 
 use super::args::{self, GlobalArgs};
 use super::blocking::block_on_thread;
+use super::delivery_report::{PendingDeliveryReport, has_only_file_results};
 use super::environment::{BuiltEnvironment, JobFileSubmitter, record_images, upload_job_blobs};
 use super::get::{self, OutputDownloader};
 use super::logs::{TaskLogPrinter, TaskOutputPrintOptions};
@@ -29,16 +28,17 @@ use super::missing_outputs::UnretrievedTaskOutputs;
 use super::modules::validate_module;
 use super::node::{CliNodeConnection, node_dir};
 use super::output::{self, CliOutputFormat, sanitize};
+use super::replication::complete_submission;
 use super::runtimes;
 use super::target::JobOrTaskSelector;
 use super::upload::FileGrowthPolicy;
 use super::wait::{
-    WaitDisplayMode, abort_on_interrupt, detach_on_interrupt, report_job_result,
-    wait_until_finished,
+    WaitDisplayMode, abort_on_interrupt, detach_on_interrupt, replicate_on_interrupt,
+    report_job_result, wait_attached, wait_until_finished,
 };
 
-/// If a submission takes longer than this, the command reports that it is waiting for replication.
-const REPLICATION_NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// If replication takes longer than this, the command shows its progress.
+const REPLICATION_PROGRESS_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of skipped files to list. The rest are only counted.
 const SKIPPED_LISTED_MAX: usize = 8;
 /// The file argument that means standard input.
@@ -47,6 +47,15 @@ const STDIN_ARG: &str = "-";
 pub(super) const SUBMITTED_SCHEMA: &str = "swarm.submitted/1";
 /// Schema name for a list of [`JobFileValidationResult`].
 pub(super) const VALIDATION_SCHEMA: &str = "swarm.validate/1";
+
+/// When a submission returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SubmissionMode {
+    /// Once the job can run. This process follows it and writes its results.
+    Attached,
+    /// Once the job is acknowledged, and so no longer depends on this machine.
+    Detached,
+}
 
 /// Runs `swarm submit`.
 pub(super) async fn submit(global: &GlobalArgs, args: &args::SubmitArgs) -> Result<(), ApiError> {
@@ -83,7 +92,11 @@ async fn submit_plan(
 ) -> Result<(), ApiError> {
     let client = node.client();
     let local = node.is_embedded();
-    let submission = upload_and_submit(client, plan, environments);
+    let mode = match args.get {
+        Some(_) => SubmissionMode::Attached,
+        None => SubmissionMode::Detached,
+    };
+    let submission = upload_and_submit(client, plan, environments, mode);
     let submitted = abort_on_interrupt(local, submission).await?;
     // With an in-process node, the job id is useless once the command exits, so print it to
     // standard error and keep standard output for the tasks' output.
@@ -108,7 +121,12 @@ async fn submit_plan(
         } else {
             WaitDisplayMode::Progress
         };
-        let job = wait_until_finished(client, &submitted.job, local, None, display).await?;
+        let job = match mode {
+            SubmissionMode::Attached => wait_attached(client, &submitted, local, display).await?,
+            SubmissionMode::Detached => {
+                wait_until_finished(client, &submitted.job, local, None, display).await?
+            }
+        };
         if args.follow || local {
             printer.print_all(client, &job).await?;
         }
@@ -121,9 +139,17 @@ async fn submit_plan(
             None => UnretrievedTaskOutputs::default(),
         };
         report_job_result(client, &job, local).await?;
-        printer.ensure_complete().and(lost.ensure_none())
+        printer.ensure_complete().and(lost.ensure_none())?;
+        if args.get.is_some() && !local && (args.follow || has_only_file_results(&job)) {
+            let report = PendingDeliveryReport::prepare(client, &job).await?;
+            report.send(client).await;
+        }
+        Ok(())
     };
-    detach_on_interrupt(&submitted.id, local, finish).await
+    match mode {
+        SubmissionMode::Attached => replicate_on_interrupt(client, &submitted, local, finish).await,
+        SubmissionMode::Detached => detach_on_interrupt(&submitted.id, local, finish).await,
+    }
 }
 
 /// Warns if no other machine has a copy of the job.
@@ -354,6 +380,7 @@ pub(super) async fn upload_and_submit(
     client: &RemoteNodeClient,
     plan: &JobReadyToSign,
     environments: &[BuiltEnvironment],
+    mode: SubmissionMode,
 ) -> Result<SubmitResponse, ApiError> {
     let mut stages = plan.spec.stages.iter();
     let growth = if stages.any(|stage| stage.program.workspace().is_some()) {
@@ -362,12 +389,15 @@ pub(super) async fn upload_and_submit(
         FileGrowthPolicy::Fail
     };
     upload_job_blobs(client, &plan.blobs, growth, environments).await?;
-    let mut submitted = pin!(client.submit(&plan.spec));
-    if let Ok(result) = timeout(REPLICATION_NOTICE_DELAY, &mut submitted).await {
-        return result;
+    match mode {
+        SubmissionMode::Attached => client.submit_attached(&plan.spec).await,
+        SubmissionMode::Detached => {
+            let submitted = client
+                .submit_within(&plan.spec, REPLICATION_PROGRESS_DELAY)
+                .await?;
+            complete_submission(client, submitted).await
+        }
     }
-    stderr_line!("replicating the job's files to other nodes; keep this machine on meanwhile");
-    submitted.await
 }
 
 /// The result of validating one job file.

@@ -175,6 +175,7 @@ mod tests {
         let stage = |name: &str, array, tasks| JobStageSummary {
             first_index: 0,
             needs: Vec::new(),
+            intermediate: false,
             compiling_bytes: None,
             items: None,
             workspace: None,
@@ -199,12 +200,14 @@ mod tests {
             submitter: String::new(),
             labels: std::collections::BTreeMap::new(),
             priority: 0,
+            size_bytes: None,
         };
         let stages = vec![stage("tile", true, 10), stage("stitch", false, 1)];
         JobDetail {
             item,
             description: String::new(),
             keep_ms: 0,
+            has_explicit_keep: false,
             stages,
             next_generation: None,
             exclusions: Default::default(),

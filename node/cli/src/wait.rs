@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_api::display::{self, variant_name};
-use swarm_api::view::{JobDetail, JobListEntry, JobStatusExplanation};
+use swarm_api::view::{JobDetail, JobListEntry, JobStatusExplanation, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 use swarm_protocol::JobState;
 use tokio::time::{Instant, timeout};
@@ -14,6 +14,7 @@ use super::generations::fetch_generations;
 use super::logs::TaskLogPrinter;
 use super::output::{format_short_duration, format_task_counts, sanitize};
 use super::progress::{JobProgressDisplay, REDRAW_INTERVAL};
+use super::replication::{ReplicationMonitor, replicate_before_leaving};
 use super::stall_monitor::StalledJobMonitor;
 use super::target::JobOrTaskSelector;
 
@@ -58,7 +59,37 @@ pub(super) async fn wait_until_finished(
     id: &str,
     embedded: bool,
     deadline: Option<WaitDeadline>,
+    display: WaitDisplayMode<'_>,
+) -> Result<JobDetail, ApiError> {
+    poll_until_finished(client, id, embedded, deadline, display, None).await
+}
+
+/// Like [`wait_until_finished`], for a job that this process submitted as attached.
+pub(super) async fn wait_attached(
+    client: &RemoteNodeClient,
+    submitted: &SubmitResponse,
+    embedded: bool,
+    display: WaitDisplayMode<'_>,
+) -> Result<JobDetail, ApiError> {
+    let replication = ReplicationMonitor::new(&submitted.job, submitted.acknowledged);
+    poll_until_finished(
+        client,
+        &submitted.job,
+        embedded,
+        None,
+        display,
+        Some(replication),
+    )
+    .await
+}
+
+async fn poll_until_finished(
+    client: &RemoteNodeClient,
+    id: &str,
+    embedded: bool,
+    deadline: Option<WaitDeadline>,
     mut display: WaitDisplayMode<'_>,
+    mut replication: Option<ReplicationMonitor>,
 ) -> Result<JobDetail, ApiError> {
     let mut progress_bar = JobProgressDisplay::new();
     let mut stall_monitor = StalledJobMonitor::new(embedded);
@@ -73,14 +104,17 @@ pub(super) async fn wait_until_finished(
     };
     loop {
         let left = deadline.map_or(poll_interval, |deadline| deadline.remaining());
-        let job = client
-            .wait_for_job(
-                &id,
-                left.min(poll_interval)
-                    .min(stall_monitor.time_until_poll())
-                    .as_millis(),
-            )
-            .await?;
+        let wait = left.min(poll_interval).min(stall_monitor.time_until_poll());
+        let job = match &mut replication {
+            Some(monitor) => {
+                if let Some(warning) = monitor.poll(client).await {
+                    progress_bar.print_message(&warning);
+                }
+                progress_bar.set_replication(monitor.summary());
+                client.wait_attached(&id, wait.as_millis()).await?
+            }
+            None => client.wait_for_job(&id, wait.as_millis()).await?,
+        };
         if let Some(note) = placement_notes.update(&job.exclusions) {
             progress_bar.print_message(&note);
         }
@@ -190,6 +224,30 @@ pub(super) async fn detach_on_interrupt<T>(
         }
         _ => failure,
     })
+}
+
+/// Like [`detach_on_interrupt`], for a job that this process submitted as attached. After Ctrl-C,
+/// waits until the job is replicated, or until another Ctrl-C.
+pub(super) async fn replicate_on_interrupt<T>(
+    client: &RemoteNodeClient,
+    submitted: &SubmitResponse,
+    embedded: bool,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    let SubmitResponse { id, job, .. } = submitted;
+    let result = detach_on_interrupt(id, embedded, work).await;
+    match result {
+        Err(error) if error.code == ErrorCode::Detached => {
+            replicate_before_leaving(client, id, job, tokio::signal::ctrl_c()).await;
+            Err(error)
+        }
+        Err(error) if error.code == ErrorCode::Unreachable && !submitted.acknowledged => {
+            Err(error.hint(format!(
+                "the job may need files that only this node has; run `swarm wait {id}` once it is back"
+            )))
+        }
+        result => result,
+    }
 }
 
 /// Builds the message for a user who detached from a job with Ctrl-C.

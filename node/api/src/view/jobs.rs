@@ -45,6 +45,10 @@ pub struct JobListEntry {
     /// Tasks of jobs with a higher priority are scheduled first.
     #[serde(default)]
     pub priority: i8,
+    /// The size of all copies of the job's inputs and results. Present only with `sizes=true`, if
+    /// the nodes respond in time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
 }
 
 impl JobListEntry {
@@ -73,6 +77,9 @@ pub struct JobDetail {
     /// How long results are retained after the job finishes, in milliseconds.
     #[serde(default)]
     pub keep_ms: u64,
+    /// Whether the job sets `keep`, so that its data is neither released nor pruned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_explicit_keep: bool,
     /// The stages, in the order of the spec.
     pub stages: Vec<JobStageSummary>,
     /// For a job with dynamic tasks, the id of the job that runs the next generation.
@@ -107,6 +114,10 @@ pub struct JobStageSummary {
     /// Indexes of the stages that this stage depends on.
     #[serde(default)]
     pub needs: Vec<u16>,
+    /// Whether the stage's results only feed later stages, so that they are released with the
+    /// job's inputs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub intermediate: bool,
     /// Size of the stage's module in bytes. Present only while the responding node is compiling it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compiling_bytes: Option<u64>,
@@ -152,6 +163,9 @@ pub struct SubmitResponse {
     /// Number of tasks whose results are reused from an earlier job.
     #[serde(default)]
     pub reused_tasks: u64,
+    /// Whether the job is replicated. Can be false only with `attached` or `wait_ms`.
+    #[serde(default)]
+    pub acknowledged: bool,
 }
 
 /// Which tasks of a job a retry reruns.

@@ -14,6 +14,7 @@ mod modules;
 mod nodes;
 mod plan;
 mod runs;
+mod storage;
 mod tasks;
 mod tokens;
 
@@ -47,6 +48,10 @@ pub use self::nodes::{
 pub use self::plan::{JobDryRunResponse, NodeTaskCountEstimate, PLAN_SCHEMA, PlannedStage};
 pub use self::runs::{
     JobReplicaHolder, NodeTaskTimeline, REPLICAS_SCHEMA, RUNS_SCHEMA, TaskTimelineEntry,
+};
+pub use self::storage::{
+    JOB_DISK_USAGE_SCHEMA, JOB_REMOVAL_SCHEMA, JobDataStatus, JobDiskUsageEntry, JobRemovalReport,
+    NODE_DISK_USAGE_SCHEMA, NodeDiskSpace, NodeDiskUsageEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
 pub use self::tasks::{
     AttemptResourceUsageView, InlineOrBlobOutput, LOG_CHUNK_BYTES_MAX, LogChunkResponse,

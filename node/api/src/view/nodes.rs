@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::admission::Role;
 
-use super::NodeRole;
+use super::{NodeDiskSpace, NodeRole};
 
 /// Schema id of a list of [`NodeListEntry`].
 pub const NODES_SCHEMA: &str = "swarm.nodes/1";
@@ -32,6 +32,9 @@ pub struct NodeListEntry {
     pub last_seen_ago_ms: u64,
     /// Memory that the node offers to tasks, in bytes.
     pub memory_bytes: u64,
+    /// Disk space that the node offers. Absent if it has not reported any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<NodeDiskSpace>,
     /// The CPU architecture.
     pub arch: String,
     /// The node's labels, as `KEY=VALUE`.

@@ -46,6 +46,9 @@ pub struct TaskRangeListEntry {
     pub changes: Option<InlineOrBlobOutput>,
     /// The ids of the nodes that store the result's blobs.
     pub holders: Vec<String>,
+    /// The hashes of the result's blobs that were deleted to free disk space.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub released: Vec<String>,
     /// Whether different attempts produced different results.
     pub disputed: bool,
     /// Resource usage of the recorded attempt, if it ran a command.

@@ -66,6 +66,12 @@ impl SharedProgressDisplay {
         }
     }
 
+    pub(super) fn set_replication(&self, text: Option<String>) {
+        if let Some(display) = &mut self.0.lock().display {
+            display.set_replication(text);
+        }
+    }
+
     /// Prints a line on standard error in place of the bar, which returns with the next update.
     pub(super) fn print_message(&self, text: &str) {
         let mut state = self.0.lock();

@@ -97,6 +97,8 @@ pub(crate) async fn deliver_submitted(
         client: node.client(),
         id: &submitted.id,
         full_id: &submitted.job,
+        is_acknowledged: submitted.acknowledged,
+        are_inputs_released: false,
         role: match node.is_embedded() {
             true => DeliveryRole::EmbeddedSubmitter,
             false => DeliveryRole::Submitter,

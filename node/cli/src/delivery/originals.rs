@@ -22,15 +22,22 @@ pub(super) struct OriginalFileCache {
     parent: PathBuf,
     directory: Option<TempDir>,
     copies: BTreeMap<Hash, PathBuf>,
+    /// Whether the swarm has released the job's inputs. Small and cached ones may remain.
+    are_released: bool,
 }
 
 impl OriginalFileCache {
-    pub(super) const fn new(downloader: Arc<ResultDownloader>, parent: PathBuf) -> Self {
+    pub(super) const fn new(
+        downloader: Arc<ResultDownloader>,
+        parent: PathBuf,
+        are_released: bool,
+    ) -> Self {
         Self {
             downloader,
             parent,
             directory: None,
             copies: BTreeMap::new(),
+            are_released,
         }
     }
 
@@ -45,7 +52,15 @@ impl OriginalFileCache {
         for (path, hash) in files {
             let entry = job.manifest.entry(job.task(position), &path);
             if let Some(&EntryKind::File { len, .. }) = entry.map(|entry| &entry.kind) {
-                copies.insert(hash, self.download(hash, len)?);
+                let copy = self
+                    .download(hash, len)
+                    .map_err(|error| match self.are_released {
+                        true => io::Error::other(format!(
+                            "the job's inputs were released to free disk space: {error}"
+                        )),
+                        false => error,
+                    });
+                copies.insert(hash, copy?);
             }
         }
         Ok(copies)

@@ -38,6 +38,8 @@ pub(super) struct FinishedTask {
 pub(super) struct FinishedTaskFeed<'a> {
     client: &'a RemoteNodeClient,
     id: &'a str,
+    /// Whether this process submitted the job.
+    is_attached: bool,
     job: &'a WorkspaceJob,
     downloader: Arc<ResultDownloader>,
     connection: Option<JsonLinesReader<TaskRangeListEntry>>,
@@ -50,12 +52,14 @@ impl<'a> FinishedTaskFeed<'a> {
     pub(super) fn new(
         client: &'a RemoteNodeClient,
         id: &'a str,
+        is_attached: bool,
         job: &'a WorkspaceJob,
         downloader: Arc<ResultDownloader>,
     ) -> Self {
         Self {
             client,
             id,
+            is_attached,
             job,
             downloader,
             connection: None,
@@ -122,7 +126,7 @@ impl<'a> FinishedTaskFeed<'a> {
             Some(connection) => connection,
             None => self
                 .connection
-                .insert(self.client.follow_tasks(self.id).await?),
+                .insert(self.client.follow_tasks(self.id, self.is_attached).await?),
         };
         connection.next().await?.ok_or_else(|| {
             ApiError::new(

@@ -38,9 +38,11 @@ use super::worker::{
     WorkerOutcome, WorkerSignals,
 };
 use crate::blocking::blocking;
+use crate::delivery_report::report_delivered;
 use crate::excluded_nodes::PlacementNoteTracker;
 use crate::exit::exit_process;
 use crate::progress::REDRAW_INTERVAL;
+use crate::replication::{ReplicationMonitor, replicate_before_leaving};
 use crate::stall_monitor::StalledJobMonitor;
 use crate::stdio::check_stdout_write;
 
@@ -77,6 +79,10 @@ pub(crate) struct DeliverySession<'a> {
     pub id: &'a str,
     pub full_id: &'a str,
     pub role: DeliveryRole,
+    /// Whether the job was known to be replicated when the session started.
+    pub is_acknowledged: bool,
+    /// Whether the swarm has deleted the job's inputs to free disk space.
+    pub are_inputs_released: bool,
 }
 
 /// Why a session stops following its job before the end.
@@ -152,10 +158,19 @@ impl DeliverySession<'_> {
         if matches!(cause, None | Some(StopCause::Halted(_))) {
             running.print_final_placement_note().await;
         }
+        if matches!(cause, Some(StopCause::Detached)) && self.role == DeliveryRole::Submitter {
+            let ctrl_c = async { while interrupts.next().await != UserInterrupt::Terminate {} };
+            replicate_before_leaving(self.client, self.id, self.full_id, ctrl_c).await;
+        }
         let outcome = outcome.ok_or_else(|| {
             ApiError::new(ErrorCode::Bug, "the delivery of the results was aborted")
         })?;
-        running.conclude(cause, outcome).await
+        let is_complete = cause.is_none() && running.has_delivered_everything(&outcome);
+        running.conclude(cause, outcome).await?;
+        if is_complete && self.role != DeliveryRole::EmbeddedSubmitter {
+            report_delivered(self.client, self.full_id).await;
+        }
+        Ok(())
     }
 }
 
@@ -204,7 +219,11 @@ impl RunningSession<'_> {
                 ),
             },
         };
-        let originals = OriginalFileCache::new(Arc::clone(&self.downloader), state.directory);
+        let originals = OriginalFileCache::new(
+            Arc::clone(&self.downloader),
+            state.directory,
+            self.session.are_inputs_released,
+        );
         let (progress, signals) = (self.progress.clone(), Arc::clone(&self.signals));
         Ok(DeliveryWorker::new(
             job, applier, originals, joblog, progress, signals, hints,
@@ -262,10 +281,17 @@ impl RunningSession<'_> {
     /// Sends all results and live output to the worker.
     async fn feed(&self, events: &mpsc::Sender<DeliveryEvent>) -> Result<(), ApiError> {
         let DeliverySession {
-            client, full_id, ..
+            client,
+            full_id,
+            role,
+            ..
         } = *self.session;
-        let finished =
-            FinishedTaskFeed::new(client, full_id, self.job, Arc::clone(&self.downloader));
+        let is_attached = matches!(
+            role,
+            DeliveryRole::Submitter | DeliveryRole::EmbeddedSubmitter
+        );
+        let downloader = Arc::clone(&self.downloader);
+        let finished = FinishedTaskFeed::new(client, full_id, is_attached, self.job, downloader);
         let live = LiveOutputFeed::new(client, full_id, self.job, &self.signals.first_unfinished);
         tokio::select! {
             result = finished.send_to(events) => result?,
@@ -303,8 +329,13 @@ impl RunningSession<'_> {
             ..
         } = *self.session;
         let mut monitor = StalledJobMonitor::new(role == DeliveryRole::EmbeddedSubmitter);
+        let mut replication = ReplicationMonitor::new(full_id, self.session.is_acknowledged);
         let mut was_unrunnable = false;
         loop {
+            if let Some(warning) = replication.poll(client).await {
+                self.progress.print_message(&warning);
+            }
+            self.progress.set_replication(replication.summary());
             let pause = if self.progress.is_enabled() {
                 REDRAW_INTERVAL
             } else {
@@ -420,6 +451,7 @@ impl RunningSession<'_> {
             id,
             full_id,
             role,
+            ..
         } = *self.session;
         let is_confirmed = matches!(timeout(limit, client.cancel(full_id)).await, Ok(Ok(_)));
         self.is_cancel_confirmed.set(is_confirmed);
@@ -495,6 +527,14 @@ impl RunningSession<'_> {
             ))),
             None => self.judge(&outcome),
         }
+    }
+
+    /// Whether every task succeeded and all of its changes and output were written.
+    fn has_delivered_everything(&self, WorkerOutcome { tally, .. }: &WorkerOutcome) -> bool {
+        tally.delivered == self.job.position_count()
+            && !tally.is_halted
+            && tally.problems.failure_count == 0
+            && tally.problems.problem_count == 0
     }
 
     /// Names the nodes that ran tasks with their own programs instead of the submitter's.

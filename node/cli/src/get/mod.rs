@@ -9,7 +9,7 @@
 //! - An existing file with the same contents is left alone. Any other is overwritten only on
 //!   request.
 //! - An interrupted download resumes where it stopped.
-//! - A lost output is reported, and the others are still downloaded.
+//! - A lost or released output is reported, and the others are still downloaded.
 //! - A file from a volunteer is never executable or hidden and never overwrites a file. When
 //!   written among the user's own files, it never goes into a subdirectory.
 //!
@@ -36,6 +36,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::args::{self, GlobalArgs};
 use super::blob::print_blob;
+use super::delivery_report::{PendingDeliveryReport, has_only_file_results};
 use super::download_dir::{DownloadDir, DownloadTarget};
 use super::generations::fetch_generations;
 use super::missing_outputs::UnretrievedTaskOutputs;
@@ -93,6 +94,12 @@ pub(super) async fn get(
     if dest.is_some_and(|dest| dest == Path::new(STDOUT_ARG)) {
         return print_single_output(client, args, &job, &target).await;
     }
+    let is_everything =
+        target.is_whole_job() && args.include.is_empty() && has_only_file_results(&job);
+    let delivery_report = match is_everything {
+        true => PendingDeliveryReport::prepare(client, &job).await?,
+        false => PendingDeliveryReport::default(),
+    };
     let url = dest.and_then(|dest| dest.to_str().filter(|it| it.contains("://")));
     let prefix = url.map(|url| url.trim_end_matches('/'));
     let dir = (prefix.map(PathBuf::from).or(dest.cloned()))
@@ -106,6 +113,9 @@ pub(super) async fn get(
         };
         destination.download_target(client, &job, &target).await?
     };
+    if downloads.items.is_empty() {
+        downloads.lost.ensure_none_released()?;
+    }
     if downloads.items.is_empty()
         && downloads.lost.ensure_none().is_ok()
         && !args.include.is_empty()
@@ -145,7 +155,9 @@ pub(super) async fn get(
             .map(|item| format!("{dest}/{}\n", item.path))
             .collect(),
     })?;
-    downloads.lost.ensure_none()
+    downloads.lost.ensure_none()?;
+    delivery_report.send(client).await;
+    Ok(())
 }
 
 fn no_match_error(args: &args::GetArgs) -> ApiError {
@@ -172,14 +184,9 @@ async fn print_single_output(
     job: &JobDetail,
     target: &JobOrTaskSelector,
 ) -> Result<(), ApiError> {
-    let files = list_outputs(
-        client,
-        job,
-        target,
-        &args.include,
-        &mut UnretrievedTaskOutputs::default(),
-    )
-    .await?;
+    let mut lost = UnretrievedTaskOutputs::default();
+    let files = list_outputs(client, job, target, &args.include, &mut lost).await?;
+    lost.ensure_none_released()?;
     match &files[..] {
         [file] => print_blob(client, file.hash, &file.source.replicas).await,
         [] if !args.include.is_empty() => Err(no_match_error(args)),
@@ -406,12 +413,27 @@ async fn list_outputs(
     let mut files = Vec::new();
     for job in &fetch_generations(client, job, target).await? {
         for selection in target.select(job)? {
-            collect_outputs(client, job, &selection, include, &mut files, lost).await?;
+            let released = collect_outputs(client, job, &selection, include, &mut files, lost);
+            if !released.await? {
+                continue;
+            }
+            let stage = stage_at(job, selection.stage)?;
+            // Whoever asks for a whole job wants its final results, which outlast the others.
+            if stage.intermediate && target.is_whole_job() && include.is_empty() {
+                stderr_line!(
+                    "warning: skipping the intermediate results of `{}`, which were released to free disk space",
+                    stage.name
+                );
+            } else {
+                lost.record_release(&format!("{}/{}", job.item.id, stage.name));
+            }
         }
     }
     Ok(files)
 }
 
+/// Adds the outputs of the selected tasks to `files`. Returns whether any were left out because
+/// the swarm has released them.
 async fn collect_outputs(
     client: &RemoteNodeClient,
     job: &JobDetail,
@@ -419,8 +441,9 @@ async fn collect_outputs(
     include: &[glob::Pattern],
     files: &mut Vec<OutputFileToDownload>,
     lost: &mut UnretrievedTaskOutputs,
-) -> Result<(), ApiError> {
+) -> Result<bool, ApiError> {
     let stage = stage_at(job, selection.stage)?;
+    let mut has_released = false;
     let mut runs = client
         .tasks(&job.item.job, Some(selection.stage), selection.tasks.start)
         .await?;
@@ -444,16 +467,18 @@ async fn collect_outputs(
                 number,
             );
             let file = OutputFileToDownload::from_output(&directory, output, Arc::clone(&source))?;
-            if include.is_empty()
+            let is_included = include.is_empty()
                 || include
                     .iter()
-                    .any(|pattern| matches_glob(pattern, &file.path))
-            {
+                    .any(|pattern| matches_glob(pattern, &file.path));
+            if is_included && run.released.contains(&output.hash) {
+                has_released = true;
+            } else if is_included {
                 files.push(file);
             }
         }
     }
-    Ok(())
+    Ok(has_released)
 }
 
 /// Matches a glob against a path. As in `.gitignore`, a pattern without a slash matches the file

@@ -14,7 +14,7 @@ use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskEndState, TaskRangeList
 use swarm_api::{ApiError, RemoteNodeClient};
 use swarm_protocol::CapturedOutputContent;
 
-use super::TaskLogPrinter;
+use super::{TaskLogPrinter, is_released};
 use crate::output::{CliOutputFormat, json_line};
 use crate::target::{stage_at, task_name};
 
@@ -129,7 +129,7 @@ impl TaskLogPrinter {
         Ok(())
     }
 
-    /// Inlines a task's captured output, unless it is too large or lost.
+    /// Inlines a task's captured output, unless it is too large, released or lost.
     async fn inline_output(
         &mut self,
         client: &RemoteNodeClient,
@@ -138,6 +138,10 @@ impl TaskLogPrinter {
         run: &TaskRangeListEntry,
         prefetched: &Result<(), ApiError>,
     ) -> Result<InlineOrBlobOutput, ApiError> {
+        if is_released(run, bytes) {
+            self.lost.record_release(task);
+            return Ok(bytes.clone());
+        }
         match bytes.content()? {
             CapturedOutputContent::Blob { hash, len } if len <= INLINE_LOG_BYTES_MAX => {
                 let all = match prefetched {

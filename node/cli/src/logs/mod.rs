@@ -364,6 +364,10 @@ impl TaskLogPrinter {
                 if !self.options.includes(run.stage, output) {
                     continue;
                 }
+                if is_released(run, [&run.stdout, &run.stderr][output]) {
+                    self.lost.record_release(&name);
+                    continue;
+                }
                 let printed = match prefetched {
                     Ok(()) => {
                         self.print_remainder(client, &name, run, output, seen[output])
@@ -637,7 +641,9 @@ async fn prefetch_output(
     tasks: Vec<Range<u32>>,
 ) -> PrefetchedRun {
     let hold = async |wanted: bool, bytes: &InlineOrBlobOutput| match bytes.content() {
-        Ok(CapturedOutputContent::Blob { hash, len }) if wanted && len <= len_max => {
+        Ok(CapturedOutputContent::Blob { hash, len })
+            if wanted && len <= len_max && !is_released(&run, bytes) =>
+        {
             client.fetch_blob(hash, &run.holders).await
         }
         other => other.map(drop),
@@ -645,6 +651,11 @@ async fn prefetch_output(
     let (stdout, stderr) =
         futures::join!(hold(wanted[0], &run.stdout), hold(wanted[1], &run.stderr));
     (run, tasks, [stdout, stderr])
+}
+
+/// Whether one of a task's output streams is a blob that the swarm has released.
+fn is_released(run: &TaskRangeListEntry, output: &InlineOrBlobOutput) -> bool {
+    matches!(output.content(), Ok(CapturedOutputContent::Blob { hash, .. }) if run.released.contains(&hash.to_hex()))
 }
 
 /// Drops up to `skip` leading bytes of a chunk, and decrements `skip` by the number dropped.

@@ -44,7 +44,7 @@ use crate::args::{GlobalArgs, RunArgs};
 use crate::delivery::{WorkspaceJob, deliver_submitted, record_submission};
 use crate::environment::BuiltEnvironment;
 use crate::node::CliNodeConnection;
-use crate::submit::upload_and_submit;
+use crate::submit::{SubmissionMode, upload_and_submit};
 use crate::wait::abort_on_interrupt;
 
 /// A job of commands that is ready to be submitted.
@@ -73,7 +73,11 @@ async fn run_commands(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiErro
     }
     let node = target.connect(global, &job.plan.spec).await?;
     let result = async {
-        let submitted = submit(&node, &job).await?;
+        let mode = match args.detach {
+            true => SubmissionMode::Detached,
+            false => SubmissionMode::Attached,
+        };
+        let submitted = submit(&node, &job, mode).await?;
         if args.detach {
             return detach::detach(global, node.client(), &target, &job, &submitted).await;
         }
@@ -115,11 +119,12 @@ fn prepare(args: &RunArgs, target: &RunTarget) -> Result<Option<PreparedCommandJ
 async fn submit(
     node: &CliNodeConnection,
     job: &PreparedCommandJob,
+    mode: SubmissionMode,
 ) -> Result<SubmitResponse, ApiError> {
     let checked_submission = async {
         target::check_runnable(node, &job.plan).await?;
         let environments = std::slice::from_ref(&job.environment);
-        upload_and_submit(node.client(), &job.plan, environments).await
+        upload_and_submit(node.client(), &job.plan, environments, mode).await
     };
     abort_on_interrupt(node.is_embedded(), checked_submission).await
 }

@@ -19,9 +19,10 @@ use crate::args::{GlobalArgs, RunArgs};
 use crate::modules::read_limited;
 use crate::stdin;
 use crate::submit::{
-    PublishedModuleResolver, parse_value, upload_and_submit, warn_about_skipped_files,
+    PublishedModuleResolver, SubmissionMode, parse_value, upload_and_submit,
+    warn_about_skipped_files,
 };
-use crate::wait::{abort_on_interrupt, detach_on_interrupt};
+use crate::wait::{abort_on_interrupt, replicate_on_interrupt};
 
 /// The WASI import that a module needs in order to read files, including standard input.
 const READ_IMPORT: &str = "fd_read";
@@ -55,10 +56,10 @@ pub(super) async fn run(
     warn_about_skipped_files(&plan);
     let node = target.connect(global, &plan.spec).await?;
     let result = async {
-        let submission = upload_and_submit(node.client(), &plan, &[]);
+        let submission = upload_and_submit(node.client(), &plan, &[], SubmissionMode::Attached);
         let submitted = abort_on_interrupt(node.is_embedded(), submission).await?;
-        let delivery = invocation.deliver(&node, &submitted.job);
-        detach_on_interrupt(&submitted.id, node.is_embedded(), delivery).await
+        let delivery = invocation.deliver(&node, &submitted);
+        replicate_on_interrupt(node.client(), &submitted, node.is_embedded(), delivery).await
     }
     .await;
     node.close().await;

@@ -5,16 +5,17 @@
 use std::path::Path;
 
 use swarm_api::display::sanitize;
-use swarm_api::view::{JobDetail, OutputFileListEntry};
+use swarm_api::view::{JobDetail, OutputFileListEntry, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 
 use super::diagnostics::hint_after_failure;
 use super::wasm::WasmInvocation;
+use crate::delivery_report::report_delivered;
 use crate::get::{self, OutputDownloader};
 use crate::logs::{TaskLogPrinter, TaskOutputPrintOptions};
 use crate::missing_outputs::UnretrievedTaskOutputs;
 use crate::node::CliNodeConnection;
-use crate::wait::{WaitDisplayMode, report_job_result_with_hint, wait_until_finished};
+use crate::wait::{WaitDisplayMode, report_job_result_with_hint, wait_attached};
 
 impl WasmInvocation<'_> {
     /// Fails before the job is submitted if an `--out` path of a single task already exists and
@@ -33,17 +34,27 @@ impl WasmInvocation<'_> {
     }
 
     /// Waits for the job, prints its output and fetches its files.
-    pub(super) async fn deliver(&self, node: &CliNodeConnection, id: &str) -> Result<(), ApiError> {
+    pub(super) async fn deliver(
+        &self,
+        node: &CliNodeConnection,
+        submitted: &SubmitResponse,
+    ) -> Result<(), ApiError> {
         let client = node.client();
         let display = WaitDisplayMode::Progress;
-        let job = wait_until_finished(client, id, node.is_embedded(), None, display).await?;
+        let job = wait_attached(client, submitted, node.is_embedded(), display).await?;
         let mut printer = TaskLogPrinter::new(TaskOutputPrintOptions::passthrough());
         printer.print_all(client, &job).await?;
+        let mut is_complete = true;
         if job.stages.iter().any(|stage| !stage.outputs.is_empty()) {
-            get::fall_back_to_job_dir(client, &job, self.fetch_outputs(client, &job).await).await?;
+            let fetched = self.fetch_outputs(client, &job).await;
+            is_complete = get::fall_back_to_job_dir(client, &job, fetched).await?;
         }
         if job.item.done == job.item.tasks {
-            return printer.ensure_complete();
+            printer.ensure_complete()?;
+            if is_complete && !node.is_embedded() {
+                report_delivered(client, &job.item.job).await;
+            }
+            return Ok(());
         }
         report_job_result_with_hint(client, &job, |explanation| {
             hint_after_failure(explanation, node.is_embedded())
@@ -51,34 +62,37 @@ impl WasmInvocation<'_> {
         .await
     }
 
+    /// Returns whether all files were written, which is not so if a hidden one was skipped.
     async fn fetch_outputs(
         &self,
         client: &RemoteNodeClient,
         job: &JobDetail,
-    ) -> Result<(), ApiError> {
+    ) -> Result<bool, ApiError> {
         let replace = self.options.force;
         // Tasks from `--range` or `--each-line` may all write the same file names, so their outputs
         // go into a directory named after the job.
         if self.has_items() {
             let destination = OutputDownloader::open(Path::new(&job.item.id), replace)?;
-            return get::fetch_all(client, job, &destination)
-                .await?
-                .ensure_none();
+            let lost = get::fetch_all(client, job, &destination).await?;
+            return lost.ensure_none().map(|()| true);
         }
         let destination = OutputDownloader::open(Path::new("."), replace)?;
         let mut lost = UnretrievedTaskOutputs::default();
+        let mut is_complete = true;
         let mut runs = client.tasks(&job.item.job, None, 0).await?;
         while let Some(mut run) = runs.next().await? {
             // A volunteer's hidden files are rejected during the download instead, which also
             // affects the exit code.
             if !run.by_volunteer {
+                let output_count = run.outputs.len();
                 run.outputs.retain(keep_unless_hidden);
+                is_complete &= run.outputs.len() == output_count;
             }
             destination
                 .download_task_outputs(client, &run, &mut lost)
                 .await?;
         }
-        lost.ensure_none()
+        lost.ensure_none().map(|()| is_complete)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::core::commands::ProtocolCoreCommandError;
 use crate::handle::UserRequestError;
 
 /// The hint for errors caused by a full disk.
-const DISK_FULL_HINT: &str = "check `df -h` and `swarm status`, then free up disk space or start the node with a larger `--disk`";
+const DISK_FULL_HINT: &str = "run `swarm df` to see the disk usage, then remove jobs with `swarm prune`, or start the node with a larger `--disk`";
 
 /// Converts the error of a failed `NodeHandle` operation to an API error.
 pub(super) fn to_api_error(error: UserRequestError) -> ApiError {
@@ -45,7 +45,11 @@ pub(super) fn core_api_error(error: &ProtocolCoreCommandError) -> ApiError {
         }
         ProtocolCoreCommandError::Refused(UserRequestRejection::TooFewReplicas { .. }) => (
             ErrorCode::Failed,
-            "check the free disk space in `swarm nodes`; the job may still run, see `swarm ls`",
+            "check the nodes and their disk space with `swarm df`; the job may still run, see `swarm ls`",
+        ),
+        ProtocolCoreCommandError::Refused(UserRequestRejection::InsufficientSpace { .. }) => (
+            ErrorCode::Failed,
+            "run `swarm df` to see the disk usage, and `swarm prune` to remove finished jobs; an attached `swarm run` or `swarm submit --get` works without replicas",
         ),
         ProtocolCoreCommandError::Refused(UserRequestRejection::Volunteer) => {
             return ApiError::refused_to_volunteer();

@@ -30,6 +30,7 @@ use super::convert;
 use super::errors::to_api_error;
 use super::routes::ApiRoutes;
 use super::server::{ApiResult, ApiState};
+use super::storage::add_sizes;
 use crate::core::clock::unix_ms;
 use crate::core::commands::ProtocolCoreCommandError;
 use crate::handle::results::JOBS_LISTED_MAX;
@@ -87,21 +88,28 @@ struct JobListQueryParams {
     /// value.
     #[serde(default)]
     label: String,
+    /// Include each job's `size_bytes`, which takes a request to every node.
+    #[serde(default)]
+    sizes: bool,
 }
 
 impl JobListQueryParams {
     fn matches(&self, job: &JobSummary) -> bool {
-        let has_label = |selector: &str| match selector.split_once('=') {
-            Some((name, value)) => job.labels.get(name).is_some_and(|known| known == value),
-            None => job.labels.contains_key(selector),
-        };
         (self.state.is_empty()
             || self
                 .state
                 .split(',')
                 .any(|state| state == variant_name(&job.status.state())))
             && (self.name.is_empty() || short_id(&job.name, job.job).contains(&self.name))
-            && self.label.lines().all(has_label)
+            && self.label.lines().all(|label| has_label(job, label))
+    }
+}
+
+/// Whether a job matches a label selector: `team=art`, or `team` for any value.
+pub(super) fn has_label(job: &JobSummary, selector: &str) -> bool {
+    match selector.split_once('=') {
+        Some((name, value)) => job.labels.get(name).is_some_and(|known| known == value),
+        None => job.labels.contains_key(selector),
     }
 }
 
@@ -122,10 +130,11 @@ async fn list_jobs(
         .jobs_after(after, at_most, |job| query.matches(job))
         .await
         .map_err(to_api_error)?;
-    Ok(Json(ListResponse::new(
-        view::JOBS_SCHEMA,
-        jobs.iter().map(convert::job_item).collect(),
-    )))
+    let mut items: Vec<JobListEntry> = jobs.iter().map(convert::job_item).collect();
+    if query.sizes {
+        add_sizes(&api.handle, &mut items).await;
+    }
+    Ok(Json(ListResponse::new(view::JOBS_SCHEMA, items)))
 }
 
 fn body_error(error: &BytesRejection) -> ApiError {
@@ -147,6 +156,12 @@ struct JobWaitQueryParams {
     /// Wait up to this many milliseconds (at most 60,000) for the job to finish.
     #[serde(default)]
     wait_ms: u64,
+    /// The request comes from the client that submitted the job as attached.
+    #[serde(default)]
+    attached: bool,
+    /// Include `size_bytes`, which takes a request to every node.
+    #[serde(default)]
+    sizes: bool,
 }
 
 async fn job(
@@ -155,6 +170,7 @@ async fn job(
     Query(query): Query<JobWaitQueryParams>,
 ) -> ApiResult<Json<JobDetail>> {
     let job = resolve_job_id(&api.handle, &id).await?;
+    let _attached_client = query.attached.then(|| api.handle.attached_jobs.attach(job));
     let (spec, status) = wait_for_job(&api.handle, &id, job, poll_timeout(query.wait_ms)).await?;
     let mut detail = convert::job_detail(&api.handle, job, &spec, &status);
     for (item, stage) in detail.stages.iter_mut().zip(&spec.stages) {
@@ -169,6 +185,9 @@ async fn job(
         .await
         .map_err(to_api_error)?
         .map(|next| next.to_hex());
+    if query.sizes {
+        add_sizes(&api.handle, std::slice::from_mut(&mut detail.item)).await;
+    }
     Ok(Json(detail))
 }
 
@@ -294,6 +313,7 @@ async fn retry(
         id: short_id(&spec.name, job),
         job: job.to_hex(),
         reused_tasks,
+        acknowledged: true,
     }))
 }
 
@@ -310,6 +330,11 @@ fn retry_api_error(error: RetryJobError, id: &str) -> ApiError {
         RetryJobError::NothingFailed => ApiError::new(ErrorCode::Usage, text).hint(format!(
             "run `swarm retry {id}` to rerun all tasks, or `swarm retry {id}/TASK` for one"
         )),
+        RetryJobError::InputsReleased => ApiError::new(ErrorCode::NotFound, text).hint(format!(
+            "run `swarm retry {id} FILE` with the job file, or repeat the `swarm run` command"
+        )),
+        RetryJobError::ResultsReleased(_) => ApiError::new(ErrorCode::NotFound, text)
+            .hint(format!("run `swarm retry {id} FILE` to rerun all tasks")),
         RetryJobError::ResultsTooLarge => ApiError::new(ErrorCode::Invalid, text)
             .hint("run `swarm submit FILE` to run the whole job again"),
     }
@@ -395,7 +420,7 @@ pub(super) async fn resolve_job_id(handle: &NodeHandle, id: &str) -> ApiResult<J
 
 /// Converts a job lookup error. If the job is unknown and this node is isolated, the message
 /// mentions that, since an isolated node knows few jobs.
-fn job_lookup_error(handle: &NodeHandle, id: &str, error: UserRequestError) -> ApiError {
+pub(super) fn job_lookup_error(handle: &NodeHandle, id: &str, error: UserRequestError) -> ApiError {
     if !matches!(
         error,
         UserRequestError::Core(ProtocolCoreCommandError::Refused(

@@ -10,9 +10,12 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use swarm_api::ApiError;
+use swarm_api::display::short_id;
 use swarm_protocol::lattice::{Span, TerminalTaskState};
-use swarm_protocol::{CapturedOutputContent, JobId, JobSpec, ShardId};
+use swarm_protocol::{CapturedOutputContent, JobId, JobSpec, JobStatus, ShardId};
 
+use super::errors::to_api_error;
 use super::jobs::find_job;
 use super::routes::ApiRoutes;
 use super::server::{ApiResult, ApiState};
@@ -56,7 +59,8 @@ async fn logs(
     Path(id): Path<String>,
     Query(query): Query<TaskLogsQueryParams>,
 ) -> ApiResult<Response> {
-    let (job, spec, _) = find_job(&api.handle, &id).await?;
+    let (job, spec, status) = find_job(&api.handle, &id).await?;
+    check_not_released(&api.handle, job, &spec, &status, query).await?;
     let body = StreamingResponseSender::body(|sender| {
         TaskOutputStreamer {
             handle: api.handle,
@@ -72,6 +76,42 @@ async fn logs(
         (header::CACHE_CONTROL, "no-cache"),
     ];
     Ok((headers, body).into_response())
+}
+
+/// Fails if any of the requested output was released. Short output is inline, and remains.
+async fn check_not_released(
+    handle: &NodeHandle,
+    job: JobId,
+    spec: &JobSpec,
+    status: &JobStatus,
+    query: TaskLogsQueryParams,
+) -> ApiResult<()> {
+    let release = handle
+        .job_release(job, status)
+        .await
+        .map_err(to_api_error)?;
+    let needs_blob = |span: &Span| {
+        let outcome = span.state.results().map(|results| results.outcome());
+        let content = outcome.map(|it| if query.stderr { &it.stderr } else { &it.stdout });
+        query
+            .task
+            .is_none_or(|task| span.range.indexes().contains(&task))
+            && matches!(content, Some(CapturedOutputContent::Blob { .. }))
+    };
+    for shard in spec.shards(job) {
+        let stage = &spec.stages[usize::from(shard.stage)];
+        let is_intermediate = !query.stderr && stage.options.intermediates.stdout;
+        let is_selected = query.stage.is_none_or(|stage| stage == shard.stage);
+        if !(is_selected && release.includes_output(is_intermediate)) {
+            continue;
+        }
+        let spans = handle.shard_spans(spec, status, shard).await;
+        if spans.map_err(to_api_error)?.iter().any(needs_blob) {
+            let subject = format!("{}/{}", short_id(&spec.name, job), stage.name);
+            return Err(ApiError::results_released(&subject));
+        }
+    }
+    Ok(())
 }
 
 /// Streams the captured output of tasks to one client.

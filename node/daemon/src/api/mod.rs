@@ -31,6 +31,7 @@ mod runs;
 mod server;
 mod socket;
 mod socket_owner;
+mod storage;
 mod streaming;
 mod submit;
 mod tasks;

@@ -59,6 +59,14 @@ async fn output(
         ))
     };
     let (stage, tasks, name) = parse_output_path(&spec, &path).ok_or_else(not_found)?;
+    check_not_released(
+        &api.handle,
+        job,
+        &spec,
+        &status,
+        &spec.stages[usize::from(stage)..][..1],
+    )
+    .await?;
     let shard_tasks = spec.stages[usize::from(stage)].shard_tasks.max(1);
     let mut volunteer_file = None;
     for number in tasks.first / shard_tasks..tasks.end().div_ceil(shard_tasks) {
@@ -85,6 +93,27 @@ async fn output(
     }
     let (hash, holders) = volunteer_file.ok_or_else(not_found)?;
     serve_blob(api.handle, hash, holders, 0, &headers).await
+}
+
+/// Fails if the output files of any of the `stages` were released.
+async fn check_not_released(
+    handle: &NodeHandle,
+    job: JobId,
+    spec: &JobSpec,
+    status: &JobStatus,
+    stages: &[StageSpec],
+) -> ApiResult<()> {
+    let release = handle
+        .job_release(job, status)
+        .await
+        .map_err(to_api_error)?;
+    let is_released = |stage: &&StageSpec| {
+        !stage.outputs.is_empty() && release.includes_output(stage.options.intermediates.files)
+    };
+    stages.iter().find(is_released).map_or(Ok(()), |stage| {
+        let subject = format!("{}/{}", short_id(&spec.name, job), stage.name);
+        Err(ApiError::results_released(&subject))
+    })
 }
 
 fn is_by_volunteer(span: &Span) -> bool {
@@ -149,6 +178,7 @@ fn span_outputs<'a>(stage: &StageSpec, span: &'a Span) -> (Vec<&'a OutputFile>, 
 
 async fn archive(State(api): State<ApiState>, Path(id): Path<String>) -> ApiResult<Response> {
     let (job, spec, status) = find_job(&api.handle, &id).await?;
+    check_not_released(&api.handle, job, &spec, &status, &spec.stages).await?;
     let name = format!("attachment; filename=\"{}.tar\"", short_id(&spec.name, job));
     let body = StreamingResponseSender::body(|sender| async move {
         write_archive(&api.handle, &sender, job, &spec, &status).await

@@ -188,6 +188,7 @@ fn routes() -> ApiRoutes {
         .merge(super::live_logs::routes())
         .merge(super::runs::routes())
         .merge(super::retention::routes())
+        .merge(super::storage::routes())
         .merge(super::tokens::routes())
 }
 

@@ -11,6 +11,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path};
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::to_bytes;
@@ -36,7 +37,7 @@ use super::nodes::{member_items, with_unseen_nodes};
 use super::routes::ApiRoutes;
 use super::server::{ApiResult, ApiState};
 use crate::blocking::blocking;
-use crate::handle::{IdempotencyKey, NodeHandle, SCRATCH_DIR};
+use crate::handle::{IdempotencyKey, NodeHandle, SCRATCH_DIR, SubmissionOptions};
 
 /// Name of the multipart field that contains the job file.
 const JOB_FIELD: &str = "job";
@@ -71,6 +72,13 @@ struct SubmitJobQueryParams {
     /// Dry run: return the job's tasks and where they would run, without submitting it.
     #[serde(default)]
     plan: bool,
+    /// The client follows the job and stores its results, so respond without waiting for the inputs
+    /// to be replicated.
+    #[serde(default)]
+    attached: bool,
+    /// Wait only this many milliseconds for the inputs to be replicated. Replication continues, and
+    /// `POST /v1/jobs/{id}/detach` waits for it.
+    wait_ms: Option<u64>,
 }
 
 /// The submitted job, or the plan of a dry run.
@@ -87,15 +95,19 @@ async fn submit(
     ClientIdentity(client): ClientIdentity,
     request: Request,
 ) -> ApiResult<Json<SubmitOrPlanResponse>> {
-    let key = idempotency_key(request.headers())?;
-    let mut spec = match JobSubmissionBody::receive(&api.handle, request).await? {
+    let options = SubmissionOptions {
+        key: idempotency_key(request.headers())?,
+        is_attached: query.attached,
+        wait_max: query.wait_ms.map(Duration::from_millis),
+    };
+    let (mut spec, _blob_guard) = match JobSubmissionBody::receive(&api.handle, request).await? {
         JobSubmissionBody::Spec(_) if query.plan => {
             return Err(ApiError::new(
                 ErrorCode::Usage,
                 "only job files can be planned",
             ));
         }
-        JobSubmissionBody::Spec(spec) => *spec,
+        JobSubmissionBody::Spec(spec) => (*spec, None),
         JobSubmissionBody::File(file) => {
             let plan = file.into_plan(&api.handle).await?;
             if query.plan {
@@ -103,24 +115,22 @@ async fn submit(
                     plan_response(&api.handle, &plan),
                 ))));
             }
-            api.handle
-                .store_blobs(plan.blobs)
-                .await
-                .map_err(to_api_error)?;
-            plan.spec
+            let stored = api.handle.store_blobs(plan.blobs).await;
+            (plan.spec, Some(stored.map_err(to_api_error)?))
         }
     };
     spec.options.client = Some(client);
     let name = spec.name.clone();
-    let job = api
+    let submitted = api
         .handle
-        .submit_spec(spec, key)
+        .submit_spec(spec, options)
         .await
         .map_err(to_api_error)?;
     Ok(Json(SubmitOrPlanResponse::Submitted(SubmitResponse {
-        id: short_id(&name, job),
-        job: job.to_hex(),
+        id: short_id(&name, submitted.job),
+        job: submitted.job.to_hex(),
         reused_tasks: 0,
+        acknowledged: submitted.is_acknowledged,
     })))
 }
 

@@ -7,7 +7,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use swarm_api::view::{TaskEndState, TaskRangeListEntry};
 use swarm_protocol::lattice::Span;
-use swarm_protocol::{JobSpec, ShardId, StageSpec};
+use swarm_protocol::{
+    DataRelease, Event, JobId, JobSpec, JobStatus, ShardId, StageSpec, TaskIndexRange,
+};
 
 use super::convert;
 use super::errors::to_api_error;
@@ -16,6 +18,7 @@ use super::routes::{ApiRoutes, JSON_LINES};
 use super::server::{ApiResult, ApiState};
 use super::streaming::{StreamAborted, StreamingResponseSender};
 use crate::handle::follow::FinishedTaskFollower;
+use crate::handle::{NodeHandle, UserRequestError};
 
 /// Size of a response chunk: large enough for few system calls, small enough to use little memory.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -43,6 +46,21 @@ struct ListTasksQueryParams {
     /// Instead of the current states, stream each task once when it finishes, until all have.
     #[serde(default)]
     follow: bool,
+    /// The request comes from the client that submitted the job as attached. With `follow`, the
+    /// inputs of successful tasks are no longer replicated once the tasks have been sent.
+    #[serde(default)]
+    attached: bool,
+}
+
+/// Builds the lines of one response.
+struct TaskListBuilder<'a> {
+    handle: &'a NodeHandle,
+    job: JobId,
+    spec: &'a JobSpec,
+    status: &'a JobStatus,
+    query: &'a ListTasksQueryParams,
+    /// Looked up for the first result that has a blob, which spares most small jobs a query.
+    release: Option<DataRelease>,
 }
 
 async fn tasks(
@@ -51,75 +69,117 @@ async fn tasks(
     Query(query): Query<ListTasksQueryParams>,
 ) -> ApiResult<Response> {
     let job = resolve_job_id(&api.handle, &id).await?;
+    let attached_client = query.attached.then(|| api.handle.attached_jobs.attach(job));
     let (spec, status) = wait_for_job(&api.handle, &id, job, poll_timeout(query.wait_ms)).await?;
     let body = StreamingResponseSender::body(|sender| async move {
-        if query.follow {
-            let shards = spec
-                .shards(job)
-                .filter(|shard| query.includes_shard(&spec, *shard));
-            let follower =
-                FinishedTaskFollower::new(&api.handle, job, &spec, status, shards.collect());
-            return send_as_they_finish(follower, &spec, &query, &sender).await;
-        }
+        let _attached_client = attached_client;
+        let mut builder = TaskListBuilder {
+            handle: &api.handle,
+            job,
+            spec: &spec,
+            status: &status,
+            query: &query,
+            release: None,
+        };
         let mut chunk = Vec::new();
-        for shard in spec
-            .shards(job)
-            .filter(|shard| query.includes_shard(&spec, *shard))
-        {
-            let stage = &spec.stages[usize::from(shard.stage)];
-            let spans = match api.handle.shard_spans(&spec, &status, shard).await {
-                Ok(spans) => spans,
-                Err(error) => {
-                    // The HTTP status has already been sent, so report the error as the last line.
-                    append_json_line(&mut chunk, &to_api_error(error));
-                    break;
-                }
-            };
-            for line in spans
-                .into_iter()
-                .filter_map(|span| query.filter_span(shard.stage, stage, span))
-            {
-                append_json_line(&mut chunk, &line);
-                if chunk.len() >= CHUNK_BYTES {
-                    sender.send(std::mem::take(&mut chunk)).await?;
-                }
-            }
+        let sent = match query.follow {
+            true => builder.send_as_they_finish(&mut chunk, &sender).await,
+            false => builder.send_current_states(&mut chunk, &sender).await,
+        };
+        // The HTTP status has already been sent, so report an error as the last line.
+        match sent {
+            Ok(()) => {}
+            Err(Some(error)) => append_json_line(&mut chunk, &to_api_error(error)),
+            Err(None) => return Err(None),
         }
         sender.send(chunk).await
     });
     Ok(([(header::CONTENT_TYPE, JSON_LINES)], body).into_response())
 }
 
-async fn send_as_they_finish(
-    mut follower: FinishedTaskFollower<'_>,
-    spec: &JobSpec,
-    query: &ListTasksQueryParams,
-    sender: &StreamingResponseSender,
-) -> Result<(), StreamAborted> {
-    while !sender.is_closed() {
-        let mut chunk = Vec::new();
-        let (position, spans) = match follower.next().await {
-            Ok(Some(finished)) => finished,
-            Ok(None) => break,
-            Err(error) => {
-                append_json_line(&mut chunk, &to_api_error(error));
-                return sender.send(chunk).await;
+impl TaskListBuilder<'_> {
+    async fn send_current_states(
+        &mut self,
+        chunk: &mut Vec<u8>,
+        sender: &StreamingResponseSender,
+    ) -> Result<(), StreamAborted> {
+        for shard in self.shards() {
+            let spans = self
+                .handle
+                .shard_spans(self.spec, self.status, shard)
+                .await?;
+            self.append_spans(shard.stage, spans, chunk, sender).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_as_they_finish(
+        &mut self,
+        chunk: &mut Vec<u8>,
+        sender: &StreamingResponseSender,
+    ) -> Result<(), StreamAborted> {
+        let (handle, job, status) = (self.handle, self.job, self.status.clone());
+        let mut follower = FinishedTaskFollower::new(handle, job, self.spec, status, self.shards());
+        while !sender.is_closed()
+            && let Some((stage, spans)) = follower.next().await?
+        {
+            let tasks = self.append_spans(stage, spans, chunk, sender).await?;
+            if !chunk.is_empty() {
+                sender.send(std::mem::take(chunk)).await?;
             }
-        };
-        let stage = &spec.stages[usize::from(position)];
+            let options = &self.spec.options;
+            let saves_copies =
+                self.query.attached && options.attached && !options.bundles.is_empty();
+            if saves_copies && !tasks.is_empty() {
+                let delivered = handle
+                    .commands
+                    .send(Event::TasksDelivered { job, stage, tasks });
+                delivered.await.map_err(UserRequestError::from)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn shards(&self) -> Vec<ShardId> {
+        let all = self.spec.shards(self.job);
+        all.filter(|shard| self.query.includes_shard(self.spec, *shard))
+            .collect()
+    }
+
+    /// Appends a line for each span that matches the query, and sends `chunk` whenever it is full.
+    /// Returns the successful tasks among those lines.
+    async fn append_spans(
+        &mut self,
+        position: u16,
+        spans: Vec<Span>,
+        chunk: &mut Vec<u8>,
+        sender: &StreamingResponseSender,
+    ) -> Result<Vec<TaskIndexRange>, StreamAborted> {
+        let stage = &self.spec.stages[usize::from(position)];
+        let mut succeeded = Vec::new();
         for span in spans {
-            if let Some(line) = query.filter_span(position, stage, span) {
-                append_json_line(&mut chunk, &line);
+            if self.release.is_none() && has_blobs(&span) {
+                self.release = Some(self.handle.job_release(self.job, self.status).await?);
+            }
+            let release = self.release.unwrap_or_default();
+            let Some(line) = self.query.filter_span(position, stage, span, release) else {
+                continue;
+            };
+            append_json_line(chunk, &line);
+            if line.state == Some(TaskEndState::Done) {
+                succeeded.push(line.indexes().into());
             }
             if chunk.len() >= CHUNK_BYTES {
-                sender.send(std::mem::take(&mut chunk)).await?;
+                sender.send(std::mem::take(chunk)).await?;
             }
         }
-        if !chunk.is_empty() {
-            sender.send(chunk).await?;
-        }
+        Ok(succeeded)
     }
-    Ok(())
+}
+
+fn has_blobs(span: &Span) -> bool {
+    let results = span.state.results();
+    results.is_some_and(|results| results.outcome().blobs().next().is_some())
 }
 
 impl ListTasksQueryParams {
@@ -136,11 +196,13 @@ impl ListTasksQueryParams {
         position: u16,
         stage: &StageSpec,
         mut span: Span,
+        release: DataRelease,
     ) -> Option<TaskRangeListEntry> {
         let first = span.range.first.max(self.from);
         span.range.count = span.range.end().saturating_sub(first);
         span.range.first = first;
-        let line = (span.range.count > 0).then(|| convert::task_range_item(position, stage, &span));
+        let line = (span.range.count > 0)
+            .then(|| convert::task_range_item(position, stage, &span, release));
         line.filter(|line| self.state.is_none() || line.state == self.state)
     }
 }

@@ -27,13 +27,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 const EVENTS_QUEUED_MAX: usize = 256;
 /// A fallback timeout for commands. The core enforces its own deadline on each one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The fallback timeout for submitting a job, which includes copying its blobs to other nodes.
-const SUBMIT_TIMEOUT: Duration = Duration::from_hours(24);
+/// Replicating a job's inputs may take any time. The core gives up when it makes no progress.
+const SUBMIT_TIMEOUT: Duration = Duration::MAX;
 /// How long the disk may stay full before pending commands fail.
 const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a command to the core failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum ProtocolCoreCommandError {
     /// The core rejected the command.
     #[error(transparent)]
@@ -139,7 +139,8 @@ impl ProtocolCoreHandle {
         }
     }
 
-    /// Submits a job whose blobs are on this node; returns once it is acknowledged.
+    /// Submits a job whose blobs are on this node; returns once it is acknowledged or, if it is
+    /// attached, once its record is replicated.
     pub(crate) async fn submit(&self, job: SignedJob) -> Result<JobId, ProtocolCoreCommandError> {
         let id = job.id();
         self.command_with_timeout(
@@ -149,6 +150,13 @@ impl ProtocolCoreHandle {
         )
         .await?;
         Ok(id)
+    }
+
+    /// Detaches a job; returns once it is acknowledged.
+    pub(crate) async fn detach(&self, job: JobId) -> Result<(), ProtocolCoreCommandError> {
+        let detach = |token| Event::Detach { token, job };
+        self.command_with_timeout(SUBMIT_TIMEOUT, detach, is_done)
+            .await
     }
 
     /// Sends a command that returns no value to the core, and waits for it to complete.

@@ -26,8 +26,8 @@ pub enum UserRequestError {
     /// A module's publish or yank record is invalid.
     #[error(transparent)]
     Module(#[from] InvalidModuleRecordError),
-    /// The job's blob list cannot be decoded.
-    #[error("failed to decode the job's blob list")]
+    /// One of the job's lists, such as that of its blobs or items, cannot be decoded.
+    #[error("failed to decode one of the job's lists")]
     BlobList(#[source] DecodeError),
     /// A blob cannot be read or written.
     #[error(transparent)]

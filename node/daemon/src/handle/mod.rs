@@ -1,18 +1,23 @@
 //! [`NodeHandle`]: the interface through which the rest of the program uses a running node.
 //!
-//! Invariant: a job is signed only once every blob that it references is stored locally, so an
-//! acknowledged job can always run. Blobs that the user did not upload are fetched from the swarm.
+//! Invariant: a job is signed only once every blob that it references is stored locally or was
+//! found on another node.
 //!
 //! See also: `api::RemoteNodeClient`, which talks to a node in another process over its socket.
 
 pub(crate) mod admission;
+pub(crate) mod attachment;
+mod blob_usage;
+mod bundling;
 pub(crate) mod drain;
 mod elements;
 mod error;
 pub(crate) mod explain;
 pub(crate) mod follow;
 mod index_map;
+pub(crate) mod job_data;
 mod modules;
+pub(crate) mod removal;
 pub(crate) mod results;
 pub(crate) mod retry;
 mod submissions;
@@ -46,9 +51,12 @@ use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskOutputChunkRequest}
 use crate::network::{Network, NodeIdentity};
 use crate::recent_runs::TaskTimelineQuery;
 use crate::runner::TaskRunner;
+use attachment::AttachedJobRegistry;
 use drain::DrainRequest;
 pub(crate) use error::UserRequestError;
 pub(crate) use submissions::{IdempotencyKey, JobSubmissionTracker};
+use submit::PendingSubmissionTable;
+pub(crate) use submit::SubmissionOptions;
 
 /// How long a request for the members waits for the first of them. The core needs one disk sync.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,6 +106,8 @@ pub struct NodeHandle {
     pub(crate) collector: BlobGarbageCollector,
     pub(crate) events: EventLog,
     pub(crate) submissions: JobSubmissionTracker,
+    pub(crate) pending_submissions: PendingSubmissionTable,
+    pub(crate) attached_jobs: AttachedJobRegistry,
 }
 
 impl NodeHandle {

@@ -10,6 +10,7 @@ use swarm_protocol::{Event, Hash, Query, QueryResponse};
 
 use crate::blocking::blocking;
 use crate::core::clock::unix_ms;
+use crate::handle::bundling::SubmissionBlobGuard;
 use crate::handle::{NodeHandle, UserRequestError};
 
 impl NodeHandle {
@@ -24,6 +25,8 @@ impl NodeHandle {
         record.published_unix_ms = unix_ms();
         let blobs = self.blobs.clone();
         let wasm = record.wasm;
+        let mut guard = SubmissionBlobGuard::new(self);
+        guard.add_uploads([wasm]);
         record.len = blocking(move || blobs.verify(wasm)).await?;
         let id = record.id.clone();
         self.publish_module_fact(&ModuleRegistryEntry::Published(record))

@@ -2,8 +2,7 @@
 //! did not succeed or have changed.
 //!
 //! Invariants of a partial retry:
-//! - Reused results are copied to a blob in the new job's blob list, so the new job does not depend
-//!   on the old one.
+//! - Reused results and their blobs belong to the new job, so it does not depend on the old one.
 //! - A result is reused only if the task's item is unchanged and the results of all its
 //!   dependencies are reused too.
 //!
@@ -15,14 +14,15 @@ use swarm_api::view::JobRetryScope;
 use swarm_jobfile::LIST_BYTES_MAX;
 use swarm_protocol::lattice::{Segment, Span, TerminalTaskState};
 use swarm_protocol::{
-    Hash, JobId, JobSpec, JobStatus, NodeId, Outcome, OutcomeReportingNode, ShardId, StageSpec,
-    TaskDependency, TaskIndexRange, codec,
+    BlobBundle, BundleUsage, DataRelease, Hash, JobId, JobSpec, JobStatus, Outcome,
+    OutcomeReportingNode, ShardId, StageSpec, TaskDependency, TaskIndexRange, codec,
 };
 
 use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::core::reused_results::{REUSED_RESULTS_BYTES_MAX, ReusedResults};
+use crate::handle::bundling::{RetriedJobBlobs, SubmissionBlobGuard};
 use crate::handle::index_map::NewToOldTaskIndexMap;
-use crate::handle::{NodeHandle, UserRequestError};
+use crate::handle::{NodeHandle, SubmissionOptions, UserRequestError};
 
 /// The results of a stage's previous run that are candidates for reuse.
 #[derive(Debug, Default)]
@@ -60,6 +60,15 @@ impl ReusableTaskResults {
     }
 }
 
+/// The finished job that is being retried.
+#[derive(Clone, Copy)]
+struct PreviousJob<'a> {
+    job: JobId,
+    spec: &'a JobSpec,
+    status: &'a JobStatus,
+    release: DataRelease,
+}
+
 /// An error retrying a job.
 #[derive(Debug, thiserror::Error)]
 pub enum RetryJobError {
@@ -80,6 +89,12 @@ pub enum RetryJobError {
     /// Every task succeeded, so there is nothing to retry.
     #[error("nothing to retry: all tasks succeeded and no items have changed")]
     NothingFailed,
+    /// The job's inputs were released, and no new spec provides them.
+    #[error("the job's inputs were released to free disk space")]
+    InputsReleased,
+    /// Results of this stage would be reused, but were released.
+    #[error("the results of `{0}` cannot be reused: they were released to free disk space")]
+    ResultsReleased(String),
     /// The results to reuse exceed the size limit.
     #[error(
         "the results to reuse exceed {REUSED_RESULTS_BYTES_MAX} bytes; submit the whole job again"
@@ -100,6 +115,28 @@ impl NodeHandle {
             return Err(RetryJobError::StillRunning);
         }
         let has_new_spec = spec.is_some();
+        let release = self.job_release(job, &status).await?;
+        let is_released_input = |bundle: &BlobBundle| {
+            bundle.usage != BundleUsage::ReusedResults && release.includes_bundle(bundle)
+        };
+        if !has_new_spec && old.options.bundles.iter().any(is_released_input) {
+            return Err(RetryJobError::InputsReleased);
+        }
+        let mut blobs = RetriedJobBlobs {
+            listed: match &spec {
+                Some(new) => {
+                    self.decode_blob(new.blobs, &[], BLOB_LIST_BYTES_MAX)
+                        .await?
+                }
+                None => self.inherited_blobs(&old).await?,
+            },
+            reused: BTreeSet::new(),
+            sources: BTreeSet::from([old.submitter]),
+        };
+        let mut guard = SubmissionBlobGuard::new(self);
+        if let Some(new) = &spec {
+            guard.add_uploads(blobs.listed.iter().copied().chain([new.blobs]));
+        }
         let mut new = spec.unwrap_or_else(|| old.clone());
         // Forget which results the old job reused from an earlier one. Whether they can be reused
         // again is decided as for any other result.
@@ -107,13 +144,6 @@ impl NodeHandle {
         new.stages
             .iter_mut()
             .for_each(|stage| stage.options.skip.clear());
-        let job_blobs = self
-            .decode_blob(new.blobs, &[old.submitter], BLOB_LIST_BYTES_MAX)
-            .await?;
-        self.fetcher
-            .ensure(job_blobs, &[old.submitter])
-            .await
-            .map_err(UserRequestError::from)?;
         let reused = match scope {
             JobRetryScope::Stage(stage) if new.stages.iter().all(|it| it.name != *stage) => {
                 return Err(RetryJobError::UnknownStage(stage.clone()));
@@ -123,7 +153,13 @@ impl NodeHandle {
                 return Err(RetryJobError::ProducersNotRecorded);
             }
             partial => {
-                self.reuse_results(job, &old, &status, &mut new, partial)
+                let previous = PreviousJob {
+                    job,
+                    spec: &old,
+                    status: &status,
+                    release,
+                };
+                self.reuse_results(previous, &mut new, partial, &mut blobs)
                     .await
             }
         };
@@ -133,17 +169,45 @@ impl NodeHandle {
             Err(RetryJobError::NothingFailed) if has_new_spec => return Ok((job, old)),
             reused => reused?,
         }
-        Ok((self.submit_spec(new.clone(), None).await?, new))
+        guard.add_uploads(new.options.reused_results);
+        self.bundle_retried_job(&mut new, blobs, &guard).await?;
+        let submitted = self.sign_and_submit(new.clone(), SubmissionOptions::default());
+        Ok((submitted.await?.job, new))
+    }
+
+    /// Returns a job's metadata and inputs, without what describes its own bundles and
+    /// reused results.
+    async fn inherited_blobs(&self, old: &JobSpec) -> Result<BTreeSet<Hash>, UserRequestError> {
+        let sources = [old.submitter];
+        let read_list = |list| self.decode_blob(list, &sources, BLOB_LIST_BYTES_MAX);
+        let mut listed: BTreeSet<Hash> = read_list(old.blobs).await?;
+        let bundles = &old.options.bundles;
+        let lists: Vec<Hash> = bundles.iter().map(|bundle| bundle.list).collect();
+        for obsolete in lists.iter().chain(&old.options.reused_results) {
+            listed.remove(obsolete);
+        }
+        self.fetcher.ensure(lists, &sources).await?;
+        for bundle in bundles {
+            if bundle.usage != BundleUsage::ReusedResults {
+                listed.append(&mut read_list(bundle.list).await?);
+            }
+        }
+        Ok(listed)
     }
 
     async fn reuse_results(
         &self,
-        job: JobId,
-        old: &JobSpec,
-        status: &JobStatus,
+        previous: PreviousJob<'_>,
         new: &mut JobSpec,
         scope: &JobRetryScope,
+        blobs: &mut RetriedJobBlobs,
     ) -> Result<(), RetryJobError> {
+        let PreviousJob {
+            job,
+            spec: old,
+            status,
+            release,
+        } = previous;
         let mut done = BTreeMap::new();
         let is_forced =
             |stage: &StageSpec| matches!(scope, JobRetryScope::Stage(name) if *name == stage.name);
@@ -165,9 +229,9 @@ impl NodeHandle {
         }
         let skips = skippable_tasks(old, new, &done);
         let mut reused = ReusedResults::new();
-        let mut blobs = BTreeSet::new();
-        let mut holders = BTreeSet::new();
         for (position, skip) in &skips {
+            let name = &new.stages[usize::from(*position)].name;
+            let old_stage = old.stages.iter().find(|stage| stage.name == *name);
             let segment: Segment = done[position]
                 .results
                 .iter()
@@ -177,8 +241,16 @@ impl NodeHandle {
                 let Some(TerminalTaskState::Done(results)) = &span.state.terminal else {
                     continue;
                 };
-                blobs.extend(results.outcome().blobs());
-                holders.extend(results.holders());
+                let outputs = old_stage
+                    .into_iter()
+                    .flat_map(|it| it.output_blobs(results.outcome()));
+                for output in outputs {
+                    if release.includes_output(output.is_intermediate) {
+                        return Err(RetryJobError::ResultsReleased(name.clone()));
+                    }
+                    blobs.reused.insert(output.hash);
+                }
+                blobs.sources.extend(results.holders());
             }
             reused.push((*position, segment));
         }
@@ -193,8 +265,14 @@ impl NodeHandle {
         for (position, skip) in skips {
             new.stages[usize::from(position)].options.skip = skip;
         }
-        self.store_reused_results(new, reused, blobs, holders.into_iter().collect())
-            .await
+        let bytes = codec::encode(&reused);
+        if bytes.len() > REUSED_RESULTS_BYTES_MAX {
+            return Err(RetryJobError::ResultsTooLarge);
+        }
+        let reused_list = self.put_blob(bytes).await?;
+        new.options.reused_results = Some(reused_list);
+        blobs.listed.insert(reused_list);
+        Ok(())
     }
 
     /// Returns the old job's results that a stage of the retry may reuse: those of tasks with the
@@ -262,32 +340,6 @@ impl NodeHandle {
             );
         }
         Ok(done)
-    }
-
-    async fn store_reused_results(
-        &self,
-        new: &mut JobSpec,
-        reused: ReusedResults,
-        blobs: BTreeSet<Hash>,
-        holders: Vec<NodeId>,
-    ) -> Result<(), RetryJobError> {
-        let bytes = codec::encode(&reused);
-        if bytes.len() > REUSED_RESULTS_BYTES_MAX {
-            return Err(RetryJobError::ResultsTooLarge);
-        }
-        self.fetcher
-            .ensure(blobs.iter().copied().collect(), &holders)
-            .await
-            .map_err(UserRequestError::from)?;
-        let reused_hash = self.put_blob(bytes).await?;
-        let mut list: BTreeSet<Hash> = self
-            .decode_blob(new.blobs, &[], BLOB_LIST_BYTES_MAX)
-            .await?;
-        list.extend(blobs.into_iter().chain([reused_hash]));
-        let list: Vec<Hash> = list.into_iter().collect();
-        new.options.reused_results = Some(reused_hash);
-        new.blobs = self.put_blob(codec::encode(&list)).await?;
-        Ok(())
     }
 }
 
@@ -457,7 +509,8 @@ fn clip_span(span: &Span, within: &[TaskIndexRange]) -> Segment {
 mod tests {
     use swarm_protocol::lattice::{RecordedOutcomes, TaskState};
     use swarm_protocol::{
-        AttemptStatus, JobOptions, OutputFile, PerTaskDependencySpec, StageOptions, TaskArray,
+        AttemptStatus, JobOptions, NodeId, OutputFile, PerTaskDependencySpec, StageOptions,
+        TaskArray,
     };
 
     use super::*;

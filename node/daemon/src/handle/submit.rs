@@ -1,24 +1,55 @@
 //! Job submission: parsing a job file, storing its blobs, and signing and publishing the job.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use swarm_api::format_error_chain;
 use swarm_executor::WasmEngine;
 use swarm_jobfile::{
     BlobContentSource, JobFileError, JobFileLoadOptions, JobReadyToSign, LocalBlobToUpload,
 };
-use swarm_protocol::{
-    Hash, JobId, JobSpec, MemberLivenessState, SignedJob, StageSpec, UserRequestRejection,
-    WantedBlobs,
-};
+use swarm_protocol::{JobId, JobSpec, MemberLivenessState, SignedJob, StageSpec};
+use swarm_store::BlobGuard;
 use tokio::runtime;
+use tokio::time::sleep;
 
-use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::blocking::blocking;
 use crate::core::clock::unix_ms;
-use crate::core::commands::ProtocolCoreCommandError;
+use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
+use crate::handle::bundling::SubmissionBlobGuard;
 use crate::handle::{IdempotencyKey, NodeHandle, UserRequestError};
+
+/// How long the failure of a submission remains available to a client that stopped waiting for it.
+const FAILURE_RETENTION: Duration = Duration::from_secs(10);
+
+/// How a client submits a job. By default, the submission returns at the acknowledgement.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SubmissionOptions {
+    pub(crate) key: Option<IdempotencyKey>,
+    /// Whether the client follows the job, and so does not wait for its inputs to be replicated.
+    pub(crate) is_attached: bool,
+    /// How long to wait for the inputs to be replicated.
+    pub(crate) wait_max: Option<Duration>,
+}
+
+/// A job that the core has accepted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SubmittedJob {
+    pub(crate) job: JobId,
+    pub(crate) is_acknowledged: bool,
+}
+
+/// The submissions that may outlast their requests. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct PendingSubmissionTable(Arc<Mutex<HashMap<JobId, SubmissionOutcome>>>);
+
+type SubmissionOutcome = Shared<BoxFuture<'static, Result<(), ProtocolCoreCommandError>>>;
 
 impl NodeHandle {
     /// Parses a job file with the given parameters, resolving published modules through this node.
@@ -49,11 +80,13 @@ impl NodeHandle {
         .await
     }
 
-    /// Stores those of a job's blobs that this node does not have yet.
+    /// Stores those of a job's blobs that this node does not have yet, and keeps all of them until
+    /// the guard is dropped.
     pub(crate) async fn store_blobs(
         &self,
         mut sources: Vec<LocalBlobToUpload>,
-    ) -> Result<(), UserRequestError> {
+    ) -> Result<BlobGuard, UserRequestError> {
+        let guard = self.blobs.guard(sources.iter().map(|source| source.hash));
         let blobs = self.blobs.clone();
         blocking(move || {
             sources.retain(|source| !blobs.claim(source.hash));
@@ -77,45 +110,60 @@ impl NodeHandle {
                     )));
                 }
             }
-            Ok(())
+            Ok(guard)
         })
         .await
     }
 
-    /// Submits a job whose blobs are available in the swarm. If a job was submitted with the same
-    /// `key` within a day, returns that job instead.
+    /// Submits a job whose blobs are available in the swarm, and listed in `spec.blobs`. If a job
+    /// was submitted with the same key within a day, returns that job instead.
     pub(crate) async fn submit_spec(
         &self,
-        spec: JobSpec,
-        key: Option<IdempotencyKey>,
-    ) -> Result<JobId, UserRequestError> {
-        let Some(key) = key else {
-            return self.sign_and_submit(spec, None).await;
+        mut spec: JobSpec,
+        options: SubmissionOptions,
+    ) -> Result<SubmittedJob, UserRequestError> {
+        let _key_guard = match options.key {
+            Some(key) => Some(self.submissions.lock_key(key).await),
+            None => None,
         };
-        let _key_guard = self.submissions.lock_key(key).await;
-        match self.submissions.job(key) {
-            Some((job, true)) => return Ok(job),
-            // The job's replicas may have acknowledged it just before this node crashed.
-            Some((job, false)) => match self.job(job).await {
-                Err(UserRequestError::Core(ProtocolCoreCommandError::Refused(
-                    UserRequestRejection::Unknown,
-                ))) => {}
-                known => return known.map(|_| job),
-            },
-            None => {}
+        if let Some(earlier) = self.earlier_submission(options).await? {
+            return Ok(earlier);
         }
-        let job = self.sign_and_submit(spec, Some(key)).await?;
-        self.submissions.acknowledge(job, key);
-        Ok(job)
+        let mut guard = SubmissionBlobGuard::new(self);
+        self.bundle_new_job(&mut spec, &mut guard).await?;
+        self.sign_and_submit(spec, options).await
+    }
+
+    /// Returns the job that was submitted with the same key.
+    async fn earlier_submission(
+        &self,
+        options: SubmissionOptions,
+    ) -> Result<Option<SubmittedJob>, UserRequestError> {
+        let Some((job, is_acknowledged)) = options.key.and_then(|key| self.submissions.job(key))
+        else {
+            return Ok(None);
+        };
+        // The job's replicas may have acknowledged it just before this node crashed.
+        if !is_acknowledged && self.job_if_known(job).await?.is_none() {
+            return Ok(None);
+        }
+        let must_wait = !(is_acknowledged || options.is_attached || options.wait_max.is_some());
+        if must_wait {
+            self.detach(job).await?;
+        }
+        Ok(Some(SubmittedJob {
+            job,
+            is_acknowledged: is_acknowledged || must_wait,
+        }))
     }
 
     /// Fills in the fields that only this node knows (submitter, time, nonce, protocol version, ids
-    /// of named nodes and shard size), then signs and submits the job.
-    async fn sign_and_submit(
+    /// of named nodes and shard size), then signs and submits a job whose blobs are bundled.
+    pub(super) async fn sign_and_submit(
         &self,
         mut spec: JobSpec,
-        key: Option<IdempotencyKey>,
-    ) -> Result<JobId, UserRequestError> {
+        options: SubmissionOptions,
+    ) -> Result<SubmittedJob, UserRequestError> {
         let alive = self
             .members
             .borrow()
@@ -123,6 +171,8 @@ impl NodeHandle {
             .filter(|member| member.state == MemberLivenessState::Alive)
             .count();
         spec.options.origin = None; // only the swarm creates later generations of a job
+        spec.options.attached = options.is_attached;
+        spec.mark_intermediates();
         (spec.version, spec.submitter) = (spec.required_protocol_version(), self.node());
         (spec.submitted_unix_ms, spec.nonce) = (unix_ms(), fastrand::u64(..));
         let nodes = self.known_nodes();
@@ -130,20 +180,80 @@ impl NodeHandle {
             stage.shard_tasks = StageSpec::shard_tasks_for(stage.count, alive);
             stage.options.placement.resolve_nodes(&nodes)?;
         }
-        if !self.fetcher.has_locally(&WantedBlobs::JobBlobs(spec.blobs)) {
-            self.fetch_job_blobs(spec.blobs).await?;
+        let signed = SignedJob::sign(&spec, self.identity.signing_key())?;
+        let job = signed.id();
+        let has_bundles = !spec.options.bundles.is_empty();
+        self.submissions.begin(job, options.key);
+        let _attached_client =
+            (options.is_attached).then(|| self.attached_jobs.register(job, &self.commands));
+        let is_acknowledged = match options.wait_max {
+            Some(wait_max) if has_bundles && !options.is_attached => {
+                self.submit_within(signed, wait_max).await?
+            }
+            _ => {
+                self.commands.submit(signed).await?;
+                !(options.is_attached && has_bundles)
+            }
+        };
+        if let Some(key) = options.key.filter(|_| is_acknowledged) {
+            self.submissions.acknowledge(job, key);
         }
-        let job = SignedJob::sign(&spec, self.identity.signing_key())?;
-        self.submissions.begin(job.id(), key);
-        Ok(self.commands.submit(job).await?)
+        Ok(SubmittedJob {
+            job,
+            is_acknowledged,
+        })
     }
 
-    /// Fetches the blobs that the user did not upload, such as a module referenced by hash, from
-    /// the swarm.
-    async fn fetch_job_blobs(&self, list: Hash) -> Result<(), UserRequestError> {
-        let hashes: Vec<Hash> = self.decode_blob(list, &[], BLOB_LIST_BYTES_MAX).await?;
-        self.fetcher.cache_list(list, &hashes);
-        Ok(self.fetcher.ensure(hashes, &[]).await?)
+    /// Returns whether the job was acknowledged within `wait_max`. If not, the submission continues,
+    /// and [`Self::detach`] returns its outcome.
+    async fn submit_within(
+        &self,
+        signed: SignedJob,
+        wait_max: Duration,
+    ) -> Result<bool, ProtocolCoreCommandError> {
+        let job = signed.id();
+        let outcome = self.pending_submissions.start(signed, &self.commands);
+        let waited = async {
+            sleep(wait_max).await;
+            // The core handles events in order, so a refusal arrives before this response.
+            self.commands.job(job).await
+        };
+        tokio::select! {
+            biased;
+            outcome = outcome => outcome.map(|()| true),
+            Ok(_) = waited => Ok(false),
+        }
+    }
+
+    /// Detaches a job, and returns once it is acknowledged.
+    pub(crate) async fn detach(&self, job: JobId) -> Result<(), UserRequestError> {
+        match self.pending_submissions.outcome(job) {
+            Some(outcome) => Ok(outcome.await?),
+            None => Ok(self.commands.detach(job).await?),
+        }
+    }
+}
+
+impl PendingSubmissionTable {
+    /// Submits a job in the background.
+    fn start(&self, job: SignedJob, core: &ProtocolCoreHandle) -> SubmissionOutcome {
+        let (id, core) = (job.id(), core.clone());
+        let outcome = async move { core.submit(job).await.map(drop) }
+            .boxed()
+            .shared();
+        self.0.lock().insert(id, outcome.clone());
+        let (table, running) = (self.clone(), outcome.clone());
+        tokio::spawn(async move {
+            if running.await.is_err() {
+                sleep(FAILURE_RETENTION).await;
+            }
+            table.0.lock().remove(&id);
+        });
+        outcome
+    }
+
+    fn outcome(&self, job: JobId) -> Option<SubmissionOutcome> {
+        self.0.lock().get(&job).cloned()
     }
 }
 

@@ -333,6 +333,8 @@ impl NodeComponents {
             collector: collector.clone(),
             events: event_log.clone(),
             submissions,
+            pending_submissions: Default::default(),
+            attached_jobs: Default::default(),
         };
         let inbox = Arc::new(Mutex::new(ProtocolEventInbox::new(
             events,

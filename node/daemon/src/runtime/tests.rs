@@ -152,7 +152,10 @@ async fn job_with_missing_blobs_is_rejected() {
         .put_blob(codec::encode(&vec![absent]))
         .await
         .unwrap();
-    let refused = node.handle().submit_spec(spec(absent, list, 1), None).await;
+    let refused = node
+        .handle()
+        .submit_spec(spec(absent, list, 1), Default::default())
+        .await;
     assert!(
         matches!(refused, Err(UserRequestError::Fetch(BlobUnavailable::NoSource { hash, .. })) if hash == absent)
     );
@@ -175,7 +178,11 @@ async fn job_can_reference_a_published_module() {
         |name: &str| format!("name = \"named\"\n[task.x]\nwasm = \"{name}\"\narray = \"0..3\"\n");
     let job = parse(handle, text("sh.example.rest@1")).await.unwrap();
     handle.store_blobs(job.blobs).await.unwrap();
-    let id = handle.submit_spec(job.spec, None).await.unwrap();
+    let id = handle
+        .submit_spec(job.spec, Default::default())
+        .await
+        .unwrap()
+        .job;
     assert_eq!(wait_for_job(handle, id).await, JobState::Done);
     for (name, expected) in [
         (
@@ -289,17 +296,20 @@ async fn start_with_panic_trigger(dir: &Path) -> (NodeRuntime, Arc<Notify>) {
 
 async fn submit(handle: &NodeHandle, count: u32) -> JobId {
     let (module, list) = put_guest(handle).await;
-    with_deadline(handle.submit_spec(spec(module, list, count), None))
+    with_deadline(handle.submit_spec(spec(module, list, count), Default::default()))
         .await
         .unwrap()
+        .job
 }
 
 /// Submits a job, retrying while the core is being rebuilt.
 async fn submit_with_retry(handle: &NodeHandle, count: u32) -> JobId {
     let (module, list) = put_guest(handle).await;
     loop {
-        if let Ok(job) = with_deadline(handle.submit_spec(spec(module, list, count), None)).await {
-            return job;
+        if let Ok(submitted) =
+            with_deadline(handle.submit_spec(spec(module, list, count), Default::default())).await
+        {
+            return submitted.job;
         }
     }
 }

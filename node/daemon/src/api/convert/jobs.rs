@@ -3,7 +3,7 @@
 use swarm_api::display::short_id;
 use swarm_api::view::{JobDetail, JobListEntry, JobStageSummary, WorkspaceBlobHashes};
 use swarm_protocol::lattice::FinishedTaskCounts;
-use swarm_protocol::{JobId, JobSpec, JobStatus, JobSummary, StageSpec, TaskArray};
+use swarm_protocol::{JobId, JobSpec, JobStatus, JobSummary, Program, StageSpec, TaskArray};
 
 use crate::core::clock::rfc3339;
 use crate::handle::NodeHandle;
@@ -24,6 +24,7 @@ pub(in crate::api) fn job_item(summary: &JobSummary) -> JobListEntry {
         submitter: summary.submitter.to_hex(),
         labels: summary.labels.clone(),
         priority: summary.priority,
+        size_bytes: None,
     }
 }
 
@@ -44,10 +45,20 @@ pub(in crate::api) fn job_detail(
         item: job_item(&JobSummary::new(job, spec, status.clone())),
         description: spec.description.clone().unwrap_or_default(),
         keep_ms: spec.options.retention_ms,
+        has_explicit_keep: spec.options.is_retention_explicit(),
         stages: spec.stages.iter().enumerate().map(stage).collect(),
         next_generation: None,
         exclusions: handle.excluded_nodes(spec, status).into(),
     }
+}
+
+/// Whether later stages, or the next generation, consume a stage's results: its output files or, if
+/// it has none, its standard output.
+fn is_intermediate(stage: &StageSpec) -> bool {
+    let intermediates = stage.options.intermediates;
+    stage.program == Program::Expand
+        || intermediates.files
+        || (stage.outputs.is_empty() && intermediates.stdout)
 }
 
 fn stage_item(stage: &StageSpec, counts: FinishedTaskCounts) -> JobStageSummary {
@@ -68,6 +79,7 @@ fn stage_item(stage: &StageSpec, counts: FinishedTaskCounts) -> JobStageSummary 
             .filter(|path| !stage.is_tasks_file(path))
             .collect(),
         needs: stage.needs.clone(),
+        intermediate: is_intermediate(stage),
         compiling_bytes: None,
         items: match stage.elements {
             TaskArray::List(hash) | TaskArray::Json(hash) => Some(hash.to_hex()),

@@ -1,7 +1,7 @@
 //! Builds the API responses about the members of the swarm.
 
 use swarm_api::display::variant_name;
-use swarm_api::view::NodeListEntry;
+use swarm_api::view::{NodeDiskSpace, NodeListEntry};
 use swarm_protocol::admission::{Role, Roster, RosterEntry};
 use swarm_protocol::{MemberLivenessState, MemberView, Time};
 
@@ -19,6 +19,11 @@ pub(in crate::api) fn node_item(member: &MemberView, roster: &Roster, now: Time)
         last_seen_ago_ms: u64::try_from(now.since(member.last_seen).as_millis())
             .unwrap_or(u64::MAX),
         memory_bytes: record.memory_bytes,
+        disk: record.disk.map(|disk| NodeDiskSpace {
+            capacity_bytes: disk.capacity_bytes,
+            used_bytes: disk.used_bytes,
+            available_bytes: disk.available_bytes,
+        }),
         arch: record.arch.clone(),
         labels: record
             .labels

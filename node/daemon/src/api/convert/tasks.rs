@@ -5,7 +5,7 @@ use swarm_api::view::{
     TaskRangeListEntry,
 };
 use swarm_protocol::lattice::{Span, TerminalTaskState};
-use swarm_protocol::{AttemptStatus, OutputFile, Program, ResourceUsage, StageSpec};
+use swarm_protocol::{AttemptStatus, DataRelease, OutputFile, Program, ResourceUsage, StageSpec};
 
 /// Builds the API list entry for a range of consecutive tasks with the same state, in the stage at
 /// index `position`.
@@ -13,6 +13,7 @@ pub(in crate::api) fn task_range_item(
     position: u16,
     stage: &StageSpec,
     span: &Span,
+    release: DataRelease,
 ) -> TaskRangeListEntry {
     let failures = span.state.failures.len();
     let last = span.state.failures.values().next_back();
@@ -81,6 +82,11 @@ pub(in crate::api) fn task_range_item(
             .as_deref()
             .map(InlineOrBlobOutput::from_content),
         holders: results.holders().map(|node| node.to_hex()).collect(),
+        released: stage
+            .output_blobs(outcome)
+            .filter(|blob| release.includes_output(blob.is_intermediate))
+            .map(|blob| blob.hash.to_hex())
+            .collect(),
         disputed: results.is_disputed(),
         usage: outcome.usage.as_deref().copied().map(usage_item),
         producer: outcome
@@ -127,6 +133,7 @@ mod tests {
                 range: TaskIndexRange { first: 3, count: 4 },
                 state,
             },
+            DataRelease::Nothing,
         );
         assert_eq!(
             (item.state, item.attempts, item.indexes()),

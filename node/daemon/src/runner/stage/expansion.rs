@@ -12,8 +12,8 @@ use serde::{Serialize, Serializer};
 use swarm_jobfile::{LIST_BYTES_MAX, STRING_BYTES_MAX};
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
-    DYNAMIC_TASKS_FILE, Hash, JobId, JobSpec, LeasedTaskBatch, NodeId, OutputFile, StageSpec,
-    TaskArray, TaskArrayParameter, TaskIndexRange, codec, format_size,
+    BundleUsage, DYNAMIC_TASKS_FILE, Hash, JobId, JobSpec, LeasedTaskBatch, NodeId, OutputFile,
+    StageSpec, TaskArray, TaskArrayParameter, TaskIndexRange, codec, format_size,
 };
 use swarm_store::{BlobError, BlobStore};
 
@@ -122,6 +122,17 @@ impl StagePreparer {
         let spans = self.generation_spans(batch).await?;
         let files = spawn_files(&spec.stages[0], &spans)?;
         let mut job_blobs: Vec<Hash> = self.fetch_list(spec.blobs, sources).await?;
+        // The next generation has other items, and so keeps only the shared bundles.
+        let bundles = &spec.options.bundles;
+        let is_obsolete = |list: &Hash| {
+            let mut usages = bundles
+                .iter()
+                .filter(|it| it.list == *list)
+                .map(|it| it.usage)
+                .peekable();
+            usages.peek().is_some() && usages.all(|usage| usage != BundleUsage::Shared)
+        };
+        job_blobs.retain(|hash| !is_obsolete(hash));
         let mut required = RequiredBlobs::default();
         let reports = GenerationReports::collect(&spec, &spans, &mut required)?;
         files

@@ -1,0 +1,156 @@
+//! Tells the user whether a job still depends on this machine, and waits until it does not.
+//!
+//! Invariant: while a job is followed, only a lack of disk space prints a message. Other progress
+//! appears in the progress bar, so that standard error stays that of the tasks.
+
+use std::convert::Infallible;
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use swarm_api::display::format_bytes;
+use swarm_api::view::{JobDataStatus, SubmitResponse};
+use swarm_api::{ApiError, RemoteNodeClient};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::progress::{REDRAW_INTERVAL, TransferProgressBar};
+
+/// Timeout for one request for a job's replication status. The next poll retries.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Without a terminal, how long a wait for replication lasts before it is first mentioned.
+const FIRST_LINE_DELAY: Duration = Duration::from_secs(3);
+/// Without a terminal, the interval between further progress lines.
+const LINE_INTERVAL: Duration = Duration::from_secs(15);
+const FREE_SPACE_HINT: &str =
+    "run `swarm df` to see the disk usage, and `swarm prune` to remove finished jobs";
+
+/// Polls the replication of an attached job until it is acknowledged.
+#[derive(Debug)]
+pub(crate) struct ReplicationMonitor {
+    /// The job's full id, until the job is acknowledged.
+    pending_job: Option<String>,
+    status: Option<JobDataStatus>,
+    has_warned: bool,
+}
+
+impl ReplicationMonitor {
+    pub(crate) fn new(job: &str, is_acknowledged: bool) -> Self {
+        Self {
+            pending_job: (!is_acknowledged).then(|| job.to_owned()),
+            status: None,
+            has_warned: false,
+        }
+    }
+
+    /// Updates the status. Returns a warning the first time that disk space is missing.
+    pub(crate) async fn poll(&mut self, client: &RemoteNodeClient) -> Option<String> {
+        let status = fetch_status(client, self.pending_job.as_ref()?).await?;
+        self.status = Some(status);
+        if status.acknowledged {
+            self.pending_job = None;
+            return None;
+        }
+        if status.missing_bytes == 0 || std::mem::replace(&mut self.has_warned, true) {
+            return None;
+        }
+        Some(format!(
+            "warning: {}; keep this machine on until the job finishes\nhint: {FREE_SPACE_HINT}",
+            describe_missing_space(&status)
+        ))
+    }
+
+    /// The text for the progress bar. A job that was acknowledged at once has none.
+    pub(crate) fn summary(&self) -> Option<String> {
+        self.status.map(|status| match status.acknowledged {
+            true => "replicated".to_owned(),
+            false => describe_progress(&status),
+        })
+    }
+}
+
+/// Detaches from a job, and shows the progress until the job is acknowledged. There is no time
+/// limit while data is being copied.
+///
+/// # Errors
+///
+/// Fails if the other nodes are unreachable, or lack the disk space. The job keeps running.
+async fn wait_for_acknowledgement(client: &RemoteNodeClient, job: &str) -> Result<(), ApiError> {
+    tokio::select! {
+        acknowledged = client.detach(job) => acknowledged,
+        never = show_progress(client, job) => match never {},
+    }
+}
+
+/// Waits for the acknowledgement of a job that the user has detached from, until `interrupt`
+/// completes. Warns if the job still depends on this machine.
+pub(crate) async fn replicate_before_leaving(
+    client: &RemoteNodeClient,
+    id: &str,
+    job: &str,
+    interrupt: impl Future,
+) {
+    let cause = tokio::select! {
+        acknowledged = wait_for_acknowledgement(client, job) => match acknowledged {
+            Ok(()) => return,
+            Err(error) => error.message,
+        },
+        _ = interrupt => format!("`swarm show {id}` shows when it is"),
+    };
+    stderr_line!("warning: keep this machine on, because the job is not replicated: {cause}");
+}
+
+/// Completes a submission that the node answered before the job was acknowledged.
+pub(crate) async fn complete_submission(
+    client: &RemoteNodeClient,
+    mut submitted: SubmitResponse,
+) -> Result<SubmitResponse, ApiError> {
+    if !submitted.acknowledged {
+        let acknowledged = wait_for_acknowledgement(client, &submitted.job).await;
+        acknowledged.map_err(|error| ApiError {
+            message: format!("{} is not replicated: {}", submitted.id, error.message),
+            ..error
+        })?;
+        submitted.acknowledged = true;
+    }
+    Ok(submitted)
+}
+
+async fn show_progress(client: &RemoteNodeClient, job: &str) -> Infallible {
+    let mut bar = None;
+    let mut next_line = Instant::now() + FIRST_LINE_DELAY;
+    loop {
+        sleep(REDRAW_INTERVAL).await;
+        let Some(status) = fetch_status(client, job).await else {
+            continue;
+        };
+        if io::stderr().is_terminal() {
+            bar.get_or_insert_with(|| TransferProgressBar::for_replication(status.input_bytes))
+                .set_position(status.replicated_bytes);
+        } else if Instant::now() >= next_line {
+            next_line = Instant::now() + LINE_INTERVAL;
+            stderr_line!("{}; keep this machine on", describe_progress(&status));
+        }
+    }
+}
+
+/// Returns `None` on any error, because the status is only advisory.
+async fn fetch_status(client: &RemoteNodeClient, job: &str) -> Option<JobDataStatus> {
+    let response = timeout(STATUS_TIMEOUT, client.job_data(job)).await;
+    response.ok()?.ok()
+}
+
+/// Describes unfinished replication, as in `replicating inputs: 1.0MiB of 4.0MiB`.
+pub(crate) fn describe_progress(status: &JobDataStatus) -> String {
+    format!(
+        "replicating inputs: {} of {}",
+        format_bytes(status.replicated_bytes),
+        format_bytes(status.input_bytes)
+    )
+}
+
+pub(crate) fn describe_missing_space(status: &JobDataStatus) -> String {
+    format!(
+        "the other nodes lack {} of disk space to replicate the job's {} of inputs",
+        format_bytes(status.missing_bytes),
+        format_bytes(status.input_bytes)
+    )
+}

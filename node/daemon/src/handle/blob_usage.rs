@@ -1,0 +1,287 @@
+//! Finds out what a job uses each of its blobs for, from its spec and the lists that it references.
+//!
+//! Invariant: a blob is attributed to tasks only if nothing else in the job uses it, because its
+//! replication may stop once those tasks have succeeded.
+//!
+//! See also: `bundling` decides where the blobs are stored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+use swarm_jobfile::LIST_BYTES_MAX;
+use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest, WorkspaceTask};
+use swarm_protocol::{
+    BundleUsage, ENVIRONMENT_MANIFEST_BYTES_MAX, EnvironmentManifest, Hash, InputSource,
+    InputTreeFile, JobFileText, JobSpec, Program, StageSpec, StdinSource, TaskArray,
+    TaskArrayParameter, TaskIndexRange, codec,
+};
+use swarm_store::BlobStore;
+
+use crate::handle::UserRequestError;
+
+/// The users of the blobs that individual tasks reference.
+#[derive(Debug, Default)]
+pub(super) struct TaskBlobUsage(BTreeMap<Hash, TaskBlobUsers>);
+
+#[derive(Debug)]
+struct TaskBlobUsers {
+    usage: BundleUsage,
+    /// Whether any user runs. A retry skips the tasks whose results it reuses.
+    is_needed: bool,
+    /// Whether a retry keeps the hash in the job's list, or out of it, regardless of its users. It
+    /// may name the member of a pack, which is not a blob.
+    is_listing_fixed: bool,
+}
+
+/// The blobs that describe a job. Clients and nodes read them as long as the job exists.
+pub(super) fn metadata_blobs(spec: &JobSpec) -> BTreeSet<Hash> {
+    let job_file = spec.source.as_ref().and_then(JobFileText::blob);
+    let mut blobs = BTreeSet::from_iter(job_file.into_iter().chain(spec.options.reused_results));
+    for stage in &spec.stages {
+        blobs.extend(item_list(stage));
+        blobs.extend(tree_lists(stage));
+        blobs.extend(environment_manifests(stage));
+        if let (Program::Expand, StdinSource::File(call_tree)) = (&stage.program, &stage.stdin) {
+            blobs.insert(*call_tree);
+        }
+        if let Some(workspace) = stage.program.workspace() {
+            blobs.extend([workspace.manifest, workspace.tasks, workspace.delivery]);
+        }
+    }
+    blobs
+}
+
+/// The modules and environment layers of a job whose metadata is in `store`. Blocks.
+pub(super) fn software_blobs(
+    store: &BlobStore,
+    spec: &JobSpec,
+) -> Result<BTreeSet<Hash>, UserRequestError> {
+    let stages = || spec.stages.iter();
+    let modules = stages().filter_map(|stage| stage.program.as_module());
+    let mut blobs: BTreeSet<Hash> = modules.map(|module| module.wasm).collect();
+    for hash in BTreeSet::from_iter(stages().flat_map(environment_manifests)) {
+        let manifest: EnvironmentManifest = decode(store, hash, ENVIRONMENT_MANIFEST_BYTES_MAX)?;
+        blobs.extend(manifest.layers.iter().map(|layer| layer.hash));
+    }
+    Ok(blobs)
+}
+
+impl TaskBlobUsage {
+    /// Reads the lists of a job whose metadata is in `store`. Blocks.
+    pub(super) fn read(store: &BlobStore, spec: &JobSpec) -> Result<Self, UserRequestError> {
+        let mut usage = Self::default();
+        for (position, stage) in (0..).zip(&spec.stages) {
+            if let Some(workspace) = stage.program.workspace() {
+                let tasks: Vec<WorkspaceTask> =
+                    decode(store, workspace.tasks, WORKSPACE_BLOB_BYTES_MAX)?;
+                usage.add_workspace_tasks(position, stage, &tasks);
+            }
+            if let Some(list) = item_list(stage) {
+                let items: Vec<TaskArrayParameter> = decode(store, list, LIST_BYTES_MAX)?;
+                usage.add_stage(position, stage, items.iter().map(TaskArrayParameter::blobs));
+            }
+        }
+        if !usage.0.is_empty() {
+            for stage in &spec.stages {
+                usage.share(stage_inputs(store, stage)?);
+            }
+        }
+        Ok(usage)
+    }
+
+    /// The blobs of the tasks that run, as far as an earlier retry may have dropped them.
+    pub(super) fn needed_blobs(&self) -> impl Iterator<Item = Hash> + '_ {
+        let needed = self
+            .0
+            .iter()
+            .filter(|(_, users)| users.is_needed && !users.is_listing_fixed);
+        needed.map(|(hash, _)| *hash)
+    }
+
+    /// Whether only skipped tasks use a blob.
+    pub(super) fn is_unneeded(&self, hash: Hash) -> bool {
+        let users = self.0.get(&hash);
+        users.is_some_and(|users| !(users.is_needed || users.is_listing_fixed))
+    }
+
+    pub(super) fn usage_of(&self, hash: Hash) -> BundleUsage {
+        let users = self.0.get(&hash);
+        users.map_or(BundleUsage::Shared, |users| users.usage)
+    }
+
+    fn add_workspace_tasks(&mut self, position: u16, stage: &StageSpec, tasks: &[WorkspaceTask]) {
+        self.add_stage(position, stage, tasks.iter().map(WorkspaceTask::blobs));
+        if !stage.program.as_process().is_some_and(|it| it.persistent) {
+            return;
+        }
+        for hash in tasks.iter().flat_map(WorkspaceTask::blobs) {
+            if let Some(users) = self.0.get_mut(&hash) {
+                users.is_listing_fixed = true;
+                // For a persistent worker, a single entry applies to all tasks.
+                if tasks.len() == 1 {
+                    users.usage = BundleUsage::Shared;
+                }
+            }
+        }
+    }
+
+    /// Records the blobs of each task of a stage, in task order.
+    fn add_stage(
+        &mut self,
+        position: u16,
+        stage: &StageSpec,
+        tasks: impl Iterator<Item = impl Iterator<Item = Hash>>,
+    ) {
+        let mut skipped = stage.options.skip.clone();
+        skipped.sort_unstable_by_key(|range| range.first);
+        let mut skipped = skipped.into_iter().peekable();
+        for (task, blobs) in (0..stage.count).zip(tasks) {
+            while skipped.next_if(|range| range.end() <= task).is_some() {}
+            let runs = skipped.peek().is_none_or(|range| task < range.first);
+            blobs.for_each(|hash| self.add_use(hash, position, task, runs));
+        }
+    }
+
+    fn add_use(&mut self, hash: Hash, position: u16, task: u32, runs: bool) {
+        let users = self.0.entry(hash).or_insert(TaskBlobUsers {
+            usage: BundleUsage::Tasks {
+                stage: position,
+                tasks: TaskIndexRange {
+                    first: task,
+                    count: 1,
+                },
+            },
+            is_needed: false,
+            is_listing_fixed: false,
+        });
+        users.is_needed |= runs;
+        match &mut users.usage {
+            BundleUsage::Tasks { stage, tasks }
+                if *stage == position && (tasks.first..=tasks.end()).contains(&task) =>
+            {
+                tasks.count = tasks.count.max(task + 1 - tasks.first);
+            }
+            usage => *usage = BundleUsage::Shared,
+        }
+    }
+
+    /// Records blobs that all tasks of a stage use.
+    fn share(&mut self, blobs: Vec<Hash>) {
+        for hash in blobs {
+            if let Some(users) = self.0.get_mut(&hash) {
+                (users.usage, users.is_listing_fixed) = (BundleUsage::Shared, true);
+            }
+        }
+    }
+}
+
+/// The data that all tasks of a stage read.
+fn stage_inputs(store: &BlobStore, stage: &StageSpec) -> Result<Vec<Hash>, UserRequestError> {
+    let files = stage.inputs.iter().filter_map(|input| match input.source {
+        InputSource::File(hash) => Some(hash),
+        _ => None,
+    });
+    let mut blobs: Vec<Hash> = files.collect();
+    if let StdinSource::File(hash) = stage.stdin {
+        blobs.push(hash);
+    }
+    for list in tree_lists(stage) {
+        let files: Vec<InputTreeFile> = decode(store, list, LIST_BYTES_MAX)?;
+        blobs.extend(files.iter().map(|file| file.hash));
+    }
+    if let Some(workspace) = stage.program.workspace() {
+        let manifest: WorkspaceManifest =
+            decode(store, workspace.manifest, WORKSPACE_BLOB_BYTES_MAX)?;
+        blobs.extend(manifest.blobs());
+    }
+    Ok(blobs)
+}
+
+const fn item_list(stage: &StageSpec) -> Option<Hash> {
+    match stage.elements {
+        TaskArray::List(hash) | TaskArray::Json(hash) => Some(hash),
+        _ => None,
+    }
+}
+
+fn tree_lists(stage: &StageSpec) -> impl Iterator<Item = Hash> + '_ {
+    stage.inputs.iter().filter_map(|input| match input.source {
+        InputSource::Tree(hash) => Some(hash),
+        _ => None,
+    })
+}
+
+fn environment_manifests(stage: &StageSpec) -> impl Iterator<Item = Hash> + '_ {
+    let environment = stage.program.environment().into_iter();
+    environment.flat_map(|environment| environment.variants.iter().map(|it| it.manifest))
+}
+
+/// Reads a local blob and decodes its CBOR content. Blocks.
+pub(super) fn decode<T: DeserializeOwned>(
+    store: &BlobStore,
+    hash: Hash,
+    bytes_max: usize,
+) -> Result<T, UserRequestError> {
+    let bytes = store.read(hash, bytes_max as u64)?;
+    codec::decode(&bytes, bytes_max).map_err(UserRequestError::BlobList)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn range(first: u32, count: u32) -> TaskIndexRange {
+        TaskIndexRange { first, count }
+    }
+
+    /// Adds a stage in which each task uses a blob for each of its letters.
+    fn add_stage(
+        usage: &mut TaskBlobUsage,
+        position: u16,
+        tasks: &[&str],
+        skip: &[TaskIndexRange],
+    ) {
+        let mut stage = StageSpec::plain("main", Hash::of(b"module"));
+        stage.count = tasks.len() as u32;
+        stage.options.skip = skip.to_vec();
+        let blobs = tasks.iter().map(|letters| letters.bytes().map(blob));
+        usage.add_stage(position, &stage, blobs);
+    }
+
+    fn blob(letter: u8) -> Hash {
+        Hash::of(&[letter])
+    }
+
+    #[test]
+    fn blob_belongs_to_tasks_only_if_they_are_adjacent_and_its_only_users() {
+        let mut usage = TaskBlobUsage::default();
+        add_stage(&mut usage, 0, &["agx", "bb", "bg", "s"], &[]);
+        add_stage(&mut usage, 1, &["x", "c"], &[]);
+        usage.share(vec![blob(b's')]);
+
+        let tasks = |stage, tasks| BundleUsage::Tasks { stage, tasks };
+        assert_eq!(usage.usage_of(blob(b'a')), tasks(0, range(0, 1)));
+        assert_eq!(usage.usage_of(blob(b'b')), tasks(0, range(1, 2)));
+        assert_eq!(usage.usage_of(blob(b'c')), tasks(1, range(1, 1)));
+        for letter in *b"gxs?" {
+            assert_eq!(usage.usage_of(blob(letter)), BundleUsage::Shared);
+        }
+    }
+
+    #[test]
+    fn retry_needs_no_blob_that_only_skipped_tasks_use() {
+        let mut usage = TaskBlobUsage::default();
+        add_stage(
+            &mut usage,
+            0,
+            &["ab", "b", "c", "s"],
+            &[range(2, 2), range(0, 1)],
+        );
+        usage.share(vec![blob(b's')]);
+
+        let needed: BTreeSet<Hash> = usage.needed_blobs().collect();
+        assert_eq!(needed, BTreeSet::from([blob(b'b')]));
+        let unneeded = b"abcs".map(|letter| usage.is_unneeded(blob(letter)));
+        assert_eq!(unneeded, [true, false, true, false]);
+    }
+}

@@ -1,0 +1,138 @@
+//! Removes jobs from the swarm, together with the later generations of their dynamic tasks.
+//!
+//! Invariant: a job is removed only when all of its generations have finished.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use swarm_api::format_error_chain;
+use swarm_protocol::{
+    ClientNotification, Event, JobId, JobSpec, JobState, JobStatus, JobSummary, NodeId,
+    UserRequestRejection,
+};
+use tokio::time::Instant;
+
+use crate::core::commands::ProtocolCoreCommandError;
+use crate::handle::{NodeHandle, UserRequestError};
+
+/// How long a forced removal waits for a cancelled job to stop.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of jobs that are looked up concurrently.
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
+/// Maximum number of jobs in one removal, which is sent as one message.
+const REMOVAL_JOBS_MAX: usize = 1024;
+
+/// A job with its later generations.
+#[derive(Debug)]
+pub(crate) struct JobGenerationChain {
+    pub(crate) first: JobSummary,
+    /// The ids of all generations, in order.
+    pub(crate) jobs: Vec<JobId>,
+    /// The job whose dynamic tasks `first` runs.
+    pub(crate) parent: Option<JobId>,
+    pub(crate) has_explicit_retention: bool,
+    /// The state of a generation that has not finished, or else of the first that did not succeed.
+    pub(crate) state: JobState,
+}
+
+impl NodeHandle {
+    /// Looks up a job and its later generations.
+    pub(crate) async fn generations(
+        &self,
+        job: JobId,
+    ) -> Result<JobGenerationChain, UserRequestError> {
+        let (mut spec, mut status) = self.job(job).await?;
+        let mut chain = JobGenerationChain {
+            first: JobSummary::new(job, &spec, status.clone()),
+            jobs: vec![job],
+            parent: spec.options.origin.as_ref().map(|origin| origin.parent),
+            has_explicit_retention: spec.options.is_retention_explicit(),
+            state: status.state(),
+        };
+        let mut last = job;
+        while let Some(next) = self.next_generation(last, &spec, &status).await?
+            && let Some(found) = self.job_if_known(next).await?
+        {
+            (last, (spec, status)) = (next, found);
+            chain.jobs.push(next);
+            if chain.state == JobState::Done || !status.state().is_terminal() {
+                chain.state = status.state();
+            }
+        }
+        Ok(chain)
+    }
+
+    /// Looks up the generations of several jobs, omitting jobs that have expired meanwhile.
+    pub(crate) async fn generations_of_all(
+        &self,
+        jobs: Vec<JobId>,
+    ) -> Result<Vec<JobGenerationChain>, UserRequestError> {
+        let lookups = stream::iter(jobs).map(|job| self.generations(job));
+        let chains = lookups.buffered(CONCURRENT_LOOKUPS_MAX);
+        let known =
+            chains.filter_map(|chain| std::future::ready(unless_unknown(chain).transpose()));
+        known.try_collect().await
+    }
+
+    /// Cancels a job's unfinished generations, and waits up to [`STOP_TIMEOUT`] for them to stop.
+    pub(crate) async fn stop_generations(
+        &self,
+        mut chain: JobGenerationChain,
+    ) -> Result<JobGenerationChain, UserRequestError> {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        // A generation may submit the next one just before it is cancelled.
+        while !chain.state.is_terminal()
+            && Instant::now() < deadline
+            && let Some(&last) = chain.jobs.last()
+        {
+            self.cancel(last).await?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            self.wait_for_job(last, left).await?;
+            chain = self.generations(chain.first.job).await?;
+        }
+        Ok(chain)
+    }
+
+    /// Removes finished jobs, and frees their space on this node. Returns the nodes that did not
+    /// confirm the removal.
+    pub(crate) async fn remove_jobs(
+        &self,
+        chains: &[JobGenerationChain],
+    ) -> Result<BTreeSet<NodeId>, UserRequestError> {
+        let jobs: Vec<JobId> = chains.iter().flat_map(|chain| chain.jobs.clone()).collect();
+        let mut unconfirmed = BTreeSet::new();
+        for jobs in jobs.chunks(REMOVAL_JOBS_MAX) {
+            let jobs = jobs.to_vec();
+            let extract = |notification| match notification {
+                ClientNotification::JobsRemoved { unconfirmed, .. } => Some(unconfirmed),
+                _ => None,
+            };
+            let remove = |token| Event::RemoveJobs { token, jobs };
+            unconfirmed.extend(self.commands.command(remove, extract).await?);
+        }
+        // The jobs are gone, so this must not fail the request. The next collection tries again.
+        if let Err(error) = self.collector.free_released().await {
+            let error = format_error_chain(&error);
+            tracing::warn!(error, "failed to delete the blobs of removed jobs");
+        }
+        Ok(unconfirmed)
+    }
+
+    pub(super) async fn job_if_known(
+        &self,
+        job: JobId,
+    ) -> Result<Option<(JobSpec, JobStatus)>, UserRequestError> {
+        unless_unknown(self.job(job).await)
+    }
+}
+
+/// Turns the error for an unknown job into `None`.
+fn unless_unknown<T>(result: Result<T, UserRequestError>) -> Result<Option<T>, UserRequestError> {
+    match result {
+        Err(UserRequestError::Core(ProtocolCoreCommandError::Refused(
+            UserRequestRejection::Unknown,
+        ))) => Ok(None),
+        result => result.map(Some),
+    }
+}
