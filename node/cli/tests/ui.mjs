@@ -57,6 +57,7 @@ async function quickTest() {
   const { page, faults: pageErrors, foreign: crossOriginRequests } = await open(await browser.newContext({ viewport: { width: 1400, height: 900 } }));
   await openFailedTaskOutput(page);
   await checkAccessibility(page, '');
+  await checkJobsAreRemoved(page);
   assert.deepEqual([crossOriginRequests, pageErrors], [[], []], 'no request leaves the origin, and no script fails');
   await checkTokenIsNotLeaked(page);
 }
@@ -81,6 +82,36 @@ async function openFailedTaskOutput(page) {
   await page.locator('.failure').getByRole('link', { name: 'lost-page', exact: true }).click({ timeout: STEP_TIMEOUT_MS });
   await page.getByRole('region', { name: 'Selected task' }).getByText('/in/nothing: No such file').waitFor();
   report('the output of a failed task is one click away');
+}
+
+/** Removes a job with a large input on the Storage page, and prunes the failed one. Each is declined first. */
+async function checkJobsAreRemoved(page) {
+  writeFileSync(join(work, 'wordcount/large.txt'), 'word '.repeat(1_000_000));
+  writeFileSync(join(work, 'wordcount/large.toml'), 'name = "large"\n[task.count]\nwasm = "count.wasm"\ninputs.text = { file = "large.txt" }\noutputs = ["counts.txt"]\nargs = ["/in/text"]\n');
+  run(0, 'submit', '--wait', join(work, 'wordcount/large.toml'));
+  await checkAccessibility(page, 'storage');
+  await page.setViewportSize({ width: 1400, height: 900 });
+  const row = page.getByRole('row', { name: /large-.* 5\.\d MB/ });
+  await row.waitFor({ timeout: STEP_TIMEOUT_MS });
+  const names = () => list(0, 'ls').map((job) => job.name);
+  const answer = async (button, question, reply) => {
+    const asked = page.waitForEvent('dialog').then(async (dialog) => {
+      assert.match(dialog.message(), question);
+      await dialog[reply]();
+    });
+    await Promise.all([asked, button.click()]);
+  };
+  const [remove, prune] = [row.getByRole('button', { name: 'Remove …' }), page.getByRole('button', { name: 'Prune …' })];
+  await page.getByLabel('Age', { exact: true }).selectOption('of any age');
+  await answer(remove, /^Remove large-/, 'dismiss');
+  await answer(prune, /^Remove 2 jobs/, 'dismiss');
+  assert.deepEqual(names(), ['large', 'lost-page']);
+  await answer(remove, /^Remove large-/, 'accept');
+  await row.waitFor({ state: 'detached', timeout: STEP_TIMEOUT_MS });
+  assert.deepEqual(names(), ['lost-page']);
+  await answer(prune, /^Remove 1 job/, 'accept');
+  await waitUntil('the failed job is pruned', () => names().length === 0);
+  report('jobs are removed and pruned, but only after a confirmation');
 }
 
 /** Submits a job that one node has too few slots for, and looks for that node on the job's page. */
@@ -120,7 +151,7 @@ async function fullTest() {
   assert(elapsedMs < 3000, `a killed node was shown after ${elapsedMs} ms`);
   report(`a killed node is shown after ${elapsedMs} ms`);
 
-  for (const path of ['', 'nodes', 'jobs', 'submit', 'files', 'swarm', `jobs/${list(0, 'ls')[0].job}`]) await checkAccessibility(page, path);
+  for (const path of ['', 'nodes', 'jobs', 'submit', 'storage', 'files', 'swarm', `jobs/${list(0, 'ls')[0].job}`]) await checkAccessibility(page, path);
   report('axe-core finds nothing serious on any page, light and dark, wide and narrow');
 
   first.kill('SIGKILL');

@@ -25,6 +25,7 @@ const DASHBOARD_FILES: &[(&str, &[u8])] = embed_files![
     "overview.js",
     "ring.js",
     "stages.js",
+    "storage.js",
     "style.css",
     "submit.js",
     "swarm.js",

@@ -6,15 +6,18 @@
  * @typedef {{ name: string, array: boolean, tasks: number, done: number, failed: number, cancelled: number, outputs: string[],
  *   needs: number[] }} Stage
  * @typedef {{ node: string, name: string, reason: string, stages?: string[], requested: boolean }} ExcludedNode
- * @typedef {Job & { description: string, stages: Stage[], excluded_nodes: ExcludedNode[] }} JobDetail
+ * @typedef {Job & { description: string, stages: Stage[], excluded_nodes: ExcludedNode[], size_bytes?: number }} JobDetail
+ * @typedef {{ acknowledged: boolean, input_bytes: number, replicated_bytes: number, missing_bytes: number, inputs_released: boolean,
+ *   results_released: boolean }} JobData
+ * @typedef {{ capacity_bytes: number, used_bytes: number, available_bytes: number }} DiskSpace
  * @typedef {{ id: string, name: string, state: string, slots: number, slots_free: number, version: string, address: string,
- *   last_seen_ago_ms: number, memory_bytes: number, arch: string, labels: string[] }} Member
+ *   last_seen_ago_ms: number, memory_bytes: number, disk?: DiskSpace, arch: string, labels: string[] }} Member
  * @typedef {{ job: string, stage: number, first: number, last: number, tasks: number, failed: number, ago_ms: number,
  *   duration_ms?: number, busy_ms: number }} Run
  * @typedef {{ text?: string, hex?: string, blob?: { hash: string, len_bytes: number } }} Bytes
  * @typedef {{ stage: number, first: number, count: number, state: string | null, status: string, truncation?: string, attempts: number,
  *   failed_on: string | null, stdout: Bytes, stderr: Bytes, outputs: { path: string, hash: string, len_bytes: number }[],
- *   holders: string[], disputed: boolean, usage?: { node: string, run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
+ *   holders: string[], released?: string[], disputed: boolean, usage?: { node: string, run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
  * @typedef {{ text: string, cause: string, stage?: string, first?: string, tasks?: number }} Reason
  * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string }} Explanation
  */
@@ -155,11 +158,12 @@ export const fetchBlob = (hash, from, offset = 0) => request(`/v1/blobs/${hash}$
 
 const TAIL_BYTES = 128 * 1024;
 
-/** Reads the tail of a task's captured output. @param {Bytes} bytes @param {string[]} holders @returns {Promise<string>} */
-export async function readOutputTail(bytes, holders) {
+/** Reads the tail of a task's captured output. @param {Bytes} bytes @param {TaskRun} run @returns {Promise<string>} */
+export async function readOutputTail(bytes, { holders, released }) {
   if (bytes.text != null) return bytes.text;
   if (bytes.hex != null) return `(binary) ${bytes.hex}`;
   if (!bytes.blob) return '';
+  if (released?.includes(bytes.blob.hash)) return '(released to free disk space)';
   const skipped = Math.max(0, bytes.blob.len_bytes - TAIL_BYTES);
   const text = await (await fetchBlob(bytes.blob.hash, holders, skipped)).text();
   return skipped ? `… ${skipped} earlier bytes omitted …\n${text.slice(text.indexOf('\n') + 1)}` : text;

@@ -1,9 +1,10 @@
 // The job page: an explanation of the job's state, its stages, timeline and tasks, and each task's output and files.
 
 import { request, get, post, fetchTasks } from './api.js';
-import { actionButton, relativeTime, colour, showError, copy, h, preserve, number, progress, showToast, pluralize, render, formatDuration, stateBadge } from './dom.js';
+import { actionButton, relativeTime, bytes, colour, showError, copy, h, preserve, number, progress, showToast, pluralize, render, formatDuration, stateBadge } from './dom.js';
 import { live, refreshNow } from './live.js';
 import { stageGraph } from './stages.js';
+import { confirmAndRemove } from './storage.js';
 import { TaskPanel } from './task.js';
 import { RunHistory, Timeline } from './timeline.js';
 import { withInlineCode, isFinished, parseReason, taskLink } from './explanation.js';
@@ -22,6 +23,9 @@ export function job(root, rest) {
   let explanation = null;
   /** @type {import('./api.js').TaskRun[]} */
   let listed = [];
+  /** @type {import('./api.js').JobData | null} */
+  let data = null;
+  let sizeBytes = 0;
   let isListComplete = false;
   let stateFilter = '';
   let source = '';
@@ -55,7 +59,11 @@ export function job(root, rest) {
     finished = isFinished(jobDetail);
     if (!explanation || (finished && !wasFinished) || Date.now() - explainedAt > EXPLAIN_EVERY_MS) {
       explainedAt = Date.now();
-      explanation = await get(`/v1/jobs/${id}/explain`).catch(() => explanation);
+      [explanation, data, sizeBytes] = await Promise.all([
+        get(`/v1/jobs/${id}/explain`).catch(() => explanation),
+        get(`/v1/jobs/${id}/data`).catch(() => data),
+        get(`/v1/jobs/${id}?sizes=true`).then((sized) => sized.size_bytes ?? sizeBytes, () => sizeBytes),
+      ]);
     }
     const windowMs = Math.min(DAY_MS, Date.now() - Date.parse(jobDetail.submitted) + 3000);
     const { items } = await get(`/v1/runs?job=${id}&within_ms=${windowMs}&step_ms=${Math.ceil(windowMs / 600)}`);
@@ -100,12 +108,13 @@ export function job(root, rest) {
       h('header.job', null,
         h('div', null, h('h1', { '--job-colour': colour(id) }, detail.name, ' ', stateBadge(isWaiting(detail) ? 'waiting' : detail.state)),
           h('p.quiet', null, h('button.text', { onclick: () => copy(detail.id, 'the job ID'), title: 'Copy the job ID' }, detail.id), ' submitted ', relativeTime(detail.submitted), ' via ',
-            h('a', { href: `#/nodes/${detail.submitter}` }, live.nodeName(detail.submitter)), Object.entries(detail.labels).map(([key, value]) => h('span.label', null, `${key}=${value}`))),
+            h('a', { href: `#/nodes/${detail.submitter}` }, live.nodeName(detail.submitter)), sizeBytes > 0 && `, ${bytes(sizeBytes)} on disk`, Object.entries(detail.labels).map(([key, value]) => h('span.label', null, `${key}=${value}`))),
           detail.description && h('p', null, detail.description)),
         h('div.actions', null,
           !finished && actionButton('Cancel', () => post(`/v1/jobs/${id}/cancel`).then(refreshNow)),
           finished && detail.failed + detail.cancelled > 0 && actionButton('Retry failed tasks', () => retry(true), '.main'),
-          finished && actionButton('Run again', () => retry(false)))),
+          finished && actionButton('Run again', () => retry(false)),
+          finished && actionButton('Remove …', async () => { if (await confirmAndRemove(detail)) location.hash = '#/jobs'; }))),
       explanationSection(detail),
       h('section', null, h('h2', null, 'Stages'), stageGraph(detail.stages, stage, (stageIndex) => withRedraw(async () => {
         stage = stageIndex;
@@ -157,7 +166,17 @@ export function job(root, rest) {
         return h('li', null, task && reason.first ? h('a', { href: taskLink(id, reason.first) }, task) : task, task && ': ', withInlineCode(summary), outputTail && h('q', null, outputTail));
       })),
       excludedNodes(detail),
+      dataNotice(detail),
       explanation?.hint && h('p.next', null, `hint: ${explanation.hint}`));
+  }
+
+  /** Says that the job depends on its submitter, or that some of its data is gone. @param {import('./api.js').JobDetail} detail */
+  function dataNotice(detail) {
+    if (data?.results_released) return h('p.next', null, 'The results were delivered, and then released to free disk space.');
+    if (data?.inputs_released) return h('p.next', null, 'The inputs and intermediate results were released to free disk space.');
+    if (!data || data.acknowledged || finished) return null;
+    const state = data.missing_bytes ? `the other nodes lack ${bytes(data.missing_bytes)} of disk space for the inputs` : `${bytes(data.replicated_bytes)} of ${bytes(data.input_bytes)} of inputs are replicated`;
+    return h('p.next', null, `Keep ${live.nodeName(detail.submitter)} on: ${state}.`);
   }
 
   /** Lists the nodes that cannot run the job, beginning with those that it did not rule out itself. @param {import('./api.js').JobDetail} detail */

@@ -1,8 +1,9 @@
 // The Jobs page: a live, paginated list with filters.
 
 import { get, query } from './api.js';
-import { relativeTime, colour, showError, h, preserve, virtualRows, number, progress, render, stateBadge } from './dom.js';
+import { relativeTime, bytes, colour, showError, h, preserve, virtualRows, number, progress, render, stateBadge } from './dom.js';
 import { live } from './live.js';
+import { DISK_USAGE_REFRESH_MS, totalBytes } from './storage.js';
 
 const PAGE_SIZE = 200;
 /** The next page is requested when the end of the list is within this many pixels. */
@@ -21,6 +22,9 @@ export function jobs(root, search) {
   let isProvisional = false;
   let drawnScrollY = 0;
   let debounceTimer = 0;
+  /** By job id. @type {Map<string, number>} */
+  let sizes = new Map();
+  let sizesRequestedAt = 0;
 
   const matchesFilter = (/** @type {import('./api.js').Job} */ job) =>
     (!filter.state || filter.state.split(',').includes(job.state)) && job.id.includes(filter.name);
@@ -39,6 +43,13 @@ export function jobs(root, search) {
     loaded = found.length < PAGE_SIZE || isProvisional ? found : [...found, ...loaded.filter((job) => sortsAfter(job, last))];
     isProvisional = false;
     if (found.length < PAGE_SIZE) isComplete = true;
+    draw();
+  }
+
+  async function refreshSizes() {
+    if (Date.now() - sizesRequestedAt < DISK_USAGE_REFRESH_MS) return;
+    sizesRequestedAt = Date.now();
+    sizes = new Map((await get('/v1/disk-usage/jobs')).items.map((/** @type {any} */ job) => [job.job, totalBytes(job)]));
     draw();
   }
 
@@ -76,8 +87,8 @@ export function jobs(root, search) {
         } }),
         h('small', null, `${number(live.status?.jobs ?? 0)} total`)),
       h('div.wide', { tabindex: 0, role: 'region', 'aria-label': 'Jobs' }, h('table.jobs', null,
-        h('thead', null, h('tr', null, ['Job', 'State', 'Progress', 'Tasks', 'Failed', 'Submitted', 'Via'].map((title) => h('th', { scope: 'col' }, title)))),
-        h('tbody', null, virtualRows(root.querySelector('tbody'), loaded, row)))),
+        h('thead', null, h('tr', null, ['Job', 'State', 'Progress', 'Tasks', 'Failed', 'Submitted', 'Via', 'Size'].map((title) => h('th', { scope: 'col' }, title)))),
+        h('tbody', null, virtualRows(root.querySelector('tbody'), loaded, (job) => row(job, sizes.get(job.job)))))),
       preserve(end));
     if (isNearEnd) loadNextPage().catch(showError);
   }
@@ -90,7 +101,7 @@ export function jobs(root, search) {
       draw();
       refresh().catch(showError);
     },
-    update: () => void refresh().catch(() => {}),
+    update: () => void Promise.all([refresh(), refreshSizes()]).catch(() => {}),
     scroll: () => Math.abs(scrollY - drawnScrollY) > REDRAW_SCROLL_PX && draw(),
   };
   return view;
@@ -108,12 +119,13 @@ function parseFilter(search) {
   return { state: state === 'running' ? 'running,stopping' : state, name: search.get('name') ?? '' };
 }
 
-/** @param {import('./api.js').Job} job */
-const row = (job) => h('tr', { key: job.job },
+/** @param {import('./api.js').Job} job @param {number} [size] */
+const row = (job, size) => h('tr', { key: job.job },
   h('td', null, h('a.name', { href: `#/jobs/${job.job}`, '--job-colour': colour(job.job) }, job.name), ' ', h('small', null, job.job.slice(0, 8))),
   h('td', null, stateBadge(job.state)),
   h('td', null, progress(job)),
   h('td.number', null, number(job.tasks)),
   h('td.number', null, job.failed ? h('b.bad', null, number(job.failed)) : ''),
   h('td.number', null, relativeTime(job.submitted)),
-  h('td', null, live.nodeName(job.submitter)));
+  h('td', null, live.nodeName(job.submitter)),
+  h('td.number', null, size != null && bytes(size)));

@@ -8,6 +8,7 @@ import { job } from './job.js';
 import { jobs } from './jobs.js';
 import { nodes } from './nodes.js';
 import { overview } from './overview.js';
+import { storage } from './storage.js';
 import { submit } from './submit.js';
 import { swarm } from './swarm.js';
 
@@ -18,6 +19,7 @@ const PAGES = [
   ['nodes', 'Nodes', nodes],
   ['jobs', 'Jobs', (root, rest, query) => (rest.length ? job(root, rest) : jobs(root, query))],
   ['submit', 'Submit', submit],
+  ['storage', 'Storage', storage],
   ['files', 'Files', files],
   ['swarm', 'Swarm', swarm],
 ];

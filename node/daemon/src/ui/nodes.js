@@ -86,6 +86,7 @@ function detail(node, running, timeline) {
         : node.state === 'left' ? `Left ${formatDuration(node.last_seen_ago_ms)} ago, after handing over its data.` : 'No running tasks.'),
     h('dl', null,
       row('Capacity', `${pluralize(node.slots, 'slot')}, ${bytes(node.memory_bytes)} of memory each`),
+      row('Disk', node.disk && `${bytes(node.disk.used_bytes)} used of ${bytes(node.disk.capacity_bytes)}, ${bytes(node.disk.available_bytes)} available`),
       row('Architecture', node.arch),
       row('Labels', node.labels.filter((label) => !label.startsWith('system-fingerprint=')).join(', ')),
       row('Version', node.version),
@@ -99,12 +100,13 @@ function detail(node, running, timeline) {
 /** @param {HTMLElement} list @param {string | undefined} selected */
 function table(list, selected) {
   return h('table', null,
-    h('thead', null, h('tr', null, ['Node', 'State', 'Slots', 'Memory', 'Architecture', 'Version', 'Last seen'].map((title) => h('th', { scope: 'col' }, title)))),
+    h('thead', null, h('tr', null, ['Node', 'State', 'Slots', 'Memory', 'Free disk', 'Architecture', 'Version', 'Last seen'].map((title) => h('th', { scope: 'col' }, title)))),
     h('tbody', null, virtualRows(list.querySelector('tbody'), live.nodes, (node) => h('tr', { key: node.id, 'aria-selected': node.id === selected && 'true' },
       h('td', null, h('a', { href: `#/nodes/${node.id}` }, node.name)),
       h('td', null, h(`span.state.${node.state}`, null, node.state)),
       h('td.number', null, number(node.slots)),
       h('td.number', null, bytes(node.memory_bytes)),
+      h('td.number', null, node.disk && bytes(node.disk.available_bytes)),
       h('td', null, node.arch),
       h('td', null, node.version),
       h('td.number', null, node.id === live.status.node ? 'this node' : `${formatDuration(node.last_seen_ago_ms)} ago`)))));

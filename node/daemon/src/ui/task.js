@@ -68,7 +68,7 @@ export class TaskPanel {
       // The node may have no record of an unfinished task, in which case the first record belongs to a later task.
       const run = next?.first <= index ? next : null;
       if (run?.state) {
-        const [stdout, stderr] = await Promise.all([readOutputTail(run.stdout, run.holders), readOutputTail(run.stderr, run.holders)]);
+        const [stdout, stderr] = await Promise.all([readOutputTail(run.stdout, run), readOutputTail(run.stderr, run)]);
         if (signal.aborted) return;
         Object.assign(this, { run, captured: { stdout, stderr }, isRunning: false });
         return this.draw();
@@ -102,7 +102,7 @@ export class TaskPanel {
       streams.map(([name, title]) => this.output(title, captured[name])),
       run?.truncation && h('p.quiet', null, run.truncation),
       !streams.length && h('p.quiet', null, run?.state ? 'No output.' : this.isRunning ? 'No output yet.' : 'Not running.'),
-      !!run?.outputs.length && [h('h3', null, 'Files'), h('ul.files', null, run.outputs.map((file) => this.file(file, run.holders)))]);
+      !!run?.outputs.length && [h('h3', null, 'Files'), h('ul.files', null, run.outputs.map((file) => this.file(file, run)))]);
   }
 
   /** Renders an output stream, scrolled to its end unless the user has scrolled up. @param {string} title @param {string} text */
@@ -118,8 +118,9 @@ export class TaskPanel {
     return [h('h3', null, title), box];
   }
 
-  /** @param {{ path: string, hash: string, len_bytes: number }} file @param {string[]} holders */
-  file(file, holders) {
+  /** @param {{ path: string, hash: string, len_bytes: number }} file @param {import('./api.js').TaskRun} run */
+  file(file, { holders, released }) {
+    if (released?.includes(file.hash)) return h('li', { key: file.path }, h('span', null, file.path), h('small', null, `${bytes(file.len_bytes)}, released to free disk space`));
     const fetch = () => fetchBlob(file.hash, holders);
     const save = async () => saveAs(await (await fetch()).blob(), file.path.split('/').pop() ?? file.path);
     const canPreview = file.len_bytes < 32e6 && (IMAGE_EXTENSIONS.test(file.path) || TEXT_EXTENSIONS.test(file.path));
