@@ -332,6 +332,9 @@ fn privileged_commands_on_a_volunteer_are_rejected_with_a_hint() {
         &["ls"],
         &["logs", "any"],
         &["cancel", "any"],
+        &["rm", "any"],
+        &["prune", "--yes"],
+        &["df"],
         &["get", "any"],
     ];
     for args in membership_commands.into_iter().chain(job_commands) {

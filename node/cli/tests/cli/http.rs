@@ -191,6 +191,13 @@ fn requests_require_a_valid_token_with_sufficient_scope() {
         ),
         (200, 403)
     );
+    for line in [
+        "DELETE /v1/jobs/any",
+        "POST /v1/prune",
+        "POST /v1/jobs/any/delivered",
+    ] {
+        assert_eq!(status(&read_only, line), 403, "{line}");
+    }
     let expired = new_bearer_token(&dir, &["--for", "0s"]);
     assert_eq!(status(&expired, "GET /v1/status"), 401);
     assert_eq!(

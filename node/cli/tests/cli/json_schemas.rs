@@ -155,7 +155,7 @@ fn json_output_matches_its_declared_schema() {
         0
     );
     // The commands to run, with their expected exit codes.
-    let commands: [(&[&str], i32); 40] = [
+    let commands: [(&[&str], i32); 43] = [
         (&["version"], 0),
         (&["validate", "job.toml", "wrong.toml"], 10),
         (&["plan", "job.toml"], 0),
@@ -179,6 +179,9 @@ fn json_output_matches_its_declared_schema() {
         (&["get", "@last", "got"], 0),
         (&["retry", "@last", "--failed"], 0),
         (&["cancel", "@last"], 0),
+        (&["df"], 0),
+        (&["df", "--jobs"], 0),
+        (&["prune", "--dry-run"], 0),
         (&["events"], 0),
         (&["status"], 0),
         (&["nodes"], 0),

@@ -3,6 +3,7 @@
 
 mod admission;
 mod blobs;
+mod data;
 mod doctor_and_config;
 mod drain;
 mod files;
