@@ -184,6 +184,8 @@ impl DataSwarm {
     fn start(nodes: usize, budget_of: impl Fn(usize) -> Option<usize>) -> Option<Self> {
         let mut cluster = LocalCluster::empty(&find_swarm(None).unwrap(), 1).unwrap();
         let gate = tempfile::tempdir().unwrap();
+        // An empty directory is not shared.
+        fs::write(gate.path().join("marker"), "shared").unwrap();
         for number in 0..nodes {
             let node = cluster.add();
             let budget = budget_of(number).unwrap_or(2000 * MB);
@@ -240,10 +242,10 @@ impl DataSwarm {
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
-    /// Makes a command line wait for [`Self::open_gate`].
+    /// Makes all tasks wait for [`Self::open_gate`], except the first, which `--detach` waits for.
     fn after_gate(&self, line: &str) -> String {
         let gate = self.gate.path().display();
-        format!("until [ -e {gate}/open ]; do sleep 0.5; done; {line}")
+        format!("until [ {{#}} = 1 ] || [ -e {gate}/open ]; do sleep 0.5; done; {line}")
     }
 
     fn open_gate(&self) {
