@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_api::view::{JobListEntry, ListResponse, NodeListEntry, NodeStatus};
+use swarm_api::view::{JobListEntry, ListResponse, NodeDiskSpace, NodeListEntry, NodeStatus};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, format_error_chain};
 use swarm_daemon::{
     AllowCommandsFlag, NodeRuntimeOptions, PORT_DEFAULT, SandboxUnavailable, SavedNodeSettings,
@@ -31,6 +31,8 @@ pub(super) const CHECKS_SCHEMA: &str = "swarm.checks/1";
 const FREE_BYTES_MIN: u64 = 2 << 30;
 /// Threshold for the low inode warning. One environment can have this many files.
 const FREE_INODES_MIN: u64 = 10_000;
+/// The disk budget gets a warning if at most this fraction of it is available.
+const AVAILABLE_BUDGET_DIVISOR: u64 = 5;
 /// Timeout for connecting to a bootstrap address. A reachable machine accepts much sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clock skew that triggers a warning. Clocks without NTP drift this far within days. Only ages and
@@ -371,6 +373,8 @@ async fn check_running_node(
             UNREACHABLE_HINT,
         ));
     } else if let Ok(nodes) = client.nodes().await {
+        let local_node = nodes.items.iter().find(|node| node.id == status.node);
+        checks.extend(local_node.and_then(|node| node.disk).map(check_disk_budget));
         let others = nodes
             .items
             .iter()
@@ -401,6 +405,21 @@ fn check_node_storage(status: &NodeStatus) -> DoctorCheckResult {
             format!("{FULL_BUDGET_HINT}; `swarm blob gc --grace 1s` deletes abandoned uploads"),
         ),
         (None, None) => DoctorCheckResult::ok("node", format!("{} is running", status.name)),
+    }
+}
+
+/// Checks what the node could still take on. A budget that is full of caches is no problem.
+fn check_disk_budget(disk: NodeDiskSpace) -> DoctorCheckResult {
+    const NAME: &str = "disk budget";
+    let found = format!(
+        "{} of {} available for new data",
+        format_bytes(disk.available_bytes),
+        format_bytes(disk.capacity_bytes)
+    );
+    if disk.available_bytes > disk.capacity_bytes / AVAILABLE_BUDGET_DIVISOR {
+        DoctorCheckResult::ok(NAME, found)
+    } else {
+        DoctorCheckResult::warning(NAME, found, FULL_BUDGET_HINT)
     }
 }
 

@@ -284,4 +284,10 @@ fn node_over_disk_budget_rejects_new_blobs() {
     assert_eq!(dir.swarm(&["blob", "put", "fits"]).finish().code, 0);
     let status = dir.swarm(&["status"]).finish().stdout;
     assert!(status.contains("new blobs:"), "{status}");
+    let doctor = dir.swarm(&["doctor"]).finish();
+    assert!(
+        doctor.code == 1 && doctor.stderr.contains("swarm blob gc --grace 1s"),
+        "{doctor:?}"
+    );
+    assert!(doctor.stdout.contains("disk budget"), "{doctor:?}");
 }
