@@ -41,6 +41,9 @@ pub(crate) use self::work_search::on_work_probe;
 /// How long a worker waits before it repeats an unanswered work request. Shorter than the time for
 /// which the arbiter remembers a request.
 const WORK_REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a worker declines a stage after giving back tasks whose inputs had not arrived. Other
+/// workers request them meanwhile, whereas it would usually be the first to ask again.
+const MISSING_INPUTS_PAUSE: Duration = Duration::from_secs(2);
 /// How long a worker waits for the arbiter to acknowledge task outcomes before it sends them again.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(2500);
 /// After losing a lease's arbiter, how often a worker asks the shard's next arbiter to take over
@@ -212,6 +215,8 @@ pub(crate) struct Worker {
     /// A newly arrived job for which this worker gave up queued tasks of other jobs. The next work
     /// request goes to that job's arbiter.
     yielded_to: Option<JobId>,
+    /// Stages whose inputs this worker did not get, and until when it declines their tasks.
+    paused_stages: BTreeMap<(JobId, u16), Time>,
     pub(crate) work_request_due: bool,
     pub(crate) parked_changed: bool,
     rates: TaskDurationEstimator,
@@ -281,8 +286,8 @@ impl Worker {
     }
 
     /// Returns this node's throughput for each stage in tasks per second, by which arbiters size
-    /// their grants. A stage whose inputs are still being fetched gets rate zero, which tells
-    /// arbiters not to grant more of it.
+    /// their grants. A stage whose inputs are still being fetched, or did not arrive, gets rate
+    /// zero, which tells arbiters not to grant more of it.
     fn rates_for_arbiter(&self, slots: u32, batch_ms: u16) -> Vec<StageThroughput> {
         let waiting = self
             .held
@@ -290,7 +295,8 @@ impl Worker {
             .filter(|(_, held)| held.awaits_inputs)
             .map(|(lease, _)| lease.shard);
         // Deduplicate by stage, since a request can carry only a few rates.
-        let stages: BTreeSet<_> = waiting.map(|shard| (shard.job, shard.stage)).collect();
+        let mut stages: BTreeSet<_> = waiting.map(|shard| (shard.job, shard.stage)).collect();
+        stages.extend(self.paused_stages.keys());
         let awaited = stages.into_iter().map(|(job, stage)| StageThroughput {
             job,
             stage,
@@ -784,6 +790,11 @@ impl Worker {
         if released.is_empty() {
             return;
         }
+        if held.awaits_inputs {
+            let stage = (started.shard.job, started.shard.stage);
+            self.paused_stages
+                .insert(stage, cx.now + MISSING_INPUTS_PAUSE);
+        }
         if held.resume.is_none() {
             cx.send(
                 held.arbiter,
@@ -931,6 +942,7 @@ impl Worker {
 
     pub(crate) fn every_heartbeat(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
+        self.paused_stages.retain(|_, until| now < *until);
         for (_, from, grant) in self
             .parked
             .extract_if(.., |(at, ..)| now.since(*at) >= PARKED_GRANT_TIMEOUT)
