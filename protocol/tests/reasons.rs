@@ -124,6 +124,7 @@ fn member(number: u8, slots_free: u32) -> MemberView {
         protocol_version: swarm_protocol::PROTOCOL_VERSION,
         draining: false,
         is_partially_connected: false,
+        disk: None,
     };
     MemberView {
         record: record.into(),

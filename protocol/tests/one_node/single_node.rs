@@ -59,6 +59,7 @@ impl SingleNodeFixture {
             protocol_version: swarm_protocol::PROTOCOL_VERSION,
             draining: false,
             is_partially_connected: false,
+            disk: None,
         };
         change(&mut record);
         let records = disk
@@ -76,6 +77,7 @@ impl SingleNodeFixture {
             offers_commands_as_volunteer: false,
             facts_bytes_max: 0,
             jobs_bytes_max: JOBS_BYTES_MAX,
+            repair_delay: swarm_protocol::REPAIR_DELAY_DEFAULT,
             bug: None,
         };
         let (node, effects) = Node::start(config, Time::ZERO, records).unwrap();
@@ -176,7 +178,7 @@ impl SingleNodeFixture {
     ) -> Result<JobId, UserRequestRejection> {
         self.submitted += 1;
         let mut spec = JobSpec {
-            version: 1,
+            version: PROTOCOL_VERSION,
             name: "job".into(),
             description: None,
             submitter: NodeId::from_bytes(key.verifying_key().to_bytes()),

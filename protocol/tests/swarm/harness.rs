@@ -114,6 +114,7 @@ impl TestCluster {
             protocol_version: self.protocol_version,
             draining: false,
             is_partially_connected: false,
+            disk: None,
         };
         let is_summarised =
             |key: &[u8]| disk.contains_key(&(Table::Summaries, key[..SHARD_KEY_BYTES].to_vec()));
@@ -138,6 +139,7 @@ impl TestCluster {
             offers_commands_as_volunteer: self.offers_commands_as_volunteer,
             facts_bytes_max,
             jobs_bytes_max: usize::MAX,
+            repair_delay: swarm_protocol::REPAIR_DELAY_DEFAULT,
             bug: None,
         };
         let (node, effects) = Node::start(config, self.now, records).unwrap();
@@ -329,7 +331,7 @@ pub(crate) fn spec(number: u8) -> JobSpec {
         },
     };
     JobSpec {
-        version: 1,
+        version: PROTOCOL_VERSION,
         name: "job".into(),
         description: None,
         options: JobOptions::default(),

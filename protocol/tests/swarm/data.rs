@@ -1,0 +1,151 @@
+//! Placing the inputs of jobs, releasing data under disk pressure, and removing jobs.
+
+use std::time::Duration;
+
+use swarm_protocol::{
+    BlobBundle, BundleUsage, ClientNotification, DiskUsage, Event, Hash, JobId, JobSpec, Table,
+    UserRequestRejection,
+};
+
+use crate::harness::{TestCluster, finish, id, record_count, run, submit_with};
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn job_that_cannot_fit_is_refused_before_anything_is_copied() {
+    let mut cluster = cluster_with_disks(3, 20 * MIB);
+    cluster.pending_fetches = Some(Vec::new());
+    submit_with(&mut cluster, 0, |spec| add_input(spec, 25 * MIB));
+    cluster.advance(Duration::from_secs(3));
+    // Each of the two other nodes reserves 1 MiB for results.
+    let rejection = UserRequestRejection::InsufficientSpace {
+        needed_bytes: 50 * MIB,
+        missing_bytes: 12 * MIB,
+    };
+    assert_eq!(answer(&cluster, 0, 1), Some(Err(rejection)));
+    assert_eq!(cluster.pending_fetches, Some(Vec::new()));
+}
+
+#[test]
+fn attached_job_that_cannot_fit_runs_but_cannot_be_detached() {
+    let mut cluster = cluster_with_disks(3, 20 * MIB);
+    let job = submit_with(&mut cluster, 0, |spec| {
+        add_input(spec, 25 * MIB);
+        spec.options.attached = true;
+    });
+    cluster.advance(Duration::from_secs(3));
+    assert_eq!(answer(&cluster, 0, 1), Some(Ok(())));
+
+    cluster.handle(id(0), Event::Detach { token: 2, job });
+    assert!(matches!(
+        answer(&cluster, 0, 2),
+        Some(Err(UserRequestRejection::InsufficientSpace { .. }))
+    ));
+}
+
+#[test]
+fn inputs_are_released_after_success_and_results_after_delivery() {
+    let mut cluster = cluster_with_disks(3, 20 * MIB);
+    let job = submit_with(&mut cluster, 0, |spec| add_input(spec, 5 * MIB));
+    cluster.advance(Duration::from_millis(100));
+    assert_eq!(release_all(&mut cluster, 1), 0);
+
+    finish(&mut cluster, 0, job);
+    assert_eq!(release_all(&mut cluster, 1), 5 * MIB);
+    assert_eq!(release_all(&mut cluster, 1), 0);
+    for node in 0..3 {
+        let in_use = cluster.cores[&id(node)].node.blobs_in_use();
+        assert!(!in_use.held_lists.contains(&input_list()));
+    }
+
+    deliver(&mut cluster, job);
+    assert!(release_all(&mut cluster, 1) > 0);
+    for node in 0..3 {
+        assert_eq!(record_count(&cluster, node, Table::Uses), 0);
+    }
+}
+
+#[test]
+fn job_that_sets_its_retention_is_never_released() {
+    let mut cluster = cluster_with_disks(3, 20 * MIB);
+    let job = submit_with(&mut cluster, 0, |spec| {
+        add_input(spec, 5 * MIB);
+        spec.options.has_explicit_retention = true;
+    });
+    finish(&mut cluster, 0, job);
+    deliver(&mut cluster, job);
+    assert_eq!(release_all(&mut cluster, 1), 0);
+}
+
+#[test]
+fn removal_names_an_offline_node_which_deletes_the_job_when_it_returns() {
+    let mut cluster = TestCluster::new(3);
+    let job = run(&mut cluster, 0);
+    cluster.disconnect(2);
+    let jobs = vec![job];
+    cluster.handle(id(0), Event::RemoveJobs { token: 3, jobs });
+    let notices = &cluster.cores[&id(0)].notices;
+    let unconfirmed = notices.iter().find_map(|notice| match notice {
+        ClientNotification::JobsRemoved { unconfirmed, .. } => Some(unconfirmed.clone()),
+        _ => None,
+    });
+    assert_eq!(unconfirmed, Some(vec![id(2)]));
+    assert_eq!(record_count(&cluster, 1, Table::Jobs), 0);
+    assert_eq!(record_count(&cluster, 2, Table::Jobs), 1);
+
+    cluster.link(1, 2);
+    cluster.advance(Duration::from_secs(30));
+    for table in [Table::Jobs, Table::Segments, Table::Uses] {
+        assert_eq!(record_count(&cluster, 2, table), 0, "{table:?}");
+    }
+}
+
+fn cluster_with_disks(count: u8, capacity_bytes: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(count);
+    let usage = DiskUsage {
+        capacity_bytes,
+        ..DiskUsage::default()
+    };
+    (0..count).for_each(|node| cluster.handle(id(node), Event::DiskMeasured(usage)));
+    cluster.advance(Duration::from_secs(10));
+    cluster
+}
+
+fn input_list() -> Hash {
+    Hash::of(b"input list")
+}
+
+fn add_input(spec: &mut JobSpec, bytes: u64) {
+    spec.options.bundles = vec![BlobBundle {
+        list: input_list(),
+        bytes,
+        usage: BundleUsage::Shared,
+        sources: Vec::new(),
+    }];
+}
+
+/// A node's answer to the request with this token.
+fn answer(cluster: &TestCluster, node: u8, token: u64) -> Option<Result<(), UserRequestRejection>> {
+    let mut notices = cluster.cores[&id(node)].notices.iter();
+    notices.find_map(|notice| match notice {
+        ClientNotification::Done { token: of, result } if *of == token => Some(result.clone()),
+        _ => None,
+    })
+}
+
+fn deliver(cluster: &mut TestCluster, job: JobId) {
+    cluster.handle(id(0), Event::ResultsDelivered { token: 4, job });
+    cluster.advance(Duration::from_secs(3));
+}
+
+/// Has a node release all that it may, and returns how many bytes that was.
+fn release_all(cluster: &mut TestCluster, node: u8) -> u64 {
+    let (token, bytes) = (5, u64::MAX);
+    cluster.handle(id(node), Event::ReleaseSpace { token, bytes });
+    let mut notices = cluster.cores[&id(node)].notices.iter().rev();
+    let released = notices.find_map(|notice| match notice {
+        ClientNotification::SpaceReleased { bytes, .. } => Some(*bytes),
+        _ => None,
+    });
+    released.unwrap()
+}
