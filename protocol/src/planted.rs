@@ -53,12 +53,18 @@ named_enum! {
     ForgetsHeldBundles = "forgets-held-bundles",
     /// Lost replicas of blobs are not replaced.
     SkipsBlobRepair = "skips-blob-repair",
+    /// The copies of a node that is down are replaced at once.
+    SkipsRepairDelay = "skips-repair-delay",
     /// A holder that reconnects is assumed to still have its blobs.
     SkipsHolderVerification = "skips-holder-verification",
     /// Disk pressure releases the inputs of jobs that have not succeeded.
     ReleasesInputsEarly = "releases-inputs-early",
     /// Disk pressure releases results that no client has written.
     ReleasesUndeliveredResults = "releases-undelivered-results",
+    /// A node that was offline when data was released never learns of it.
+    MissesReleases = "misses-releases",
+    /// A draining node leaves without handing over its blobs.
+    SkipsBlobHandover = "skips-blob-handover",
     /// A draining node leaves without handing over its data.
     DrainsWithoutHandover = "drains-without-handover",
     /// A lease has more tasks than were requested.

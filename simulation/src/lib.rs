@@ -11,9 +11,11 @@ mod virtual_time;
 
 pub use real::{bench, cluster, crash_points, damage};
 pub use virtual_time::{
-    AttemptExclusivityKind, DEFAULT_NODE_COUNT, DEFAULT_TASK_COUNT, EnabledFaults, FaultKind,
-    FaultKindSet, InjectedBugKind, InvariantViolation, MembershipSimOptions, MembershipSimReport,
-    NodeCountRange, ParseNodeCountRangeError, ScriptedFaultSimulation, SimAdmissionAndAttackMode,
+    AttemptExclusivityKind, DEFAULT_NODE_COUNT, DEFAULT_TASK_COUNT, DataTrafficOptions,
+    DataTrafficReport, EnabledFaults, FaultKind, FaultKindSet, InjectedBugKind, InvariantViolation,
+    MembershipSimOptions, MembershipSimReport, NodeCountRange, NodeDataTraffic,
+    ParseNodeCountRangeError, ScriptedFaultSimulation, SimAdmissionAndAttackMode,
     SimFaultAndEventCounts, SimRunReport, SimScenario, SimTaskOutputKind, SimTaskScript,
-    SimTraceRecordingMode, UnknownFaultError, run, shrink, simulate_membership, sweep,
+    SimTraceRecordingMode, UnknownFaultError, run, shrink, simulate_data_traffic,
+    simulate_membership, sweep,
 };

@@ -15,6 +15,7 @@ use super::BlobReplicator;
 use super::copies::{CopyOutcome, CopyOwner, CopyPurpose, CopyRequest};
 use crate::jobs::JobTable;
 use crate::placement::PlacementKey;
+use crate::planted::PlantedBug;
 use crate::swarm::{HolderState, NodeContext, RETRY_INTERVAL};
 use crate::{Hash, HeldContent, JobId, Message, NodeId, OutputBlob, ShardId, Time};
 
@@ -63,7 +64,10 @@ impl BlobReplicator {
     /// Continues the handover, and returns whether it is complete. Called every heartbeat while
     /// this node drains and has no leases left.
     pub(crate) fn hand_over(&mut self, cx: &mut NodeContext, jobs: &JobTable) -> bool {
-        if !cx.is_trusted(cx.me()) || !cx.has_known_others() {
+        if !cx.is_trusted(cx.me())
+            || !cx.has_known_others()
+            || cx.has_bug(PlantedBug::SkipsBlobHandover)
+        {
             return true;
         }
         let bundles = self.bundles_to_hand_over(cx, jobs);

@@ -267,6 +267,9 @@ impl JobTable {
     /// Sends each job's facts to the nodes that need them and have not confirmed them. Called in
     /// every anti-entropy round.
     pub(super) fn sync_job_data(&self, cx: &mut NodeContext) {
+        if cx.has_bug(PlantedBug::MissesReleases) {
+            return;
+        }
         let me = cx.me();
         let mut mesh = if cx.is_sparse() {
             Vec::new()

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::NodeContext;
 use crate::placement::PlacementKey;
+use crate::planted::PlantedBug;
 use crate::types::HOLD_PROTOCOL_VERSION;
 use crate::{MemberLivenessState, NodeId};
 
@@ -114,7 +115,10 @@ impl NodeContext {
         let delay = self.membership.holders.repair_delay;
         let is_overdue = |node: &&NodeId| {
             let member = self.membership.members.get(node);
-            member.is_some_and(|it| !it.is_alive() && self.now.since(it.since) >= delay)
+            let has_waited = |since| {
+                self.now.since(since) >= delay || self.has_bug(PlantedBug::SkipsRepairDelay)
+            };
+            member.is_some_and(|it| !it.is_alive() && has_waited(it.since))
         };
         let unavailable = self.membership.unavailable.iter();
         let overdue: BTreeSet<_> = unavailable.filter(is_overdue).copied().collect();

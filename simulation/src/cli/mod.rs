@@ -17,8 +17,8 @@ use swarm_simulation::cluster::{self, ClusterFaultTestOptions};
 use swarm_simulation::crash_points::{self, CrashTestOptions};
 use swarm_simulation::damage::{self, StoreCorruptionTestArgs};
 use swarm_simulation::{
-    FaultKindSet, MembershipSimOptions, SimRunReport, SimTraceRecordingMode, run, shrink,
-    simulate_membership, stderr_line,
+    DataTrafficOptions, FaultKindSet, MembershipSimOptions, SimRunReport, SimTraceRecordingMode,
+    run, shrink, simulate_data_traffic, simulate_membership, stderr_line,
 };
 
 use bugs::PlantedBugSearchArgs;
@@ -85,6 +85,7 @@ enum SimCliSubcommand {
     /// undetected.
     Bugs(PlantedBugSearchArgs),
     Membership(MembershipSimOptions),
+    DataTraffic(DataTrafficOptions),
     Cluster(ClusterFaultTestOptions),
     CrashPoints(CrashTestOptions),
     Damage(StoreCorruptionTestArgs),
@@ -126,6 +127,10 @@ impl SimCli {
                 let report = simulate_membership(&options);
                 print_line(&report);
                 Ok(exit_code(report.passed()))
+            }
+            SimCliSubcommand::DataTraffic(options) => {
+                print_line(&simulate_data_traffic(&options)?);
+                Ok(ExitCode::SUCCESS)
             }
             SimCliSubcommand::Cluster(options) => {
                 let report = cluster::run_load_test(&options)?;

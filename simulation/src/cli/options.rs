@@ -44,7 +44,8 @@ pub(crate) struct ScenarioArgs {
     /// Let the tasks of some jobs spawn dynamic tasks, which run as follow-up jobs.
     #[arg(long)]
     dynamic_tasks: bool,
-    /// Simulate blob sizes and links of 1 to 100 Mbit/s, on which messages queue behind blobs.
+    /// Use links of 1 to 100 Mbit/s, on which messages wait behind blobs for seconds. By default,
+    /// links have 20 to 1,000 Mbit/s and short queues.
     #[arg(long)]
     slow_links: bool,
     /// Give commands inferred environments, in which some of their tasks fail.

@@ -1,39 +1,51 @@
-//! Slow links: blobs have sizes, machines have a bandwidth, and messages wait in a queue behind
-//! blobs.
+//! Bandwidth: machines have unequal rates, transfers share them, and messages wait behind blobs.
 //!
-//! Each direction between two machines is a FIFO queue that drains at the lower of their two rates.
-//! A blob takes its size divided by that rate, after the blobs ahead of it. A message waits for the
-//! bytes ahead of it, but at most for the queue's capacity.
+//! A machine's uplink and downlink are FIFO queues that drain at its rate, and so is each direction
+//! between two machines, at the lower of their rates. A blob arrives when it has passed all three. A
+//! message waits for the bytes ahead of it on its link, but at most for the queue's capacity.
 //!
 //! Invariant: this module draws from no shared RNG, so a seed's other random choices are the same
 //! with and without slow links.
 //!
-//! See also: `network` for latency and per-message faults; `driver` for which blobs a node fetches.
+//! See also: `network` for latency and per-message faults; `transfers` for which blobs a node
+//! fetches.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_protocol::{Event, Hash, Message, Time, codec};
+use swarm_protocol::{Event, Hash, Message, NodeId, Time, codec};
 
+use crate::virtual_time::faults::{EnabledFaults, FaultKind};
 use crate::virtual_time::random;
+use crate::virtual_time::scenario::SimScenario;
+use crate::virtual_time::transfers::DownloadProgress;
 use crate::virtual_time::world::{SimEvent, SimWorld};
 
-/// Possible machine bandwidths in bytes per second: 1, 4, 20 and 100 Mbit/s.
-const BYTES_PER_SECOND: [u64; 4] = [125_000, 500_000, 2_500_000, 12_500_000];
-/// Equally likely upper bounds on a blob's size, in bytes. Most blobs are small.
-const BLOB_BYTES_MAX: [u64; 5] = [1_000, 1_000, 20_000, 500_000, 6_000_000];
-/// Possible link queue capacities, expressed as time to drain. The first matches the send window of
-/// a real node.
-const QUEUE_MS: [u64; 4] = [300, 2_000, 4_000, 8_000];
+/// Possible machine bandwidths in bytes per second: 20, 100 and 1,000 Mbit/s.
+const BYTES_PER_SECOND: [u64; 4] = [2_500_000, 12_500_000, 12_500_000, 125_000_000];
+/// The same with slow links: 1, 4, 20 and 100 Mbit/s.
+const SLOW_BYTES_PER_SECOND: [u64; 4] = [125_000, 500_000, 2_500_000, 12_500_000];
+/// A link queue's capacity, expressed as time to drain. It matches the send window of a real node.
+const QUEUE_MS: u64 = 300;
+/// Possible capacities with slow links.
+const SLOW_QUEUE_MS: [u64; 4] = [QUEUE_MS, 2_000, 4_000, 8_000];
 /// How often the protocol core is notified that blob bytes are arriving.
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The queues and transfers of a run with slow links.
+/// The queues and transfers of a run with limited bandwidth.
+#[derive(Default)]
 pub(crate) struct BandwidthSimulator {
     seed: u64,
+    /// The rates from which each machine's is chosen, in bytes per second.
+    rates: Vec<u64>,
     queue_max: Duration,
+    /// Whether messages take time according to their size. Encoding them all is expensive.
+    has_sized_messages: bool,
     /// Link queues, keyed by (sender, receiver).
     queues: BTreeMap<(usize, usize), SimLinkSendQueue>,
+    /// When each machine's uplink is idle again.
+    uplinks: BTreeMap<usize, Time>,
+    downlinks: BTreeMap<usize, Time>,
     /// Blob transfers in progress, keyed by (receiver, blob).
     transfers: BTreeMap<(usize, Hash), SimulatedBlobTransfer>,
 }
@@ -52,15 +64,38 @@ struct SimulatedBlobTransfer {
     complete_at: Time,
 }
 
+/// When the queues that a blob passes would be empty again.
+struct TransferSchedule {
+    uplink: Time,
+    downlink: Time,
+    complete_at: Time,
+}
+
 impl BandwidthSimulator {
-    pub(crate) fn new(seed: u64) -> Self {
-        let seed = random::fork(seed, "slow links").u64(..);
-        let queue_max = Duration::from_millis(choose(&QUEUE_MS, seed));
+    pub(crate) fn for_run(scenario: &SimScenario, faults: &EnabledFaults) -> Self {
+        let seed = random::fork(scenario.seed, "slow links").u64(..);
+        // `wipe-after-ack` requires a network that delays no message.
+        let may_delay = !faults.is_enabled(FaultKind::WipeAfterAck);
+        let (rates, queue_ms) = match (may_delay, scenario.slow_links) {
+            (true, true) => (SLOW_BYTES_PER_SECOND, choose(&SLOW_QUEUE_MS, seed)),
+            (true, false) => (BYTES_PER_SECOND, QUEUE_MS),
+            (false, _) => (BYTES_PER_SECOND, 0),
+        };
         Self {
             seed,
-            queue_max,
-            queues: BTreeMap::new(),
-            transfers: BTreeMap::new(),
+            rates: rates.into(),
+            queue_max: Duration::from_millis(queue_ms),
+            has_sized_messages: may_delay && scenario.slow_links,
+            ..Self::default()
+        }
+    }
+
+    /// Gives all machines the same rate.
+    pub(crate) fn uniform(bytes_per_second: u64) -> Self {
+        Self {
+            rates: vec![bytes_per_second],
+            queue_max: Duration::from_millis(QUEUE_MS),
+            ..Self::default()
         }
     }
 
@@ -73,33 +108,64 @@ impl BandwidthSimulator {
         to: usize,
         message: &Message,
     ) -> Time {
-        let duration = self.time_to_send(from, to, codec::encode(message).len() as u64);
-        let sent_at = self.enqueue(now, from, to, duration);
+        if !self.has_sized_messages {
+            return self.link_empty_at(now, from, to).min(now + self.queue_max);
+        }
+        let bytes = codec::encode(message).len() as u64;
+        let duration = self.duration(from, bytes).max(self.duration(to, bytes));
+        let sent_at = self.link_empty_at(now, from, to) + duration;
+        self.queues.entry((from, to)).or_default().empty_at = sent_at;
         sent_at.min(now + self.queue_max + duration)
     }
 
-    /// Whether a blob is being transferred to a node.
-    pub(crate) fn is_transferring(&self, to: usize, blob: Hash) -> bool {
-        self.transfers.contains_key(&(to, blob))
+    fn link_empty_at(&self, now: Time, from: usize, to: usize) -> Time {
+        let queue = self.queues.get(&(from, to));
+        queue.map_or(now, |queue| queue.empty_at.max(now))
     }
 
-    fn enqueue(&mut self, now: Time, from: usize, to: usize, duration: Duration) -> Time {
-        let queue = self.queues.entry((from, to)).or_default();
-        queue.empty_at = queue.empty_at.max(now) + duration;
-        queue.empty_at
+    /// The time that a machine takes to send or receive this many bytes.
+    fn duration(&self, machine: usize, bytes: u64) -> Duration {
+        let rate = choose(&self.rates, self.seed ^ random::mix(machine as u64));
+        Duration::from_micros(bytes * 1_000_000 / rate)
     }
 
-    fn time_to_send(&self, from: usize, to: usize, bytes: u64) -> Duration {
-        let rate_of =
-            |machine: usize| choose(&BYTES_PER_SECOND, self.seed ^ random::mix(machine as u64));
-        Duration::from_micros(bytes * 1_000_000 / rate_of(from).min(rate_of(to)))
+    fn schedule(&self, now: Time, from: usize, to: usize, bytes: u64) -> TransferSchedule {
+        let idle_at = |links: &BTreeMap<usize, Time>, machine| {
+            links.get(&machine).map_or(now, |at: &Time| now.max(*at))
+        };
+        let (sending, receiving) = (self.duration(from, bytes), self.duration(to, bytes));
+        let uplink = idle_at(&self.uplinks, from) + sending;
+        let downlink = idle_at(&self.downlinks, to) + receiving;
+        let link = self.link_empty_at(now, from, to) + sending.max(receiving);
+        TransferSchedule {
+            uplink,
+            downlink,
+            complete_at: link.max(uplink).max(downlink),
+        }
     }
 
-    fn blob_size(&self, blob: Hash) -> u64 {
-        let number = blob.as_bytes().iter().fold(self.seed, |state, byte| {
-            random::mix(state ^ u64::from(*byte))
-        });
-        number % choose(&BLOB_BYTES_MAX, number)
+    /// Starts a transfer from the source that completes it first.
+    fn start_transfer(
+        &mut self,
+        now: Time,
+        sources: &[usize],
+        to: usize,
+        (blob, bytes): (Hash, u64),
+    ) -> Option<SimulatedBlobTransfer> {
+        let schedules = sources
+            .iter()
+            .map(|source| (*source, self.schedule(now, *source, to, bytes)));
+        let (source, schedule) = schedules.min_by_key(|(_, it)| it.complete_at)?;
+        let complete_at = schedule.complete_at;
+        self.uplinks.insert(source, schedule.uplink);
+        self.downlinks.insert(to, schedule.downlink);
+        self.queues.entry((source, to)).or_default().empty_at = complete_at;
+        let transfer = SimulatedBlobTransfer {
+            source,
+            complete_at,
+        };
+        self.transfers.insert((to, blob), transfer);
+        Some(transfer)
     }
 }
 
@@ -109,54 +175,62 @@ fn choose(elements: &[u64], number: u64) -> u64 {
 }
 
 impl SimWorld {
-    /// Starts or continues the transfer of a blob from one of its reachable holders, and returns
-    /// whether the blob has arrived. The transfer restarts if its source is lost.
-    pub(crate) fn transfer_blob(&mut self, to: usize, blob: Hash, holders: &[usize]) -> bool {
-        let now = self.now();
-        let Some(links) = &mut self.slow_links else {
-            return !holders.is_empty();
-        };
-        let in_progress = links
-            .transfers
-            .remove(&(to, blob))
-            .filter(|transfer| holders.contains(&transfer.source));
-        if holders.contains(&to) || in_progress.is_some_and(|transfer| transfer.complete_at <= now)
-        {
-            return true;
+    /// Starts or continues the transfer of a blob that a node lacks. It comes from `origin` only if
+    /// no other machine has it, and restarts if its source is lost.
+    pub(crate) fn transfer_blob(
+        &mut self,
+        to: usize,
+        blob: Hash,
+        origin: Option<NodeId>,
+    ) -> DownloadProgress {
+        if let Some(progress) = self.continue_transfer(to, blob) {
+            return progress;
         }
-        if let Some(transfer) = in_progress {
-            links.transfers.insert((to, blob), transfer);
-            return false;
+        let mut sources: Vec<_> = (0..self.machines.len())
+            .filter(|source| self.can_download(to, *source, &blob))
+            .collect();
+        if sources.len() > 1 {
+            sources.retain(|source| Some(self.machines[*source].id) != origin);
         }
-        let size = links.blob_size(blob);
-        let complete_at = |source: &usize| {
-            let empty_at = links
-                .queues
-                .get(&(*source, to))
-                .map_or(now, |queue| queue.empty_at.max(now));
-            empty_at + links.time_to_send(*source, to, size)
+        let (now, bytes) = (self.now(), self.blob_size(&blob));
+        let Some(links) = self.bandwidth.as_mut().filter(|_| bytes > 0) else {
+            return match sources.is_empty() {
+                true => DownloadProgress::Stalled,
+                false => DownloadProgress::Complete,
+            };
         };
-        let Some(source) = holders.iter().copied().min_by_key(complete_at) else {
-            return false;
+        let Some(SimulatedBlobTransfer {
+            source,
+            complete_at,
+        }) = links.start_transfer(now, &sources, to, (blob, bytes))
+        else {
+            return DownloadProgress::Stalled;
         };
-        let complete_at = links.enqueue(now, source, to, links.time_to_send(source, to, size));
-        links.transfers.insert(
-            (to, blob),
-            SimulatedBlobTransfer {
-                source,
-                complete_at,
-            },
-        );
         let queue = links.queues.entry((source, to)).or_default();
         if !std::mem::replace(&mut queue.is_report_scheduled, true) {
             self.schedule_after(REPORT_INTERVAL, SimEvent::BytesArrive { from: source, to });
         }
-        self.counts.increment("blob sent over a slow link");
+        if let Some(traffic) = &mut self.data_traffic {
+            traffic.nodes[source].blob_bytes_sent += bytes;
+            traffic.nodes[to].blob_bytes_received += bytes;
+        }
+        self.counts.increment("blob transferred");
         self.trace_node(
             to,
-            format_args!("receives {blob} ({size} bytes) from n{source} until {complete_at}"),
+            format_args!("receives {blob} ({bytes} bytes) from n{source} until {complete_at}"),
         );
-        false
+        DownloadProgress::TransferringUntil(complete_at)
+    }
+
+    /// The state of a transfer that has begun, unless its source is lost.
+    fn continue_transfer(&mut self, to: usize, blob: Hash) -> Option<DownloadProgress> {
+        let transfer = *self.bandwidth.as_ref()?.transfers.get(&(to, blob))?;
+        let has_source = self.can_download(to, transfer.source, &blob);
+        if has_source && transfer.complete_at > self.now() {
+            return Some(DownloadProgress::TransferringUntil(transfer.complete_at));
+        }
+        self.bandwidth.as_mut()?.transfers.remove(&(to, blob));
+        has_source.then_some(DownloadProgress::Complete)
     }
 
     /// Notifies the receiver's protocol core that blob bytes are arriving, and repeats while any
@@ -164,7 +238,7 @@ impl SimWorld {
     pub(crate) fn on_bytes_arrive(&mut self, from: usize, to: usize) {
         let now = self.now();
         let Some(queue) = self
-            .slow_links
+            .bandwidth
             .as_mut()
             .and_then(|links| links.queues.get_mut(&(from, to)))
         else {

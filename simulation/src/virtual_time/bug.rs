@@ -26,6 +26,8 @@ pub enum InjectedBugKind {
     SendsBeforeSync,
     /// Garbage collection removes blobs that a user pinned.
     IgnoresPins,
+    /// A node that is short of space evicts the inputs that it holds for the swarm.
+    EvictsHeldInputs,
     /// Each attempt to turn a job's dynamically spawned tasks into a follow-up job produces a
     /// different job, instead of the same one.
     NondeterministicExpansion,
@@ -41,6 +43,7 @@ static ALL: LazyLock<Vec<InjectedBugKind>> = LazyLock::new(|| {
         InjectedBugKind::ForgetfulDisk,
         InjectedBugKind::SendsBeforeSync,
         InjectedBugKind::IgnoresPins,
+        InjectedBugKind::EvictsHeldInputs,
         InjectedBugKind::NondeterministicExpansion,
     ]
     .into_iter()
@@ -59,6 +62,7 @@ impl InjectedBugKind {
             Self::ForgetfulDisk => "forgetful-disk",
             Self::SendsBeforeSync => "sends-before-sync",
             Self::IgnoresPins => "ignores-pins",
+            Self::EvictsHeldInputs => "evicts-held-inputs",
             Self::NondeterministicExpansion => "nondeterministic-expansion",
             Self::Core(bug) => bug.name(),
         }
@@ -115,6 +119,7 @@ impl InjectedBugKind {
         matches!(
             bug,
             It::SkipsAuthorization
+                | It::CountsVolunteerCopy
                 | It::IgnoresOptIn
                 | It::ResumesAnyTask
                 | It::TrustsEveryRole

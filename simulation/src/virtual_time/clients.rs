@@ -8,29 +8,46 @@ use std::time::Duration;
 use fastrand::Rng;
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
-    Event, Hash, JobId, JobOptions, JobSpec, JobStatus, NativeCommandProgram, NodeId,
+    Event, Hash, JobId, JobOptions, JobSpec, JobStatus, NativeCommandProgram, NodeId, OutputBlob,
     OutputFileSpec, PerTaskDependencySpec, Query, QueryResponse, RETENTION_MS_DEFAULT, RetryPolicy,
     RetryableFailureKind, ShardId, SignedJob, StageOptions, StageSpec, StdinSource, TaskArray,
     TaskOutputLimits, TaskResourceRequirements, Time, UserRequestRejection, WasmModuleProgram,
     codec,
 };
 
+use crate::virtual_time::attached::AttachedSimClient;
 use crate::virtual_time::dynamic_tasks::enable_dynamic_tasks;
 use crate::virtual_time::environments::add_environments;
 use crate::virtual_time::faults::{EnabledFaults, FaultKind};
 use crate::virtual_time::history::{SimObservation, task_indexes};
+use crate::virtual_time::job_inputs::parked_stage;
 use crate::virtual_time::random;
-use crate::virtual_time::tasks::{OUTPUT_FILE_NAME, SimAttempt, SimTaskOutputKind, SimTaskScript};
+use crate::virtual_time::tasks::{
+    OUTPUT_FILE_NAME, SHARED_FILE_BYTES, SimAttempt, SimTaskOutputKind, SimTaskScript,
+};
 use crate::virtual_time::world::{SimEvent, SimWorld};
 
 /// A request from a user or a task that awaits its response.
 pub(super) enum PendingSimClientRequest {
-    Submit(JobId),
+    /// A submission or a detachment that is answered when the job is acknowledged.
+    Acknowledgement(JobId),
+    /// The submission of an attached job, whose answer promises nothing.
+    AttachedSubmit(JobId),
     /// Submission of a follow-up job that holds the tasks which another job spawned dynamically,
     /// with the task attempt that created it.
     Expansion(JobId, SimAttempt, Duration),
     Cancel(JobId),
     Query(Query, Time),
+}
+
+impl PendingSimClientRequest {
+    /// The job, if a user is submitting it or detaching from it.
+    const fn submitted_job(&self) -> Option<JobId> {
+        match self {
+            Self::Acknowledgement(job) | Self::AttachedSubmit(job) => Some(*job),
+            Self::Expansion(..) | Self::Cancel(_) | Self::Query(..) => None,
+        }
+    }
 }
 
 /// The combined state of all simulated users.
@@ -39,6 +56,8 @@ pub(crate) struct SimClients {
     /// RNG for advanced job options (dependency kinds, priority, parallel limit). `None` in runs
     /// that do not use them.
     options_rng: Option<Rng>,
+    /// RNG for the data of jobs, and for what users do with it.
+    pub(crate) data_rng: Rng,
     tasks_left: u32,
     last_token: u64,
     pending: BTreeMap<u64, (usize, PendingSimClientRequest)>,
@@ -49,6 +68,10 @@ pub(crate) struct SimClients {
     pub(crate) short_lived: Vec<JobId>,
     /// RNG for users who pin blobs and submit short-lived jobs. `None` in runs without such users.
     pub(crate) retention_rng: Option<Rng>,
+    /// The clients that are following their jobs.
+    pub(crate) attached: BTreeMap<JobId, AttachedSimClient>,
+    /// A job that no machine may run. Users cancel it once its inputs were seen to be repaired.
+    pub(crate) parked: Option<JobId>,
     /// Jobs whose submission was acknowledged to a user.
     pub(crate) acknowledged: BTreeSet<JobId>,
     /// Jobs that a response reported as finished.
@@ -58,7 +81,7 @@ pub(crate) struct SimClients {
     /// Tasks that a response reported as having conflicting results.
     pub(crate) disputed: BTreeSet<(ShardId, u32)>,
     /// The output blobs referenced by the responses to the queries at the end of the run.
-    pub(crate) result_blobs: BTreeSet<Hash>,
+    pub(crate) result_blobs: BTreeSet<(JobId, OutputBlob)>,
 }
 
 /// One stage of a job to be submitted.
@@ -97,12 +120,20 @@ pub(crate) fn simulated_process() -> NativeCommandProgram {
     NativeCommandProgram::new("date".parse().expect("the command name is valid"))
 }
 
+/// One in this many jobs has an attached client.
+const ATTACHED_ONE_IN: u32 = 3;
+/// One in this many jobs sets its retention period, so that none of its data may be released.
+const EXPLICIT_RETENTION_ONE_IN: u32 = 5;
+/// One in this many jobs cannot run anywhere, until a run has such a job.
+const PARKED_ONE_IN: u32 = 5;
+
 /// Run timeout that no well-behaved simulated task reaches.
 pub(crate) const RUN_MS_MAX: u64 = 60_000;
 
 impl SimClients {
     pub(crate) const fn new(
         rng: Rng,
+        data_rng: Rng,
         options_rng: Option<Rng>,
         retention_rng: Option<Rng>,
         tasks: u32,
@@ -110,6 +141,9 @@ impl SimClients {
         Self {
             rng,
             options_rng,
+            data_rng,
+            attached: BTreeMap::new(),
+            parked: None,
             tasks_left: tasks,
             last_token: 0,
             pending: BTreeMap::new(),
@@ -141,14 +175,27 @@ impl SimClients {
 
     /// Whether the submission of this job still awaits a response.
     pub(crate) fn is_submit_pending(&self, job: JobId) -> bool {
-        self.pending.values().any(|(_, request)| matches!(request, PendingSimClientRequest::Submit(pending_job) if *pending_job == job))
-    }
-
-    /// Whether any job submission still awaits a response.
-    pub(crate) fn has_pending_submits(&self) -> bool {
         self.pending
             .values()
-            .any(|(_, request)| matches!(request, PendingSimClientRequest::Submit(_)))
+            .any(|(_, request)| request.submitted_job() == Some(job))
+    }
+
+    /// Whether any job that a user submitted may still be acknowledged.
+    pub(crate) fn has_pending_submits(&self) -> bool {
+        !self.attached.is_empty()
+            || self
+                .pending
+                .values()
+                .any(|(_, request)| request.submitted_job().is_some())
+    }
+
+    /// The job that a successful answer to this request acknowledges.
+    pub(crate) fn job_awaiting_acknowledgement(&self, token: u64) -> Option<JobId> {
+        match self.pending.get(&token)?.1 {
+            PendingSimClientRequest::Acknowledgement(job)
+            | PendingSimClientRequest::Expansion(job, ..) => Some(job),
+            _ => None,
+        }
     }
 
     pub(super) fn register_request(
@@ -217,7 +264,8 @@ impl SimClients {
             SimTaskOutputKind::SameLine,
             SimTaskOutputKind::UniqueLine,
             SimTaskOutputKind::UniqueFile,
-        ][rng.usize(0..3)];
+            SimTaskOutputKind::UniqueFile,
+        ][rng.usize(0..4)];
         let retry_on = if rng.bool() {
             vec![RetryableFailureKind::AnyExit, RetryableFailureKind::Trap]
         } else {
@@ -225,12 +273,8 @@ impl SimClients {
         };
         let script = SimTaskScript {
             run_us: (run_us_max / 4, run_us_max),
-            exits_per_mille: 0,
-            traps_per_mille: 0,
-            hangs_per_mille: 0,
-            crashes_per_mille: 0,
-            needs_missing_program: false,
             output,
+            ..SimTaskScript::running_for(Duration::ZERO)
         };
         let retry = RetryPolicy {
             on: retry_on,
@@ -324,9 +368,7 @@ impl SimWorld {
             _ if has_no_jobs || (action < 30 && self.clients.tasks_left > 0) => {
                 // Sometimes submit several jobs at once.
                 for _ in 0..[1, 1, 1, 3][self.clients.rng.usize(0..4)] {
-                    let (plans, failures_max) = self.clients.plan_job(&self.faults);
-                    let options = self.clients.plan_job_options();
-                    self.submit_with_options(node, plans, failures_max, options);
+                    self.submit_random_job(node);
                 }
             }
             Some(job) if action < 35 => self.cancel(node, job),
@@ -343,6 +385,28 @@ impl SimWorld {
                     limit: u32::MAX,
                 },
             ),
+        }
+    }
+
+    fn submit_random_job(&mut self, node: usize) {
+        let rng = &mut self.clients.data_rng;
+        let is_attached = rng.u32(..ATTACHED_ONE_IN) == 0;
+        let has_explicit_retention = rng.u32(..EXPLICIT_RETENTION_ONE_IN) == 0;
+        let is_parked = rng.u32(..PARKED_ONE_IN) == 0 && self.clients.parked.is_none();
+        let (mut plans, failures_max) = if is_parked {
+            (vec![parked_stage(rng.u32(1..=10))], None)
+        } else {
+            self.clients.plan_job(&self.faults)
+        };
+        let mut options = JobOptions {
+            attached: is_attached,
+            has_explicit_retention,
+            ..self.clients.plan_job_options()
+        };
+        self.plan_job_data(node, &mut plans, &mut options);
+        let job = self.submit_with_options(node, plans, failures_max, options);
+        if is_parked {
+            self.clients.parked = Some(job);
         }
     }
 
@@ -407,12 +471,12 @@ impl SimWorld {
         failures_max: Option<u32>,
         options: JobOptions,
     ) -> JobId {
-        let listed = vec![module];
+        let bundle_lists = options.bundles.iter().map(|bundle| bundle.list);
+        let listed: Vec<_> = bundle_lists.chain([module]).collect();
         let list = Hash::of(&codec::encode(&listed));
-        let now = self.now();
         let version = self.job_version(nonce);
-        let machine = &mut self.machines[node];
-        machine.claim_blobs([list, module], now);
+        self.store_blobs(node, listed.iter().copied().chain([list]));
+        let machine = &self.machines[node];
         let mut spec = build_job_spec(
             machine.id,
             nonce,
@@ -446,10 +510,12 @@ impl SimWorld {
             node,
             format_args!("receives {job:?} from a user: stage sizes {stages:?}"),
         );
+        let request = match spec.options.attached {
+            true => PendingSimClientRequest::AttachedSubmit(job),
+            false => PendingSimClientRequest::Acknowledgement(job),
+        };
         self.record_submitted(job, spec, scripts);
-        let token = self
-            .clients
-            .register_request(node, PendingSimClientRequest::Submit(job));
+        let token = self.clients.register_request(node, request);
         self.deliver_event(
             node,
             self.machines[node].boot,
@@ -469,7 +535,12 @@ impl SimWorld {
             RETENTION_MS_DEFAULT => self.clients.submitted.push(job),
             _ => self.clients.short_lived.push(job),
         }
+        let bundles = spec.options.bundles.iter();
+        let bundles: &Vec<_> = &bundles
+            .map(|it| self.blob_lists[&it.list].clone())
+            .collect();
         self.observe(&SimObservation::Submitted { job, spec, scripts });
+        self.observe(&SimObservation::BundlesListed { job, bundles });
     }
 
     /// Submits a job of a few short tasks to a node.
@@ -514,7 +585,14 @@ impl SimWorld {
         result: Result<(), UserRequestRejection>,
     ) {
         match self.clients.pending.remove(&token) {
-            Some((_, PendingSimClientRequest::Submit(job))) => self.on_submitted(node, job, result),
+            Some((_, PendingSimClientRequest::AttachedSubmit(job))) if result.is_ok() => {
+                self.attach_client(node, job)
+            }
+            Some((
+                _,
+                PendingSimClientRequest::Acknowledgement(job)
+                | PendingSimClientRequest::AttachedSubmit(job),
+            )) => self.on_submitted(node, job, result),
             Some((_, PendingSimClientRequest::Cancel(job))) => {
                 self.on_cancelled(node, job, &result)
             }
@@ -553,6 +631,9 @@ impl SimWorld {
                     format!("n{node} rejects {job:?}: {reason}"),
                 );
             }
+            Err(UserRequestRejection::InsufficientSpace { .. }) => {
+                self.counts.increment("job refused for lack of space")
+            }
             Err(_) => self.counts.increment("job refused"),
         }
     }
@@ -589,12 +670,16 @@ impl SimWorld {
             QueryResponse::Job { job, status } if status.state().is_terminal() => {
                 self.clients.finished.insert(job.id());
                 self.clients.failed.insert(job.id(), status.counts().failed);
+                self.on_job_seen_finished(node, job.id(), status);
             }
             QueryResponse::Job { job, status } => {
                 self.maybe_cancel_near_end(node, job.id(), status)
             }
             QueryResponse::Shard { segment, next, .. } => {
                 self.record_results(&query, segment);
+                if let Query::Shard { shard, .. } = query {
+                    self.deliver_results(node, shard, segment);
+                }
                 if let (Query::Shard { shard, first }, Some(next)) = (query, *next)
                     && next > first
                 {
@@ -636,7 +721,11 @@ impl SimWorld {
                     .extend(task_indexes(*range).map(|task| (*shard, task)));
             }
             if history.settled && acknowledged {
-                self.clients.result_blobs.extend(results.outcome().blobs());
+                let stage = &self.jobs[&shard.job].0.stages[usize::from(shard.stage)];
+                let blobs = stage.output_blobs(results.outcome());
+                self.clients
+                    .result_blobs
+                    .extend(blobs.map(|blob| (shard.job, blob)));
             }
         }
     }
@@ -670,7 +759,10 @@ impl SimWorld {
                 node,
                 format_args!("knows {} facts about modules", facts.len()),
             ),
-            QueryResponse::ExplainJob(_) | QueryResponse::ExplainShard(_) => {
+            QueryResponse::ExplainJob(_)
+            | QueryResponse::ExplainShard(_)
+            | QueryResponse::JobData(_)
+            | QueryResponse::DiskUsage(_) => {
                 self.trace_node(node, format_args!("answers {query:?}"))
             }
             QueryResponse::Unknown => {
@@ -742,7 +834,7 @@ fn build_stage_spec(index: usize, plan: &SimStageSpec, wasm: Hash, nodes: usize)
         },
         limits: TaskOutputLimits {
             stdout_bytes_max: 1024,
-            outputs_bytes_max: 1024,
+            outputs_bytes_max: plan.script.output_bytes.1.max(SHARED_FILE_BYTES),
         },
         options: plan.options.clone(),
     }

@@ -6,9 +6,9 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use swarm_protocol::{
-    BlobFetchRequest, ClientNotification, Effects, Event, Gossip, Hash, JobId, LeaseId,
-    LeasedTaskBatch, MemberView, Message, Node, NodeId, NodeRecord, NodeStateChange, Outcome,
-    Purity, ShardId, StoreWrite, Table, Time, WantedBlobs, codec,
+    ClientNotification, DataRelease, Effects, Event, Gossip, JobId, LeasedTaskBatch,
+    MemberLivenessState, MemberView, Message, Node, NodeId, NodeRecord, NodeStateChange, Outcome,
+    Purity, ShardId, StoreWrite, Table, Time, codec,
 };
 
 use crate::virtual_time::bug::InjectedBugKind;
@@ -33,8 +33,6 @@ const GOSSIP_FANOUT: usize = 5;
 /// Gossipsub's overhead per copy: author, signature, topic, and a share of the lists that advertise
 /// available messages.
 const GOSSIP_OVERHEAD_BYTES: usize = 190;
-/// How many times a fetch looks for a node with the blob, 100 ms apart, before it fails.
-const FETCH_TRIES: u32 = 30;
 
 impl SimWorld {
     /// Lets a node process its queued events, unless it is suspended or too much is waiting for its
@@ -130,6 +128,7 @@ impl SimWorld {
         let segments: Vec<_> = durable_writes.iter().filter_map(decode_segment).collect();
         for record in &segments {
             self.observe(&SimObservation::RecordCreated {
+                node: self.machines[node].id,
                 shard: record.shard,
                 segment: &record.segment,
             });
@@ -167,12 +166,33 @@ impl SimWorld {
                 tasks: &batch.tasks,
             });
         }
-        if effects
-            .notify
-            .iter()
-            .any(|notice| matches!(notice, ClientNotification::Drained))
-        {
-            self.observe(&SimObservation::HandoverComplete { node });
+        for notice in &effects.notify {
+            self.observe_notification_decided(node, notice);
+        }
+    }
+
+    fn observe_notification_decided(&mut self, node: NodeId, notice: &ClientNotification) {
+        match notice {
+            ClientNotification::Drained => self.observe(&SimObservation::HandoverComplete { node }),
+            ClientNotification::Done {
+                token,
+                result: Ok(()),
+            } => {
+                if let Some(job) = self.clients.job_awaiting_acknowledgement(*token) {
+                    self.observe(&SimObservation::AcknowledgementDecided { node, job });
+                }
+            }
+            // A membership simulation has millions of changes, and no blobs.
+            ClientNotification::Members(changed) if self.membership_metrics.is_none() => {
+                for MemberView { record, state, .. } in changed {
+                    self.observe(&SimObservation::MemberChanged {
+                        node,
+                        member: record.node,
+                        is_available: *state == MemberLivenessState::Alive && !record.draining,
+                    });
+                }
+            }
+            _ => {}
         }
     }
 
@@ -263,7 +283,7 @@ impl SimWorld {
         disconnect
             .into_iter()
             .for_each(|peer| self.disconnect(node, peer));
-        fetch.into_iter().for_each(|it| self.fetch(node, it));
+        fetch.into_iter().for_each(|it| self.start_fetch(node, it));
         read.into_iter()
             .for_each(|shard| self.read_facts(node, shard));
         read_jobs
@@ -292,13 +312,22 @@ impl SimWorld {
             .for_each(|notice| self.notify(node, notice));
     }
 
-    /// Reports stopped and expired jobs to the invariant checkers. The core's other state changes
+    /// Reports stopped, released and expired jobs to the invariant checkers. The core's other state changes
     /// are skipped, because the checkers can infer them from other observations.
     fn observe_state_changes(&mut self, node: usize, changes: &[NodeStateChange]) {
         let id = self.machines[node].id;
         for change in changes {
             if let NodeStateChange::JobStopped { job, .. } = change {
                 self.observe(&SimObservation::Stopped { job: *job });
+            }
+            if let NodeStateChange::JobReleased { job, release } = *change {
+                self.counts.increment(match release {
+                    DataRelease::Results => "results released",
+                    DataRelease::Inputs | DataRelease::Nothing => "inputs released",
+                });
+                self.trace_node(node, format_args!("releases {release:?} of {job:?}"));
+                let node = id;
+                self.observe(&SimObservation::DataReleased { node, job, release });
             }
             if let NodeStateChange::JobExpired(job) = change {
                 self.counts.increment("job expired");
@@ -335,6 +364,9 @@ impl SimWorld {
             message: &message,
         });
         self.record_bytes_sent(|| codec::encode(&message).len());
+        if let Some(traffic) = &mut self.data_traffic {
+            traffic.nodes[from].message_bytes_sent += codec::encode(&message).len() as u64;
+        }
         self.transmit(from, to, message);
     }
 
@@ -348,7 +380,7 @@ impl SimWorld {
         }
         let now = self.now();
         let sent_at = self
-            .slow_links
+            .bandwidth
             .as_mut()
             .map_or(now, |links| links.send_message(now, from, to, &message));
         let arrivals = self
@@ -413,9 +445,13 @@ impl SimWorld {
         self.trace_node(node, format_args!("⇒ {}", GossipTraceFormatter(&gossip)));
         let from = self.machines[node].id;
         let reached = self.network.gossip_recipients(node, &mut self.counts);
-        self.record_bytes_sent(|| {
+        let bytes = || {
             reached.len() * GOSSIP_FANOUT * (codec::encode(&gossip).len() + GOSSIP_OVERHEAD_BYTES)
-        });
+        };
+        self.record_bytes_sent(bytes);
+        if let Some(traffic) = &mut self.data_traffic {
+            traffic.gossip_bytes += bytes() as u64;
+        }
         for to in reached {
             let wait = self.network.draw_latency() * 2;
             let boot = self.machines[to].boot;
@@ -465,119 +501,6 @@ impl SimWorld {
         }
     }
 
-    fn fetch(
-        &mut self,
-        node: usize,
-        BlobFetchRequest {
-            number,
-            wanted,
-            from,
-            ..
-        }: BlobFetchRequest,
-    ) {
-        let wanted = match wanted {
-            WantedBlobs::Blobs(blobs) => blobs,
-            // The size of a simulated blob only decides how long its transfer takes.
-            WantedBlobs::WithLengths(blobs) => blobs.into_iter().map(|(hash, _)| hash).collect(),
-            WantedBlobs::JobBlobs(list) => self.expand_blob_list(list),
-        };
-        self.trace_node(node, format_args!("fetches {wanted:?} (number {number})"));
-        let from = from
-            .iter()
-            .filter_map(|id| self.index_by_id.get(id).copied())
-            .collect();
-        let boot = self.machines[node].boot;
-        let wait = self.network.draw_latency() * 2;
-        self.schedule_after(
-            wait,
-            SimEvent::Fetch {
-                node,
-                boot,
-                number,
-                wanted,
-                from,
-                tries: FETCH_TRIES,
-            },
-        );
-    }
-
-    /// Returns the hash of a blob list, followed by the hashes that it contains.
-    pub(crate) fn expand_blob_list(&self, list: Hash) -> Vec<Hash> {
-        let entries = self.blob_lists.get(&list).into_iter().flatten();
-        std::iter::once(list).chain(entries.copied()).collect()
-    }
-
-    pub(crate) fn on_fetch(
-        &mut self,
-        node: usize,
-        boot: u64,
-        number: u64,
-        wanted: Vec<Hash>,
-        from: Vec<usize>,
-        tries: u32,
-    ) {
-        if !self.is_current_boot(node, boot) {
-            return;
-        }
-        let complete = self.download_blobs(node, &wanted);
-        let links = self.slow_links.as_ref();
-        let is_transferring =
-            links.is_some_and(|links| wanted.iter().any(|blob| links.is_transferring(node, *blob)));
-        if complete || (tries == 0 && !is_transferring) {
-            self.trace_node(node, format_args!("fetched (number {number}): {complete}"));
-            self.counts
-                .increment(if complete { "fetch" } else { "fetch failed" });
-            self.deliver_event(
-                node,
-                boot,
-                Event::Fetched {
-                    fetch: number,
-                    complete,
-                },
-            );
-            return;
-        }
-        let tries = if is_transferring {
-            FETCH_TRIES
-        } else {
-            tries - 1
-        };
-        let retry = SimEvent::Fetch {
-            node,
-            boot,
-            number,
-            wanted,
-            from,
-            tries,
-        };
-        self.schedule_after(Duration::from_millis(100), retry);
-    }
-
-    /// Copies the wanted blobs from reachable nodes, which takes several calls on slow links.
-    /// Returns true once all are local.
-    pub(crate) fn download_blobs(&mut self, node: usize, wanted: &[Hash]) -> bool {
-        // Blobs that are already local also get their garbage collection grace period restarted,
-        // like the newly downloaded ones.
-        let is_local =
-            |blob: &Hash| self.transfer_blob(node, *blob, &self.reachable_holders(node, blob));
-        let found: Vec<_> = wanted.iter().copied().filter(is_local).collect();
-        let complete = found.len() == wanted.len();
-        let now = self.now();
-        self.machines[node].claim_blobs(found, now);
-        complete
-    }
-
-    /// The machines from which a node can get a blob now, itself included.
-    fn reachable_holders(&self, node: usize, blob: &Hash) -> Vec<usize> {
-        let holds = |machine: &usize| {
-            self.machines[*machine].blobs.contains(blob)
-                && self.machines[*machine].is_responsive()
-                && !self.is_excluded(*machine)
-                && self.network.can_connect(node, *machine)
-        };
-        (0..self.machines.len()).filter(holds).collect()
-    }
-
     /// Releases the tasks that have not started, so that a new job gets its share of slots.
     fn release_unstarted_tasks(&mut self, node: usize) {
         let released = self.machines[node]
@@ -623,51 +546,11 @@ impl SimWorld {
                 return;
             }
         }
-        self.on_prepare(node, boot, lease, spec.blobs);
-    }
-
-    /// Fetches the blobs of a lease, and queues its tasks once they are all local.
-    pub(crate) fn on_prepare(&mut self, node: usize, boot: u64, lease: LeaseId, wanted: Hash) {
-        if !self.is_current_boot(node, boot) {
-            return;
-        }
-        let blobs = self.expand_blob_list(wanted);
-        let (present, missing): (Vec<_>, Vec<_>) = blobs
-            .iter()
-            .copied()
-            .partition(|blob| self.machines[node].blobs.contains(blob));
-        let now = self.now();
-        self.machines[node].claim_blobs(present, now);
-        self.deliver_event(
-            node,
-            boot,
-            Event::WaitingForInputs {
-                lease,
-                is_waiting: !missing.is_empty(),
-            },
-        );
-        if !missing.is_empty() {
-            self.download_blobs(node, &blobs);
-            let wait = self.network.draw_latency() * 2;
-            self.schedule_after(
-                wait.max(Duration::from_millis(20)),
-                SimEvent::Prepare {
-                    node,
-                    boot,
-                    lease,
-                    wanted,
-                },
-            );
-            return;
-        }
-        if let Some(process) = &mut self.machines[node].process {
-            process.slots.mark_ready(lease);
-        }
-        self.fill_slots(node);
+        self.on_prepare(node, boot, lease, self.now());
     }
 
     /// Starts queued attempts while slots are free.
-    fn fill_slots(&mut self, node: usize) {
+    pub(super) fn fill_slots(&mut self, node: usize) {
         let boot = self.machines[node].boot;
         let now = self.now();
         while let Some((number, attempt)) = self.machines[node]
@@ -727,11 +610,12 @@ impl SimWorld {
         elapsed: Duration,
     ) {
         let SimAttempt { lease, task } = attempt;
-        let now = self.now();
         let boot = self.machines[node].boot;
-        let machine = &mut self.machines[node];
-        machine.claim_blobs(outcome.blobs(), now);
-        let id = machine.id;
+        let id = self.machines[node].id;
+        let files = outcome.outputs.iter();
+        self.blob_sizes
+            .extend(files.map(|file| (file.hash, file.len)));
+        self.store_blobs(node, outcome.blobs());
         self.counts.increment("task run");
         self.observe(&SimObservation::AttemptFinished {
             node: id,
@@ -791,7 +675,9 @@ impl SimWorld {
                 self.disconnect_unadmitted_peers(node, &admission)
             }
             ClientNotification::HandshakeChecked { .. }
-            | ClientNotification::RosterPropagated { .. } => {}
+            | ClientNotification::RosterPropagated { .. }
+            | ClientNotification::JobsRemoved { .. }
+            | ClientNotification::SpaceReleased { .. } => {}
             ClientNotification::Drained => self.on_drained(node),
         }
     }

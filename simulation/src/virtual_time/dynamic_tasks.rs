@@ -73,13 +73,12 @@ impl SimWorld {
             return false;
         };
         let job = signed.id();
-        let now = self.now();
         let listed = self
             .blob_lists
             .get(&spec.blobs)
             .cloned()
             .unwrap_or_default();
-        self.machines[node].claim_blobs(listed.into_iter().chain([spec.blobs]), now);
+        self.store_blobs(node, listed.into_iter().chain([spec.blobs]));
         let is_new = !self.jobs.contains_key(&job);
         if is_new {
             let spec = Arc::new(

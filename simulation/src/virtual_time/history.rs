@@ -7,10 +7,13 @@ use std::sync::Arc;
 use swarm_protocol::admission::{Role, Roster};
 use swarm_protocol::lattice::{FinishedTaskCounts, Span};
 use swarm_protocol::{
-    Hash, JobId, JobSpec, LeaseId, Message, NodeId, Outcome, Query, QueryResponse,
+    DataRelease, Hash, JobId, JobSpec, LeaseId, Message, NodeId, Outcome, Query, QueryResponse,
     RETENTION_MS_DEFAULT, ShardId, StageSpec, TaskDependency, TaskIndexRange, Time,
 };
 
+use crate::virtual_time::blob_history::{
+    BlobStorageHistory, JobDataHistory, job_of_data_observation,
+};
 use crate::virtual_time::clients::lenient_retry;
 use crate::virtual_time::tasks::SimTaskScript;
 
@@ -22,6 +25,25 @@ pub(crate) enum SimObservation<'a> {
         spec: Arc<JobSpec>,
         scripts: Vec<SimTaskScript>,
     },
+    /// The blobs of each bundle of a job that was just submitted.
+    BundlesListed {
+        job: JobId,
+        bundles: &'a [Vec<Hash>],
+    },
+    /// A node's core decides to acknowledge a job. The node says so after the next disk sync.
+    AcknowledgementDecided { node: NodeId, job: JobId },
+    /// An attached client has received the results of these tasks.
+    TasksDelivered {
+        job: JobId,
+        stage: u16,
+        tasks: TaskIndexRange,
+    },
+    /// An attached client stops following its job, and waits for the acknowledgement.
+    DetachmentRequested { job: JobId },
+    /// A client has received all results of a job.
+    ResultsDelivered { job: JobId },
+    /// A user asks for a job to be removed, with its later generations.
+    RemovalRequested { job: JobId },
     /// A node acknowledged a job to its user.
     Acknowledged { node: NodeId, job: JobId },
     /// A node acknowledged a follow-up job, which holds the tasks that another job spawned
@@ -76,7 +98,11 @@ pub(crate) enum SimObservation<'a> {
     LinkChanged { node: NodeId, peer: NodeId },
     /// A node's core produced a batch of task state updates for a shard, which is not yet synced to
     /// disk.
-    RecordCreated { shard: ShardId, segment: &'a [Span] },
+    RecordCreated {
+        node: NodeId,
+        shard: ShardId,
+        segment: &'a [Span],
+    },
     /// A batch of task state updates for a shard is now durable on a node's disk.
     Recorded {
         node: NodeId,
@@ -148,13 +174,34 @@ pub(crate) enum SimObservation<'a> {
         shard: ShardId,
         digests: &'a [(NodeId, Option<Hash>)],
     },
+    /// A node's core changes its view of a member, which is available if it is alive and not
+    /// draining.
+    MemberChanged {
+        node: NodeId,
+        member: NodeId,
+        is_available: bool,
+    },
+    /// A node's disk may be too small for the copies that it is asked to store.
+    SmallDisk { node: NodeId },
+    /// A node stored a blob that it did not have.
+    BlobStored { node: NodeId, blob: Hash },
+    /// A fetch that a node's core requested has failed.
+    FetchFailed { node: NodeId },
+    /// A node lost all its blobs with its disk.
+    BlobsLost { node: NodeId },
+    /// A node learned that data of a job is released.
+    DataReleased {
+        node: NodeId,
+        job: JobId,
+        release: DataRelease,
+    },
     /// A node garbage-collected a blob.
     Collected { node: NodeId, blob: Hash },
     /// A node confirmed to a user that it keeps this blob until it is unpinned.
     Pinned { node: NodeId, blob: Hash },
     /// A user unpinned a blob on a node.
     Unpinned { node: NodeId, blob: Hash },
-    /// A node deleted a job whose retention period had ended.
+    /// A node deleted a job that was removed, or whose retention period had ended.
     Expired { node: NodeId, job: JobId },
     /// The number of nodes that hold a blob, after the swarm has converged.
     BlobHolders { blob: Hash, holders: usize },
@@ -224,6 +271,7 @@ pub(crate) struct JobHistory {
     pub(crate) submitted: Time,
     /// When all tasks had been reported as finished. Only tracked for short-lived jobs.
     pub(crate) finished_at: Option<Time>,
+    pub(crate) data: JobDataHistory,
 }
 
 impl JobHistory {
@@ -253,6 +301,7 @@ impl JobHistory {
             finished: vec![BTreeSet::new(); stages],
             submitted,
             finished_at: None,
+            data: JobDataHistory::default(),
         }
     }
 
@@ -473,12 +522,17 @@ pub(crate) struct SimObservationHistory {
     pub(crate) disrupted: bool,
     /// Whether links drop or reorder messages in this run.
     pub(crate) unreliable_links: bool,
+    pub(crate) blobs: BlobStorageHistory,
 }
 
 impl SimObservationHistory {
     /// Updates the history with an observation.
     pub(crate) fn apply(&mut self, at: Time, observation: &SimObservation<'_>) {
         self.now = at;
+        self.blobs.apply(at, observation);
+        if let Some(job) = job_of_data_observation(observation) {
+            self.update_job(&job, |it| it.apply_to_data(observation));
+        }
         match observation {
             SimObservation::Submitted { job, spec, scripts } => {
                 self.jobs
@@ -504,6 +558,10 @@ impl SimObservationHistory {
                 self.disrupted = true;
                 self.healed = self.healed.map(|_| at);
                 self.settled = false;
+            }
+            SimObservation::StateLost { .. } | SimObservation::BlobsLost { .. } => {
+                let jobs = self.jobs.values_mut();
+                jobs.for_each(|job| job.apply_to_data(observation));
             }
             SimObservation::UnreliableLinks => self.unreliable_links = true,
             SimObservation::FullyLinked { nodes } => {

@@ -102,7 +102,7 @@ impl SimWorld {
         let nodes = self.index_by_id.len();
         if self.network.is_full_mesh(nodes)
             && !self.faults.is_enabled(FaultKind::Delay)
-            && self.slow_links.is_none()
+            && !(self.scenario.slow_links && self.bandwidth.is_some())
         {
             self.observe(&SimObservation::FullyLinked { nodes });
         }

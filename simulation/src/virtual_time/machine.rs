@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use ed25519_dalek::SigningKey;
 use fastrand::Rng;
-use swarm_protocol::{Event, Hash, Node, NodeId, Time};
+use swarm_protocol::{DiskUsage, Event, Hash, Node, NodeId, Time};
 
 use crate::virtual_time::disk::SimDisk;
+use crate::virtual_time::disk_space::AMPLE_CAPACITY_BYTES;
 use crate::virtual_time::rounds::EffectsAwaitingDiskSync;
 use crate::virtual_time::tasks::SimTaskSlots;
 
@@ -26,6 +27,10 @@ pub(crate) struct SimMachine {
     /// When each blob was last written or needed. Garbage collection spares a blob for a grace
     /// period after this time.
     pub(crate) claimed_at: BTreeMap<Hash, Time>,
+    /// The most bytes of blobs that the machine downloads.
+    pub(crate) capacity_bytes: u64,
+    /// When the machine last tried to free space.
+    pub(crate) evicted_at: Time,
     /// The blobs that users have pinned on this machine.
     pub(crate) pins: BTreeSet<Hash>,
     /// An earlier snapshot of the disk and blobs, for rollbacks and clones.
@@ -64,6 +69,8 @@ impl SimMachine {
             disk,
             blobs: BTreeSet::new(),
             claimed_at: BTreeMap::new(),
+            capacity_bytes: AMPLE_CAPACITY_BYTES,
+            evicted_at: Time::ZERO,
             pins: BTreeSet::new(),
             snapshot: None,
             boot: 0,
@@ -99,6 +106,8 @@ impl SimMachine {
             disk,
             blobs,
             claimed_at,
+            capacity_bytes: self.capacity_bytes,
+            evicted_at: Time::ZERO,
             pins,
             snapshot,
             boot,
@@ -106,15 +115,6 @@ impl SimMachine {
             is_decommissioned,
             protocol_version,
             process,
-        }
-    }
-
-    /// Stores blobs that were just written or are about to be used, and restarts the period in
-    /// which garbage collection spares them.
-    pub(crate) fn claim_blobs(&mut self, blobs: impl IntoIterator<Item = Hash>, now: Time) {
-        for blob in blobs {
-            self.blobs.insert(blob);
-            self.claimed_at.insert(blob, now);
         }
     }
 
@@ -203,6 +203,8 @@ pub(crate) struct SimProcess {
     /// The time of the earliest scheduled tick.
     pub(crate) tick_at: Option<Time>,
     pub(crate) slots: SimTaskSlots,
+    /// The disk usage that the core was last told.
+    pub(crate) reported_usage: DiskUsage,
     /// A hash of each peer's stored addresses, to skip redundant writes.
     pub(crate) address_hashes: HashMap<NodeId, u64>,
 }
@@ -252,7 +254,12 @@ impl SimProcess {
             .count()
     }
 
-    pub(crate) fn new(core: Node, clock: SimMonotonicClock, slots: u32) -> Self {
+    pub(crate) fn new(
+        core: Node,
+        clock: SimMonotonicClock,
+        slots: u32,
+        reported_usage: DiskUsage,
+    ) -> Self {
         Self {
             core,
             clock,
@@ -265,6 +272,7 @@ impl SimProcess {
             has_unhandled_sync: false,
             tick_at: None,
             slots: SimTaskSlots::new(slots as usize),
+            reported_usage,
             address_hashes: HashMap::new(),
         }
     }

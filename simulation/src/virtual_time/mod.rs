@@ -6,10 +6,14 @@
 //! [`SimRunReport`] names the violated invariant, if any, and the scenario's command reproduces the
 //! run. [`ScriptedFaultSimulation`] lets tests script faults step by step.
 
+mod attached;
 mod bandwidth;
+mod blob_history;
 mod bug;
 mod clients;
+mod data_traffic;
 mod disk;
+mod disk_space;
 mod driver;
 mod dynamic_tasks;
 mod environments;
@@ -18,12 +22,14 @@ mod faults;
 mod garbage_collection;
 mod history;
 mod invariants;
+mod job_inputs;
 mod links;
 mod machine;
 mod membership;
 mod network;
 mod queue;
 mod random;
+mod repair;
 mod retention;
 mod rounds;
 mod run;
@@ -34,9 +40,13 @@ mod shrink;
 mod sweep;
 mod tasks;
 mod trace;
+mod transfers;
 mod world;
 
 pub use bug::InjectedBugKind;
+pub use data_traffic::{
+    DataTrafficOptions, DataTrafficReport, NodeDataTraffic, simulate_data_traffic,
+};
 pub use event_counts::SimFaultAndEventCounts;
 pub use faults::gaps::AttemptExclusivityKind;
 pub use faults::{EnabledFaults, FaultKind, FaultKindSet, UnknownFaultError};

@@ -1,5 +1,6 @@
 //! Simulated users who exercise retention in some runs. They pin and unpin blobs, and submit jobs
-//! that expire within seconds but share modules and results with long-lived jobs.
+//! that expire within seconds or that they remove, but which share modules, inputs and results with
+//! long-lived jobs.
 //!
 //! Invariant: users never query a short-lived job. The end of the run checks that it expired in
 //! time and left no blobs behind.
@@ -8,7 +9,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fastrand::Rng;
-use swarm_protocol::{Hash, JobId, JobOptions, JobSpec, Node, RETENTION_MS_DEFAULT};
+use swarm_protocol::{
+    DataRelease, Event, Hash, JobId, JobOptions, JobSpec, Node, RETENTION_MS_DEFAULT,
+};
 
 use crate::virtual_time::clients::SimStageSpec;
 use crate::virtual_time::garbage_collection::{GC_GRACE_PERIOD, GC_INTERVAL};
@@ -16,13 +19,16 @@ use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::random;
 use crate::virtual_time::run::FINISH_TIMEOUT;
 use crate::virtual_time::tasks::{SimTaskOutputKind, SimTaskScript};
+use crate::virtual_time::transfers::DownloadProgress;
 use crate::virtual_time::world::{SimEvent, SimWorld};
 
 /// Possible retention periods of job results, in milliseconds. The first two expire during a run.
-const KEEP_MS: [u64; 3] = [2_000, 12_000, RETENTION_MS_DEFAULT];
+const KEEP_MS: [u64; 4] = [2_000, 12_000, KEEP_UNTIL_REMOVED_MS, RETENTION_MS_DEFAULT];
+/// A retention period that outlasts every run, and marks a job as one that users may remove.
+const KEEP_UNTIL_REMOVED_MS: u64 = 12 * 3600 * 1000;
 /// Maximum number of short-lived jobs in one run, so that the run terminates.
 const SHORT_LIVED_JOBS_MAX: usize = 12;
-/// Interval between two pin, unpin or submit actions, in milliseconds.
+/// Interval between two pin, unpin, submit or remove actions, in milliseconds.
 const ACTION_INTERVAL_MS: std::ops::RangeInclusive<u64> = 200..=1500;
 /// How often to check whether all short-lived jobs have expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,9 +52,10 @@ impl SimWorld {
         let wait = random::millis(&mut rng, ACTION_INTERVAL_MS);
         self.schedule_after(wait, SimEvent::RetentionAction);
         if let Some(node) = self.pick_client_node() {
-            match rng.u32(0..10) {
+            match rng.u32(0..13) {
                 0..4 => self.submit_job_with_shared_blobs(node, &mut rng),
                 4..7 => self.pin_random_blob(node, &mut rng),
+                7..10 => self.remove_finished_job(node, &mut rng),
                 _ => self.unpin_random_blob(node, &mut rng),
             }
         }
@@ -84,19 +91,41 @@ impl SimWorld {
             output,
             ..SimTaskScript::running_for(Duration::from_millis(rng.u64(1..500)))
         };
-        let plan = SimStageSpec::simple(rng.u32(1..=10), script);
-        let retention_ms = KEEP_MS[rng.usize(0..KEEP_MS.len())];
-        self.submit_module(
+        let mut plans = vec![SimStageSpec::simple(rng.u32(1..=10), script)];
+        let mut options = JobOptions {
+            retention_ms: KEEP_MS[rng.usize(0..KEEP_MS.len())],
+            ..JobOptions::default()
+        };
+        self.plan_job_data(node, &mut plans, &mut options);
+        self.submit_module(node, nonce, module, plans, Some(0), options);
+    }
+
+    /// Removes a short-lived job that has finished on this node, with its later generations.
+    fn remove_finished_job(&mut self, node: usize, rng: &mut Rng) {
+        let Some(process) = &self.machines[node].process else {
+            return;
+        };
+        let has_finished = |job: &JobId| {
+            let status = process.core.job_status(*job);
+            status.is_some_and(|status| status.state().is_terminal())
+        };
+        let finished = self
+            .clients
+            .short_lived
+            .iter()
+            .copied()
+            .filter(has_finished);
+        let Some(job) = random::pick(rng, &Vec::from_iter(finished)) else {
+            return;
+        };
+        self.trace_node(
             node,
-            nonce,
-            module,
-            vec![plan],
-            Some(0),
-            JobOptions {
-                retention_ms,
-                ..JobOptions::default()
-            },
+            format_args!("gets a user's request to remove {job:?}"),
         );
+        self.counts.increment("job removed");
+        self.observe(&SimObservation::RemovalRequested { job });
+        let (boot, jobs) = (self.machines[node].boot, vec![job]);
+        self.deliver_event(node, boot, Event::RemoveJobs { token: 0, jobs });
     }
 
     fn job_spec(&self, job: JobId) -> Option<&JobSpec> {
@@ -117,7 +146,7 @@ impl SimWorld {
         // Do not pin on a node whose identity two machines have shared, since one would not know
         // about the other's pins.
         if self.last_active_clone.contains_key(&self.machines[node].id)
-            || !self.download_blobs(node, &[blob])
+            || self.download_blobs(node, &[blob], None) != DownloadProgress::Complete
         {
             return;
         }
@@ -202,7 +231,7 @@ impl SimWorld {
         }
     }
 
-    /// The acknowledged short-lived jobs that some node has seen finish, and that must therefore
+    /// The acknowledged short-lived jobs that some node has seen finish or has removed, and that must therefore
     /// expire. Others may never finish, for example if an isolated node acknowledged the job and
     /// then lost its disk, so that only the job's definition survived.
     fn expiring_jobs(&self) -> impl Iterator<Item = JobId> + '_ {
@@ -212,7 +241,8 @@ impl SimWorld {
                 .machines
                 .iter()
                 .filter_map(|machine| Some(&machine.process.as_ref()?.core));
-            cores.any(|core| is_finished_or_expired(core, *job))
+            let expires = self.jobs[job].0.options.retention_ms < KEEP_UNTIL_REMOVED_MS;
+            cores.any(|core| core.has_expired(*job) || (expires && is_finished(core, *job)))
         };
         self.clients
             .short_lived
@@ -260,29 +290,20 @@ impl SimWorld {
             })
     }
 
-    /// All input blobs and possible output blobs of a job.
+    /// All input blobs of a job, and the output blobs of its attempts.
     fn blobs_of(&self, job: JobId) -> Vec<Hash> {
-        let Some((spec, scripts)) = self.jobs.get(&job) else {
-            return Vec::new();
-        };
-        let mut blobs = self.expand_blob_list(spec.blobs);
-        for ((script, stage), number) in scripts.iter().zip(&spec.stages).zip(0..) {
-            for task in 0..stage.count {
-                let wrong_outcome = script.wrong_outcome(spec.nonce, number, task);
-                let outcomes = [script.outcome(spec.nonce, number, task)]
-                    .into_iter()
-                    .chain(wrong_outcome);
-                outcomes.for_each(|outcome| blobs.extend(outcome.blobs()));
-            }
-        }
+        let job = &self.auditor.history().jobs[&job];
+        let mut blobs = self.expand_blob_list(job.spec.blobs);
+        blobs.extend(
+            job.blobs_by_release(DataRelease::Nothing)
+                .map(|(blob, _)| blob),
+        );
         blobs
     }
 }
 
-/// Whether the job has finished or expired on this node.
-fn is_finished_or_expired(core: &Node, job: JobId) -> bool {
-    core.has_expired(job)
-        || core
-            .job_status(job)
-            .is_some_and(|status| status.state().is_terminal())
+/// Whether the job has finished on this node.
+fn is_finished(core: &Node, job: JobId) -> bool {
+    core.job_status(job)
+        .is_some_and(|status| status.state().is_terminal())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use swarm_protocol::{Hash, NodeId, Query, ShardId, Time};
+use swarm_protocol::{Hash, JobId, NodeId, OutputBlob, Query, ShardId, Time};
 
 use crate::virtual_time::event_counts::SimFaultAndEventCounts;
 use crate::virtual_time::faults::untrusted::forbids_disk_loss;
@@ -108,6 +108,7 @@ fn run_to_end(
         "{scenario:?} with {}; nodes n0.. are {nodes:?}",
         faults.kinds()
     ));
+    world.draw_disk_capacities();
     world.fault_phase_end = world.now() + scenario.fault_phase_duration();
     world.start_fault_phase();
     if faults.is_enabled(FaultKind::WipeAfterAck) {
@@ -121,9 +122,12 @@ fn run_to_end(
     let phases = [
         SimWorld::end_fault_phase,
         SimWorld::check_accepts_jobs,
+        SimWorld::wait_for_input_repair,
         SimWorld::wait_for_jobs,
         SimWorld::wait_for_convergence,
         SimWorld::run_final_queries,
+        SimWorld::wait_for_result_repair,
+        SimWorld::wait_for_release,
         SimWorld::wait_for_expiry,
     ];
     for phase in phases {
@@ -190,12 +194,19 @@ impl SimWorld {
             }
             for job in unfinished {
                 if let Some(node) = self.pick_client_node() {
+                    self.cancel_if_parked(node, job);
                     self.send_query(node, Query::Job(job));
                 }
             }
             self.poll_replicas();
         }
         self.observe(&SimObservation::FinishDeadline);
+    }
+
+    fn cancel_if_parked(&mut self, node: usize, job: JobId) {
+        if self.clients.parked == Some(job) {
+            self.cancel(node, job);
+        }
     }
 
     /// Advances time by one poll interval, and reports the replicas' digests so that convergence is
@@ -313,15 +324,22 @@ impl SimWorld {
         }
     }
 
+    /// The result blobs that users have seen at the end of the run, and that were not released.
+    pub(crate) fn unreleased_results(&self) -> impl Iterator<Item = (JobId, OutputBlob)> + '_ {
+        let results = self.clients.result_blobs.iter().copied();
+        results.filter(|(job, blob)| {
+            let release = self.auditor.history().jobs[job].data.release;
+            !release.includes_output(blob.is_intermediate)
+        })
+    }
+
     /// Counts the nodes that hold each result blob that users have seen. Skips blobs that were lost
     /// when one of two machines with the same identity was permanently stopped.
     fn observe_result_blobs(&mut self) {
-        let required = self
-            .clients
-            .result_blobs
-            .difference(&self.blobs_lost_with_clones)
-            .copied()
-            .collect::<Vec<_>>();
+        let results = self.unreleased_results().map(|(_, blob)| blob.hash);
+        let required: Vec<_> = results
+            .filter(|blob| !self.blobs_lost_with_clones.contains(blob))
+            .collect();
         for blob in required {
             let holders = self
                 .machines

@@ -26,7 +26,7 @@ pub struct SimScenario {
     pub upgrades: bool,
     /// Whether the tasks of some jobs spawn dynamic tasks.
     pub dynamic_tasks: bool,
-    /// Whether blob sizes, link bandwidths and link queues are simulated during the fault phase.
+    /// Whether links are very slow and have long queues during the fault phase.
     pub slow_links: bool,
     /// Whether commands have inferred environments, in which some of their tasks fail.
     pub environments: bool,

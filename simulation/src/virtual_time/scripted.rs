@@ -1,14 +1,18 @@
 //! Scripted scenarios for tests, in which the network and machines fail only when the test says so.
 
+use std::ops::Range;
 use std::time::Duration;
 
-use swarm_protocol::{AttributePredicate, JobId, NodeAttribute, PlacementConstraint, Query};
+use swarm_protocol::{
+    AttributePredicate, JobId, JobOptions, NodeAttribute, PlacementConstraint, Query,
+};
 
 use crate::virtual_time::clients::{SimStageSpec, lenient_retry, simulated_process};
 use crate::virtual_time::event_counts::SimFaultAndEventCounts;
 use crate::virtual_time::faults::gaps::AttemptExclusivityKind;
 use crate::virtual_time::faults::{EnabledFaults, FaultKind, FaultKindSet};
 use crate::virtual_time::invariants::InvariantViolation;
+use crate::virtual_time::job_inputs::{inputs_per_task, parked_stage};
 use crate::virtual_time::network::NetworkPartition;
 use crate::virtual_time::scenario::{DEFAULT_NODE_COUNT, SimScenario};
 use crate::virtual_time::tasks::SimTaskScript;
@@ -54,6 +58,21 @@ impl ScriptedFaultSimulation {
             .machines
             .iter_mut()
             .for_each(|machine| machine.slots = slots);
+        self
+    }
+
+    /// Limits the disks of these nodes. Call this before [`Self::started`].
+    #[must_use]
+    pub fn with_disks(mut self, nodes: Range<usize>, capacity_bytes: u64) -> Self {
+        nodes.for_each(|node| self.world.set_disk_capacity(node, capacity_bytes));
+        self
+    }
+
+    /// Sets how long the copies of a silent node count, which must be at least 30 s. Call this
+    /// before [`Self::started`].
+    #[must_use]
+    pub fn with_repair_delay(mut self, delay: Duration) -> Self {
+        self.world.repair_delay = delay;
         self
     }
 
@@ -151,6 +170,79 @@ impl ScriptedFaultSimulation {
         job
     }
 
+    /// Like [`Self::submit`], with an input of `input_bytes` for each task.
+    ///
+    /// # Panics
+    /// As [`Self::submit`].
+    pub fn submit_with_inputs(
+        &mut self,
+        node: usize,
+        tasks: u32,
+        input_bytes: u64,
+        script: SimTaskScript,
+    ) -> JobId {
+        let plan = SimStageSpec::simple(tasks, script);
+        self.submit_plan_with_inputs(node, plan, input_bytes, JobOptions::default())
+    }
+
+    /// Submits a job with inputs that no node may run. It is cancelled when the faults are healed.
+    ///
+    /// # Panics
+    /// As [`Self::submit`].
+    pub fn submit_parked(&mut self, node: usize, tasks: u32, input_bytes: u64) {
+        let plan = parked_stage(tasks);
+        let job = self.submit_plan_with_inputs(node, plan, input_bytes, JobOptions::default());
+        self.world.clients.parked = Some(job);
+    }
+
+    /// Submits an attached job with inputs, whose tasks fail if one attempt is lost. Waits until
+    /// the job is accepted, which is before it is acknowledged.
+    ///
+    /// # Panics
+    /// As [`Self::submit`].
+    pub fn submit_attached(
+        &mut self,
+        node: usize,
+        tasks: u32,
+        input_bytes: u64,
+        script: SimTaskScript,
+    ) -> JobId {
+        let mut plan = SimStageSpec::simple(tasks, script);
+        plan.retry.lost_max = 0;
+        // Tasks that were running on the submitter would be lost with it.
+        let others = self.world.machines.iter().map(|machine| machine.id);
+        let others = others.filter(|id| *id != self.world.machines[node].id);
+        plan.options.placement.require = vec![PlacementConstraint {
+            attribute: NodeAttribute::Node,
+            predicate: AttributePredicate::In(others.map(|id| id.to_hex()).collect()),
+        }];
+        let options = JobOptions {
+            attached: true,
+            ..JobOptions::default()
+        };
+        self.submit_plan_with_inputs(node, plan, input_bytes, options)
+    }
+
+    fn submit_plan_with_inputs(
+        &mut self,
+        node: usize,
+        plan: SimStageSpec,
+        input_bytes: u64,
+        mut options: JobOptions,
+    ) -> JobId {
+        let name = self.world.jobs.len() as u64;
+        let inputs = inputs_per_task(name, (0, plan.count), || input_bytes);
+        options.bundles = self.world.upload_inputs(node, inputs);
+        let job = self
+            .world
+            .submit_with_options(node, vec![plan], Some(0), options);
+        self.run_until(|it| {
+            let clients = &it.world.clients;
+            clients.acknowledged.contains(&job) || clients.attached.contains_key(&job)
+        });
+        job
+    }
+
     fn submit_plan(&mut self, node: usize, plan: SimStageSpec) -> JobId {
         let job = self.world.submit(node, vec![plan], Some(0));
         self.run_until(|it| it.world.clients.acknowledged.contains(&job));
@@ -197,6 +289,22 @@ impl ScriptedFaultSimulation {
         }
     }
 
+    /// Advances virtual time until a user has seen the job finish.
+    ///
+    /// # Panics
+    /// If that takes more than ten minutes of virtual time, or an invariant is violated first.
+    pub fn run_to_end(&mut self, job: JobId) {
+        let deadline = self.world.now() + 5 * WAIT_TIMEOUT;
+        while !self.is_finished(job) {
+            assert!(self.world.violation.is_none(), "{:?}", self.world.violation);
+            assert!(self.world.now() < deadline, "{job:?} did not finish");
+            if let Some(node) = self.world.pick_client_node() {
+                self.query_status(node, job);
+            }
+            self.advance(Duration::from_secs(1));
+        }
+    }
+
     /// The nodes that currently have tasks of this job.
     pub fn workers_of(&self, job: JobId) -> Vec<usize> {
         let executes = |node: &usize| {
@@ -209,6 +317,17 @@ impl ScriptedFaultSimulation {
     /// Crashes a node, losing its unsynced writes.
     pub fn crash(&mut self, node: usize) {
         self.world.crash(node, 0);
+    }
+
+    /// Crashes a node, which never returns.
+    pub fn destroy(&mut self, node: usize) {
+        self.crash(node);
+        self.world.decommission(node);
+    }
+
+    /// Crashes a node, which returns within seconds with an empty disk.
+    pub fn wipe_disk(&mut self, node: usize) {
+        self.world.wipe_disk(node, FaultKind::Wipe);
     }
 
     /// Starts a node that is down.
@@ -283,9 +402,11 @@ impl ScriptedFaultSimulation {
     /// any.
     pub fn heal_and_settle(&mut self) -> Result<(), InvariantViolation> {
         self.world.end_fault_phase();
+        self.world.wait_for_input_repair();
         self.world.wait_for_jobs();
         self.world.wait_for_convergence();
         self.world.run_final_queries();
+        self.world.wait_for_result_repair();
         self.world.violation.clone().map_or(Ok(()), Err)
     }
 

@@ -35,6 +35,8 @@ pub struct SimTaskScript {
     pub needs_missing_program: bool,
     /// The output that successful tasks produce.
     pub output: SimTaskOutputKind,
+    /// Minimum and maximum size of a [`SimTaskOutputKind::UniqueFile`], in bytes.
+    pub output_bytes: (u64, u64),
 }
 
 /// The kind of output that a simulated task produces.
@@ -69,6 +71,11 @@ pub(crate) enum SimTaskBehavior {
     CrashesNode,
 }
 
+/// The default size of an output file.
+const SMALL_FILE_BYTES: u64 = 8;
+/// The size of the output files that tasks share across jobs.
+pub(crate) const SHARED_FILE_BYTES: u64 = 300_000;
+
 /// The name of the declared output of tasks that write a file.
 pub(crate) const OUTPUT_FILE_NAME: &str = "result";
 
@@ -84,6 +91,7 @@ impl SimTaskScript {
             crashes_per_mille: 0,
             needs_missing_program: false,
             output: SimTaskOutputKind::UniqueLine,
+            output_bytes: (SMALL_FILE_BYTES, SMALL_FILE_BYTES),
         }
     }
 
@@ -180,8 +188,16 @@ impl SimTaskScript {
                 stdout: line(format!("{number:x}")),
                 ..Outcome::without_output(AttemptStatus::Exited(0))
             },
-            SimTaskOutputKind::UniqueFile => outcome_with_file(number),
-            SimTaskOutputKind::SharedFile => outcome_with_file(number % SHARED_FILE_COUNT),
+            SimTaskOutputKind::UniqueFile => {
+                let (smallest, largest) = self.output_bytes;
+                outcome_with_file(
+                    number,
+                    smallest + random::mix(number) % (largest - smallest + 1),
+                )
+            }
+            SimTaskOutputKind::SharedFile => {
+                outcome_with_file(number % SHARED_FILE_COUNT, SHARED_FILE_BYTES)
+            }
         }
     }
 
@@ -194,14 +210,14 @@ impl SimTaskScript {
 /// The number of distinct output files that tasks share across jobs.
 const SHARED_FILE_COUNT: u64 = 3;
 
-fn outcome_with_file(number: u64) -> Outcome {
+fn outcome_with_file(number: u64, len: u64) -> Outcome {
     let hash = Hash::of(&number.to_le_bytes());
     let outputs = vec![OutputFile {
         path: OUTPUT_FILE_NAME
             .parse()
             .expect("the output name is a valid path"),
         hash,
-        len: 8,
+        len,
         is_executable: false,
     }];
     Outcome {
@@ -352,6 +368,17 @@ impl SimTaskSlots {
             .or_default()
             .push(attempt);
         self.active.insert(attempt)
+    }
+
+    /// The tasks of a lease that wait for its blobs.
+    pub(crate) fn tasks_awaiting_blobs(&self, lease: LeaseId) -> Vec<TaskIndexRange> {
+        let attempts = self.awaiting_blobs.get(&lease).into_iter().flatten();
+        attempts
+            .map(|it| TaskIndexRange {
+                first: it.task,
+                count: 1,
+            })
+            .collect()
     }
 
     /// Queues the attempts of a lease whose blobs have arrived.

@@ -24,6 +24,7 @@ use swarm_protocol::{
 use crate::virtual_time::bandwidth::BandwidthSimulator;
 use crate::virtual_time::bug::InjectedBugKind;
 use crate::virtual_time::clients::SimClients;
+use crate::virtual_time::data_traffic::DataTrafficCounters;
 use crate::virtual_time::disk::SimDisk;
 use crate::virtual_time::driver::known_peers;
 use crate::virtual_time::environments::{MACHINE_ARCH, system_labels};
@@ -42,10 +43,12 @@ use crate::virtual_time::membership::MembershipSimCounters;
 use crate::virtual_time::network::SimNetwork;
 use crate::virtual_time::queue::SimEventQueue;
 use crate::virtual_time::random;
+use crate::virtual_time::repair::repair_delay;
 use crate::virtual_time::scenario::{SimAdmissionAndAttackMode, SimScenario};
 use crate::virtual_time::segment_cache::DecodedSegmentCache;
 use crate::virtual_time::tasks::SimTaskScript;
 use crate::virtual_time::trace::{SimTraceRecordingMode, TraceRecorder, TraceSubject};
+use crate::virtual_time::transfers::SimBlobFetch;
 
 /// Memory budgets for a node's cache of task states, assigned to nodes round-robin. They are enough
 /// for no finished shard, for a few tasks, and for everything.
@@ -61,7 +64,7 @@ pub(crate) enum SimEvent {
         link: Option<u64>,
         message: Message,
     },
-    /// Blob bytes arrive over a slow link.
+    /// Blob bytes arrive during a long transfer.
     BytesArrive { from: usize, to: usize },
     GossipArrives {
         to: usize,
@@ -98,17 +101,15 @@ pub(crate) enum SimEvent {
     Fetch {
         node: usize,
         boot: u64,
-        number: u64,
-        wanted: Vec<Hash>,
-        from: Vec<usize>,
-        tries: u32,
+        fetch: SimBlobFetch,
     },
     /// The executor tries, or retries, to fetch the blobs of a lease.
     Prepare {
         node: usize,
         boot: u64,
         lease: LeaseId,
-        wanted: Hash,
+        /// When the fetch began or last had a transfer running.
+        progressed_at: Time,
     },
     /// A simulated task exits.
     TaskExit { node: usize, boot: u64, number: u64 },
@@ -116,6 +117,8 @@ pub(crate) enum SimEvent {
     Flush { node: usize, boot: u64 },
     /// A simulated user submits, cancels or queries a job.
     ClientAction,
+    /// An attached client asks for new results, or detaches.
+    FollowJob { job: JobId, boot: u64 },
     /// A fault is injected, and rescheduled within this many seconds.
     PeriodicFault(FaultKind, u64),
     /// A postponed fault injection is retried.
@@ -187,7 +190,7 @@ pub(crate) struct SimWorld {
     pub(crate) recorded_blobs: BTreeSet<Hash>,
     pub(crate) network: SimNetwork,
     /// The bandwidth model, or `None` while bandwidth is unlimited.
-    pub(crate) slow_links: Option<BandwidthSimulator>,
+    pub(crate) bandwidth: Option<BandwidthSimulator>,
     pub(crate) clients: SimClients,
     pub(crate) counts: SimFaultAndEventCounts,
     pub(crate) tracer: TraceRecorder,
@@ -197,6 +200,10 @@ pub(crate) struct SimWorld {
     pub(crate) jobs: BTreeMap<JobId, (Arc<JobSpec>, Vec<SimTaskScript>)>,
     /// The contents of blob lists, keyed by the list's hash.
     pub(crate) blob_lists: BTreeMap<Hash, Vec<Hash>>,
+    /// The size in bytes of each input and output.
+    pub(crate) blob_sizes: BTreeMap<Hash, u64>,
+    /// The stage and index of the task that each per-task input belongs to.
+    pub(crate) task_inputs: BTreeMap<Hash, (u16, u32)>,
     /// Dials in progress, as (dialler, target).
     pub(crate) dialling: BTreeSet<(usize, usize)>,
     /// Whether faults are still being injected.
@@ -205,11 +212,15 @@ pub(crate) struct SimWorld {
     pub(crate) fault_phase_end: Time,
     pub(crate) pending_crash: Option<CrashAtNextDiskSync>,
     pub(crate) gaps: Option<NodeOutageSchedule>,
+    /// How long the nodes count the copies of a silent node.
+    pub(crate) repair_delay: Duration,
     pub(crate) steps: u64,
     pub(crate) timing_rng: Rng,
     pub(crate) faults: EnabledFaults,
     /// Traffic and failure detection counters, set only in membership simulations.
     pub(crate) membership_metrics: Option<MembershipSimCounters>,
+    /// Traffic counters per node, set only while data traffic is measured.
+    pub(crate) data_traffic: Option<DataTrafficCounters>,
     /// One RNG per fault kind.
     fault_rngs: BTreeMap<FaultKind, Rng>,
 }
@@ -262,6 +273,7 @@ impl SimWorld {
         let retention_rng = (retention_rng.u32(0..RETENTION_ONE_IN) == 0).then_some(retention_rng);
         let clients = SimClients::new(
             random::fork(seed, "clients"),
+            random::fork(seed, "data"),
             options_rng,
             retention_rng,
             scenario.tasks,
@@ -289,18 +301,19 @@ impl SimWorld {
             segment_cache: DecodedSegmentCache::default(),
             recorded_blobs: BTreeSet::new(),
             network: SimNetwork::new(random::fork(seed, "network"), faults.rates),
-            // `wipe-after-ack` requires a network that delays no node.
-            slow_links: (scenario.slow_links && !faults.is_enabled(FaultKind::WipeAfterAck))
-                .then(|| BandwidthSimulator::new(seed)),
+            bandwidth: Some(BandwidthSimulator::for_run(&scenario, &faults)),
             clients,
             counts: SimFaultAndEventCounts::default(),
             tracer: TraceRecorder::new(trace),
             auditor: match scenario.mode {
                 SimAdmissionAndAttackMode::Closed | SimAdmissionAndAttackMode::Open => {
-                    InvariantChecker::new()
+                    InvariantChecker::new(repair_delay(seed))
                 }
                 SimAdmissionAndAttackMode::ClosedWithUntrustedNode => {
-                    InvariantChecker::with_untrusted_node(forges_files(seed))
+                    InvariantChecker::with_untrusted_node(
+                        forges_files(seed),
+                        untrusted::is_stolen(seed),
+                    )
                 }
                 SimAdmissionAndAttackMode::OpenWithHostileMember => {
                     InvariantChecker::with_hostile_node(forges_files(seed))
@@ -309,15 +322,19 @@ impl SimWorld {
             violation: None,
             jobs: BTreeMap::new(),
             blob_lists: BTreeMap::new(),
+            blob_sizes: BTreeMap::new(),
+            task_inputs: BTreeMap::new(),
             dialling: BTreeSet::new(),
             in_fault_phase: false,
             fault_phase_end: Time::ZERO,
             pending_crash: None,
             gaps: None,
+            repair_delay: repair_delay(seed),
             steps: 0,
             timing_rng: random::fork(seed, "timing"),
             faults,
             membership_metrics: None,
+            data_traffic: None,
             fault_rngs: BTreeMap::new(),
             scenario,
         };
@@ -405,25 +422,17 @@ impl SimWorld {
             SimEvent::Synced { node, boot } => self.on_synced(node, boot),
             SimEvent::JobRead { node, boot, job } => self.on_job_read(node, boot, job),
             SimEvent::FactsRead { node, boot, shard } => self.on_facts_read(node, boot, shard),
-            SimEvent::Fetch {
-                node,
-                boot,
-                number,
-                wanted,
-                from,
-                tries,
-            } => {
-                self.on_fetch(node, boot, number, wanted, from, tries);
-            }
+            SimEvent::Fetch { node, boot, fetch } => self.on_fetch(node, boot, fetch),
             SimEvent::Prepare {
                 node,
                 boot,
                 lease,
-                wanted,
-            } => self.on_prepare(node, boot, lease, wanted),
+                progressed_at,
+            } => self.on_prepare(node, boot, lease, progressed_at),
             SimEvent::TaskExit { node, boot, number } => self.on_task_exit(node, boot, number),
             SimEvent::Flush { node, boot } => self.on_flush(node, boot),
             SimEvent::ClientAction => self.on_client_action(),
+            SimEvent::FollowJob { job, boot } => self.on_follow_job(job, boot),
             SimEvent::PeriodicFault(fault, seconds) => self.on_periodic_fault(fault, seconds),
             SimEvent::RetryFault(fault) => self.inject_fault(fault),
             SimEvent::HealPartition(fault) => self.heal_partition(fault),
@@ -497,6 +506,7 @@ impl SimWorld {
         } else {
             BTreeMap::new()
         };
+        let usage = self.disk_usage(node);
         let machine = &mut self.machines[node];
         machine.boot += 1;
         let boot = machine.boot;
@@ -513,6 +523,7 @@ impl SimWorld {
             offers_commands_as_volunteer: true,
             facts_bytes_max: FACTS_BYTES_MAX[node % FACTS_BYTES_MAX.len()],
             jobs_bytes_max: usize::MAX,
+            repair_delay: self.repair_delay,
             bug: self.scenario.bug.and_then(InjectedBugKind::core_bug),
         };
         let records = match machine.disk.startup_records() {
@@ -538,7 +549,9 @@ impl SimWorld {
                         drift_ppm,
                     },
                     machine.slots,
+                    usage,
                 );
+                process.inbox.push_back(Event::DiskMeasured(usage));
                 process
                     .inbox
                     .push_back(Event::AddressesChanged(vec![machine.address.clone()]));
@@ -634,5 +647,6 @@ pub(crate) fn node_record(machine: &SimMachine, node: usize) -> NodeRecord {
         protocol_version: machine.protocol_version,
         draining: false,
         is_partially_connected: false,
+        disk: None,
     }
 }

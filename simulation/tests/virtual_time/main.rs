@@ -1,5 +1,6 @@
 //! Deterministic simulation tests that run whole swarms in virtual time.
 
+mod data;
 mod gaps;
 mod membership;
 mod planted_bugs;

@@ -274,7 +274,21 @@ fn every_fault_kind_occurs_without_violations() {
             "fault {fault:?} never occurred in {COVERAGE_SEEDS} runs"
         );
     }
-    for event in ["job acknowledged", "job cancelled", "task run"] {
+    let events = [
+        "job acknowledged",
+        "job cancelled",
+        "task run",
+        "job with bundles",
+        "job refused for lack of space",
+        "job detached",
+        "job delivered",
+        "job removed",
+        "caches evicted",
+        "inputs released",
+        "results released",
+        "lease given back for lack of inputs",
+    ];
+    for event in events {
         assert!(
             counts.event_count(event) > 0,
             "event `{event}` never occurred in {COVERAGE_SEEDS} runs"

@@ -70,6 +70,8 @@ impl SimWorld {
         let id = machine.id;
         self.clones.insert(id, duplicate);
         self.machines.push(machine);
+        let blobs = std::mem::take(&mut self.machines[duplicate].blobs);
+        self.replace_blobs(duplicate, blobs);
         self.trace_node(duplicate, format_args!("is a clone of n{original}"));
         self.counts.record_fault(FaultKind::Twin);
         self.observe(&SimObservation::Disrupted);

@@ -5,7 +5,7 @@
 //! another running node, because two replicas tolerate the loss of only one. The simulator inspects
 //! node state to decide this; the invariant checkers never do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_protocol::lattice::TerminalTaskState;
@@ -13,6 +13,7 @@ use swarm_protocol::{Hash, JobId, Message, Node, ShardId};
 use swarm_store::StoreError;
 
 use crate::virtual_time::faults::FaultKind;
+use crate::virtual_time::garbage_collection::CacheRetention;
 use crate::virtual_time::history::{SimObservation, segment_in_message};
 use crate::virtual_time::machine::{SimMachine, SimulatedDiskSnapshot};
 use crate::virtual_time::random;
@@ -205,11 +206,24 @@ impl SimWorld {
         let survivors = self.machines[node].disk.unsynced_batches();
         self.crash(node, survivors);
         let machine = &mut self.machines[node];
-        (machine.disk, machine.blobs, machine.pins) = (disk, blobs, pins);
+        (machine.disk, machine.pins) = (disk, pins);
         let id = machine.id;
         self.observe(&SimObservation::StateLost { node: id });
+        self.replace_blobs(node, blobs);
         let wait = random::millis(self.fault_rng(fault), REPLACEMENT_DELAY_MS);
         self.schedule_after(wait, SimEvent::Restart { node });
+    }
+
+    /// Gives a stopped machine other blobs, as a new disk does.
+    pub(crate) fn replace_blobs(&mut self, node: usize, blobs: BTreeSet<Hash>) {
+        let machine = &mut self.machines[node];
+        machine.blobs.clear();
+        let id = machine.id;
+        // The invariant checkers cannot tell two machines with one identity apart.
+        if !self.clones.contains_key(&id) {
+            self.observe(&SimObservation::BlobsLost { node: id });
+        }
+        self.store_blobs(node, blobs);
     }
 
     fn pick_fully_replicated_node(&mut self, fault: FaultKind) -> Option<usize> {
@@ -287,44 +301,29 @@ impl SimWorld {
                 return Some(format!("facts of {shard:?}"));
             }
         }
-        let blobs = &self.machines[node].blobs;
-        // In runs with job expiry, a copy counts only if its node knows that the blob is in use;
-        // otherwise it is about to be garbage-collected.
-        let uses = |it: usize| {
-            self.machines[it]
-                .process
-                .as_ref()
-                .map(|process| self.blobs_in_use(&process.core))
-        };
-        let used: BTreeMap<usize, Option<BTreeSet<Hash>>> = match self.clients.has_expiring_jobs() {
-            true => others
-                .iter()
-                .chain([&node])
-                .map(|it| (*it, uses(*it)))
-                .collect(),
-            false => BTreeMap::new(),
-        };
-        let is_used_by = |it: &usize, blob: &Hash| {
-            used.get(it)
-                .is_none_or(|set| set.iter().any(|set| set.contains(blob)))
-        };
-        let has_replica = |blob: &Hash| {
-            others
-                .iter()
-                .any(|it| self.machines[*it].blobs.contains(blob) && is_used_by(it, blob))
-        };
-        let job_blobs = jobs
-            .into_iter()
-            .filter(|job| stop_of(core, **job) == Some(None));
-        let job_blobs = job_blobs
-            .filter_map(|job| Some(self.jobs.get(job)?.0.blobs))
-            .flat_map(|it| self.expand_blob_list(it));
-        let mut needed = job_blobs
+        let is_unstopped = |job: &&JobId| stop_of(core, **job) == Some(None);
+        let unstopped = jobs.into_iter().filter(is_unstopped);
+        let metadata = unstopped.flat_map(|job| self.expand_blob_list(self.jobs[job].0.blobs));
+        let mut needed = metadata
+            .chain(self.inputs_owed_to_users())
             .chain(self.recorded_blobs.iter().copied())
-            .filter(|blob| blobs.contains(blob));
-        let in_use = |blob: &Hash| used.is_empty() || used.keys().any(|it| is_used_by(it, blob));
+            .filter(|blob| self.machines[node].blobs.contains(blob));
+        // A copy counts only if its node knows that the blob is in use. Otherwise it may be evicted.
+        let copies: BTreeSet<_> = others.iter().flat_map(|it| self.kept_blobs(*it)).collect();
+        let in_use = |it: &usize| self.blobs_in_use(*it, CacheRetention::Evict);
+        let in_use: BTreeSet<_> = others.iter().chain([&node]).flat_map(in_use).collect();
         needed
-            .find(|blob| !has_replica(blob) && in_use(blob))
+            .find(|blob| !copies.contains(blob) && in_use.contains(blob))
             .map(|blob| format!("blob {blob}"))
+    }
+
+    /// The bundled blobs that jobs need which are acknowledged, or may be at any moment.
+    fn inputs_owed_to_users(&self) -> impl Iterator<Item = Hash> + '_ {
+        let jobs = self.auditor.history().jobs.iter();
+        let owed = jobs.filter(|(id, job)| {
+            let is_generation = job.spec.options.origin.is_some();
+            job.acknowledged.is_some() || is_generation || self.clients.is_submit_pending(**id)
+        });
+        owed.flat_map(|(_, job)| job.needed_inputs().map(|(_, blob)| blob))
     }
 }

@@ -173,7 +173,8 @@ impl SimWorld {
         self.counts.increment("node permanently removed");
         let machine = &mut self.machines[node];
         (machine.is_decommissioned, machine.snapshot) = (true, None);
-        (machine.blobs, machine.pins) = (BTreeSet::new(), BTreeSet::new());
+        machine.pins.clear();
         machine.disk = machine.disk.empty_like();
+        self.replace_blobs(node, BTreeSet::new());
     }
 }

@@ -12,7 +12,8 @@
 //!
 //! Members trust each other, so the hostile node can still cancel jobs, withhold tasks, and forge
 //! results of tasks that never ran. If it references nonexistent output files, replicas wait for
-//! them; such runs check only the first two guarantees.
+//! them; such runs check only the first two guarantees. A member may also delete any job's data, so
+//! only a node that was never trusted tries that on the jobs of users.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,9 +30,10 @@ use swarm_protocol::message::{
 };
 use swarm_protocol::modules::{ModuleRegistryEntry, ModuleVersion, SignedModuleRegistryEntry};
 use swarm_protocol::{
-    AttemptStatus, CapturedOutputContent, Epoch, Gossip, Hash, JobId, JobSpec, JobStatus,
-    JobStopCause, LeaseId, Message, NODE_NAME_BYTES_MAX, NodeId, NodeRecord, Outcome, Query,
-    QueryResponse, QueueHeadPriority, STAGE_TASKS_MAX, ShardId, SharedNodeRecord, SignedJob,
+    AttemptStatus, BlobFetchPriority, BundlesByNode, CapturedOutputContent, DataRelease, Epoch,
+    Gossip, Hash, HeldContent, HoldStatus, JobCompletion, JobDataState, JobId, JobSpec, JobStatus,
+    JobStopCause, LeaseId, Message, NODE_NAME_BYTES_MAX, NodeId, NodeRecord, Outcome, OutputBlob,
+    Query, QueryResponse, QueueHeadPriority, STAGE_TASKS_MAX, ShardId, SharedNodeRecord, SignedJob,
     StageSpec, TaskIndexRange, codec,
 };
 
@@ -62,6 +64,10 @@ pub(crate) struct ForgedMessageGenerator {
     jobs: BTreeMap<JobId, Arc<JobSpec>>,
     nodes: Vec<NodeId>,
     forges_files: bool,
+    /// Whether some nodes may trust this one.
+    may_be_trusted: bool,
+    /// The numbers of requests to store blobs that the node has received.
+    holds: VecDeque<u64>,
 }
 
 /// Whether this seed's hostile node references files that do not exist.
@@ -88,6 +94,8 @@ impl ForgedMessageGenerator {
             jobs: BTreeMap::new(),
             nodes,
             forges_files: forges_files(seed),
+            may_be_trusted: true,
+            holds: VecDeque::new(),
         })
     }
 
@@ -116,6 +124,7 @@ impl ForgedMessageGenerator {
             } => {
                 remember(&mut self.shards, (*shard, *epoch, *number));
             }
+            Message::Hold { number, .. } => remember(&mut self.holds, *number),
             Message::Prepare(shards) => {
                 shards
                     .iter()
@@ -388,6 +397,10 @@ impl ForgedMessageGenerator {
             protocol_version: swarm_protocol::PROTOCOL_VERSION,
             draining: self.rng.bool(),
             is_partially_connected: self.rng.bool(),
+            disk: self
+                .rng
+                .bool()
+                .then(|| [(); 3].map(|()| self.arbitrary_u64()).into()),
         };
         record.into()
     }
@@ -398,7 +411,7 @@ impl ForgedMessageGenerator {
     }
 
     fn query(&mut self) -> Query {
-        match self.rng.u32(0..7) {
+        match self.rng.u32(0..9) {
             0 => Query::Jobs {
                 after: Some((self.arbitrary_u64(), self.job())),
                 limit: u32::MAX,
@@ -411,6 +424,8 @@ impl ForgedMessageGenerator {
             3 => Query::Leases(self.shard()),
             4 => Query::Modules("a.b".into()),
             5 => Query::ExplainJob(self.job()),
+            6 => Query::JobData(self.job()),
+            7 => Query::DiskUsage,
             _ => Query::ExplainShard {
                 shard: self.shard(),
                 tasks: self.range(),
@@ -451,7 +466,8 @@ impl ForgedMessageGenerator {
     /// Generates an arbitrary message of any type.
     fn message(&mut self, key: &ed25519_dalek::SigningKey) -> Option<Message> {
         let job_entry = |it: &mut Self| (it.job(), it.stop_cause(), it.rng.bool());
-        Some(match self.rng.u32(0..52) {
+        Some(match self.rng.u32(0..59) {
+            52.. => self.data_message(),
             0 => Message::Hello(self.node_record()),
             1 => Message::Peers(self.list(Self::node_record)),
             2 => Message::Heartbeat(Heartbeat {
@@ -658,6 +674,107 @@ impl ForgedMessageGenerator {
         })
     }
 
+    // ---- Blobs
+
+    /// A job whose data the node tries to destroy.
+    fn job_to_destroy(&mut self) -> JobId {
+        match (self.may_be_trusted, self.signed_job()) {
+            (false, _) => self.job(),
+            (true, Some(own)) if self.rng.bool() => own.id(),
+            (true, _) => JobId::from_bytes(self.bytes()),
+        }
+    }
+
+    fn bundles_by_node(&mut self) -> BundlesByNode {
+        let entry = |it: &mut Self| {
+            let bundles = (0..it.rng.usize(..4)).map(|_| it.arbitrary_u16()).collect();
+            (it.node_id(), bundles)
+        };
+        self.list(entry).into_iter().collect()
+    }
+
+    fn job_data(&mut self) -> (JobId, JobDataState) {
+        let harmless = JobDataState {
+            cached: self.bundles_by_node(),
+            is_detached: self.rng.bool(),
+            ..JobDataState::default()
+        };
+        if self.rng.bool() {
+            return (self.job(), harmless);
+        }
+        let destructive = JobDataState {
+            holders: self.bundles_by_node(),
+            unneeded: self.list(Self::arbitrary_u16).into_iter().collect(),
+            is_replicated: self.rng.bool(),
+            completion: [JobCompletion::Unknown, JobCompletion::Delivered][self.rng.usize(..2)],
+            release: [DataRelease::Nothing, DataRelease::Results][self.rng.usize(..2)],
+            ..harmless
+        };
+        (self.job_to_destroy(), destructive)
+    }
+
+    fn forged_hold(&mut self) -> Message {
+        let ShardId { job, stage, number } = self.shard();
+        let content = match self.rng.bool() {
+            true => HeldContent::Bundle(self.arbitrary_u16()),
+            false => HeldContent::Outputs {
+                stage,
+                shard: number,
+                blobs: self.list(|it| OutputBlob {
+                    hash: it.hash(),
+                    len: it.arbitrary_u64(),
+                    is_intermediate: it.rng.bool(),
+                }),
+            },
+        };
+        Message::Hold {
+            job,
+            number: self.arbitrary_u64(),
+            content,
+            sources: self.list(Self::node_id),
+            priority: BlobFetchPriority::Immediate,
+        }
+    }
+
+    /// Generates an arbitrary message about blobs or their removal.
+    fn data_message(&mut self) -> Message {
+        match self.rng.u32(0..8) {
+            0 | 1 => self.forged_hold(),
+            2 => {
+                let observed = self.holds.clone();
+                let statuses = [
+                    HoldStatus::Fetching,
+                    HoldStatus::NoSpace,
+                    HoldStatus::Failed,
+                ];
+                match self.pick_from(&observed).filter(|_| self.rng.bool()) {
+                    Some(number) => Message::Held {
+                        number,
+                        status: statuses[self.rng.usize(..statuses.len())],
+                    },
+                    None => Message::Held {
+                        number: self.arbitrary_u64(),
+                        status: HoldStatus::Stored,
+                    },
+                }
+            }
+            3 | 4 => Message::JobData {
+                jobs: (0..self.rng.usize(..4)).map(|_| self.job_data()).collect(),
+                wants_reply: self.rng.bool(),
+            },
+            5 => Message::RemoveJobs {
+                jobs: self.list(Self::job_to_destroy),
+                number: self.rng.bool().then(|| self.arbitrary_u64()),
+            },
+            6 => Message::HandoverRequest(self.shard()),
+            _ => Message::HandedOver {
+                shard: self.shard(),
+                blobs: self.list(Self::hash),
+                is_last: self.rng.bool(),
+            },
+        }
+    }
+
     /// Forges a `Resume` that claims to be running all tasks of a shard.
     fn forged_resume(&mut self) -> Message {
         let lease = LeaseId {
@@ -733,9 +850,11 @@ impl SimWorld {
         if !self.in_fault_phase {
             return; // after the fault phase, the hostile node behaves like any other member
         }
+        let may_be_trusted = self.has_hostile_member();
         let Some(mut hostile) = self.hostile.take() else {
             return;
         };
+        hostile.may_be_trusted = may_be_trusted;
         let wait = random::millis(&mut hostile.rng, SEND_INTERVAL_MS);
         self.schedule_after(wait, SimEvent::Attack);
         let node = hostile.node;

@@ -189,7 +189,7 @@ impl SimWorld {
         self.trace_swarm(format_args!("the fault phase has ended"));
         self.faults = EnabledFaults::default();
         self.network.rates = self.faults.rates;
-        self.slow_links = None;
+        self.bandwidth = None;
         for cause in self.network.partition_causes() {
             self.heal_partition(cause);
         }
@@ -200,6 +200,7 @@ impl SimWorld {
             self.schedule_after(wait, SimEvent::Restart { node });
         }
         self.run_for(Duration::from_millis(500));
+        self.enlarge_disks();
         self.resolve_clones();
         self.remove_stolen();
         self.finish_upgrades();

@@ -80,6 +80,11 @@ pub(crate) fn forbids_disk_loss(seed: u64) -> bool {
     )
 }
 
+/// Whether this seed's untrusted machine is trusted until a user removes it.
+pub(crate) fn is_stolen(seed: u64) -> bool {
+    matches!(initial_kind(seed), UntrustedNodeKind::Stolen { .. })
+}
+
 impl SimAttackerNode {
     pub(crate) fn new(seed: u64, node: usize) -> Self {
         Self {
@@ -170,6 +175,19 @@ impl SimWorld {
         self.untrusted
             .as_ref()
             .is_some_and(|it| it.node == node && it.is_excluded())
+    }
+
+    /// Whether a machine that sends forged messages is or was trusted.
+    pub(crate) fn has_hostile_member(&self) -> bool {
+        self.hostile.is_some() && (self.untrusted.is_none() || is_stolen(self.scenario.seed))
+    }
+
+    /// Whether a machine is running, trusted, and not about to leave.
+    pub(crate) fn may_hold_replicas(&self, node: usize) -> bool {
+        let process = self.machines[node].process.as_ref();
+        let untrusted = self.untrusted.as_ref().filter(|it| it.node == node);
+        process.is_some_and(|process| !process.draining)
+            && untrusted.is_none_or(SimAttackerNode::is_still_trusted)
     }
 
     fn core(&self, node: usize) -> Option<&Node> {
@@ -412,6 +430,7 @@ impl SimWorld {
             offers_commands_as_volunteer: false,
             facts_bytes_max: usize::MAX,
             jobs_bytes_max: usize::MAX,
+            repair_delay: self.repair_delay,
             bug: None,
         });
         let disk = &mut self.machines[node].disk;

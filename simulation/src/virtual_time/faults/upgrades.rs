@@ -14,7 +14,7 @@ use crate::virtual_time::world::{SimEvent, SimWorld};
 const UPGRADED_VERSION: u16 = PROTOCOL_VERSION + 1;
 /// The protocol version that ordinary jobs require. It does not track [`PROTOCOL_VERSION`], because
 /// it is part of the job ID and so determines the replicas in every seed.
-const JOB_VERSION: u16 = 1;
+const JOB_VERSION: u16 = 4;
 /// Interval between two upgrades. `DOWNTIME_MS` is how long an upgrading machine is down.
 const UPGRADE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 500..=4000;
 const DOWNTIME_MS: std::ops::RangeInclusive<u64> = 50..=2000;

@@ -144,7 +144,7 @@ impl Invariant for BusyWorkerNotLostInvariant {
             // An attempt that is counted as lost is checked only at the moment of the arbiter's
             // decision. Stop watching it now, so that a later send or resend of the same update is
             // not checked again.
-            SimObservation::RecordCreated { shard, segment } => {
+            SimObservation::RecordCreated { shard, segment, .. } => {
                 _ = self.take_charged(*shard, segment)
             }
             _ => {}

@@ -1,53 +1,116 @@
 //! Invariant: garbage collection never removes a blob that others rely on the node to store. That
-//! covers the outputs it reported and the blobs of jobs it confirmed as stored, until the job
-//! expires on that node, and blobs it confirmed to a user as pinned.
+//! covers the outputs it reported, the blobs that it confirmed to hold, and those of jobs it
+//! confirmed as stored, until they are released or the job expires on that node, and blobs it
+//! confirmed to a user as pinned.
 //!
-//! A node whose disk was wiped or rolled back loses these obligations along with the blobs. A
-//! replica that has handed over a shard may remove the shard's blobs; `outputs_are_stored` checks
-//! that another node still has them.
+//! A node whose disk was wiped or rolled back loses these obligations along with the blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_protocol::{Hash, JobId, JobSpec, Message, NodeId};
+use swarm_protocol::{
+    DataRelease, Hash, HeldContent, HoldStatus, JobId, JobSpec, Message, NodeId, OutputBlob,
+};
 
 use super::Invariant;
+use crate::virtual_time::blob_history::{releasing_bundle, releasing_output};
 use crate::virtual_time::history::{SimObservation, SimObservationHistory};
 
 #[derive(Default)]
 pub(super) struct GcKeepsUsedBlobsInvariant {
-    /// The blobs that each node announced as stored, grouped by job.
-    announced: BTreeMap<NodeId, BTreeMap<JobId, BTreeSet<Hash>>>,
+    /// The blobs that each node announced as stored, grouped by job. Each has the least release that
+    /// includes it, if any does.
+    announced: BTreeMap<NodeId, BTreeMap<JobId, BTreeSet<AnnouncedBlob>>>,
+    /// The requests to store blobs, by receiver, sender and number.
+    holds: BTreeMap<(NodeId, NodeId, u64), (JobId, HeldContent)>,
+    /// The jobs that each node has deleted. A confirmation that was under way no longer binds it.
+    expired: BTreeSet<(NodeId, JobId)>,
     pinned: BTreeSet<(NodeId, Hash)>,
 }
 
+type AnnouncedBlob = (Hash, Option<DataRelease>);
+
 impl GcKeepsUsedBlobsInvariant {
-    fn on_sent(&mut self, history: &SimObservationHistory, node: NodeId, message: &Message) {
-        let announced = self.announced.entry(node).or_default();
-        match message {
-            Message::Published(id) => {
-                if let Some(job) = history.jobs.get(id) {
-                    announced
-                        .entry(*id)
-                        .or_default()
-                        .extend(required_blobs(&job.spec));
-                }
-            }
-            Message::Report { lease, outcomes } => {
-                let blobs = outcomes.iter().flat_map(|(_, outcome)| outcome.blobs());
-                announced.entry(lease.shard.job).or_default().extend(blobs);
-            }
-            _ => {}
+    fn on_sent(
+        &mut self,
+        history: &SimObservationHistory,
+        node: NodeId,
+        to: NodeId,
+        message: &Message,
+    ) {
+        if let Some((job, blobs)) = self.announced_by(history, node, to, message)
+            && !self.expired.contains(&(node, job))
+        {
+            let announced = self.announced.entry(node).or_default();
+            announced.entry(job).or_default().extend(blobs);
         }
     }
 
-    fn on_collected(&self, node: NodeId, blob: Hash) -> Result<(), String> {
+    /// The blobs that a message announces as stored on its sender, with their job.
+    fn announced_by(
+        &self,
+        history: &SimObservationHistory,
+        node: NodeId,
+        to: NodeId,
+        message: &Message,
+    ) -> Option<(JobId, Vec<AnnouncedBlob>)> {
+        let as_announced = |blob: &OutputBlob| (blob.hash, Some(releasing_output(blob)));
+        match message {
+            Message::Published(id) => {
+                let blobs = required_blobs(&history.jobs.get(id)?.spec);
+                Some((*id, blobs.map(|blob| (blob, None)).collect()))
+            }
+            // No node relies on a volunteer's copy.
+            Message::Report { lease, outcomes } if !history.blobs.untrusted.contains(&node) => {
+                let stage = history
+                    .jobs
+                    .get(&lease.shard.job)?
+                    .spec
+                    .stages
+                    .get(usize::from(lease.shard.stage))?;
+                let blobs = outcomes.iter().flat_map(|(_, it)| stage.output_blobs(it));
+                Some((lease.shard.job, blobs.map(|it| as_announced(&it)).collect()))
+            }
+            Message::Held {
+                number,
+                status: HoldStatus::Stored,
+            } => match self.holds.get(&(node, to, *number))? {
+                (id, HeldContent::Outputs { blobs, .. }) => {
+                    Some((*id, blobs.iter().map(as_announced).collect()))
+                }
+                (id, HeldContent::Bundle(index)) => {
+                    let job = history.jobs.get(id)?;
+                    let bundle = job.spec.options.bundles.get(usize::from(*index))?;
+                    let blobs = job.bundle_blobs(*index).iter();
+                    Some((
+                        *id,
+                        blobs
+                            .map(|it| (*it, Some(releasing_bundle(bundle))))
+                            .collect(),
+                    ))
+                }
+            },
+            _ => None,
+        }
+    }
+
+    fn on_collected(
+        &self,
+        history: &SimObservationHistory,
+        node: NodeId,
+        blob: Hash,
+    ) -> Result<(), String> {
         if self.pinned.contains(&(node, blob)) {
             return Err(format!(
                 "{node:?} garbage-collected blob {blob}, which it had confirmed as pinned"
             ));
         }
         let mut announced = self.announced.get(&node).into_iter().flatten();
-        match announced.find(|(_, blobs)| blobs.contains(&blob)) {
+        let is_binding = |(job, blobs): &(&JobId, &BTreeSet<AnnouncedBlob>)| {
+            let release = history.jobs.get(job).map(|job| job.data.release);
+            let mut entries = blobs.range((blob, None)..=(blob, Some(DataRelease::Results)));
+            entries.any(|(_, ended_by)| ended_by.is_none() || release < *ended_by)
+        };
+        match announced.find(is_binding) {
             Some((job, _)) => Err(format!(
                 "{node:?} garbage-collected blob {blob} of {job:?}, which it had announced as stored"
             )),
@@ -77,19 +140,37 @@ impl Invariant for GcKeepsUsedBlobsInvariant {
         observation: &SimObservation<'_>,
     ) -> Result<(), String> {
         match observation {
-            SimObservation::Sent { node, message, .. } => self.on_sent(history, *node, message),
-            SimObservation::Expired { node, job } => drop(
-                self.announced
-                    .get_mut(node)
-                    .and_then(|announced| announced.remove(job)),
+            SimObservation::Sent { node, to, message } => {
+                self.on_sent(history, *node, *to, message)
+            }
+            SimObservation::Received {
+                node,
+                from,
+                message:
+                    Message::Hold {
+                        job,
+                        number,
+                        content,
+                        ..
+                    },
+            } => drop(
+                self.holds
+                    .insert((*node, *from, *number), (*job, content.clone())),
             ),
+            SimObservation::Expired { node, job } => {
+                self.expired.insert((*node, *job));
+                self.announced.entry(*node).or_default().remove(job);
+            }
             SimObservation::Pinned { node, blob } => drop(self.pinned.insert((*node, *blob))),
             SimObservation::Unpinned { node, blob } => drop(self.pinned.remove(&(*node, *blob))),
             SimObservation::StateLost { node } => {
                 self.announced.remove(node);
+                self.expired.retain(|(owner, _)| owner != node);
                 self.pinned.retain(|(owner, _)| owner != node);
             }
-            SimObservation::Collected { node, blob } => return self.on_collected(*node, *blob),
+            SimObservation::Collected { node, blob } => {
+                return self.on_collected(history, *node, *blob);
+            }
             _ => {}
         }
         Ok(())
@@ -98,9 +179,9 @@ impl Invariant for GcKeepsUsedBlobsInvariant {
 
 #[cfg(test)]
 mod tests {
-    use swarm_protocol::{AttemptStatus, CapturedOutputContent, Outcome};
+    use swarm_protocol::{AttemptStatus, BlobFetchPriority, CapturedOutputContent, Outcome};
 
-    use super::super::test_history::{InvariantTestFixture, TestJob, id, report};
+    use super::super::test_history::{InvariantTestFixture, TestJob, id, input, report};
     use super::*;
 
     fn collects(
@@ -108,10 +189,7 @@ mod tests {
         node: u8,
         blob: Hash,
     ) -> InvariantTestFixture<GcKeepsUsedBlobsInvariant> {
-        history.observe(&SimObservation::Collected {
-            node: id(node),
-            blob,
-        })
+        history.collects(node, blob)
     }
 
     #[test]
@@ -139,6 +217,28 @@ mod tests {
             blob,
         )
         .assert_holds();
+    }
+
+    #[test]
+    fn held_bundle_is_kept_until_it_is_released() {
+        let job = TestJob::with_input(1);
+        let hold = Message::Hold {
+            job: job.id,
+            number: 7,
+            content: HeldContent::Bundle(0),
+            sources: Vec::new(),
+            priority: BlobFetchPriority::Background,
+        };
+        let (number, status) = (7, HoldStatus::Stored);
+        let held = || {
+            InvariantTestFixture::new(GcKeepsUsedBlobsInvariant::default())
+                .with_job(&job)
+                .delivers(1, 2, &hold)
+                .sends(2, 1, &Message::Held { number, status })
+        };
+        collects(held(), 2, input()).assert_violation("announced as stored");
+        let released = held().releases(3, &job, DataRelease::Inputs);
+        collects(released, 2, input()).assert_holds();
     }
 
     #[test]

@@ -10,16 +10,19 @@ mod attempts_within_budgets;
 mod busy_workers_are_not_charged;
 mod cancel_is_final;
 mod dependencies_finish_first;
+mod drain_hands_over_blobs;
 mod drain_loses_nothing;
 mod finished_tasks_were_executed;
 mod gc_keeps_blobs_in_use;
 mod grants_respect_epochs;
 mod grants_within_requests;
+mod inputs_are_replicated;
 mod jobs_expand_once;
 mod latest_command_attempt_wins;
 mod node_state_is_bounded;
 mod one_outcome_per_task;
 mod only_finished_jobs_expire;
+mod only_unneeded_data_is_released;
 mod outputs_are_stored;
 mod parallel_limit_holds;
 mod queues_within_bounds;
@@ -29,14 +32,19 @@ mod replicas_converge;
 mod replicated_before_ack;
 mod reported_results_persist;
 mod reports_need_leases;
+mod required_copies;
+mod results_are_replicated;
 mod roles_are_enforced;
 mod rosters_converge;
 mod rosters_list_only_invited_nodes;
+mod silence_delays_repair;
 mod stops_have_a_cause;
 mod terminal_states_are_stable;
 #[cfg(test)]
 mod test_history;
 mod volunteers_need_opt_in;
+
+use std::time::Duration;
 
 use swarm_protocol::Time;
 
@@ -75,21 +83,23 @@ pub(crate) struct InvariantChecker {
 
 impl InvariantChecker {
     /// Creates a checker with all invariants, for a swarm of honest nodes.
-    pub(crate) fn new() -> Self {
-        let invariants: Vec<Box<dyn Invariant>> = vec![
+    pub(crate) fn new(repair_delay: Duration) -> Self {
+        let mut invariants: Vec<Box<dyn Invariant>> = vec![
             Box::new(acknowledged_jobs_are_durable::JobDurabilityInvariant::default()),
             Box::new(acknowledged_jobs_finish::AcknowledgedJobsFinishInvariant::default()),
             Box::new(attempts_within_budgets::RetryBudgetInvariant::default()),
             Box::new(busy_workers_are_not_charged::BusyWorkerNotLostInvariant::default()),
             Box::new(cancel_is_final::CancellationIsFinalInvariant::default()),
-            Box::new(gc_keeps_blobs_in_use::GcKeepsUsedBlobsInvariant::default()),
+            Box::new(drain_hands_over_blobs::DrainHandsOverBlobsInvariant::default()),
+            Box::new(silence_delays_repair::SilenceDelaysRepairInvariant::new(
+                repair_delay,
+            )),
             Box::new(replicated_before_ack::ReplicatedBeforeAckInvariant::default()),
             Box::new(node_state_is_bounded::BoundedNodeStateInvariant),
             Box::new(replicas_converge::ReplicaConvergenceInvariant::default()),
             Box::new(finished_tasks_were_executed::FinishedTaskWasExecutedInvariant),
             Box::new(drain_loses_nothing::DrainLosesNothingInvariant::default()),
             Box::new(latest_command_attempt_wins::LatestAttemptWinsInvariant::default()),
-            Box::new(only_finished_jobs_expire::OnlyFinishedJobsExpireInvariant::default()),
             Box::new(attempts_survive_gaps::AttemptSurvivesDisconnectInvariant::default()),
             Box::new(grants_respect_epochs::EpochFencingInvariant::default()),
             Box::new(jobs_expand_once::JobExpandsOnceInvariant::default()),
@@ -110,6 +120,7 @@ impl InvariantChecker {
             Box::new(reported_results_persist::ReportedResultsPersistInvariant::default()),
             Box::new(volunteers_need_opt_in::VolunteerOptInInvariant::default()),
         ];
+        invariants.extend(blob_invariants());
         Self {
             history: SimObservationHistory::default(),
             invariants,
@@ -138,8 +149,9 @@ impl InvariantChecker {
     }
 
     /// Creates a checker for a closed swarm with an untrusted node: the invariants that hold
-    /// despite a hostile node, plus those on roles and the roster.
-    pub(crate) fn with_untrusted_node(forges_files: bool) -> Self {
+    /// despite a hostile node, plus those on roles and the roster. If the node was never trusted,
+    /// blobs must be as safe as without it.
+    pub(crate) fn with_untrusted_node(forges_files: bool, was_trusted: bool) -> Self {
         let mut checker = Self::with_hostile_node(forges_files);
         checker.invariants.push(Box::new(
             removed_nodes_are_excluded::RemovedNodeExcludedInvariant,
@@ -156,6 +168,9 @@ impl InvariantChecker {
         checker.invariants.push(Box::new(
             volunteers_need_opt_in::VolunteerOptInInvariant::default(),
         ));
+        if !was_trusted {
+            checker.invariants.extend(blob_invariants());
+        }
         checker
     }
 
@@ -181,6 +196,17 @@ impl InvariantChecker {
     }
 }
 
+/// The invariants on storing and deleting blobs.
+fn blob_invariants() -> [Box<dyn Invariant>; 5] {
+    [
+        Box::new(gc_keeps_blobs_in_use::GcKeepsUsedBlobsInvariant::default()),
+        Box::new(inputs_are_replicated::InputsAreReplicatedInvariant::default()),
+        Box::new(only_finished_jobs_expire::OnlyFinishedJobsExpireInvariant::default()),
+        Box::new(only_unneeded_data_is_released::OnlyUnneededDataIsReleasedInvariant),
+        Box::new(results_are_replicated::ResultsAreReplicatedInvariant::default()),
+    ]
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -196,9 +222,9 @@ mod tests {
             .map(|entry| entry.unwrap().path());
         let modules = paths.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned());
         let defined: BTreeSet<_> = modules
-            .filter(|name| !["mod", "test_history"].contains(&name.as_str()))
+            .filter(|name| !["mod", "required_copies", "test_history"].contains(&name.as_str()))
             .collect();
-        let registered: BTreeSet<_> = InvariantChecker::new()
+        let registered: BTreeSet<_> = InvariantChecker::new(Duration::ZERO)
             .invariants
             .iter()
             .map(|it| it.name().to_owned())

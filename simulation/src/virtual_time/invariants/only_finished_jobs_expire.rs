@@ -1,4 +1,5 @@
-//! Invariant: a job expires only after it has been finished for its whole retention period.
+//! Invariant: a job expires only after it has been finished for its whole retention period, unless
+//! a user removes it or an earlier generation of it.
 //!
 //! The retention client checks at the end of a run that expired jobs leave no data behind.
 
@@ -23,6 +24,12 @@ fn may_stop(job: &JobHistory) -> bool {
     job.cancel_requested || job.scripted_failure_count() > 0 || job.may_fail_due_to_nodes()
 }
 
+fn is_removal_requested(history: &SimObservationHistory, job: &JobHistory) -> bool {
+    let origin = job.spec.options.origin.as_ref();
+    let parent = origin.and_then(|origin| history.jobs.get(&origin.parent));
+    job.data.is_removal_requested || parent.is_some_and(|it| is_removal_requested(history, it))
+}
+
 impl Invariant for OnlyFinishedJobsExpireInvariant {
     fn name(&self) -> &'static str {
         "only_finished_jobs_expire"
@@ -39,6 +46,9 @@ impl Invariant for OnlyFinishedJobsExpireInvariant {
         let Some(job) = history.jobs.get(id).filter(|_| self.expired.insert(*id)) else {
             return Ok(());
         };
+        if is_removal_requested(history, job) {
+            return Ok(());
+        }
         let retention = Duration::from_millis(job.spec.options.retention_ms);
         match job.finished_at {
             None if may_stop(job) => Ok(()),

@@ -128,7 +128,7 @@ impl Invariant for ReleaseCostsNoAttemptInvariant {
                 segment_in_message(message)
                     .map_or(Ok(()), |(shard, segment)| self.on_segment(shard, segment))
             }
-            SimObservation::RecordCreated { shard, segment }
+            SimObservation::RecordCreated { shard, segment, .. }
             | SimObservation::Recorded { shard, segment, .. } => self.on_segment(*shard, segment),
             SimObservation::Released { node, lease, tasks } => {
                 let tasks = tasks.iter().flat_map(|range| task_indexes(*range));

@@ -57,6 +57,10 @@ fn may_receive(history: &SimObservationHistory, role: Option<Role>, message: &Me
         | Recorded { .. }
         | Merge { .. }
         | Merged { .. } => false,
+        Message::Hold { .. }
+        | Message::Held { .. }
+        | Message::HandoverRequest(_)
+        | Message::HandedOver { .. } => false,
         Digests(_)
         | DigestsCompared { .. }
         | Jobs {

@@ -11,9 +11,10 @@ use swarm_protocol::lattice::{
 };
 use swarm_protocol::message::Grant;
 use swarm_protocol::{
-    AttemptStatus, CapturedOutputContent, Epoch, Hash, JobId, JobOptions, JobSpec, JobStatus,
-    JobStopCause, LeaseId, Message, NodeId, Outcome, Query, QueryResponse, RetryPolicy,
-    RetryableFailureKind, ShardId, SignedJob, StageOptions, TaskIndexRange, Time,
+    AttemptStatus, BlobBundle, BundleUsage, CapturedOutputContent, DataRelease, Epoch, Hash, JobId,
+    JobOptions, JobSpec, JobStatus, JobStopCause, LeaseId, Message, NodeId, Outcome, Query,
+    QueryResponse, RetryPolicy, RetryableFailureKind, ShardId, SignedJob, StageOptions,
+    TaskIndexRange, Time,
 };
 
 use super::Invariant;
@@ -57,6 +58,46 @@ impl<J: Invariant> InvariantTestFixture<J> {
             spec: Arc::clone(&job.spec),
             scripts: job.scripts.clone(),
         })
+        .observe(&SimObservation::BundlesListed {
+            job: job.id,
+            bundles: &[vec![input()]],
+        })
+    }
+
+    /// `node` has been hearing from these peers for several seconds.
+    pub(super) fn with_steady_peers(mut self, node: u8, peers: &[u8]) -> Self {
+        for member in peers.iter().chain([&node]) {
+            self = self.observe(&SimObservation::MemberChanged {
+                node: id(node),
+                member: id(*member),
+                is_available: true,
+            });
+        }
+        let message = Message::MembersDown(Vec::new());
+        for _ in 0..5 {
+            self = self.after_secs(1);
+            for peer in peers {
+                self = self.receives(node, *peer, &message);
+            }
+        }
+        self
+    }
+
+    pub(super) fn stores(self, nodes: &[u8], blob: Hash) -> Self {
+        nodes.iter().fold(self, |history, node| {
+            let node = id(*node);
+            history.observe(&SimObservation::BlobStored { node, blob })
+        })
+    }
+
+    pub(super) fn collects(self, node: u8, blob: Hash) -> Self {
+        let node = id(node);
+        self.observe(&SimObservation::Collected { node, blob })
+    }
+
+    pub(super) fn releases(self, node: u8, job: &TestJob, release: DataRelease) -> Self {
+        let (node, job) = (id(node), job.id);
+        self.observe(&SimObservation::DataReleased { node, job, release })
     }
 
     /// Appends an observation and checks it, unless the invariant has already failed.
@@ -292,6 +333,21 @@ impl TestJob {
         )
     }
 
+    /// Creates a job whose only bundle is [`input`].
+    pub(super) fn with_input(tasks: u32) -> Self {
+        let bundle = BlobBundle {
+            list: Hash::of(b"bundle"),
+            bytes: 1 << 20,
+            usage: BundleUsage::Shared,
+            sources: Vec::new(),
+        };
+        let options = JobOptions {
+            bundles: vec![bundle],
+            ..JobOptions::default()
+        };
+        Self::build(&[simple_stage(tasks)], options)
+    }
+
     fn from_plans(plans: &[SimStageSpec]) -> Self {
         Self::build(plans, JobOptions::default())
     }
@@ -307,7 +363,11 @@ impl TestJob {
         let signed = SignedJob::sign(&spec, &key).expect("the test job is within all limits");
         Self {
             id: signed.id(),
-            spec: Arc::new(spec),
+            // The invariants do not check signatures, so node 1 can stand in for the submitter.
+            spec: Arc::new(JobSpec {
+                submitter: id(1),
+                ..spec
+            }),
             scripts: plans.iter().map(|plan| plan.script.clone()).collect(),
             signed,
         }
@@ -445,5 +505,24 @@ pub(super) fn record(shard: ShardId, arbiter: u8, span: Span) -> Message {
         epoch: epoch(1, arbiter),
         number: 1,
         segment: vec![span],
+    }
+}
+
+/// The input of a [`TestJob::with_input`].
+pub(super) fn input() -> Hash {
+    Hash::of(b"input")
+}
+
+/// The blob of [`printed`].
+pub(super) fn output() -> Hash {
+    Hash::of(b"output")
+}
+
+/// A success whose standard output is a blob.
+pub(super) fn printed() -> Outcome {
+    let (hash, len) = (output(), 2000);
+    Outcome {
+        stdout: CapturedOutputContent::Blob { hash, len },
+        ..Outcome::without_output(AttemptStatus::Exited(0))
     }
 }
