@@ -9,6 +9,7 @@ from typing import Any
 import joblib
 import numpy
 import pytest
+from support import wait_until
 
 import swarm
 from swarm import _blobs, _client, _node, _wire
@@ -155,3 +156,22 @@ def test_copies_move_to_the_node_when_memory_is_short(
     assert (
         _node.connect().client.download_blob(blobs[0].hash, MB // 5, []) == contents[0]
     )
+
+
+def test_job_is_reported_as_delivered_once_its_results_are_dropped() -> None:
+    client = _node.connect().client
+
+    def is_delivered(job_id: str) -> bool:
+        return bool(client.get(f"/v1/jobs/{job_id}/data")["delivered"])
+
+    detached = swarm.map(abs, [1], detach=True)
+    large = swarm.map(bytes, [MB])
+    assert (list(detached), list(large)) == ([1], [bytes(MB)])
+    small = swarm.map(abs, [1])
+    wait_until(lambda: is_delivered(small.id))
+    assert not is_delivered(large.id)
+
+    large_id = large.id
+    del large
+    wait_until(lambda: is_delivered(large_id))
+    assert not is_delivered(detached.id)

@@ -101,7 +101,9 @@ def map(
         name: The job's name in ``swarm ls``. By default, that of the function.
         labels: Labels for ``swarm ls --label``.
         priority: From -100 to 100. Jobs with a higher priority run first.
-        keep: How long the swarm retains the results, such as ``"7d"``.
+        keep: How long the swarm retains the results, such as ``"7d"``. By default, it
+            may release them once this process no longer refers to them, unless the job is
+            detached or has failed calls.
 
     Returns:
         The submitted job. Iterate over it to get the return values in input order.
@@ -134,8 +136,8 @@ def map(
     calls = [
         capture_pass.capture(function, args, {}) for args in capture_pass.zip(iterables)
     ]
-    submitter = JobSubmitter(connection, options, dynamic=dynamic)
-    return submit_job(submitter, calls, chunksize, detach=detach, progress=progress)
+    submitter = JobSubmitter(connection, options, dynamic=dynamic, detach=detach)
+    return submit_job(submitter, calls, chunksize, progress=progress)
 
 
 def submit_job(
@@ -143,12 +145,14 @@ def submit_job(
     calls: Sequence[CapturedCall],
     chunksize: int | None = None,
     *,
-    detach: bool = False,
     progress: bool | None = None,
 ) -> Job[Any]:
     """Submit calls as one job, and start collecting its results."""
     collector = ResultCollector(
-        len(calls), submitter, is_dynamic=submitter.dynamic, is_detached=detach
+        len(calls),
+        submitter,
+        is_dynamic=submitter.dynamic,
+        is_detached=submitter.detach,
     )
     if not calls:
         return Job("", collector)

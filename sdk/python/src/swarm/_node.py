@@ -21,6 +21,7 @@ from ._blobs import BlobPool
 from ._client import NodeClient, data_dir
 from ._errors import Error, print_message
 from ._helper import WorkspaceHelper
+from ._receipts import DeliveryReporter
 
 # A process that exits says what it is waiting for after this time.
 EXIT_NOTICE_SECONDS = 5
@@ -43,6 +44,7 @@ class Connection:
         self.client = NodeClient(directory)
         self.pool = BlobPool(self.client)
         self.helper = WorkspaceHelper(directory)
+        self.reporter = DeliveryReporter(self.client)
         self.is_temporary = is_temporary
 
 
@@ -135,6 +137,8 @@ def finish() -> None:
                     work.cancel()
         for callback in state.exit_callbacks:
             callback()
+        if state.connection:
+            state.connection.reporter.close()
         for connection in filter(None, [state.connection, state.temporary_connection]):
             connection.helper.close()
 

@@ -30,6 +30,7 @@ from ._errors import (
     print_message,
     with_keyword_arguments,
 )
+from ._receipts import Receipt
 from ._results import RemoteValue, TaskOutputs, interpret, replay_event
 
 # The API's description of consecutive tasks that have the same state.
@@ -116,6 +117,8 @@ class RemoteJob:
         modules: The top-level modules that its calls can import.
         placement: Equal for jobs that the same nodes can run.
         attached_in: If another process submitted it, the directory that gets its files.
+        is_attached: Whether it runs before its inputs are replicated, since this process waits.
+        receipt: Set while only this process is expected to read its results.
         unschedulable: Why it was cancelled, if no node can run it.
         first_task: The number of its first task, counted across all generations.
         fork_join_tasks: How many of its first tasks run calls that the node scheduled.
@@ -127,6 +130,8 @@ class RemoteJob:
     modules: frozenset[str] = frozenset()
     placement: object = None
     attached_in: str | None = None
+    is_attached: bool = False
+    receipt: Receipt | None = None
     unschedulable: Error | None = None
     first_task: int = 0
     fork_join_tasks: int = 0
@@ -182,6 +187,8 @@ class RemoteJob:
                     yield from self._stream_tasks(remaining)
                 if remaining:
                     self.details(wait_ms=100)
+            if self.receipt:
+                self.receipt.job_ids.append(self.id)
         finally:
             finished.set()
 
@@ -200,7 +207,11 @@ class RemoteJob:
         """
         files = [*record["outputs"], *record.get("failed_outputs", [])]
         blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
-        outputs = TaskOutputs(self.client, blobs, record["holders"], self.modules)
+        # Small results arrive now, with the report.
+        receipt = self.receipt if len(blobs) > 1 else None
+        outputs = TaskOutputs(
+            self.client, blobs, record["holders"], self.modules, receipt
+        )
         stdout, stderr = (self._read_stream(record, it) for it in ("stdout", "stderr"))
         missing_program = MISSING_PROGRAM_STATUS.search(record["status"])
         if missing_program or _wire.RESULTS_FILE not in blobs:
@@ -237,12 +248,16 @@ class RemoteJob:
     def _deliver_files(
         self, index: int, record: TaskRecord, appended: Collection[str]
     ) -> Error | None:
-        return _workspace.deliver(
+        problem = _workspace.deliver(
             self.connection, self.id, index, record, appended, self.attached_in
         )
+        if problem:  # the user may fetch the files again
+            self.receipt = None
+        return problem
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
         path = f"/v1/jobs/{self.id}/tasks?stage=0&follow=true&from={min(remaining)}"
+        path += "&attached=true" if self.is_attached else ""
         with self.client.open("GET", path, timeout=None) as response:
             for line in response:
                 if not line.endswith(b"\n"):

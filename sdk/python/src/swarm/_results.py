@@ -26,6 +26,7 @@ from ._errors import (
     SerializationError,
     WorkerCrashError,
 )
+from ._receipts import Receipt
 
 FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
 # Tracebacks that the sandbox may have caused, and their remedies.
@@ -55,12 +56,14 @@ class TaskOutputs:
         blobs: By the names that the task's payloads use.
         holders: The ids of the nodes that have them.
         modules: The top-level modules that its job could import.
+        receipt: Keeps the swarm from releasing the blobs.
     """
 
     client: NodeClient
     blobs: Mapping[str, StoredBlob]
     holders: list[str]
     modules: frozenset[str]
+    receipt: Receipt | None
 
     def read(self, part: _wire.Part) -> bytearray:
         """Return a writable copy of a payload's part, downloading it if it is a blob."""

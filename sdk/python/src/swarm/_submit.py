@@ -62,6 +62,7 @@ class JobSubmitter:
         batch_seconds_max: After this time, a worker hands back the rest of its batch.
         calls_per_process_max: After this many calls, a worker process is replaced.
         dynamic: Whether calls may spawn more calls.
+        detach: Whether the jobs must survive this process and its machine.
         needs_fresh_modules: Whether the user's modules must not have state from other calls.
         modules: The modules of all calls so far. Adding to them instead of replacing them
             keeps the environment, and so the workers, from alternating.
@@ -74,12 +75,19 @@ class JobSubmitter:
     batch_seconds_max: float | None = None
     calls_per_process_max: int | None = None
     dynamic: bool = False
+    detach: bool = False
     needs_fresh_modules: bool = False
     modules: set[str] = field(default_factory=set)
     private_worker_id: str = field(default_factory=lambda: uuid.uuid4().hex)
 
     def __post_init__(self) -> None:
         self.setup = capture_setup(self.connection.pool)
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether jobs start before their inputs are replicated."""
+        # The later generations of a dynamic job need the inputs of the first.
+        return not (self.detach or self.dynamic)
 
     def count_slots(self) -> int:
         """Return how many calls the swarm can run at once."""
@@ -128,7 +136,10 @@ class JobSubmitter:
             _environment.cache.expire()
             raise explain_rejection(error) from None
         placement = (environment.id, repr(self.options.task_keys()))
-        return RemoteJob(self.connection, job_id, len(batches), modules, placement)
+        job = RemoteJob(self.connection, job_id, len(batches), modules, placement)
+        job.is_attached = self.is_attached
+        job.receipt = None if self.detach else self.connection.reporter.new_receipt()
+        return job
 
     def _upload(self, calls: Sequence[CapturedCall]) -> None:
         """Upload the blobs of some calls, and add their modules to `modules`."""
@@ -285,7 +296,7 @@ class JobSubmitter:
             body += [header, text, "\r\n"]
         with self.connection.client.open(
             "POST",
-            "/v1/jobs",
+            "/v1/jobs?attached=true" if self.is_attached else "/v1/jobs",
             [f"{''.join(body)}--{boundary}--\r\n".encode()],
             content_type=f"multipart/form-data; boundary={boundary}",
             # The node may replicate the job's blobs before it responds.
