@@ -32,6 +32,10 @@ from .scheduling import Fork, ScheduledCall
 from .task import TaskDirectory
 
 WORKER_DIRECTORY = os.path.dirname(os.path.dirname(__file__))
+# The description of a call shows arguments of these types, and others only if they are small.
+ABBREVIATED_TYPES = (str, float, bool, list, tuple, type(None))
+FORMATTED_ITEMS_MAX = 100
+FORMATTED_NUMBER_BYTES_MAX = 100
 
 
 class RunRequest(NamedTuple):
@@ -203,9 +207,8 @@ class CallRunner:
                 value = loaded.function(*loaded.args, **loaded.kwargs)
                 payload = serialize_result(None if is_initializer else value, task)
                 outcome = _wire.CallOutcome("returned", payload)
-        except (
-            BaseException
-        ) as error:  # even `SystemExit` must not stop the other calls
+        except BaseException as error:
+            # Even `SystemExit` must not stop the other calls.
             running.spawned.clear()
             details = f"{format_traceback(error)}during {description}"
             outcome = _wire.CallOutcome(
@@ -214,9 +217,8 @@ class CallRunner:
         finally:
             current = None
         flush_streams()
-        if (
-            os.getpid() != self.pid
-        ):  # the call has forked, and returned in both processes
+        if os.getpid() != self.pid:
+            # The call has forked, and has returned in both processes.
             os._exit(0)
         seconds = time.monotonic() - started_at
         # The initializer's files are reported with those of the first call.
@@ -237,16 +239,14 @@ class ArgumentFormatter(reprlib.Repr):
 
     def repr1(self, value: Any, level: int) -> str:
         kind = type(value)
-        is_short = kind in (bytes, dict, set) and len(value) <= 100
-        is_path = isinstance(value, os.PathLike) and kind.__module__.startswith(
-            "pathlib"
-        )
-        if is_short or is_path or kind in (str, float, bool, list, tuple, type(None)):
+        module = kind.__module__.partition(".")[0]
+        # These are sorted or formatted in full before they are abbreviated.
+        if kind in (bytes, dict, set) and len(value) <= FORMATTED_ITEMS_MAX:
             return super().repr1(value, level)
-        is_number = kind is int or (
-            kind.__module__ == "numpy" and kind.__name__ != "ndarray"
-        )
-        if is_number and sys.getsizeof(value) < 100:
+        if kind in ABBREVIATED_TYPES or module == "pathlib":
+            return super().repr1(value, level)
+        is_number = kind is int or (module == "numpy" and not hasattr(kind, "__len__"))
+        if is_number and sys.getsizeof(value) <= FORMATTED_NUMBER_BYTES_MAX:
             return repr(value)
         return f"<{kind.__name__}>"
 
