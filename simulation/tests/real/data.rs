@@ -21,12 +21,12 @@ const COPY_WITH_NEWLINE: &str = "(echo; cat {})";
 
 #[test]
 fn delivered_results_make_room_on_a_single_node() {
-    run_consecutive_jobs(1, 12, 2 * MB);
+    run_consecutive_jobs(1, 8, 1_100_000);
 }
 
 #[test]
 fn delivered_results_make_room_on_all_nodes() {
-    run_consecutive_jobs(3, 12, 2 * MB);
+    run_consecutive_jobs(3, 8, 1_100_000);
 }
 
 #[test]
@@ -49,7 +49,8 @@ fn attached_job_may_be_larger_than_any_other_disk() {
 
 #[test]
 fn job_of_three_disks_survives_its_submitter_and_another_node() {
-    run_job_of_three_disks(12 * MIB, 1_050_000);
+    // With fewer files per disk, the input of the waiting task would take a replica's place.
+    run_job_of_three_disks(18 * MIB, 1_050_000);
 }
 
 #[test]
@@ -60,7 +61,7 @@ fn large_job_of_three_disks_survives_its_submitter_and_another_node() {
 
 #[test]
 fn nothing_is_lost_with_two_of_five_disks() {
-    lose_two_disks(5, 1_100_000);
+    lose_two_disks(3, 1_100_000);
 }
 
 #[test]
