@@ -590,11 +590,10 @@ async fn background_download_yields_the_uplink_until_it_is_promoted() {
     let _copying = copier.start_fetch(copy, &source, Background);
     wait_until(async || copier.received() > 0).await;
 
+    let fetching = worker.start_fetch(input, &source, Immediate);
+    wait_until(async || worker.received() > 0).await;
     let before = copier.received();
-    worker
-        .start_fetch(input, &source, Immediate)
-        .join_all()
-        .await;
+    fetching.join_all().await;
     let meanwhile = copier.received() - before;
     assert!(meanwhile < 5 << 20, "the copy took {meanwhile} bytes");
 
@@ -614,11 +613,10 @@ async fn background_download_yields_the_downlink() {
     let _copying = downloader.start_fetch(copy, &holder, Background);
     wait_until(async || holder.sent() > 0).await;
 
+    let fetching = downloader.start_fetch(result, &worker, Immediate);
+    wait_until(async || worker.sent() > 0).await;
     let before = holder.sent();
-    downloader
-        .start_fetch(result, &worker, Immediate)
-        .join_all()
-        .await;
+    fetching.join_all().await;
     let meanwhile = holder.sent() - before;
     assert!(meanwhile < 5 << 20, "the copy took {meanwhile} bytes");
 }
