@@ -122,7 +122,14 @@ async fn show_progress(client: &RemoteNodeClient, job: &str) -> Infallible {
         let Some(status) = fetch_status(client, job).await else {
             continue;
         };
-        if io::stderr().is_terminal() {
+        if status.acknowledged {
+            // Only the results so far still lack copies, and their progress is not reported.
+            bar = None;
+            if Instant::now() >= next_line {
+                next_line = Instant::now() + LINE_INTERVAL;
+                stderr_line!("replicating results; keep this machine on");
+            }
+        } else if io::stderr().is_terminal() {
             bar.get_or_insert_with(|| TransferProgressBar::for_replication(status.input_bytes))
                 .set_position(status.replicated_bytes);
         } else if Instant::now() >= next_line {
