@@ -84,7 +84,9 @@ def _parse_arguments() -> argparse.Namespace:
     )
     add("--validate", action="store_true", help="compare each local pool with itself")
     options = parser.parse_args()
-    if options.programs is None and (options.only or not options.sequences):
+    if options.programs is None and (
+        options.only or options.quick or not options.sequences
+    ):
         options.programs = []
     return options
 

@@ -42,7 +42,8 @@ FUNCTIONS = st.sampled_from(
         "lambda value: helper.describe(digest(value))",
     ]
 )
-RESTART_BUDGETS = st.sampled_from([0] * 5 + [2])
+# Hypothesis favours the ends of a list.
+RESTART_BUDGETS = st.sampled_from([0] * 6 + [2] + [0] * 5)
 
 FIRST_CELL = """\
 import functools, importlib, os, pathlib, shutil, zlib
