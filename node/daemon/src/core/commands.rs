@@ -29,6 +29,9 @@ const EVENTS_QUEUED_MAX: usize = 256;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Replicating a job's inputs may take any time. The core gives up when it makes no progress.
 const SUBMIT_TIMEOUT: Duration = Duration::MAX;
+/// How often a job that exists is queried before its lookup fails. Each attempt takes a second or
+/// two.
+const JOB_LOOKUP_ATTEMPTS_MAX: u32 = 10;
 /// How long the disk may stay full before pending commands fail.
 const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -133,10 +136,17 @@ impl ProtocolCoreHandle {
         &self,
         job: JobId,
     ) -> Result<(SignedJob, JobStatus), ProtocolCoreCommandError> {
-        match self.query(Query::Job(job)).await? {
-            QueryResponse::Job { job, status } => Ok((job, status)),
-            _ => Err(UserRequestRejection::Unknown.into()),
+        for _ in 0..JOB_LOOKUP_ATTEMPTS_MAX {
+            if let QueryResponse::Job { job, status } = self.query(Query::Job(job)).await? {
+                return Ok((job, status));
+            }
+            // A finished job's record is read from disk, which may outlast the query on busy
+            // nodes. Its data report comes from memory, and so tells whether the job exists.
+            if self.query(Query::JobData(job)).await? == QueryResponse::Unknown {
+                return Err(UserRequestRejection::Unknown.into());
+            }
         }
+        Err(ProtocolCoreCommandError::TimedOut)
     }
 
     /// Submits a job whose blobs are on this node; returns once it is acknowledged or, if it is
