@@ -268,7 +268,9 @@ class RemoteJob:
                 covered = range(record["first"], record["first"] + record["count"])
                 for index in filter(remaining.__contains__, covered):
                     if len(remaining) == 1:
-                        placement_notes.check(self)
+                        # A missing note is no reason to lose the result.
+                        with contextlib.suppress(Error):
+                            placement_notes.check(self)
                     remaining.remove(index)
                     yield index, record
 
