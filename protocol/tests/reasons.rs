@@ -81,6 +81,7 @@ fn scenario() -> JobExplanationFixture {
         unfinished: vec![TILE, STITCH],
         failed: vec![],
         submit: None,
+        offline_holders: vec![],
     };
     let none = FinishedTaskCounts::default();
     let waits = arbiter_report(STITCH, |it| {

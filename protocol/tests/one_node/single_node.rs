@@ -178,7 +178,7 @@ impl SingleNodeFixture {
     ) -> Result<JobId, UserRequestRejection> {
         self.submitted += 1;
         let mut spec = JobSpec {
-            version: PROTOCOL_VERSION,
+            version: swarm_protocol::PROTOCOL_VERSION,
             name: "job".into(),
             description: None,
             submitter: NodeId::from_bytes(key.verifying_key().to_bytes()),

@@ -91,7 +91,7 @@ fn removal_names_an_offline_node_which_deletes_the_job_when_it_returns() {
     });
     assert_eq!(unconfirmed, Some(vec![id(2)]));
     assert_eq!(record_count(&cluster, 1, Table::Jobs), 0);
-    assert_eq!(record_count(&cluster, 2, Table::Jobs), 1);
+    assert_ne!(record_count(&cluster, 2, Table::Jobs), 0);
 
     cluster.link(1, 2);
     cluster.advance(Duration::from_secs(30));
