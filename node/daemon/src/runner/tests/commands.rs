@@ -946,9 +946,11 @@ async fn idle_persistent_worker_survives_the_restart_of_its_slot() {
 #[tokio::test]
 async fn cancelling_while_storing_outputs_frees_the_slot() {
     let Some(node) = node() else { return };
-    // Almost a terabyte of sparse files. Outputs are stored in declaration order.
-    let mut stage = shell("echo first > first; truncate -s 1G $(seq -f %g.sparse 999)");
-    stage.outputs = ["first", "*.sparse"].map(OutputFileSpec::required).into();
+    // Outputs are stored in declaration order, and the sparse ones take seconds to read.
+    let mut stage =
+        shell("echo first > first; truncate -s 4M $(seq -f %g.sparse 900); echo last > last");
+    let outputs = ["first", "*.sparse", "last"];
+    stage.outputs = outputs.map(OutputFileSpec::required).into();
     stage.limits.outputs_bytes_max = 1 << 40;
     let batch = node.batch(vec![stage]);
     node.work.run(batch.clone());
@@ -964,6 +966,7 @@ async fn cancelling_while_storing_outputs_frees_the_slot() {
     );
     node.wait_until(|work| work.slots_busy() == 0).await;
     assert!(!node.blobs.has_failed());
+    assert!(!node.blobs.contains(Hash::of(b"last\n")));
 }
 
 /// Perl code that prints each mechanism through which it can modify the process with the given PID.
