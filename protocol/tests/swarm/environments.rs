@@ -311,7 +311,10 @@ fn two_records() -> [NodeRecord; 2] {
 }
 
 fn remove(cluster: &mut TestCluster, number: u8) {
+    // The links close one by one, and the node must not act on a part of them.
+    let filter = std::mem::replace(&mut cluster.drop_filter, |_| true);
     cluster.disconnect(number);
+    cluster.drop_filter = filter;
     cluster.cores.remove(&id(number));
 }
 

@@ -4,13 +4,14 @@ use std::cell::Cell;
 
 use swarm_protocol::{AttemptStatus, JobState, NodeId, Outcome};
 
-use crate::harness::{TestCluster, finish_all, id, status, submit};
+use crate::harness::{TestCluster, finish_all, id, status, submit_with};
 
 /// Runs a job of 100 tasks on seven nodes, of which only those selected by `can_start` accept them.
 /// Returns the job's final state and the number of rejections.
 fn run(can_start: impl Fn(NodeId) -> bool) -> (JobState, u32) {
     let mut cluster = TestCluster::new(7);
-    let job = submit(&mut cluster, 0);
+    // Each arbiter learns of rejections separately, so the job has only one.
+    let job = submit_with(&mut cluster, 0, |spec| spec.stages[0].shard_tasks = 100);
     let rejected = Cell::new(0);
     finish_all(&mut cluster, |node| {
         if can_start(node) {
