@@ -5,7 +5,7 @@
 //! - Only inputs and outputs take space. Blob lists and modules always fit.
 //! - A task's output is always stored, even beyond the capacity.
 //! - When the fault phase ends, all disks but one are replaced by ample ones, so that every job can
-//!   finish.
+//!   finish. A long fault phase has only ample disks after [`SHORTAGE_DURATION_MAX`].
 //!
 //! See also: `garbage_collection` removes the blobs.
 
@@ -15,7 +15,7 @@ use swarm_protocol::{DiskUsage, Event, Hash};
 
 use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::random;
-use crate::virtual_time::world::SimWorld;
+use crate::virtual_time::world::{SimEvent, SimWorld};
 
 pub(crate) const MIB: u64 = 1 << 20;
 /// A capacity that no run exhausts.
@@ -33,6 +33,9 @@ const CAPACITIES_BYTES: [u64; 6] = [
 const AMPLE_RUNS_ONE_IN: u32 = 4;
 /// One disk stays small after the fault phase if at least this many machines remain.
 const MACHINES_WITH_SMALL_DISK_MIN: usize = 4;
+/// How long disks may be too small during the fault phase. An attempt is rejected after a minute
+/// without room for its output's second copy, and the invariants expect no such failures.
+const SHORTAGE_DURATION_MAX: Duration = Duration::from_secs(50);
 /// A node tries to keep this fraction of its capacity free.
 const HEADROOM_DIVISOR: u64 = 4;
 /// The shortest time between two attempts of a node to free space.
@@ -50,6 +53,7 @@ impl SimWorld {
             };
             self.set_disk_capacity(node, capacity_bytes);
         }
+        self.schedule_after(SHORTAGE_DURATION_MAX, SimEvent::EndShortage);
     }
 
     pub(crate) fn set_disk_capacity(&mut self, node: usize, capacity_bytes: u64) {
@@ -61,11 +65,22 @@ impl SimWorld {
         }
     }
 
+    pub(crate) fn on_end_shortage(&mut self) {
+        if self.in_fault_phase {
+            self.enlarge_disks_except(None);
+        }
+    }
+
+    /// Replaces the small disks at the end of the fault phase.
     pub(crate) fn enlarge_disks(&mut self) {
         let remaining: Vec<_> = (0..self.machines.len())
             .filter(|node| self.may_hold_replicas(*node))
             .collect();
         let stays_small = remaining.get(MACHINES_WITH_SMALL_DISK_MIN - 1).copied();
+        self.enlarge_disks_except(stays_small);
+    }
+
+    fn enlarge_disks_except(&mut self, stays_small: Option<usize>) {
         for node in (0..self.machines.len()).filter(|node| Some(*node) != stays_small) {
             let capacity_bytes = &mut self.machines[node].capacity_bytes;
             *capacity_bytes = AMPLE_CAPACITY_BYTES.max(*capacity_bytes);

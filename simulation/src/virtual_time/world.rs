@@ -140,6 +140,8 @@ pub(crate) enum SimEvent {
     Restart { node: usize },
     /// A full disk has free space again.
     ClearFullDisk { node: usize },
+    /// The small disks are replaced by ample ones, if the fault phase still lasts.
+    EndShortage,
     /// One of two machines that share an identity is stopped, if its data is fully replicated.
     StopClone { original: usize, duplicate: usize },
     /// Checks that all nodes are linked, and arms the `wipe-after-ack` trigger if they still are at
@@ -461,6 +463,7 @@ impl SimWorld {
                 self.exit_drained_node(node)
             }
             SimEvent::CollectGarbage { node, boot } => self.on_collect_garbage(node, boot),
+            SimEvent::EndShortage => self.on_end_shortage(),
             SimEvent::Upgrade => self.on_upgrade(),
             SimEvent::Attack => self.on_attack(),
             SimEvent::RemoveStolen => self.on_remove_stolen(),

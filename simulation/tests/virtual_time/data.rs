@@ -91,7 +91,7 @@ fn tasks_wait_free_of_charge_for_the_only_node_with_their_inputs() {
 }
 
 #[test]
-fn submitter_sends_each_input_once_in_a_sparse_swarm() {
+fn submitter_sends_few_inputs_twice_in_a_sparse_swarm() {
     let report = simulate_data_traffic(&DataTrafficOptions {
         nodes: 40,
         tasks: 200,
@@ -103,7 +103,8 @@ fn submitter_sends_each_input_once_in_a_sparse_swarm() {
     })
     .unwrap();
     let sent_bytes = report.submitter.blob_bytes_sent;
-    assert!(sent_bytes <= report.input_bytes * 11 / 10, "{report}");
+    // A worker may be granted a task whose input is still on its way to another node.
+    assert!(sent_bytes <= report.input_bytes * 12 / 10, "{report}");
     let others = report.other_nodes.iter();
     let stored_bytes: u64 = others.map(|node| node.blob_bytes_stored).sum();
     let job_bytes = report.input_bytes + report.output_bytes;
