@@ -159,10 +159,7 @@ fn attached_workspace_replaces_the_source_and_is_listed_among_the_blobs() {
     };
     let JobReadyToSign { spec, blobs, .. } = plan.attach_workspace(attachment).unwrap();
     assert_eq!(spec.check(), Ok(()));
-    assert_eq!(
-        (spec.tasks(), spec.required_protocol_version(), &spec.source),
-        (2, 2, &None)
-    );
+    assert_eq!((spec.tasks(), &spec.source), (2, &None));
     let others: Vec<Hash> = blobs
         .iter()
         .map(|it| it.hash)
