@@ -112,10 +112,9 @@ impl JobFixture {
     }
 
     fn write_job(&self, name: &str, task: &Value) -> io::Result<()> {
-        fs::write(
-            self.job_file(),
-            json!({ "name": name, "task": { "echo": task } }).to_string(),
-        )
+        // Without `keep`, a full disk would release results that were verified once.
+        let job = json!({ "name": name, "keep": "30d", "task": { "echo": task } });
+        fs::write(self.job_file(), job.to_string())
     }
 
     /// Returns the path of the job file.
