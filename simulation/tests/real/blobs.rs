@@ -132,6 +132,8 @@ fn submitter_sends_each_input_once() {
     const PHOTO_BYTES: usize = 1_000_000;
     let mut cluster = LocalCluster::empty(&find_swarm(None).unwrap(), 1).unwrap();
     (0..NODES).for_each(|_| cluster.add().set_env("SWARM_DISK", "1GiB"));
+    // Otherwise the job could finish before all inputs have left the submitter.
+    cluster.node_mut(0).set_slots(0);
     cluster.start_all().unwrap();
     cluster.wait_members(NODES, DEADLINE).unwrap();
     let files = tempfile::tempdir().unwrap();
@@ -152,13 +154,10 @@ fn submitter_sends_each_input_once() {
 
     assert_eq!(submitter.show(&job).unwrap().state, JobState::Done);
     let input_bytes = (PHOTOS * PHOTO_BYTES) as u64;
-    for node in &cluster.nodes()[1..] {
-        assert!(node.status().unwrap().transfers.received_bytes >= input_bytes);
-    }
     // On a busy machine, the submitter may replace a holder that is slow to respond.
     let sent_bytes = submitter.status().unwrap().transfers.sent_bytes;
     assert!(
-        sent_bytes <= input_bytes * 13 / 10,
+        (input_bytes..=input_bytes * 13 / 10).contains(&sent_bytes),
         "the submitter sent {sent_bytes} bytes for {input_bytes} bytes of inputs"
     );
     assert_eq!(cluster.panics(), 0);

@@ -148,6 +148,11 @@ impl NodeProcess {
         Ok(String::from_utf8_lossy(&nodes).contains("command.any"))
     }
 
+    /// Sets the number of slots for subsequent starts.
+    pub const fn set_slots(&mut self, slots: usize) {
+        self.slots = slots;
+    }
+
     /// Sets an environment variable for subsequent starts. An empty value unsets it.
     pub fn set_env(&mut self, name: &str, value: impl Into<String>) {
         match value.into() {
