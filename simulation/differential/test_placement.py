@@ -7,6 +7,8 @@ from cluster import SLOTS_PER_NODE, NodeOptions
 from scenario import Scenario
 
 SHARE = "/srv/nas"
+# How many idle sandboxes with a workspace a node keeps.
+IDLE_WORKSPACES = max(SLOTS_PER_NODE, 8)
 
 
 class Placement(Scenario):
@@ -29,12 +31,12 @@ class Placement(Scenario):
         self.assertEqual(self.jobs("--state", "running"), [])
 
     def test_finished_jobs_do_not_use_up_inotify_instances(self):
-        for _ in range(3 * SLOTS_PER_NODE):
+        for _ in range(IDLE_WORKSPACES + 3):
             self.succeed("swarm run --where 'node = node1' --once true")
 
         # Two for each idle sandbox, and one sandbox may be about to be evicted.
         instances = self.cluster.open_files("node1").count("anon_inode:inotify")
-        self.assertIn(instances, range(2, 2 * (SLOTS_PER_NODE + 1) + 1))
+        self.assertIn(instances, range(2, 2 * (IDLE_WORKSPACES + 1) + 1))
 
     def test_on_all_keeps_the_files_of_each_machine_apart(self):
         self.machine.write({"input": "one\n"})
