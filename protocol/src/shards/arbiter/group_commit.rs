@@ -18,7 +18,7 @@ use super::Arbiter;
 use crate::jobs::JobTable;
 use crate::message::{CHUNK_BYTES, split_into_chunks};
 use crate::shards::ShardTable;
-use crate::swarm::NodeContext;
+use crate::swarm::{NodeContext, ReconnectionMark};
 use crate::{Hash, LeaseId, NodeId, Outcome, Purity, ShardId, TaskIndexRange};
 
 /// The task outcomes that a worker reported for one lease.
@@ -29,6 +29,8 @@ pub(crate) struct LeaseTaskOutcomes {
     pub(crate) outcomes: Vec<(TaskIndexRange, Outcome)>,
     /// The trusted nodes that hold the outcomes' blobs.
     pub(crate) holders: BTreeSet<NodeId>,
+    /// Holders that reconnected after this mark may have lost the blobs again.
+    pub(crate) held_since: Option<ReconnectionMark>,
 }
 
 impl LeaseTaskOutcomes {
@@ -42,6 +44,7 @@ impl LeaseTaskOutcomes {
             lease,
             outcomes,
             holders: BTreeSet::new(),
+            held_since: None,
         }
     }
 
@@ -50,6 +53,13 @@ impl LeaseTaskOutcomes {
             .iter()
             .map(|(_, outcome)| outcome.estimated_size())
             .sum()
+    }
+
+    /// Whether a holder may have lost its disk since the outcomes were reported.
+    pub(super) fn has_unverified_holder(&self, cx: &NodeContext) -> bool {
+        let mut holders = self.holders.iter();
+        self.held_since
+            .is_some_and(|mark| holders.any(|node| cx.has_reconnected_since(*node, mark)))
     }
 
     pub(crate) fn blobs(&self) -> impl Iterator<Item = Hash> + '_ {

@@ -194,6 +194,7 @@ impl ShardTable {
     ) {
         let mut segment = Segment::new();
         let mut acks = PendingAcks::new();
+        let needs_verification = reports.iter().any(|it| it.has_unverified_holder(cx));
         for report in reports {
             let tasks = report.outcomes.iter().map(|(range, _)| *range);
             acks.entry((report.from, report.lease))
@@ -202,6 +203,10 @@ impl ShardTable {
             segment.extend(self.outcomes_to_facts(cx, jobs, report));
         }
         self.record_facts(cx, jobs, id, segment, acks);
+        // The check that followed the holder's reconnection did not see these results.
+        if needs_verification {
+            self.schedule_holder_verification(id);
+        }
     }
 
     /// Converts reported outcomes into task state updates for replication, and schedules retries of
@@ -217,6 +222,7 @@ impl ShardTable {
             lease: id,
             outcomes,
             holders,
+            ..
         } = report;
         let mut segment = Segment::new();
         let running_elsewhere: TaskIndexSet = self

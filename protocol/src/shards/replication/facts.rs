@@ -14,7 +14,7 @@ use crate::lattice::{Segment, ShardTaskStates, Span, estimated_segment_size};
 use crate::message::split_into_chunks;
 use crate::planted::PlantedBug;
 use crate::shards::ShardTable;
-use crate::swarm::{NodeContext, ReconnectionMark};
+use crate::swarm::NodeContext;
 use crate::{
     AttemptFailure, LeaseId, Message, NodeId, NodeStateChange, ShardId, StoreWrite, Table,
     TaskStateChangeKind, codec,
@@ -160,14 +160,9 @@ impl ShardTable {
         if has_changed && failed {
             self.fail_over_budget(cx, jobs, shard);
         }
-        if let Some(replica) = self
-            .shards
-            .get_mut(&shard)
-            .filter(|_| has_changed && has_holders)
-        {
+        if has_changed && has_holders {
             // These results may be old, and their holders may have lost their disks since.
-            replica.holders_verified_at = ReconnectionMark::default();
-            self.replication.outputs.schedule_check(shard);
+            self.schedule_holder_verification(shard);
         }
         if let Some(receipt) = receipt.filter(|_| !waiting) {
             cx.send(from, Message::Merged { shard, receipt });

@@ -163,6 +163,7 @@ impl ShardTable {
         if cx.is_trusted(report.from) || cx.has_bug(PlantedBug::CountsVolunteerCopy) {
             report.holders.insert(report.from);
         }
+        report.held_since = Some(cx.reconnection_mark());
         self.request_report_copy(UnreplicatedReport {
             report,
             cache,
@@ -278,6 +279,14 @@ impl ShardTable {
     pub(crate) fn schedule_blob_checks(&mut self) {
         for shard in self.shards.values().filter(|shard| shard.has_blobs) {
             self.replication.outputs.schedule_check(shard.id);
+        }
+    }
+
+    /// Schedules a check of a shard's outputs in which all holders confirm their copies.
+    pub(in crate::shards) fn schedule_holder_verification(&mut self, id: ShardId) {
+        if let Some(shard) = self.shards.get_mut(&id) {
+            shard.holders_verified_at = ReconnectionMark::default();
+            self.replication.outputs.schedule_check(id);
         }
     }
 
