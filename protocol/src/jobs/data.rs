@@ -280,7 +280,12 @@ impl JobTable {
         let mut due: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for job in self.jobs.values() {
             let has_facts = job.data.state != JobDataState::default();
-            let is_concerned = job.replicas.contains(&me) || job.spec.submitter == me;
+            // The node that released data may be the only one that knows, and has no references
+            // left. In a sparse swarm, it has told all its neighbours, which pass it on.
+            let may_have_released =
+                job.data.state.release != DataRelease::Nothing && !cx.is_sparse();
+            let is_concerned =
+                job.replicas.contains(&me) || job.spec.submitter == me || may_have_released;
             if !(job.data.has_references || (has_facts && is_concerned)) {
                 continue;
             }
