@@ -211,6 +211,27 @@ fn withheld_results_are_not_garbage_collected() {
     assert_holds(359, 5);
 }
 
+/// Regression: an isolated arbiter held back a result while its holders lost their disks. They were
+/// verified before the result was recorded, so its blob was never repaired.
+#[test]
+fn holders_of_withheld_result_are_verified() {
+    assert_holds(71, 6);
+}
+
+/// Regression: the messages about a release were lost, and the node that had made it held nothing
+/// more of the job, so it never repeated them.
+#[test]
+fn release_spreads_from_node_without_references() {
+    assert_holds(201, 9);
+}
+
+/// Regression: an arbiter without room for the inputs of its own tasks gave them back, and granted
+/// them to itself again before any other node could ask.
+#[test]
+fn tasks_leave_a_node_without_room_for_their_inputs() {
+    assert_holds(193, 4);
+}
+
 /// Runs a seed in both an open and a closed swarm, because a seed reproduces its bug only in the
 /// mode in which it was found.
 fn assert_holds(seed: u64, nodes: usize) {

@@ -133,6 +133,8 @@ impl SimWorld {
     pub(crate) fn fail_startup(&mut self, node: usize, error: &StoreError) {
         self.trace_node(node, format_args!("fails to start: {error}"));
         self.counts.record_fault(FaultKind::ReadError);
+        // If this is the bootstrap node, the others cannot find each other meanwhile.
+        self.observe(&SimObservation::Disrupted);
         let wait = random::millis(self.fault_rng(FaultKind::ReadError), RESTART_DELAY_MS);
         self.schedule_after(wait, SimEvent::Restart { node });
     }

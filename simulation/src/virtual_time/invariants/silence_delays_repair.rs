@@ -1,11 +1,11 @@
 //! Invariant: a briefly silent holder causes no repair. While no node can have been silent for the
 //! repair delay, no further copy is requested of a result that two intact nodes besides the
-//! submitter hold.
+//! submitter hold. The exception is a detachment, which needs reachable holders.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use swarm_protocol::{BLOB_REPLICAS, BlobFetchPriority, HeldContent, Message, NodeId, Time};
+use swarm_protocol::{BLOB_REPLICAS, BlobFetchPriority, HeldContent, JobId, Message, NodeId, Time};
 
 use super::Invariant;
 use crate::virtual_time::history::{SimObservation, SimObservationHistory};
@@ -14,6 +14,7 @@ pub(super) struct SilenceDelaysRepairInvariant {
     repair_delay: Duration,
     /// Nodes whose copies may be replaced at once, because they lost their state or are leaving.
     unreliable: BTreeSet<NodeId>,
+    detached: BTreeSet<JobId>,
     /// The sender, number and receiver of each request so far. Only its first transmission lists
     /// the holders that were known when it was decided.
     requests: BTreeSet<(NodeId, u64, NodeId)>,
@@ -24,6 +25,7 @@ impl SilenceDelaysRepairInvariant {
         Self {
             repair_delay,
             unreliable: BTreeSet::new(),
+            detached: BTreeSet::new(),
             requests: BTreeSet::new(),
         }
     }
@@ -45,6 +47,7 @@ impl Invariant for SilenceDelaysRepairInvariant {
             SimObservation::StateLost { node } | SimObservation::Draining { node } => {
                 self.unreliable.insert(*node);
             }
+            SimObservation::DetachmentRequested { job } => _ = self.detached.insert(*job),
             SimObservation::SendDecided {
                 node,
                 to,
@@ -60,7 +63,9 @@ impl Invariant for SilenceDelaysRepairInvariant {
                 let submitter = history.jobs[job].spec.submitter;
                 let holders = sources.iter().filter(|it| **it != submitter).count();
                 let mut involved = sources.iter().chain([node]);
-                if holders >= BLOB_REPLICAS && !involved.any(|it| self.unreliable.contains(it)) {
+                let has_cause =
+                    self.detached.contains(job) || involved.any(|it| self.unreliable.contains(it));
+                if holders >= BLOB_REPLICAS && !has_cause {
                     return Err(format!(
                         "{node:?} asks {to:?} to store results of {job:?} that {sources:?} hold"
                     ));
