@@ -108,7 +108,7 @@ impl JobHistory {
             SimObservation::StateLost { node } | SimObservation::BlobsLost { node } => {
                 data.releases.remove(node);
             }
-            SimObservation::Stopped { .. } => data.is_stopped = true,
+            SimObservation::StopDecided { .. } => data.is_stopped = true,
             SimObservation::RemovalRequested { .. } => data.is_removal_requested = true,
             SimObservation::Expired { .. } => data.has_expired = true,
             _ => {}
@@ -139,7 +139,7 @@ pub(super) const fn job_of_data_observation(observation: &SimObservation<'_>) ->
         | SimObservation::TasksDelivered { job, .. }
         | SimObservation::ResultsDelivered { job }
         | SimObservation::DataReleased { job, .. }
-        | SimObservation::Stopped { job }
+        | SimObservation::StopDecided { job }
         | SimObservation::RemovalRequested { job }
         | SimObservation::Expired { job, .. } => Some(*job),
         SimObservation::AttemptFinished { lease, .. } => Some(lease.shard.job),

@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use swarm_protocol::PlantedBug;
 
+use crate::virtual_time::faults::FaultKind;
 use crate::virtual_time::run::{SimRunReport, run};
 use crate::virtual_time::scenario::{SimAdmissionAndAttackMode, SimScenario};
 use crate::virtual_time::sweep::sweep;
@@ -16,6 +17,14 @@ use crate::virtual_time::trace::SimTraceRecordingMode;
 /// Swarm sizes that a bug search cycles through: some bugs are masked by a second replica, others
 /// need many nodes.
 const SEARCH_NODE_COUNTS: [usize; 6] = [1, 2, 3, 5, 5, 7];
+
+/// The faults that can leave a draining node with the last copy of a blob.
+const HANDOVER_FAULTS: [FaultKind; 4] = [
+    FaultKind::Drain,
+    FaultKind::Partition,
+    FaultKind::Wipe,
+    FaultKind::Crash,
+];
 
 /// A deliberately planted bug that the simulator must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,13 +100,22 @@ impl InjectedBugKind {
         let upgrades = self == Self::Core(PlantedBug::IgnoresVersions);
         let dynamic_tasks = self == Self::NondeterministicExpansion;
         let slow_links = self == Self::Core(PlantedBug::ChargesBusyWorkers);
+        // Repair usually makes the copies that a handover omits, unless little else is left.
+        let base = |seed| match self {
+            Self::Core(PlantedBug::SkipsBlobHandover) => SimScenario {
+                faults: HANDOVER_FAULTS.into_iter().collect(),
+                tasks: 40,
+                ..SimScenario::new(seed, 3)
+            },
+            _ => SimScenario::new(seed, size(seed)),
+        };
         let scenario = |seed| SimScenario {
             bug: Some(self),
             mode,
             upgrades,
             dynamic_tasks,
             slow_links,
-            ..SimScenario::new(seed, size(seed))
+            ..base(seed)
         };
         let scenarios: Vec<_> = seeds.map(scenario).collect();
         let mut found = None;

@@ -166,7 +166,13 @@ impl SimWorld {
                 tasks: &batch.tasks,
             });
         }
-        for notice in &effects.notify {
+        for change in &effects.state_changes {
+            if let NodeStateChange::JobStopped { job, .. } = change {
+                self.observe(&SimObservation::StopDecided { job: *job });
+            }
+        }
+        // Changes of members come last, although they may be the reason for an acknowledgement.
+        for notice in effects.notify.iter().rev() {
             self.observe_notification_decided(node, notice);
         }
     }
