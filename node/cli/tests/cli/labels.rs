@@ -53,6 +53,7 @@ fn rejected_change_leaves_all_labels_as_they_were() {
             "is set by the node itself",
         ),
         (vec!["--remove", "zone"], "more than once"),
+        (vec!["--remove", "disk"], "has no label \"disk\""),
         (vec!["--remove", "disk=hdd"], "only the key"),
         (
             too_many.iter().map(String::as_str).collect(),

@@ -67,6 +67,9 @@ pub enum UserRequestError {
     /// A label to change is not the user's.
     #[error(transparent)]
     ReservedLabel(#[from] ReservedLabelError),
+    /// A label to remove is not set.
+    #[error("this node has no label {0:?}")]
+    UnknownLabel(String),
     /// The changed labels would be invalid, or too many.
     #[error(transparent)]
     Labels(#[from] InvalidNodeRecord),

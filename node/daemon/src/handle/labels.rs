@@ -56,7 +56,16 @@ impl NodeHandle {
         let is_own = |member: &MemberView| member.record.node == self.node();
         let own = self.members().into_iter().find(is_own);
         let own = own.ok_or(UserRequestError::LabelsNotConfirmed)?;
+        if changes.is_empty() {
+            return Ok(());
+        }
         let mut record = NodeRecord::clone(&own.record);
+        let unknown = changes
+            .iter()
+            .find(|(key, value)| value.is_none() && !record.labels.contains_key(*key));
+        if let Some((key, _)) = unknown {
+            return Err(UserRequestError::UnknownLabel(key.clone()));
+        }
         record.change_labels(&changes)?;
 
         self.commands
