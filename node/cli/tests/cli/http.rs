@@ -626,6 +626,22 @@ fn idempotency_key_deduplicates_submissions() {
     });
     assert_eq!(jobs.len(), 1, "{jobs:?}");
     assert!(!jobs.contains(&submit("weekly").to_string()));
+    let other_job = b"name = 'once'\n[task.x]\nwasm = 'x.wasm'\nargs = ['other']\n";
+    let other_module = [&hello[..], b"\0\x02\x01x"].concat(); // adds a custom section
+    for changed in [
+        [("job", &other_job[..]), files[1]],
+        [files[0], ("x.wasm", &other_module)],
+    ] {
+        let response =
+            client.post_multipart("/v1/jobs", &[("Idempotency-Key", "nightly")], &changed);
+        assert_eq!(response.status, 422);
+        assert!(
+            response
+                .json()
+                .to_string()
+                .contains("already used for a different job")
+        );
+    }
     assert_eq!(
         client.get("/v1/jobs").json()["items"]
             .as_array()

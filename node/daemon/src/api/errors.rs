@@ -25,6 +25,9 @@ pub(super) fn to_api_error(error: UserRequestError) -> ApiError {
             ErrorCode::Invalid,
             "split the job, or submit it without reuse to run all of it again",
         ),
+        UserRequestError::IdempotencyKeyReused(_) => {
+            (ErrorCode::Invalid, "use a new key for each job")
+        }
         UserRequestError::UnknownLabel(_) => {
             (ErrorCode::NotFound, "run `swarm label` to list the labels")
         }

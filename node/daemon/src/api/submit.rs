@@ -4,7 +4,8 @@
 //! Invariants:
 //! - A job file sent to the API can reference uploaded files, blobs and published modules, but no
 //!   file on this machine.
-//! - Two submissions with the same idempotency key within a day create one job.
+//! - Two submissions with the same idempotency key within a day create one job. If they differ, the
+//!   second is an error.
 //!
 //! See also: `jobfile`, which parses job files.
 
@@ -17,7 +18,7 @@ use axum::Json;
 use axum::body::to_bytes;
 use axum::extract::multipart::Field;
 use axum::extract::{DefaultBodyLimit, FromRequest, Multipart, Query, Request, State};
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use swarm_api::display::short_id;
@@ -95,11 +96,7 @@ async fn submit(
     ClientIdentity(client): ClientIdentity,
     request: Request,
 ) -> ApiResult<Json<SubmitOrPlanResponse>> {
-    let options = SubmissionOptions {
-        key: idempotency_key(request.headers())?,
-        is_attached: query.attached,
-        wait_max: query.wait_ms.map(Duration::from_millis),
-    };
+    let key = idempotency_key(request.headers())?;
     let (mut spec, _blob_guard) = match JobSubmissionBody::receive(&api.handle, request).await? {
         JobSubmissionBody::Spec(_) if query.plan => {
             return Err(ApiError::new(
@@ -118,6 +115,11 @@ async fn submit(
             let stored = api.handle.store_blobs(plan.blobs).await;
             (plan.spec, Some(stored.map_err(to_api_error)?))
         }
+    };
+    let options = SubmissionOptions {
+        key: key.map(|text| IdempotencyKey::new(text.as_bytes(), &spec)),
+        is_attached: query.attached,
+        wait_max: query.wait_ms.map(Duration::from_millis),
     };
     spec.options.client = Some(client);
     let name = spec.name.clone();
@@ -143,7 +145,7 @@ fn plan_response(handle: &NodeHandle, plan: &JobReadyToSign) -> JobDryRunRespons
     )
 }
 
-fn idempotency_key(headers: &HeaderMap) -> ApiResult<Option<IdempotencyKey>> {
+fn idempotency_key(headers: &HeaderMap) -> ApiResult<Option<HeaderValue>> {
     let Some(key) = headers.get("idempotency-key") else {
         return Ok(None);
     };
@@ -153,7 +155,7 @@ fn idempotency_key(headers: &HeaderMap) -> ApiResult<Option<IdempotencyKey>> {
             format!("Idempotency-Key exceeds {KEY_BYTES_MAX} bytes"),
         ));
     }
-    Ok(Some(IdempotencyKey::new(key.as_bytes())))
+    Ok(Some(key.clone()))
 }
 
 /// The decoded body of a job submission.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::modules::InvalidModuleRecordError;
 use swarm_protocol::{
-    InvalidNodeRecord, JobVerificationError, ReservedLabelError, ResolveNodeConstraintError,
+    InvalidNodeRecord, JobId, JobVerificationError, ReservedLabelError, ResolveNodeConstraintError,
 };
 use swarm_store::BlobError;
 
@@ -45,6 +45,9 @@ pub enum UserRequestError {
     /// The operating system's random number generator failed.
     #[error("cannot read random bytes for an invitation")]
     Random(#[source] io::Error),
+    /// An idempotency key was sent again with other content.
+    #[error("this Idempotency-Key was already used for a different job, {}", .0.to_hex())]
+    IdempotencyKeyReused(JobId),
     /// The job has too many tasks to look for their results.
     #[error("a job with reuse can have at most {REUSE_TASKS_MAX} tasks")]
     TooManyTasksToReuse,

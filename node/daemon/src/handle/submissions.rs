@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use swarm_protocol::{Hash, JobId, StoreWrite, Table, codec};
+use swarm_protocol::{Hash, JobId, JobSpec, StoreWrite, Table, codec};
 
 use crate::core::clock::unix_ms;
 use crate::core::storage::{AsyncRecordStoreHandle, StoredRecord};
@@ -31,19 +31,35 @@ const ENTRY_KEY_PREFIX: &[u8] = b"submission/";
 /// Size limit of an encoded idempotency key entry.
 const ENTRY_BYTES_MAX: usize = 256;
 
-/// The hash of a client's `Idempotency-Key`.
+/// A client's `Idempotency-Key`, together with the job that it was sent with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct IdempotencyKey(Hash);
+pub(crate) struct IdempotencyKey {
+    text: Hash,
+    spec: Hash,
+}
 
 impl IdempotencyKey {
-    pub(crate) fn new(text: &[u8]) -> Self {
-        Self(Hash::of(text))
+    /// `spec` is the job as the client sent it, without the fields that the node fills in.
+    pub(crate) fn new(text: &[u8], spec: &JobSpec) -> Self {
+        Self {
+            text: Hash::of(text),
+            spec: Hash::of(&codec::encode(spec)),
+        }
     }
 }
 
-/// The entry for an idempotency key: when it was recorded (Unix milliseconds), the job, and whether
-/// the job was acknowledged.
-type IdempotencyEntry = (u64, JobId, bool);
+/// The submission that an idempotency key was used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EarlierSubmission {
+    pub(crate) job: JobId,
+    pub(crate) is_acknowledged: bool,
+    /// Whether the key was sent with the same job as now.
+    pub(crate) has_same_spec: bool,
+}
+
+/// The entry for an idempotency key: when it was recorded (Unix milliseconds), the job, whether the
+/// job was acknowledged, and the hash of the spec that the client sent.
+type IdempotencyEntry = (u64, JobId, bool, Hash);
 
 /// A persistent record of the last submitted job and of idempotency keys. Cheap to clone.
 #[derive(Clone)]
@@ -93,19 +109,23 @@ impl JobSubmissionTracker {
 
     /// Locks an idempotency key, waiting for any other submission that uses it.
     pub(crate) async fn lock_key(&self, key: IdempotencyKey) -> tokio::sync::MutexGuard<'_, ()> {
-        self.key_locks[usize::from(key.0.as_bytes()[0]) % LOCK_STRIPES]
+        self.key_locks[usize::from(key.text.as_bytes()[0]) % LOCK_STRIPES]
             .lock()
             .await
     }
 
-    /// Returns the job submitted with `key`, and whether it was acknowledged.
-    pub(crate) fn job(&self, key: IdempotencyKey) -> Option<(JobId, bool)> {
+    /// Returns the submission that used `key` within the last day.
+    pub(crate) fn job(&self, key: IdempotencyKey) -> Option<EarlierSubmission> {
         let state = self.state.lock();
         state
             .by_key
-            .get(&key.0)
+            .get(&key.text)
             .filter(|entry| !is_expired(entry))
-            .map(|(_, job, acknowledged)| (*job, *acknowledged))
+            .map(|&(_, job, is_acknowledged, spec)| EarlierSubmission {
+                job,
+                is_acknowledged,
+                has_same_spec: spec == key.spec,
+            })
     }
 
     /// Records a new submission. The entry is synced together with the job's own records.
@@ -137,8 +157,8 @@ impl LastJobAndIdempotencyKeys {
     /// Inserts the entry for `key`, evicts expired or excess entries, and returns the storage
     /// writes.
     fn insert(&mut self, key: IdempotencyKey, job: JobId, acknowledged: bool) -> Vec<StoreWrite> {
-        let entry = (unix_ms(), job, acknowledged);
-        self.by_key.insert(key.0, entry);
+        let entry = (unix_ms(), job, acknowledged, key.spec);
+        self.by_key.insert(key.text, entry);
         let oldest = self
             .by_key
             .iter()
@@ -152,7 +172,7 @@ impl LastJobAndIdempotencyKeys {
         evicted
             .chain([StoreWrite::put(
                 Table::Meta,
-                storage_key(key.0),
+                storage_key(key.text),
                 codec::encode(&entry),
             )])
             .collect()
@@ -175,8 +195,12 @@ mod tests {
     async fn last_job_and_idempotency_keys_survive_restart() {
         let storage = AsyncRecordStoreHandle::in_memory();
         let submissions = JobSubmissionTracker::open(&[], storage.clone());
+        let key_for = |text: &[u8], spec: &[u8]| IdempotencyKey {
+            text: Hash::of(text),
+            spec: Hash::of(spec),
+        };
         let (key, [first, second]) = (
-            IdempotencyKey::new(b"nightly"),
+            key_for(b"nightly", b"backup"),
             [9, 1].map(|byte| JobId::from_bytes([byte; 32])),
         );
         assert_eq!((submissions.last(), submissions.job(key)), (None, None));
@@ -186,10 +210,21 @@ mod tests {
         storage.commit(Vec::new()).await.unwrap();
         let reopened = JobSubmissionTracker::open(&storage.records().await.unwrap(), storage);
         assert_eq!([submissions.last(), reopened.last()], [Some(second); 2]);
+        let earlier = EarlierSubmission {
+            job: first,
+            is_acknowledged: true,
+            has_same_spec: true,
+        };
         assert_eq!(
             [submissions.job(key), reopened.job(key)],
-            [Some((first, true)); 2]
+            [Some(earlier); 2]
         );
-        assert_eq!(reopened.job(IdempotencyKey::new(b"weekly")), None);
+        assert_eq!(reopened.job(key_for(b"weekly", b"backup")), None);
+        assert!(
+            !reopened
+                .job(key_for(b"nightly", b"report"))
+                .unwrap()
+                .has_same_spec
+        );
     }
 }

@@ -138,18 +138,21 @@ impl NodeHandle {
         Ok(SubmittedJob { reuse, ..submitted })
     }
 
-    /// Returns the job that was submitted with the same key.
+    /// Returns the job that was submitted with the same key, or an error if it is a different job.
     async fn earlier_submission(
         &self,
         options: SubmissionOptions,
     ) -> Result<Option<SubmittedJob>, UserRequestError> {
-        let Some((job, is_acknowledged)) = options.key.and_then(|key| self.submissions.job(key))
-        else {
+        let Some(earlier) = options.key.and_then(|key| self.submissions.job(key)) else {
             return Ok(None);
         };
+        let (job, is_acknowledged) = (earlier.job, earlier.is_acknowledged);
         // The job's replicas may have acknowledged it just before this node crashed.
         if !is_acknowledged && self.job_if_known(job).await?.is_none() {
             return Ok(None);
+        }
+        if !earlier.has_same_spec {
+            return Err(UserRequestError::IdempotencyKeyReused(job));
         }
         let must_wait = !(is_acknowledged || options.is_attached || options.wait_max.is_some());
         if must_wait {
