@@ -9,6 +9,7 @@ mod data;
 mod full_disk;
 mod gaps;
 mod logs;
+mod path_mtu;
 mod scheduling;
 mod slow_links;
 mod stores;

@@ -164,6 +164,18 @@ impl NetworkNamespaces {
         })
     }
 
+    /// Makes the hub drop packets larger than `bytes`, without an ICMP message to the sender.
+    pub(super) fn drop_packets_over(&self, bytes: u32) -> Result<(), TestClusterError> {
+        (0..self.nodes).try_for_each(|node| {
+            // Packets that use segmentation offload are exempt from the MTU.
+            run_ip_batch(&["-n", &self.name(node)], "link set eth0 gso_max_segs 1\n")?;
+            run_ip_batch(
+                &["-n", &self.hub()],
+                &format!("link set port{node} mtu {bytes}\n"),
+            )
+        })
+    }
+
     /// Removes any partition.
     pub(super) fn heal(&self) -> Result<(), TestClusterError> {
         self.assign_bridges(|_| false)

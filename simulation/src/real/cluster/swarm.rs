@@ -72,6 +72,20 @@ impl LocalCluster {
         Ok(cluster)
     }
 
+    /// Starts a swarm on a network that silently drops packets larger than `path_mtu` bytes.
+    pub fn with_mtu_black_hole(
+        program: &Path,
+        count: usize,
+        path_mtu: u32,
+    ) -> Result<Self, TestClusterError> {
+        let mut cluster = Self::empty(program, 1)?;
+        let namespaces = NetworkNamespaces::create(count)?;
+        namespaces.drop_packets_over(path_mtu)?;
+        cluster.namespaces = Some(namespaces);
+        cluster.add_and_start(count)?;
+        Ok(cluster)
+    }
+
     pub(crate) fn add_and_start(&mut self, count: usize) -> Result<(), TestClusterError> {
         for _ in 0..count {
             self.add();
