@@ -57,6 +57,7 @@ async function quickTest() {
   const { page, faults: pageErrors, foreign: crossOriginRequests } = await open(await browser.newContext({ viewport: { width: 1400, height: 900 } }));
   await openFailedTaskOutput(page);
   await checkAccessibility(page, '');
+  await checkClosedViewDoesNotDraw(page);
   await checkNodeIsPaused(page);
   await checkFormSubmitsJob(page);
   await checkFormRunsPackedProgram(page);
@@ -170,6 +171,21 @@ async function checkFormRunsPackedProgram(page) {
   await page.evaluate(() => { location.hash = '#/'; });
   run(0, 'rm', '@last');
   report('the form runs a command in a packed environment');
+}
+
+/** Delays a response for the Storage page until the user has gone to another page. */
+async function checkClosedViewDoesNotDraw(page) {
+  const request = new Promise((resolve) => { page.route('**/v1/disk-usage/jobs', resolve, { times: 1 }); });
+  await page.evaluate(() => { location.hash = '#/storage'; });
+  const delayed = await request;
+  const closedView = await page.locator('main').elementHandle();
+  await page.evaluate(() => { location.hash = '#/submit'; });
+  await page.getByLabel('Job name').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await delayed.continue();
+  await page.waitForFunction((view) => view.querySelector('[aria-label=Age]'), closedView, { timeout: STEP_TIMEOUT_MS });
+  assert.ok(await page.getByLabel('Job name').isVisible(), 'the form is still shown');
+  await page.evaluate(() => { location.hash = '#/'; });
+  report('a closed page does not draw over the next one');
 }
 
 /** Pauses and resumes a node with the buttons of its page. */
