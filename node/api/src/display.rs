@@ -253,7 +253,9 @@ fn format_cause(cause: &TaskStateCause, now_unix_ms: u64) -> String {
             )
         }
         TaskStateCause::ParallelReached { parallel_max } => {
-            format!("max_parallel = {parallel_max} tasks of the job are already running")
+            format!(
+                "the job's limit of parallel tasks, {parallel_max}, is reached (`max_parallel` or `--jobs`)"
+            )
         }
         TaskStateCause::Behind {
             name,

@@ -79,6 +79,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 ///
 /// Panics if the running function is not marked with `#[task(dynamic = true)]`, or if `function` is
 /// not marked with `#[task]`. The running call then fails with the panic message.
+#[doc(alias = "then")]
 pub fn spawn<F: Function<A>, A: Serialize>(function: F, arguments: A) {
     if is_dynamic_worker("task::spawn") {
         let call = encode_call(function, &arguments);
