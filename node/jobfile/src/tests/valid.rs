@@ -365,6 +365,32 @@ fn glob_preserves_directories_after_first_wildcard() {
 }
 
 #[test]
+fn directory_of_a_model_keeps_its_name_with_dir_and_with_a_wildcard() {
+    let base = tempfile::tempdir().unwrap();
+    fs::create_dir_all(base.path().join("cache/model-a/refs")).unwrap();
+    fs::write(base.path().join("cache/model-a/refs/main"), "text").unwrap();
+    let guest_path = |input: &str| {
+        let text = format!("name = 'a'\n[task.a]\nwasm = 'blake3:{:064}'\n{input}", 0);
+        let plan =
+            parse_job(&text, base.path(), "job.toml").unwrap_or_else(|error| panic!("{error}"));
+        let input = &stage(&plan, "a").inputs[0];
+        let InputSource::Tree(list) = input.source else {
+            panic!("expected a directory input")
+        };
+        let files: Vec<InputTreeFile> =
+            codec::decode(&blob_bytes(&plan, list), LIST_BYTES_MAX).unwrap();
+        format!("{}/{}", input.path, &*files[0].path)
+    };
+    for input in [
+        "inputs.'hub/model-a' = { dir = 'cache/model-a' }",
+        "inputs.'hub/model-a' = { glob = 'cache/model-a/**' }",
+        "inputs.hub = { glob = 'cache/model-*/**' }",
+    ] {
+        assert_eq!(guest_path(input), "hub/model-a/refs/main", "{input}");
+    }
+}
+
+#[test]
 fn output_tables_merge_with_defaults_and_lists_replace_them() {
     let plan = load_fixture("outputs");
     let declared = |name: &str| -> Vec<_> {

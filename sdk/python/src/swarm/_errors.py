@@ -41,7 +41,8 @@ class SerializationError(Error, TypeError, pickle.PicklingError):
 class WorkerCrashError(Error, BrokenProcessPool):
     """The worker process died during a call, for example of a segmentation fault.
 
-    Only that call fails, and an executor remains usable. This is also a
+    Only that call fails, unless it ran out of memory in a dynamic or reattached job: then its
+    whole batch may fail. An executor remains usable. This is also a
     `concurrent.futures.process.BrokenProcessPool`.
     """
 

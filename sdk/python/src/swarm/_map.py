@@ -81,7 +81,8 @@ def map(
             exceeds it fails with `CallTimeoutError`.
         memory: The memory limit of each worker, in bytes or as in ``"4GiB"``. By default,
             a worker may use what its node offers.
-        cpus: The slots that each call reserves, which is also its ``OMP_NUM_THREADS``.
+        cpus: The slots that each call reserves, which is also its ``OMP_NUM_THREADS`` unless
+            you set that variable.
         gpus: The GPUs that each call reserves.
         resources: Other resources that each call reserves, such as ``{"licence": 1}``.
         where: Conditions that a node must meet, such as ``"arch = x86_64"``, or a table
