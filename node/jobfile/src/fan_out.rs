@@ -313,7 +313,7 @@ fn expand_each(
             blobs
                 .add_glob(at(path), &source.exclude)?
                 .chunks(batch_size)
-                .map(item_from_files)
+                .map(|found| item_from_files(found, batch_size))
                 .collect(),
         ),
         Some(JobFileInputSource::BlobSets(path)) => (path, read_blob_sets(at(path), blobs)?),
@@ -341,8 +341,9 @@ fn expand_each(
     Ok((TaskArray::List(blobs.add_list(at(path), &items)?), items))
 }
 
-/// Builds one task's item from a batch of matched files.
-fn item_from_files(found: &[MatchedFile]) -> TaskArrayParameter {
+/// Builds one task's item from a batch of matched files. If the stage batches files, the item is a
+/// group even if only one file remains, so that every task gets the same layout.
+fn item_from_files(found: &[MatchedFile], batch_size: usize) -> TaskArrayParameter {
     match found {
         [
             MatchedFile {
@@ -350,7 +351,7 @@ fn item_from_files(found: &[MatchedFile]) -> TaskArrayParameter {
                 shared_stamp: Some(stamp),
                 ..
             },
-        ] => TaskArrayParameter {
+        ] if batch_size == 1 => TaskArrayParameter {
             text: display_path.clone(),
             source: TaskParameterFiles::SharedFile(*stamp),
         },
@@ -358,7 +359,7 @@ fn item_from_files(found: &[MatchedFile]) -> TaskArrayParameter {
             MatchedFile {
                 display_path, file, ..
             },
-        ] => TaskArrayParameter {
+        ] if batch_size == 1 => TaskArrayParameter {
             text: display_path.clone(),
             source: single_file(file),
         },

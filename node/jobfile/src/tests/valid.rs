@@ -10,7 +10,7 @@ use swarm_protocol::{
     BlobRef, Hash, InputSource, InputSpec, InputStagingMode, InputTreeFile, JobFileText,
     OutputFileSpec, PerTaskDependencySpec, RetryPolicy, RetryableFailureKind,
     SOURCE_TEXT_BYTES_MAX, StageSpec, StdinSource, TaskArray, TaskArrayParameter,
-    TaskResourceRequirements, UpstreamOutputSelector, WasmModuleProgram, codec,
+    TaskParameterFiles, TaskResourceRequirements, UpstreamOutputSelector, WasmModuleProgram, codec,
 };
 
 use super::super::{
@@ -340,6 +340,34 @@ fn glob_skips_hidden_and_non_utf8_names() {
     assert_eq!(matched("in/**/*.txt"), ["in/a.txt", "in/deep/c.txt"]);
     assert_eq!(matched("in/.*"), ["in/.b.txt"]);
     assert_eq!(matched("in/.deep/*"), ["in/.deep/d.txt"]);
+}
+
+#[test]
+fn batch_with_one_remaining_file_is_still_a_group() {
+    let base = tempfile::tempdir().unwrap();
+    for name in ["a.txt", "b.txt", "c.txt"] {
+        fs::write(base.path().join(name), name).unwrap();
+    }
+    for (pattern, expected_sizes) in [("*.txt", &[2, 1][..]), ("a*", &[1])] {
+        let text = format!(
+            "name = 'a'\n[task.a]\nwasm = 'blake3:{:064}'\neach = {{ files = '{pattern}', by = 2 }}",
+            0
+        );
+        let plan = parse_job(&text, base.path(), "job.toml").unwrap();
+        let TaskArray::List(list) = stage(&plan, "a").elements else {
+            panic!("expected a list of items")
+        };
+        let items: Vec<TaskArrayParameter> =
+            codec::decode(&blob_bytes(&plan, list), LIST_BYTES_MAX).unwrap();
+        let group_size = |item: &TaskArrayParameter| match &item.source {
+            TaskParameterFiles::Files(files) => files.len(),
+            other => panic!("expected a group, not {other:?}"),
+        };
+        assert_eq!(
+            items.iter().map(group_size).collect::<Vec<_>>(),
+            expected_sizes
+        );
+    }
 }
 
 #[test]
