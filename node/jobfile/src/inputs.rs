@@ -19,6 +19,7 @@ use super::keys::{
 use super::naming;
 use super::syntax::{Located, LocatedString};
 use super::template::is_template;
+use super::walk::ALL_OUTPUTS;
 
 /// Maximum size of a file used as standard input, which is held in memory.
 pub const STDIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
@@ -176,7 +177,7 @@ pub(super) fn resolve_input(
             let output = source
                 .path
                 .clone()
-                .unwrap_or_else(|| upstream.with_value("*".to_owned()));
+                .unwrap_or_else(|| upstream.with_value(ALL_OUTPUTS.to_owned()));
             let link = UpstreamInput {
                 input: path.into(),
                 task: upstream.clone(),

@@ -70,7 +70,7 @@ pub use naming::check_shared_dir as check_folder;
 pub use template::{
     ARGS_ENV_BYTES_MAX, mentions_index, output_dir, parse_checkpoint_path, render_output_path,
 };
-pub use walk::{is_glob, output_matcher, output_matches};
+pub use walk::{is_glob, output_matcher, output_matches, selects_output};
 
 use blobs::JobBlobLoader;
 use error::{JobFileDiagnosticCode, JobFileErrorCollector};

@@ -27,7 +27,7 @@ use super::syntax::LocatedString;
 use super::template::{
     self, ARGS_ENV_BYTES_MAX, JobParams, TemplateVariables, is_template, render_output_path,
 };
-use super::walk::{is_glob, output_matches};
+use super::walk::{is_glob, output_matches, selects_output};
 
 /// Number of tasks whose output paths are rendered to detect collisions. This takes a few
 /// milliseconds.
@@ -519,7 +519,7 @@ fn check_output_is_declared(
     path: &LocatedString,
 ) -> Result<(), JobFileErrorWithSpan> {
     let path_matches = |output: &str| match is_glob(&path.value) {
-        true => is_template(output) || is_glob(output) || output_matches(&path.value, output),
+        true => is_template(output) || is_glob(output) || selects_output(&path.value, output),
         false => output_matches(output, &path.value),
     };
     if path.value == STDOUT

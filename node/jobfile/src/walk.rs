@@ -28,6 +28,8 @@ pub const GLOB_FILES_MAX: usize = 65_536;
 pub(super) const DEPTH_MAX: usize = 256;
 /// Characters that turn a path component into a glob pattern.
 pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
+/// The default `path` of a `from` input.
+pub(super) const ALL_OUTPUTS: &str = "*";
 
 /// Shell-style matching: `*` matches neither `/` nor hidden files.
 const SHELL_MATCH_OPTIONS: MatchOptions = MatchOptions {
@@ -153,6 +155,12 @@ impl ExcludePatterns {
 /// directories.
 pub fn output_matches(output: &str, file: &str) -> bool {
     output_matcher(output)(file)
+}
+
+/// Returns whether the `path` of a `from` input selects an output file of the earlier stage. Unlike
+/// in a declaration, [`ALL_OUTPUTS`] includes hidden files: the stage has declared them.
+pub fn selects_output(selector: &str, file: &str) -> bool {
+    selector == ALL_OUTPUTS || output_matches(selector, file)
 }
 
 /// Compiles a declared output into a predicate, to apply [`output_matches`] to many files.

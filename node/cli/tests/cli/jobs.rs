@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::{DEADLINE, TestDir, TestNode, eventually, signal};
+use crate::support::{DEADLINE, TestDir, TestNode, eventually, machine_has_sandbox, signal};
 
 #[test]
 fn a_job_is_submitted_watched_and_fetched() {
@@ -747,4 +747,27 @@ fn dynamic_tasks_expand_the_job() {
     assert_eq!(dir.swarm(&["get", "tree", "out"]).finish().code, 0);
     assert_eq!(dir.read("out/node/6/number"), "7 of 6\n");
     assert_eq!(fs::read_dir(dir.path("out/node")).unwrap().count(), 7);
+}
+
+#[test]
+fn next_stage_gets_declared_hidden_outputs() {
+    if !machine_has_sandbox() {
+        return;
+    }
+    let dir = TestDir::closed();
+    let _node = TestNode::start(&dir);
+    for (outputs, expected) in [
+        ("'a', '.b', '.c/d'", "./.b\n./.c/d\n./a\n"),
+        ("'.b'", "./.b\n"),
+    ] {
+        let job = format!(
+            "name = 'j'\n\
+             [task.write]\ncommand = ['sh', '-c', 'mkdir -p .c; touch a .b .c/d']\noutputs = [{outputs}]\n\
+             [task.read]\ncommand = ['sh', '-c', 'cd /in/x; find . -type f | LC_ALL=C sort']\n\
+             inputs.x = {{ from = 'write' }}\n"
+        );
+        dir.write("job.toml", &job);
+        dir.succeed(&["submit", "--wait", "job.toml"]);
+        assert_eq!(dir.succeed(&["logs", "@last/read"]).stdout, expected);
+    }
 }

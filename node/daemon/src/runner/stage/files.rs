@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use swarm_jobfile::{
-    JobParams, RenderError, TemplateVariables, UPSTREAM_FILES_MAX, output_matches, render,
-    render_output_path, task_variables,
+    JobParams, RenderError, TemplateVariables, UPSTREAM_FILES_MAX, render, render_output_path,
+    selects_output, task_variables,
 };
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
@@ -403,7 +403,7 @@ fn matching_outputs<'o>(outcome: &'o Outcome, name: &str) -> Vec<(&'o str, Input
     let files = outcome
         .outputs
         .iter()
-        .filter(|file| output_matches(name, &file.path));
+        .filter(|file| selects_output(name, &file.path));
     let inner = |path: &'o str| {
         path.strip_prefix(name)
             .unwrap_or(path)
