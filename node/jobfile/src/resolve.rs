@@ -112,6 +112,24 @@ fn apply_limits(task: &mut JobFileTaskDefinition) {
         .unwrap_or(spec.limits.outputs_bytes_max);
 }
 
+/// Rejects alternatives that differ in a generic resource, since a node chooses only between their
+/// slots and memory.
+fn check_same_generic_resources(task: &JobFileTaskDefinition) -> Result<(), JobFileErrorWithSpan> {
+    let alternatives = &task.resources.value;
+    for (name, count) in alternatives.iter().flat_map(|entry| &entry.generic) {
+        let counts = alternatives.iter().map(|entry| entry.generic.get(name));
+        if counts
+            .map(|other| other.map(|it| it.value))
+            .any(|other| other != Some(count.value))
+        {
+            return Err(count.error(format!(
+                "`{name}` must be the same in every alternative; only `slots` and `memory` can differ"
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn apply_resources(task: &mut JobFileTaskDefinition) -> Result<(), JobFileErrorWithSpan> {
     let is_command = matches!(task.program, TaskProgram::Command(_));
     let default_memory = if is_command {
@@ -119,7 +137,9 @@ fn apply_resources(task: &mut JobFileTaskDefinition) -> Result<(), JobFileErrorW
     } else {
         task.spec.resources.memory_bytes_max
     };
-    let generic_resources = task.resources.value.iter().flat_map(|entry| &entry.generic);
+    check_same_generic_resources(task)?;
+    let preferred = task.resources.value.iter().take(1);
+    let generic_resources = preferred.flat_map(|entry| &entry.generic);
     for (name, count) in generic_resources {
         if !task.may_run_command() {
             return Err(count.error(format!(

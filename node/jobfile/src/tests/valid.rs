@@ -781,3 +781,24 @@ fn ten_million_tasks_make_a_small_spec() {
         ["2499", "3999"]
     );
 }
+
+#[test]
+fn alternatives_must_agree_on_generic_resources() {
+    let parse = |alternatives: &str| {
+        let text =
+            format!("name = 'a'\n[task.a]\ncommand = ['true']\nresources = [{alternatives}]");
+        parse_job(&text, &fixture_path("good"), "job.toml")
+    };
+    parse("{ gpu = 1, slots = 4 }, { gpu = 1, slots = 2 }").unwrap();
+    for alternatives in [
+        "{ gpu = 1 }, { slots = 1 }",
+        "{ slots = 1 }, { licence = 1 }",
+        "{ gpu = 2 }, { gpu = 1 }",
+    ] {
+        let error = parse(alternatives).unwrap_err().to_string();
+        assert!(
+            error.contains("must be the same in every alternative"),
+            "{error}"
+        );
+    }
+}
