@@ -193,7 +193,13 @@ impl ReservedResourceUnits {
             self.name.to_ascii_uppercase().replace(['-', '.'], "_")
         );
         let cuda = ["CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES"].map(str::to_owned);
-        let cuda = cuda.into_iter().filter(|_| self.name == GPU_RESOURCE);
+        // ROCm reads these variables too, as positions among the devices that the task can open.
+        let is_amd = self
+            .devices()
+            .any(|device| device.parent().is_some_and(|dir| dir.ends_with("dev/dri")));
+        let cuda = cuda
+            .into_iter()
+            .filter(|_| self.name == GPU_RESOURCE && !is_amd);
         cuda.chain([swarm_variable])
             .map(|name| Ok((name.try_into()?, ids.join(",").try_into()?)))
             .collect()
@@ -333,6 +339,19 @@ mod tests {
             id(&pool.reserve(GPU_RESOURCE, ResourceQuantity::units(1)).await),
             freed
         );
+    }
+
+    #[tokio::test]
+    async fn amd_gpu_is_selected_by_its_device_file_alone() {
+        let gpu = GenericResourceUnit {
+            id: "128".to_owned(),
+            devices: vec!["/dev/dri/renderD128".into()],
+        };
+        let pool = GenericResourcePool::new(vec![gpu]);
+        let reserved = pool.reserve(GPU_RESOURCE, ResourceQuantity::units(1)).await;
+        let variables = reserved.variables().unwrap();
+        let names: Vec<_> = variables.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["SWARM_RESOURCE_GPU"]);
     }
 
     #[test]
