@@ -7,7 +7,9 @@ use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskRangeListEntry, parse_h
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, default_node_dir};
 
 use crate::multipart::MultipartBody;
-use crate::outcomes::{CallRecord, GenerationResults};
+use crate::outcomes::{
+    CALLS_LABEL, CALLS_PER_TASK_LABEL, CallRecord, GenerationResults, SubmittedCalls,
+};
 use crate::task;
 
 /// An error from the swarm, with a message and a hint on what to do next.
@@ -117,12 +119,15 @@ impl NodeClient {
             let result = self.fetch_result(&range).await?;
             tasks.extend(std::iter::repeat_n(result, range.count as usize));
         }
-        let fork_join_tasks = job.item.labels.get(FORK_JOIN_TASKS_LABEL);
+        let number = |label: &str| job.item.labels.get(label)?.parse::<usize>().ok();
+        let first_task = job.stages.first().map_or(0, |stage| stage.first_index);
         Ok(GenerationResults {
-            first_task: job.stages.first().map_or(0, |stage| stage.first_index),
-            fork_join_tasks: fork_join_tasks
-                .and_then(|text| text.parse().ok())
-                .unwrap_or(0),
+            first_task,
+            fork_join_tasks: number(FORK_JOIN_TASKS_LABEL).unwrap_or(0),
+            submitted: number(CALLS_LABEL)
+                .zip(number(CALLS_PER_TASK_LABEL))
+                .filter(|_| first_task == 0)
+                .map(|(total, per_task)| SubmittedCalls { total, per_task }),
             tasks,
             next: match self.expansion_failure(&job).await? {
                 Some(status) => Err(status),

@@ -27,6 +27,26 @@ pub(crate) enum CallRecord {
     Resumed(CallOrigin, ByteBuf),
 }
 
+/// The job labels that hold the fields of [`SubmittedCalls`].
+pub(crate) const CALLS_LABEL: &str = "submitted_calls";
+pub(crate) const CALLS_PER_TASK_LABEL: &str = "submitted_calls_per_task";
+
+/// How the caller divided its calls among the tasks of the first generation.
+#[derive(Clone, Copy)]
+pub(crate) struct SubmittedCalls {
+    pub(crate) total: usize,
+    pub(crate) per_task: usize,
+}
+
+impl SubmittedCalls {
+    fn in_task(self, index: usize) -> usize {
+        let remaining = self
+            .total
+            .saturating_sub(index.saturating_mul(self.per_task));
+        remaining.min(self.per_task).max(1)
+    }
+}
+
 /// The results of one finished job in a chain of generations.
 pub(crate) struct GenerationResults {
     /// The number of its first task, counted across all generations.
@@ -34,6 +54,8 @@ pub(crate) struct GenerationResults {
     /// How many of its first tasks run calls that the node scheduled. The node handles their
     /// failures, and they have records only if a suspended call finished.
     pub(crate) fork_join_tasks: usize,
+    /// `None` in later generations, whose tasks hold an unknown number of spawned calls.
+    pub(crate) submitted: Option<SubmittedCalls>,
     /// The records of each task, or its status if it has none.
     pub(crate) tasks: Vec<Result<Vec<CallRecord>, String>>,
     /// The id of the next generation if there is one, or the reason why it was not created.
@@ -57,7 +79,14 @@ impl OutcomeCollector {
             match task {
                 Ok(records) => self.add_records(number, records),
                 Err(_) if index < generation.fork_join_tasks => {}
-                Err(status) => self.outcomes.push(Err(explain(status))),
+                Err(status) => {
+                    // One error per call keeps the later outcomes at the positions of their arguments.
+                    let calls = generation
+                        .submitted
+                        .map_or(1, |submitted| submitted.in_task(index));
+                    self.outcomes
+                        .extend(std::iter::repeat_n(Err(explain(status)), calls));
+                }
             }
         }
         generation.next.unwrap_or_else(|status| {
@@ -140,6 +169,7 @@ mod tests {
         GenerationResults {
             first_task: 0,
             fork_join_tasks,
+            submitted: None,
             tasks,
             next,
         }

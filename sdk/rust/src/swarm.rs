@@ -13,7 +13,7 @@ use crate::function::{CallError, CallOutcome, Function};
 use crate::multipart::MultipartBody;
 pub use crate::node::Error;
 use crate::node::NodeClient;
-use crate::outcomes::{EncodedOutcome, OutcomeCollector};
+use crate::outcomes::{CALLS_LABEL, CALLS_PER_TASK_LABEL, EncodedOutcome, OutcomeCollector};
 use crate::task::{self, TaskEntry};
 
 /// The target number of tasks per slot when batching calls. With few calls, each gets its own task,
@@ -179,6 +179,8 @@ impl Swarm {
             );
         }
         let mut job = job_definition(entry, is_module, tasks_max);
+        job["labels"][CALLS_LABEL] = calls.len().to_string().into();
+        job["labels"][CALLS_PER_TASK_LABEL] = calls_per_task.to_string().into();
         if self.is_pinned {
             require_node(&mut job, &self.node.id().await?);
         }
@@ -247,7 +249,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned> BatchHandle<T, E> {
         }
     }
 
-    /// Waits for the outcome of each call.
+    /// Waits for the outcome of each call, in the order of the arguments. A crash fails all calls that
+    /// were batched with it. Spawned calls come last, with one error for each failed batch.
     pub async fn outcomes(&self) -> Result<Vec<Result<T, CallError<E>>>, Error> {
         let mut collector = OutcomeCollector::default();
         let mut next = Some(self.id.clone()).filter(|id| !id.is_empty());

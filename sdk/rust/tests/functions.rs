@@ -141,6 +141,7 @@ fn run_tests(program: &Path) {
     let swarm = Swarm::local().unwrap();
     results_and_errors_keep_their_types(&swarm);
     panic_message_includes_arguments(&swarm);
+    crash_leaves_one_outcome_per_call(&swarm);
     calls_can_spawn_calls(&swarm);
     calls_outlive_their_caller(&swarm, program);
     recursion_returns_results_in_order(&swarm);
@@ -149,6 +150,20 @@ fn run_tests(program: &Path) {
     replay_that_asks_for_other_calls_fails(&swarm);
     replayed_call_spawns_once(&swarm);
     gather_requires_a_dynamic_task(&swarm);
+}
+
+fn crash_leaves_one_outcome_per_call(swarm: &Swarm) {
+    // Enough calls for several in each task, and a shorter last task.
+    let count = 10_007;
+    let arguments = (0..count).map(|position| (u32::from(position != 0 && position != count - 1),));
+    let batch = swarm.spawn_all(crash_at_zero, arguments).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let outcomes = runtime.block_on(batch.outcomes()).unwrap();
+    assert_eq!(outcomes.len(), count);
+    assert!(outcomes[0].is_err() && outcomes[count / 2].is_ok() && outcomes[count - 1].is_err());
 }
 
 fn results_and_errors_keep_their_types(swarm: &Swarm) {
