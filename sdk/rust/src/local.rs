@@ -28,9 +28,19 @@ impl LocalNode {
         };
         let dir = tempfile::tempdir().map_err(failed)?;
         let mut command = Command::new("swarm");
+        // The user's settings could make the node join a real swarm.
+        let settings = std::env::vars_os()
+            .map(|(name, _)| name)
+            .filter(|name| name.as_encoded_bytes().starts_with(b"SWARM_"));
+        for name in settings {
+            command.env_remove(name);
+        }
         command
             .args([
+                "--config",
+                "/dev/null",
                 "start",
+                "--on-battery",
                 "--listen",
                 "127.0.0.1:0",
                 "--http",

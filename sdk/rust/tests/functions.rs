@@ -132,6 +132,8 @@ fn reexec_with_path(dir: &Path, program: &Path) {
     let status = Command::new(program)
         .arg("found")
         .env("PATH", path.unwrap())
+        // A local node must ignore this.
+        .env("SWARM_BOOTSTRAP", "not an address")
         .status()
         .unwrap();
     std::process::exit(status.code().unwrap_or(1));
