@@ -271,6 +271,47 @@ fn owner_is_notified_once_of_each_job_that_ends() {
             fs::read_to_string(dir.path("ended")).is_ok_and(|text| text == expected)
         });
     }
+    let spawn_once = "[ $SWARM_ITEM = next ] || echo next > tasks.jsonl";
+    dir.write("job.toml", &format!("name = 'crawl'\n[task.t]\neach.items = ['first']\ndynamic = true\ncommand = ['sh', '-c', '{spawn_once}']"));
+    dir.succeed(&["submit", "job.toml"]);
+    expected += "crawl done\n";
+    eventually(
+        "the last generation is reported under the job's name",
+        || fs::read_to_string(dir.path("ended")).is_ok_and(|text| text == expected),
+    );
+}
+
+#[test]
+fn restart_repeats_no_notification_and_loses_none() {
+    let dir = TestDir::closed();
+    let start = |flags: &[&str]| {
+        TestNode::start_with(
+            &dir,
+            &[&["--notify", "echo $SWARM_JOB_NAME >> ended"], flags].concat(),
+        )
+    };
+    let submit = |name: &str, keys: &str| {
+        dir.write(
+            "job.toml",
+            &format!("name = '{name}'\n[task.t]\nwasm = 'hello.wasm'\n{keys}"),
+        );
+        dir.succeed(&["submit", "job.toml"]);
+    };
+    let wait_for = |expected: &str| {
+        eventually("the command has run", || {
+            fs::read_to_string(dir.path("ended")).is_ok_and(|text| text == expected)
+        });
+    };
+    let node = start(&[]);
+    submit("before", "");
+    wait_for("before\n");
+    submit("across", "where.require = ['label.zone = a']");
+    node.stop_gracefully();
+
+    let _node = start(&["--label", "zone=a"]);
+    wait_for("before\nacross\n");
+    submit("after", "");
+    wait_for("before\nacross\nafter\n");
 }
 
 #[test]

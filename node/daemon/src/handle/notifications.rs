@@ -1,7 +1,7 @@
 //! Runs the owner's `--notify` command when a job that was submitted on this node ends.
 //!
 //! The jobs are polled, because their submitter need not be among the replicas that see them end.
-//! Jobs that end while the node is not running cause no notification.
+//! The watched jobs are stored, so one that ends while the node is off is reported after its start.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_api::format_error_chain;
-use swarm_protocol::{JobId, JobSpec, JobState, JobStatus, JobSummary, UserRequestRejection};
+use swarm_protocol::{JobId, JobState, JobStatus, StoreWrite, Table, UserRequestRejection};
 use tokio::time::sleep;
 
 use crate::core::commands::ProtocolCoreCommandError;
+use crate::core::storage::{AsyncRecordStoreHandle, StoredRecord};
 use crate::handle::{NodeHandle, UserRequestError};
 use crate::owner_command::run_owner_command;
 use crate::supervisor::ServiceError;
@@ -22,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLED_JOBS_MAX: usize = 64;
 /// How many jobs can be watched. The oldest are dropped, with a warning.
 const WATCHED_JOBS_MAX: usize = 100_000;
+/// In [`Table::Meta`], this prefix and the id of a job mark that job as watched.
+const WATCHED_KEY_PREFIX: &[u8] = b"notify/";
 /// A notification that takes longer is killed.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -30,6 +33,7 @@ const COMMAND_TIME_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct JobEndNotifier {
     command: Arc<str>,
     watched: Arc<Mutex<VecDeque<WatchedJob>>>,
+    storage: AsyncRecordStoreHandle,
 }
 
 #[derive(Clone, Copy)]
@@ -42,43 +46,62 @@ struct WatchedJob {
     failed: u64,
 }
 
+impl WatchedJob {
+    const fn new(job: JobId) -> Self {
+        Self {
+            submitted: job,
+            current: job,
+            failed: 0,
+        }
+    }
+
+    fn storage_key(self) -> Vec<u8> {
+        [WATCHED_KEY_PREFIX, self.submitted.as_bytes()].concat()
+    }
+}
+
 impl JobEndNotifier {
-    pub(crate) fn new(command: &str) -> Self {
+    /// Restores the watched jobs from the records of [`Table::Meta`].
+    pub(crate) fn open(
+        command: &str,
+        records: &[StoredRecord],
+        storage: AsyncRecordStoreHandle,
+    ) -> Self {
+        let meta = records.iter().filter(|(table, ..)| *table == Table::Meta);
+        let jobs =
+            meta.filter_map(|(_, key, _)| key.strip_prefix(WATCHED_KEY_PREFIX)?.try_into().ok());
+        let watched = jobs.map(JobId::from_bytes).map(WatchedJob::new).collect();
         Self {
             command: command.into(),
-            watched: Arc::default(),
+            watched: Arc::new(Mutex::new(watched)),
+            storage,
         }
     }
 
     pub(super) fn watch(&self, job: JobId) {
         let mut watched = self.watched.lock();
-        if watched.iter().any(|it| it.current == job) {
-            return;
-        }
-        if watched.len() == WATCHED_JOBS_MAX {
+        if watched.len() >= WATCHED_JOBS_MAX
+            && let Some(oldest) = watched.pop_front()
+        {
             tracing::warn!("--notify watches at most {WATCHED_JOBS_MAX} jobs; dropping one");
-            watched.pop_front();
+            self.forget(oldest);
         }
-        watched.push_back(WatchedJob {
-            submitted: job,
-            current: job,
-            failed: 0,
-        });
+        let job = WatchedJob::new(job);
+        self.persist(StoreWrite::put(Table::Meta, job.storage_key(), Vec::new()));
+        watched.push_back(job);
+    }
+
+    fn forget(&self, job: WatchedJob) {
+        self.persist(StoreWrite::remove(Table::Meta, job.storage_key()));
+    }
+
+    fn persist(&self, write: StoreWrite) {
+        if let Err(error) = self.storage.write_unsynced(vec![write]) {
+            tracing::warn!(%error, "failed to store the jobs that --notify watches");
+        }
     }
 
     pub(crate) async fn run(self, node: NodeHandle) -> Result<(), ServiceError> {
-        let is_watched =
-            |job: &JobSummary| job.submitter == node.node() && !job.status.state().is_terminal();
-        match node.jobs().await {
-            Ok(jobs) => jobs
-                .iter()
-                .filter(|job| is_watched(job))
-                .for_each(|job| self.watch(job.job)),
-            Err(error) => tracing::warn!(
-                error = format_error_chain(&error),
-                "--notify cannot list the jobs from before the start"
-            ),
-        }
         loop {
             sleep(POLL_INTERVAL).await;
             let count = self.watched.lock().len().min(POLLED_JOBS_MAX);
@@ -94,7 +117,10 @@ impl JobEndNotifier {
                     ))) => None,
                     Err(_) => Some(job),
                 };
-                self.watched.lock().extend(unfinished);
+                match unfinished {
+                    Some(job) => self.watched.lock().push_back(job),
+                    None => self.forget(job),
+                }
             }
         }
     }
@@ -117,11 +143,16 @@ impl JobEndNotifier {
                 ..job
             }));
         }
-        self.notify(job.submitted, &spec, &status, failed).await;
+        // Later generations have names of their own.
+        let name = match node.job(job.submitted).await {
+            Ok((submitted, _)) => submitted.name.clone(),
+            Err(_) => spec.name.clone(),
+        };
+        self.notify(job.submitted, name, &status, failed).await;
         Ok(None)
     }
 
-    async fn notify(&self, job: JobId, spec: &JobSpec, status: &JobStatus, failed: u64) {
+    async fn notify(&self, job: JobId, name: String, status: &JobStatus, failed: u64) {
         let state = match status.state() {
             JobState::Cancelled => "cancelled",
             JobState::Done if failed == 0 => "done",
@@ -129,7 +160,7 @@ impl JobEndNotifier {
         };
         let variables = [
             ("SWARM_JOB", job.to_hex()),
-            ("SWARM_JOB_NAME", spec.name.clone()),
+            ("SWARM_JOB_NAME", name),
             ("SWARM_JOB_STATE", state.to_owned()),
             ("SWARM_JOB_FAILED_TASKS", failed.to_string()),
         ];

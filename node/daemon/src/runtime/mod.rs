@@ -202,6 +202,10 @@ impl NodeComponents {
         let event_records = storage.table(Table::Events).await.map_err(to_start_error)?;
         let event_log = EventLog::open(&event_records, storage.clone());
         let submissions = JobSubmissionTracker::open(&records, storage.clone());
+        let notifier = options
+            .notify
+            .as_deref()
+            .map(|command| JobEndNotifier::open(command, &records, storage.clone()));
         let peers = driver::known_peers(&records);
         let clock = ProtocolTimeConverter::start();
         let allowed = options.commands;
@@ -351,7 +355,7 @@ impl NodeComponents {
             pending_submissions: Default::default(),
             attached_jobs: Default::default(),
             availability: availability.clone(),
-            notifier: options.notify.as_deref().map(JobEndNotifier::new),
+            notifier,
             configured_labels,
         };
         let inbox = Arc::new(Mutex::new(ProtocolEventInbox::new(
