@@ -10,7 +10,7 @@ use swarm_daemon::{AllowCommandsFlag, AllowedDirectory, TaskPriority, WorkingHou
 use swarm_environment::ShipPolicy;
 use swarm_jobfile::text::to_nfc;
 use swarm_parallel::ParallelArgs;
-use swarm_protocol::{Hash, NodeId, NodeName, SecretName};
+use swarm_protocol::{Hash, NodeName, SecretName};
 
 use super::complete::complete_jobs;
 use super::logging::LogFormat;
@@ -461,9 +461,9 @@ pub(super) struct RetryJobArgs {
     #[arg(long)]
     pub(super) failed: bool,
     /// Like --failed, but also rerun tasks whose results this node produced (for jobs that allow
-    /// volunteers); NODE is an id from `swarm show JOB --tasks -o json`
-    #[arg(long, value_name = "NODE", value_parser = |text: &str| NodeId::from_hex(text))]
-    pub(super) produced_by: Option<NodeId>,
+    /// volunteers); NODE is its name or id
+    #[arg(long, value_name = "NODE")]
+    pub(super) produced_by: Option<String>,
     /// Wait for the job to finish; exits with 3 if it fails
     #[arg(long)]
     pub(super) wait: bool,

@@ -1,7 +1,7 @@
 //! `swarm retry`: reruns all or part of a finished job.
 
 use swarm_api::view::JobRetryScope;
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display};
+use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, resolve_node};
 use swarm_protocol::NodeId;
 
 use super::args::{self, GlobalArgs};
@@ -24,8 +24,12 @@ pub(super) async fn retry(
     args: &args::RetryJobArgs,
 ) -> Result<(), ApiError> {
     let target = JobOrTaskSelector::parse(&args.id)?;
+    let producer = match &args.produced_by {
+        Some(selector) => Some(resolve_producer(client, selector).await?),
+        None => None,
+    };
     let scope = match target.whole_stage() {
-        Some(_) if args.produced_by.is_some() => {
+        Some(_) if producer.is_some() => {
             let failure = ApiError::new(
                 ErrorCode::Usage,
                 "--produced-by applies to a whole job, not to a single task",
@@ -46,7 +50,7 @@ pub(super) async fn retry(
                 target.job
             )));
         }
-        None => match args.produced_by {
+        None => match producer {
             Some(node) => JobRetryScope::ProducedBy(node),
             None if args.failed => JobRetryScope::FailedOrChanged,
             None => JobRetryScope::All,
@@ -62,7 +66,7 @@ pub(super) async fn retry(
         )?),
         None => None,
     };
-    let job = match args.produced_by {
+    let job = match producer {
         Some(node) => first_generation_with_results_of(client, &target, node).await?,
         None => target.job.clone(),
     };
@@ -109,6 +113,17 @@ pub(super) async fn retry(
         false,
     )
     .await
+}
+
+/// Resolves the name or id of a node, which may have been removed.
+async fn resolve_producer(client: &RemoteNodeClient, selector: &str) -> Result<NodeId, ApiError> {
+    let nodes = client.nodes().await?.items;
+    let id = resolve_node(selector, &nodes)?.map_or(selector, |node| &node.id);
+    NodeId::from_hex(id).ok().ok_or_else(|| {
+        let message = format!("there is no node `{}`", display::sanitize(selector));
+        ApiError::new(ErrorCode::NotFound, message)
+            .hint("`swarm show JOB --tasks -o json` shows the full id of each producer")
+    })
 }
 
 /// Returns the id of the first of a job's generations (the jobs that run its successive rounds of

@@ -318,7 +318,8 @@ impl VerificationReport {
                 abbreviate_list(&names)
             );
             return Err(ApiError::new(ErrorCode::Integrity, message).hint(format!(
-                "run `swarm remove {id}`, and then `swarm retry {job} --produced-by {id}`"
+                "run `swarm remove {id}`, and then `swarm retry {job} --produced-by {}`",
+                first.node
             )));
         }
         match self.unverified.is_empty() {

@@ -164,7 +164,7 @@ fn results_of_a_volunteer_can_be_recomputed() {
             "@last",
             "anywhere.toml",
             "--produced-by",
-            volunteer,
+            &volunteer[..12],
             "--wait",
         ])
         .finish();
