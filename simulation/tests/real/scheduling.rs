@@ -274,7 +274,7 @@ impl SchedulingFixture {
             let events = self.fetch_events(job);
             let finished = events
                 .iter()
-                .filter(|event| event.kind == "job_over")
+                .filter(|event| event.kind == "job_finished")
                 .count();
             Ok((finished >= NODES).then_some(events))
         };

@@ -429,7 +429,9 @@ fn event_cursor_survives_node_crash() {
             .collect()
     };
     eventually("the job's completion event is logged", || {
-        read(&[]).iter().any(|event| event["kind"] == "job_over")
+        read(&[])
+            .iter()
+            .any(|event| event["kind"] == "job_finished")
     });
     let all = read(&["--job", &id]);
     let done = all.iter().filter(|event| event["kind"] == "tasks_done");

@@ -27,7 +27,7 @@ pub(crate) fn started() -> StateChangeEventView {
 pub(crate) fn job_finished(job: JobId) -> StateChangeEventView {
     StateChangeEventView {
         job: Some(job.to_hex()),
-        ..now("job_over")
+        ..now("job_finished")
     }
 }
 

@@ -77,7 +77,7 @@ function coalesceEvents(events) {
 }
 
 const EVENT_LABELS = /** @type {Record<string, string>} */ ({
-  node_started: 'this node started', job_known: 'new job', job_stopped: 'job stopped', job_over: 'job finished', job_expired: 'job expired or removed',
+  node_started: 'this node started', job_known: 'new job', job_stopped: 'job stopped', job_finished: 'job finished', job_expired: 'job expired or removed',
   tasks_granted: 'started here', tasks_done: 'done', tasks_failed: 'failed', tasks_cancelled: 'cancelled', attempts_failed: 'attempt failed',
   tasks_changed: 'finished', node_alive: 'node alive', node_suspect: 'node unresponsive', node_down: 'node down', node_draining: 'node draining', node_left: 'node left',
   gap: 'earlier events were dropped',
