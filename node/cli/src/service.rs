@@ -24,6 +24,10 @@ const SYSTEM_UNIT: &str = include_str!("../../../packaging/swarm.service");
 const USER_UNIT: &str = include_str!("../../../packaging/swarm.user.service");
 /// The `ExecStart` command in the unit templates, which is replaced on installation.
 const TEMPLATE_COMMAND: &str = "/usr/bin/swarm start";
+/// The stop timeout in the unit templates, which suits the default drain timeout.
+const TEMPLATE_STOP_TIMEOUT: &str = "TimeoutStopSec=345";
+/// The seconds that a node may need after its drain timeout: 300 for last checkpoints, and a margin.
+const STOP_SECONDS_AFTER_DRAIN: u64 = 315;
 const UNIT_NAME: &str = "swarm.service";
 /// The units' `EnvironmentFile`, relative to `/etc` or the user's configuration directory.
 const ENVIRONMENT_FILE: &str = "swarm/service.env";
@@ -153,7 +157,15 @@ impl SystemdServiceFiles {
             .chain(flags.iter().map(String::as_str))
             .map(quote_for_systemd)
             .collect();
+        let stop_timeout = start.drain_timeout.map_or_else(
+            || TEMPLATE_STOP_TIMEOUT.to_owned(),
+            |drain| {
+                let seconds = drain.as_secs().saturating_add(STOP_SECONDS_AFTER_DRAIN);
+                format!("TimeoutStopSec={seconds}")
+            },
+        );
         let unit = if system_wide { SYSTEM_UNIT } else { USER_UNIT }
+            .replace(TEMPLATE_STOP_TIMEOUT, &stop_timeout)
             .replace(TEMPLATE_COMMAND, &command.join(" "));
         Ok(Self { unit, environment })
     }
@@ -357,6 +369,15 @@ mod tests {
             SystemdServiceFiles::new(false, &["--nmae".into()])
                 .is_err_and(|error| error.to_string().contains("--nmae"))
         );
+    }
+
+    #[test]
+    fn systemd_waits_for_the_drain_and_the_last_checkpoints() {
+        for system_wide in [false, true] {
+            let flags = ["--drain-timeout", "5m"].map(str::to_owned);
+            let unit = SystemdServiceFiles::new(system_wide, &flags).unwrap().unit;
+            assert!(unit.contains("\nTimeoutStopSec=615\n"), "{unit}");
+        }
     }
 
     #[test]
