@@ -36,6 +36,11 @@ pub enum CaptureError {
     MissingInclude(PathBuf),
     #[error("cannot send all of `{0}`")]
     ProtectedInclude(WorkspacePath),
+    #[error("the symbolic link `{link}` leads to `{target}`, which looks like a credential")]
+    LinkToCredential {
+        link: WorkspacePath,
+        target: WorkspacePath,
+    },
     #[error("invalid pattern in {origin}")]
     IgnorePattern {
         /// The option or the file that has the pattern.
@@ -56,6 +61,9 @@ impl CaptureError {
                     "add `--include {directory}`, or print only sizes, with `du --apparent-size` \
                      or `ls -ld {directory}/*`"
                 ));
+            }
+            Self::LinkToCredential { target, .. } => {
+                return Some(format!("to send it, add `--include {target}`"));
             }
             Self::InheritedDescriptor(number) => {
                 return Some(format!(

@@ -175,6 +175,7 @@ impl WorkspacePlanner<'_> {
         if is_guess && (resolved.file.is_none() || self.is_protected(path) && !resolved.is_file()) {
             return Ok(());
         }
+        self.check_links_to_credentials(resolved)?;
         let is_substituted = descriptor_number(path) >= Some(SUBSTITUTED_DESCRIPTOR_MIN);
         if !is_guess && (is_substituted || resolved.is_fifo()) {
             return Err(CaptureError::Pipe(path.clone()));
@@ -224,6 +225,38 @@ impl WorkspacePlanner<'_> {
         if !is_redirection && (resolved.is_file() || !self.request.for_volunteers) {
             for named in resolved.link.iter().chain([path]) {
                 self.add_sidecars(named, uses)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a credential that the user reached through a link with a harmless name, such as one
+    /// in a cloned repository, unless `--include` names the credential.
+    fn check_links_to_credentials(&mut self, resolved: &ResolvedPath) -> Result<(), CaptureError> {
+        if resolved.file.is_none() || !self.is_within_credential(&resolved.path) {
+            return Ok(());
+        }
+        for include in self.request.includes {
+            let text = include.as_os_str().as_bytes();
+            let included = self.file_system.resolve(&self.working_directory, text);
+            if included.is_some_and(|it| it.path == resolved.path) {
+                return Ok(());
+            }
+        }
+        // Links in system directories are the administrator's.
+        let links = resolved
+            .detours
+            .iter()
+            .filter(|it| it.mount_point().is_some());
+        for link in links {
+            let target = self.file_system.follow(link);
+            if !self.is_within_credential(link)
+                && target.is_some_and(|it| self.is_within_credential(&it.path))
+            {
+                return Err(CaptureError::LinkToCredential {
+                    link: link.clone(),
+                    target: resolved.path.clone(),
+                });
             }
         }
         Ok(())

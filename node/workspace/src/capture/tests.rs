@@ -299,6 +299,38 @@ fn guessed_credential_is_neither_sent_nor_writable() {
 }
 
 #[test]
+fn link_with_a_harmless_name_does_not_send_a_credential() {
+    let mut submitter = TestSubmitter::with_files(&["../.ssh/id_rsa", "../dotfiles/.env"]);
+    for (link, target) in [
+        ("notes.txt", "../.ssh/id_rsa"),
+        ("data", "../.ssh"),
+        (".env", "../dotfiles/.env"),
+    ] {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    for (line, item) in [
+        ("cat {}", "notes.txt"),
+        ("cat *.txt", "1"),
+        ("ls {}", "data"),
+        ("cat data/*", "1"),
+    ] {
+        let error = submitter.capture(line, &[item]).err();
+        assert!(
+            matches!(error, Some(CaptureError::LinkToCredential { .. })),
+            "{line}"
+        );
+    }
+    submitter
+        .run("cat .env", &["1"])
+        .assert_sees(0, "sent", "../dotfiles/.env");
+
+    submitter.includes.push("../.ssh/id_rsa".into());
+    submitter
+        .run("cat {}", &["notes.txt"])
+        .assert_sees(0, "sent", "../.ssh/id_rsa");
+}
+
+#[test]
 fn text_of_an_item_gives_volunteers_nothing_hidden_or_outside() {
     let mut submitter =
         TestSubmitter::with_files(&["../d/x", "../d/y.txt", "../ref", ".notes", "in/a"]);
