@@ -773,3 +773,21 @@ fn next_stage_gets_declared_hidden_outputs() {
         assert_eq!(dir.succeed(&["logs", "@last/read"]).stdout, expected);
     }
 }
+
+#[test]
+fn program_without_a_version_meets_no_version_requirement() {
+    if !machine_has_sandbox() {
+        return;
+    }
+    let dir = TestDir::closed();
+    let _node = TestNode::start(&dir);
+    // `test --version` prints nothing.
+    let job = "name = 'j'\n[task.t]\ncommand = ['true']\nretry = { lost_max = 0 }\n\
+               where.require = ['command.test >= 999']";
+    dir.write("job.toml", job);
+    dir.succeed(&["submit", "job.toml"]);
+    eventually("the reason is reported", || {
+        let explanation = dir.swarm(&["explain", "@last"]).finish();
+        explanation.stdout.contains("prints no version")
+    });
+}

@@ -210,6 +210,10 @@ impl StagePreparer {
                 continue;
             }
             let version = self.announce_version(command, offered).await;
+            // Placement treats an empty version as not yet known, and so as a match.
+            if version.is_empty() {
+                return Err(StagePrepareError::UnknownVersion(command.to_owned()));
+            }
             if !condition.matches_values(slice::from_ref(&version)) {
                 return Err(StagePrepareError::Version {
                     command: command.to_owned(),

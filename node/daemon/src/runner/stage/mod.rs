@@ -104,6 +104,8 @@ pub(super) enum StagePrepareError {
     NotInstalled(String),
     #[error("`{command}` has version {version}, which does not match the requirement")]
     Version { command: String, version: String },
+    #[error("`{0} --version` prints no version, so the requirement cannot be checked")]
+    UnknownVersion(String),
     #[error("this node does not allow network access for commands (swarm start --allow-network)")]
     NetworkNotAllowed,
     #[error("this node does not share `{0}` with commands (swarm start --allow-folder {0})")]
