@@ -166,6 +166,19 @@ class Attach(Scenario):
         self.assertNotIn(MAY_SWITCH_OFF, run.stderr)
 
 
+class FailedPeer(Scenario):
+    @classmethod
+    def nodes(cls):
+        return [NodeOptions("node1"), NodeOptions("node2")]
+
+    def test_peer_that_is_still_listed_as_alive_is_not_a_replica(self):
+        self.cluster.destroy_node("node2")
+        run = self.succeed("swarm run --detach echo ::: a")
+
+        self.assertIn(MUST_STAY_ON, run.stderr)
+        self.assertNotIn(MAY_SWITCH_OFF, run.stderr)
+
+
 class SingleNode(Scenario):
     @classmethod
     def nodes(cls):

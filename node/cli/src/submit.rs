@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_api::view::{ListResponse, SubmitResponse, parse_hash};
+use swarm_api::view::{ListResponse, NodeListEntry, SubmitResponse, parse_hash};
 use swarm_api::{
     ApiError, Diagnostic, ErrorCode, JobFileDiagnosticCode, RemoteNodeClient, display,
     format_error_chain,
@@ -105,7 +105,7 @@ async fn submit_plan(
         stderr_line!("{}", submitted.id)
     } else {
         print_submitted(global.output, &submitted)?;
-        warn_if_alone(client).await;
+        warn_if_alone(client, &submitted.job).await;
     }
     for stage in &submitted.reuse {
         stderr_line!("{stage}");
@@ -157,24 +157,29 @@ async fn submit_plan(
 }
 
 /// Warns if no other machine has a copy of the job.
-async fn warn_if_alone(client: &RemoteNodeClient) {
+async fn warn_if_alone(client: &RemoteNodeClient, job: &str) {
     let Ok(nodes) = client.nodes().await else {
         return;
     };
-    let count = |states: &[&str]| {
-        nodes
-            .items
-            .iter()
-            .filter(|node| states.contains(&node.state.as_str()))
-            .count()
-    };
-    let unreachable = count(&["down", "suspect"]);
-    if unreachable == 0 || count(&["alive"]) > 1 {
+    let is_trusted_member = |node: &&NodeListEntry| node.state != "left" && !node.is_volunteer();
+    let others = nodes
+        .items
+        .iter()
+        .filter(is_trusted_member)
+        .count()
+        .saturating_sub(1);
+    // The list cannot tell: a node that has just failed is still shown as alive.
+    if others == 0
+        || client
+            .job_data(job)
+            .await
+            .is_ok_and(|data| data.has_replica)
+    {
         return;
     }
     let reason = match client.status().await {
         Ok(status) if status.removed => "this machine was removed from the swarm".to_owned(),
-        _ => format!("no other node is reachable ({unreachable} known)"),
+        _ => format!("no other node is reachable ({others} known)"),
     };
     stderr_line!("warning: {reason}, so the job is stored only on this machine");
 }

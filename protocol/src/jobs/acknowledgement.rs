@@ -237,10 +237,14 @@ impl JobTable {
             let (others, _) = job.replicas_of(cx, index);
             bundle.bytes / need as u64 * others.min(need) as u64
         });
+        let is_other_holder =
+            |node: &&NodeId| **node != cx.me() && cx.is_trusted(**node) && cx.is_responsive(**node);
+        let other_copies = job.confirmed_by.iter().filter(is_other_holder).count();
         Some(JobDataReport {
             input_bytes: job.spec.bundled_bytes(),
             replicated_bytes: replicated.fold(0, u64::saturating_add),
             is_replicated,
+            record_copies: u32::try_from(other_copies + 1).unwrap_or(u32::MAX),
             missing_bytes: if is_replicated {
                 0
             } else {

@@ -293,6 +293,10 @@ pub struct JobDataReport {
     pub replicated_bytes: u64,
     /// Whether the job no longer depends on its submitter.
     pub is_replicated: bool,
+    /// How many reachable trusted nodes are known to store the job's record, including the
+    /// reporting one. A lower bound.
+    #[serde(default)]
+    pub record_copies: u32,
     /// How much space the other nodes lack for the remaining replicas, in bytes.
     pub missing_bytes: u64,
     pub completion: JobCompletion,
@@ -305,6 +309,7 @@ impl JobDataReport {
         self.replicated_bytes = self.replicated_bytes.max(other.replicated_bytes);
         self.is_replicated |= other.is_replicated;
         self.missing_bytes = self.missing_bytes.min(other.missing_bytes);
+        self.record_copies = self.record_copies.max(other.record_copies);
         self.completion = self.completion.max(other.completion);
         self.release = self.release.max(other.release);
     }

@@ -9,8 +9,12 @@ use super::jobs::JOB_STATE_NAMES;
 /// How far a job's data is replicated, and which of it has been released.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JobDataStatus {
-    /// Whether the job's inputs are replicated, so that it no longer depends on its submitter.
+    /// Whether the job's inputs are replicated, as far as other trusted nodes were reachable.
     pub acknowledged: bool,
+    /// Whether more than one reachable node is known to store the job. An acknowledged job without
+    /// a replica still depends on its submitter.
+    #[serde(default)]
+    pub has_replica: bool,
     /// The size of the inputs, except for those small enough to be stored with the job's record.
     pub input_bytes: u64,
     /// The part of `input_bytes` that needs no further copy.

@@ -39,7 +39,9 @@ pub(super) async fn detach(
     print_submitted(global.output, submitted)?;
     let mut others = client.nodes().await?.items;
     others.retain(|node| node.state == "alive" && !target.is_local(node));
-    stderr_line!("{}", describe_dependence(job, &others));
+    // A node that has just failed is still listed as alive.
+    let has_replica = client.job_data(&submitted.job).await?.has_replica;
+    stderr_line!("{}", describe_dependence(job, has_replica, &others));
     stderr_line!(
         "hint: run `swarm attach {}` on any machine of the swarm to get the results",
         submitted.id
@@ -74,9 +76,12 @@ async fn wait_for_start(
 }
 
 /// Says whether a job that the swarm has acknowledged finishes with only the `others`.
-fn describe_dependence(job: &PreparedCommandJob, others: &[NodeListEntry]) -> String {
-    // Volunteers run tasks, but store no replicas.
-    if others.iter().all(NodeListEntry::is_volunteer) {
+fn describe_dependence(
+    job: &PreparedCommandJob,
+    has_replica: bool,
+    others: &[NodeListEntry],
+) -> String {
+    if !has_replica {
         return "keep this machine on: no other trusted node is reachable, \
                 so only this one stores the job"
             .into();

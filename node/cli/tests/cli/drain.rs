@@ -137,10 +137,9 @@ fn submitting_to_an_isolated_node_warns() {
             .finish()
     };
     assert!(!submit().stderr.contains("only on this machine"));
+    // For some seconds after this, the peer is still listed as alive.
     other.signal(rustix::process::Signal::KILL);
-    eventually("the killed peer is detected as down", || {
-        dir_a.swarm(&["status", "-o", "json"]).finish().json()["alive"] == 1
-    });
+    other.process.finish();
     let warned = submit();
     assert!(
         warned.code == 0 && warned.stderr.contains("only on this machine"),
