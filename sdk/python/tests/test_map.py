@@ -9,6 +9,7 @@ import threading
 import time
 import types
 import uuid
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,17 @@ def test_node_failure_loses_no_results() -> None:
         first = next(results)
         processes[2].kill()
         assert [result.value for result in (first, *results)] == [sum(range(10**6))] * 6
+
+
+def test_detached_job_without_a_replica_warns() -> None:
+    with swarm.local(nodes=2, disk="1GiB") as processes:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            assert list(swarm.map(abs, [-1], detach=True)) == [1]
+        processes[1].kill()
+        processes[1].wait()
+        with pytest.warns(RuntimeWarning, match="only on this machine"):
+            assert list(swarm.map(abs, [-2], detach=True)) == [2]
 
 
 def test_unavailable_node_error_suggests_starting_one(

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from . import _job, _node, _progress, _reuse, _wire
 from ._capture import CallCapturer, CapturedCall, is_inert
 from ._dispatch import dependency_error
-from ._errors import Error
+from ._errors import Error, warn
 from ._job import Job, ResultCollector
 from ._options import JobOptions, ShipPolicy, StrPath
 from ._submit import JobSubmitter
@@ -192,7 +192,19 @@ def submit_job(
         max_parallel=submitter.options.max_workers,
     )
     collector.follow(remote_job, batches)
+    if submitter.detach:
+        warn_if_not_replicated(submitter.connection, remote_job.id)
     return Job(remote_job.id, collector, progress)
+
+
+def warn_if_not_replicated(connection: _node.Connection, job_id: str) -> None:
+    """Warn if the swarm has other trusted nodes, but none of them has the job."""
+    nodes = connection.client.list_nodes(volunteers=False)
+    if sum(node["state"] != "left" for node in nodes) < 2:
+        return
+    # Older nodes do not report replicas.
+    if connection.client.get(f"/v1/jobs/{job_id}/data").get("has_replica") is False:
+        warn(f"no other node is reachable, so {job_id} is stored only on this machine")
 
 
 def capture_call(
