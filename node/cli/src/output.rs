@@ -493,7 +493,7 @@ fn describe_inputs(job: &JobListEntry, data: &JobDataStatus) -> Option<String> {
         _ if data.inputs_released => format!("{size}, released to free disk space"),
         _ if job.is_finished() => size,
         _ if data.acknowledged && data.has_replica => format!("{size}, replicated"),
-        _ if data.acknowledged => format!("{size}; no second node is known to have the job"),
+        _ if data.acknowledged => format!("{size}; no second node is known to have them"),
         _ if data.missing_bytes > 0 => describe_missing_space(data),
         _ => format!("{}; keep the submitter on", describe_progress(data)),
     })

@@ -237,14 +237,11 @@ impl JobTable {
             let (others, _) = job.replicas_of(cx, index);
             bundle.bytes / need as u64 * others.min(need) as u64
         });
-        let is_other_holder =
-            |node: &&NodeId| **node != cx.me() && cx.is_trusted(**node) && cx.is_responsive(**node);
-        let other_copies = job.confirmed_by.iter().filter(is_other_holder).count();
         Some(JobDataReport {
             input_bytes: job.spec.bundled_bytes(),
             replicated_bytes: replicated.fold(0, u64::saturating_add),
             is_replicated,
-            record_copies: u32::try_from(other_copies + 1).unwrap_or(u32::MAX),
+            has_replica: job.has_replica(cx),
             missing_bytes: if is_replicated {
                 0
             } else {
@@ -260,6 +257,17 @@ impl LocalJobEntry {
     /// Whether the job's bundles were replicated, or need not be.
     pub(crate) fn is_replicated(&self) -> bool {
         self.data.state.is_replicated || !self.bundles().any(|(at, _)| self.needs_replicas_of(at))
+    }
+
+    /// Whether another node has confirmed the record, and no bundle is only on the submitter.
+    ///
+    /// A job that was acknowledged on its submitter alone counts as replicated, and a node that
+    /// arrives later gets its record long before its bundles.
+    fn has_replica(&self, cx: &NodeContext) -> bool {
+        let is_other_holder =
+            |node: &NodeId| *node != cx.me() && cx.is_trusted(*node) && cx.is_responsive(*node);
+        let fewest = self.fewest_replicas(cx);
+        self.confirmed_by.iter().any(is_other_holder) && fewest.is_none_or(|(others, _)| others > 0)
     }
 
     /// Counts a bundle's reachable holders, without and with the submitter.

@@ -291,12 +291,12 @@ pub struct JobDataReport {
     /// How much of `input_bytes` is replicated or no longer needed. A bundle with one of its two
     /// replicas counts half.
     pub replicated_bytes: u64,
-    /// Whether the job no longer depends on its submitter.
+    /// Whether the job's bundles were replicated, as far as other trusted nodes were reachable.
     pub is_replicated: bool,
-    /// How many reachable trusted nodes are known to store the job's record, including the
-    /// reporting one. A lower bound.
+    /// Whether two reachable trusted nodes are known to store the job's record, and each bundle
+    /// that it still needs is on a node besides the submitter.
     #[serde(default)]
-    pub record_copies: u32,
+    pub has_replica: bool,
     /// How much space the other nodes lack for the remaining replicas, in bytes.
     pub missing_bytes: u64,
     pub completion: JobCompletion,
@@ -309,7 +309,7 @@ impl JobDataReport {
         self.replicated_bytes = self.replicated_bytes.max(other.replicated_bytes);
         self.is_replicated |= other.is_replicated;
         self.missing_bytes = self.missing_bytes.min(other.missing_bytes);
-        self.record_copies = self.record_copies.max(other.record_copies);
+        self.has_replica |= other.has_replica;
         self.completion = self.completion.max(other.completion);
         self.release = self.release.max(other.release);
     }

@@ -79,6 +79,8 @@ pub(crate) struct SimClients {
     pub(crate) acknowledged: BTreeSet<JobId>,
     /// Jobs that a response reported as finished.
     pub(crate) finished: BTreeSet<JobId>,
+    /// Whether the latest response about a job's data said that the job has a replica.
+    pub(crate) has_replica: Option<bool>,
     /// The number of permanently failed tasks per job, as reported to users.
     pub(crate) failed: BTreeMap<JobId, u32>,
     /// Tasks that a response reported as having conflicting results.
@@ -155,6 +157,7 @@ impl SimClients {
             retention_rng,
             acknowledged: BTreeSet::new(),
             finished: BTreeSet::new(),
+            has_replica: None,
             failed: BTreeMap::new(),
             disputed: BTreeSet::new(),
             result_blobs: BTreeSet::new(),
@@ -687,6 +690,7 @@ impl SimWorld {
             QueryResponse::Job { job, status } => {
                 self.maybe_cancel_near_end(node, job.id(), status)
             }
+            QueryResponse::JobData(report) => self.clients.has_replica = Some(report.has_replica),
             QueryResponse::Shard { segment, next, .. } => {
                 self.record_results(&query, segment);
                 if let Query::Shard { shard, .. } = query {

@@ -387,6 +387,17 @@ impl ScriptedFaultSimulation {
         self.world.send_query(node, Query::Job(job));
     }
 
+    /// Asks a node whether a job has a replica, and waits for the response.
+    ///
+    /// # Panics
+    /// As [`Self::run_until`].
+    pub fn query_has_replica(&mut self, node: usize, job: JobId) -> bool {
+        self.world.clients.has_replica = None;
+        self.world.send_query(node, Query::JobData(job));
+        self.run_until(|it| it.world.clients.has_replica.is_some());
+        self.world.clients.has_replica == Some(true)
+    }
+
     /// Whether a user has seen the job finish.
     pub fn is_finished(&self, job: JobId) -> bool {
         self.world.clients.finished.contains(&job)

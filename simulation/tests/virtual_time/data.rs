@@ -91,6 +91,26 @@ fn tasks_wait_free_of_charge_for_the_only_node_with_their_inputs() {
 }
 
 #[test]
+fn returning_node_is_a_replica_only_if_it_stores_the_inputs() {
+    for (capacity_bytes, has_room) in [(4 * MIB, false), (400 * MIB, true)] {
+        let mut swarm = ScriptedFaultSimulation::from_seed(6)
+            .with_nodes(2)
+            .with_disks(1..2, capacity_bytes)
+            .started();
+        swarm.crash(1);
+        swarm.advance(secs(30));
+        let job = swarm.submit_with_inputs(0, 2, 10 * MIB, writing_files(secs(100)));
+        assert!(!swarm.query_has_replica(0, job));
+
+        swarm.restart(1);
+        swarm.advance(secs(30));
+        for node in 0..2 {
+            assert_eq!(swarm.query_has_replica(node, job), has_room);
+        }
+    }
+}
+
+#[test]
 fn submitter_sends_few_inputs_twice_in_a_sparse_swarm() {
     let report = simulate_data_traffic(&DataTrafficOptions {
         nodes: 40,

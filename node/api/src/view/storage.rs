@@ -11,8 +11,8 @@ use super::jobs::JOB_STATE_NAMES;
 pub struct JobDataStatus {
     /// Whether the job's inputs are replicated, as far as other trusted nodes were reachable.
     pub acknowledged: bool,
-    /// Whether more than one reachable node is known to store the job. An acknowledged job without
-    /// a replica still depends on its submitter.
+    /// Whether two reachable nodes are known to store the job, and none of its inputs is only on
+    /// the submitter. An acknowledged job without a replica still depends on one machine.
     #[serde(default)]
     pub has_replica: bool,
     /// The size of the inputs, except for those small enough to be stored with the job's record.

@@ -82,9 +82,7 @@ fn describe_dependence(
     others: &[NodeListEntry],
 ) -> String {
     if !has_replica {
-        return "keep this machine on: no other trusted node is reachable, \
-                so only this one stores the job"
-            .into();
+        return "keep this machine on: no other trusted node has the job and its inputs".into();
     }
     if let Some(reason) = unschedulable_reason(&job.plan, others) {
         return format!("keep this machine on: without it, {reason}");

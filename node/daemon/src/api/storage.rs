@@ -79,7 +79,7 @@ async fn job_data(
     let report = report.map_err(|error| job_lookup_error(&api.handle, &id, error))?;
     Ok(Json(JobDataStatus {
         acknowledged: report.is_replicated,
-        has_replica: report.record_copies > 1,
+        has_replica: report.has_replica,
         input_bytes: report.input_bytes,
         replicated_bytes: report.replicated_bytes,
         missing_bytes: report.missing_bytes,
