@@ -11,6 +11,7 @@ from scenario import INTERRUPTED, Gate, Scenario
 
 MAY_SWITCH_OFF = "may be switched off"
 MUST_STAY_ON = "keep this machine on"
+ONLY_HERE = "only on this machine"
 
 ORIGINALS = {
     "a.txt": "one\n",
@@ -177,6 +178,20 @@ class FailedPeer(Scenario):
 
         self.assertIn(MUST_STAY_ON, run.stderr)
         self.assertNotIn(MAY_SWITCH_OFF, run.stderr)
+
+        with self.subTest("a retry"):
+            self.succeed("swarm wait @last")
+            retry = self.succeed("swarm retry @last")
+            self.assertIn(ONLY_HERE, retry.stderr)
+
+        with self.subTest("a client that detaches later"):
+            gate = Gate()
+            line = f"swarm run '{gate}; echo {{}}' ::: a"
+            run = self.machine.start(line, on_terminal=True)
+            run.wait_until("the task starts", gate.waiting)
+            run.wait_until("it reads keys", lambda: not run.is_terminal_echoing())
+            run.press("d")
+            self.assertIn(ONLY_HERE, run.wait().stdout)
 
 
 class SingleNode(Scenario):

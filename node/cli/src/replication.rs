@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use swarm_api::display::format_bytes;
-use swarm_api::view::{JobDataStatus, SubmitResponse};
+use swarm_api::view::{JobDataStatus, NodeListEntry, SubmitResponse};
 use swarm_api::{ApiError, RemoteNodeClient};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,10 +23,10 @@ const LINE_INTERVAL: Duration = Duration::from_secs(15);
 const FREE_SPACE_HINT: &str =
     "run `swarm df` to see the disk usage, and `swarm prune` to remove finished jobs";
 
-/// Polls the replication of an attached job until it is acknowledged.
+/// Polls the replication of an attached job until it is acknowledged and has a replica.
 #[derive(Debug)]
 pub(crate) struct ReplicationMonitor {
-    /// The job's full id, until the job is acknowledged.
+    /// The job's full id, until the job is replicated.
     pending_job: Option<String>,
     status: Option<JobDataStatus>,
     has_warned: bool,
@@ -45,7 +45,7 @@ impl ReplicationMonitor {
     pub(crate) async fn poll(&mut self, client: &RemoteNodeClient) -> Option<String> {
         let status = fetch_status(client, self.pending_job.as_ref()?).await?;
         self.status = Some(status);
-        if status.acknowledged {
+        if status.acknowledged && status.has_replica {
             self.pending_job = None;
             return None;
         }
@@ -61,7 +61,8 @@ impl ReplicationMonitor {
     /// The text for the progress bar. A job that was acknowledged at once has none.
     pub(crate) fn summary(&self) -> Option<String> {
         self.status.map(|status| match status.acknowledged {
-            true => "replicated".to_owned(),
+            true if status.has_replica => "replicated".to_owned(),
+            true => "not replicated".to_owned(),
             false => describe_progress(&status),
         })
     }
@@ -90,12 +91,39 @@ pub(crate) async fn replicate_before_leaving(
 ) {
     let cause = tokio::select! {
         acknowledged = wait_for_acknowledgement(client, job) => match acknowledged {
-            Ok(()) => return,
+            Ok(()) => return warn_if_alone(client, job).await,
             Err(error) => error.message,
         },
         _ = interrupt => format!("`swarm show {id}` shows when it is"),
     };
     stderr_line!("warning: keep this machine on, because the job is not replicated: {cause}");
+}
+
+/// Warns if a job was acknowledged although none of the swarm's other trusted nodes has it.
+pub(crate) async fn warn_if_alone(client: &RemoteNodeClient, job: &str) {
+    let Ok(nodes) = client.nodes().await else {
+        return;
+    };
+    let is_trusted_member = |node: &&NodeListEntry| node.state != "left" && !node.is_volunteer();
+    let others = nodes
+        .items
+        .iter()
+        .filter(is_trusted_member)
+        .count()
+        .saturating_sub(1);
+    if others == 0 {
+        return;
+    }
+    // The list cannot tell: a node that has just failed is still shown as alive.
+    let data = client.job_data(job).await;
+    if data.is_ok_and(|data| data.has_replica || !data.acknowledged) {
+        return;
+    }
+    let reason = match client.status().await {
+        Ok(status) if status.removed => "this machine was removed from the swarm".to_owned(),
+        _ => format!("no other node is reachable ({others} known)"),
+    };
+    stderr_line!("warning: {reason}, so the job is stored only on this machine");
 }
 
 /// Completes a submission that the node answered before the job was acknowledged.

@@ -9,6 +9,7 @@ use super::delivery::attach_hint;
 use super::environment::{JobFileSubmitter, upload_job_blobs};
 use super::generations::fetch_generations;
 use super::node::node_dir;
+use super::replication::warn_if_alone;
 use super::submit::{PublishedModuleResolver, load_job_file, print_submitted};
 use super::target::JobOrTaskSelector;
 use super::upload::FileGrowthPolicy;
@@ -80,6 +81,7 @@ pub(super) async fn retry(
     };
     let resubmitted = abort_on_interrupt(false, work).await?;
     print_submitted(global.output, &resubmitted)?;
+    warn_if_alone(client, &resubmitted.job).await;
     if scope != JobRetryScope::All && resubmitted.reused_tasks > 0 {
         stderr_line!(
             "reusing the results of {}; only failed or new tasks will run",

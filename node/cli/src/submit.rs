@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_api::view::{ListResponse, NodeListEntry, SubmitResponse, parse_hash};
+use swarm_api::view::{ListResponse, SubmitResponse, parse_hash};
 use swarm_api::{
     ApiError, Diagnostic, ErrorCode, JobFileDiagnosticCode, RemoteNodeClient, display,
     format_error_chain,
@@ -28,7 +28,7 @@ use super::missing_outputs::UnretrievedTaskOutputs;
 use super::modules::validate_module;
 use super::node::{CliNodeConnection, node_dir};
 use super::output::{self, CliOutputFormat, sanitize};
-use super::replication::complete_submission;
+use super::replication::{complete_submission, warn_if_alone};
 use super::runtimes;
 use super::target::JobOrTaskSelector;
 use super::upload::FileGrowthPolicy;
@@ -154,34 +154,6 @@ async fn submit_plan(
         SubmissionMode::Attached => replicate_on_interrupt(client, &submitted, local, finish).await,
         SubmissionMode::Detached => detach_on_interrupt(&submitted.id, local, finish).await,
     }
-}
-
-/// Warns if no other machine has a copy of the job.
-async fn warn_if_alone(client: &RemoteNodeClient, job: &str) {
-    let Ok(nodes) = client.nodes().await else {
-        return;
-    };
-    let is_trusted_member = |node: &&NodeListEntry| node.state != "left" && !node.is_volunteer();
-    let others = nodes
-        .items
-        .iter()
-        .filter(is_trusted_member)
-        .count()
-        .saturating_sub(1);
-    // The list cannot tell: a node that has just failed is still shown as alive.
-    if others == 0
-        || client
-            .job_data(job)
-            .await
-            .is_ok_and(|data| data.has_replica)
-    {
-        return;
-    }
-    let reason = match client.status().await {
-        Ok(status) if status.removed => "this machine was removed from the swarm".to_owned(),
-        _ => format!("no other node is reachable ({others} known)"),
-    };
-    stderr_line!("warning: {reason}, so the job is stored only on this machine");
 }
 
 pub(super) fn print_submitted(

@@ -7,8 +7,8 @@
  *   needs: number[] }} Stage
  * @typedef {{ node: string, name: string, reason: string, stages?: string[], requested: boolean }} ExcludedNode
  * @typedef {Job & { description: string, stages: Stage[], excluded_nodes: ExcludedNode[], size_bytes?: number }} JobDetail
- * @typedef {{ acknowledged: boolean, input_bytes: number, replicated_bytes: number, missing_bytes: number, inputs_released: boolean,
- *   results_released: boolean }} JobData
+ * @typedef {{ acknowledged: boolean, has_replica: boolean, input_bytes: number, replicated_bytes: number, missing_bytes: number,
+ *   inputs_released: boolean, results_released: boolean }} JobData
  * @typedef {{ capacity_bytes: number, used_bytes: number, available_bytes: number }} DiskSpace
  * @typedef {{ id: string, name: string, state: string, slots: number, slots_free: number, version: string, address: string,
  *   last_seen_ago_ms: number, memory_bytes: number, disk?: DiskSpace, arch: string, labels: string[],

@@ -174,7 +174,8 @@ export function job(root, rest) {
   function dataNotice(detail) {
     if (data?.results_released) return h('p.next', null, 'The results were delivered, and then released to free disk space.');
     if (data?.inputs_released) return h('p.next', null, 'The inputs and intermediate results were released to free disk space.');
-    if (!data || data.acknowledged || finished) return null;
+    if (!data || finished) return null;
+    if (data.acknowledged) return data.has_replica ? null : h('p.next', null, 'No second node is known to have this job and its inputs.');
     const state = data.missing_bytes ? `the other nodes lack ${bytes(data.missing_bytes)} of disk space for the inputs` : `${bytes(data.replicated_bytes)} of ${bytes(data.input_bytes)} of inputs are replicated`;
     return h('p.next', null, `Keep ${live.nodeName(detail.submitter)} on: ${state}.`);
   }
