@@ -252,7 +252,7 @@ class Node:
                 command, check=True, stdout=subprocess.PIPE, text=True
             )
         self.wait_until_done(completed.stdout.strip())
-        return proxy.body(b"POST /v1/jobs ")
+        return proxy.post_body(b"/v1/jobs")
 
 
 class RecordingProxy:
@@ -293,11 +293,12 @@ class RecordingProxy:
                     target=forward, args=(source, sink, recorded), daemon=True
                 ).start()
 
-    def body(self, request):
-        """Return the body of the first request that starts with these bytes."""
+    def post_body(self, path):
+        """Return the body of the first POST request to a path, whatever its query."""
+        request_line = re.compile(b"POST " + re.escape(path) + b"[ ?]")
         for recorded in map(bytes, self.recordings):
-            if (offset := recorded.find(request)) >= 0:
-                head, _, rest = recorded[offset:].partition(b"\r\n\r\n")
+            if request := request_line.search(recorded):
+                head, _, rest = recorded[request.start() :].partition(b"\r\n\r\n")
                 length = re.search(rb"(?im)^content-length: *(\d+)", head)
                 return rest[: int(length[1])]
         raise RuntimeError("the command did not submit a job")
