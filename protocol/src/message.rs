@@ -448,6 +448,13 @@ impl Message {
         )
     }
 
+    /// Whether the message describes the moment at which it was created, and must not be queued
+    /// while its receiver is dialled. An epoch promise may be superseded by then, and a `Resume`
+    /// would understate its run time. Both are repeated until they take effect.
+    pub(crate) const fn goes_stale(&self) -> bool {
+        matches!(self, Self::Promise(_) | Self::Resume { .. })
+    }
+
     /// Whether the message asks the receiver to store data durably.
     pub(crate) const fn is_replication_request(&self) -> bool {
         use Message::{Hold, Merge, Modules, Publish, Record};

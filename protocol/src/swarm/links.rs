@@ -512,9 +512,7 @@ impl NodeContext {
             self.dial_member(to);
             if let Some(dial) = self.membership.links.dials.get_mut(&to)
                 && dial.waiting.len() < WAITING_MESSAGES_MAX
-                // Epoch promises are not queued while the peer is being dialled: they may be stale
-                // once it connects, and the arbiter asks again.
-                && !matches!(message, Message::Promise(_))
+                && !message.goes_stale()
             {
                 dial.waiting.push(message);
             }

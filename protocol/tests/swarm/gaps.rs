@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use swarm_protocol::lattice::TerminalTaskState;
 use swarm_protocol::{
-    AttemptStatus, AttributePredicate, CapturedOutputContent, Event, JobId, JobSpec, JobState,
-    Message, NativeCommandProgram, NodeAttribute, NodeId, Outcome, PlacementConstraint, ShardId,
+    AttemptStatus, AttributePredicate, CapturedOutputContent, Event, FULL_MESH_PEERS_MAX, JobId,
+    JobSpec, JobState, Message, NativeCommandProgram, NodeAttribute, NodeId, Outcome,
+    PlacementConstraint, ShardId,
 };
 
 use crate::harness::{TestCluster, id, results, status, submit_with};
@@ -94,6 +95,43 @@ fn resume_is_retried_until_an_arbiter_responds() {
             success_with_stdout("laptop").stdout
         );
     }
+}
+
+/// Regression test: in a sparse swarm, `Resume` messages were queued while their receiver was
+/// dialled. The oldest arrived first, and understated the attempt's run time.
+#[test]
+fn resume_reports_current_run_time_after_a_slow_dial() {
+    let node_count = u8::try_from(FULL_MESH_PEERS_MAX + 2).unwrap();
+    let mut cluster = TestCluster::new(node_count);
+    let mut checked_leases = 0;
+    for nonce in 0..4 {
+        let job = submit_with(&mut cluster, 0, |spec| {
+            (spec.nonce, spec.stages[0].count) = (nonce, 1);
+            spec.stages[0].run_ms_max = 600_000;
+            spec.stages[0].options.placement.require = vec![is_laptop()];
+        });
+        cluster.advance(2 * SECOND);
+        assert_eq!(running_nodes(&cluster), [LAPTOP]);
+        let running_since = cluster.now;
+        let arbiter = arbiter_of(&cluster, job);
+        if let Some(arbiter) = (0..node_count).find(|it| *it != LAPTOP && id(*it) == arbiter) {
+            cluster.unlink(LAPTOP, arbiter);
+            cluster.advance(2 * SECOND);
+            let run_time_min = cluster.now.since(running_since);
+            cluster.delivered = Some(Vec::new());
+            cluster.link(LAPTOP, arbiter);
+            cluster.advance(SECOND);
+            for message in cluster.delivered.take().unwrap() {
+                if let Message::Resume { progress, .. } = message {
+                    let reported = Duration::from_millis(progress.run_ms);
+                    assert!(reported >= run_time_min, "reported {reported:?}");
+                    checked_leases += 1;
+                }
+            }
+        }
+        finish_attempt(&mut cluster, LAPTOP, success_with_stdout(""));
+    }
+    assert!(checked_leases > 0);
 }
 
 #[test]

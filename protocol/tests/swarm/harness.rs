@@ -49,6 +49,8 @@ pub(crate) struct TestCluster {
     pub(crate) now: Time,
     /// Returns true for messages that the network should drop.
     pub(crate) drop_filter: fn(&Message) -> bool,
+    /// If `Some`, every delivered message is appended here.
+    pub(crate) delivered: Option<Vec<Message>>,
     /// The total number of core wakeups. Messages sent together count as one.
     pub(crate) wakeups: usize,
     /// If `Some`, blob fetches are queued here for the test to complete, instead of completing
@@ -85,6 +87,7 @@ impl TestCluster {
             links,
             now,
             drop_filter: |_| false,
+            delivered: None,
             wakeups,
             pending_fetches,
             slots,
@@ -197,6 +200,14 @@ impl TestCluster {
         self.handle(id(other), Event::LinkUp(id(one)));
     }
 
+    /// Closes the connection between two nodes.
+    pub(crate) fn unlink(&mut self, one: u8, other: u8) {
+        self.links.remove(&(id(one), id(other)));
+        self.links.remove(&(id(other), id(one)));
+        self.handle(id(one), Event::LinkDown(id(other)));
+        self.handle(id(other), Event::LinkDown(id(one)));
+    }
+
     pub(crate) fn handle(&mut self, node: NodeId, event: Event) {
         self.wakeups += usize::from(!matches!(event, Event::Received { .. }));
         let core = self.cores.get_mut(&node).unwrap();
@@ -237,6 +248,9 @@ impl TestCluster {
         self.wakeups += peers(&effects.send_early) + peers(&effects.send);
         for (to, message) in effects.send_early.into_iter().chain(effects.send) {
             if self.links.contains(&(node, to)) && !(self.drop_filter)(&message) {
+                if let Some(delivered) = &mut self.delivered {
+                    delivered.push(message.clone());
+                }
                 if let Message::Grant(Grant { lease, tasks, .. }) = &message {
                     let tasks = tasks.iter().map(|(range, _)| *range).collect();
                     self.cores
