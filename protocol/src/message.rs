@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::admission::Roster;
-use crate::lattice::{FinishedTaskCounts, Segment};
+use crate::lattice::{AttemptId, FinishedTaskCounts, Segment};
 use crate::modules::SignedModuleRegistryEntry;
 use crate::wait_reports::{JobDiagnosticsReport, ShardDiagnosticsReport};
 use crate::{
@@ -540,6 +540,9 @@ pub struct LeaseProgress {
     pub running: Vec<TaskIndexRange>,
     /// Tasks whose success has not been acknowledged.
     pub succeeded: Vec<TaskIndexRange>,
+    /// The id under which the attempts were started, if they have been resumed before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_as: Option<AttemptId>,
 }
 
 /// A replica's promise to reject lower epochs for one shard.

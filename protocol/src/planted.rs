@@ -17,6 +17,9 @@ named_enum! {
     RetriesOnceMore = "retries-once-more",
     /// A task gets one more attempt than `retry.lost_max` allows.
     RetriesLostOnceMore = "retries-lost-once-more",
+    /// An arbiter charges a resumed attempt under its new id only, so the loss counts again if the
+    /// worker recorded it under the former one.
+    ChargesResumedAttemptsTwice = "charges-resumed-attempts-twice",
     /// An epoch promise is not persisted.
     ForgetsPromises = "forgets-promises",
     /// An arbiter keeps granting leases after it has promised a higher epoch.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use swarm_protocol::lattice::{
-    AttemptId, FailedTaskAttempt, RecordedOutcomes, ShardTaskStates, Span, TaskState,
-    TerminalTaskState,
+    AttemptId, FailedTaskAttempt, RecordedOutcomes, RetryBudgetKind, ShardTaskStates, Span,
+    TaskState, TerminalTaskState,
 };
 use swarm_protocol::{
     AttemptStatus, CapturedOutputContent, Checkpoint, Epoch, Hash, NodeId, Outcome, TaskIndexRange,
@@ -67,8 +67,13 @@ fn attempt() -> impl Strategy<Value = AttemptId> {
 }
 
 fn state() -> impl Strategy<Value = TaskState> {
-    let failure =
-        (node(), attempt_status()).prop_map(|(node, status)| FailedTaskAttempt { node, status });
+    let failure = (node(), attempt_status(), prop::option::of(attempt())).prop_map(
+        |(node, status, started_as)| FailedTaskAttempt {
+            node,
+            status,
+            started_as,
+        },
+    );
     let failures = prop::collection::vec((attempt(), failure), 0..3);
     let checkpoints = prop::collection::vec(checkpoint(), 0..3);
     (failures, prop::option::of(end()), checkpoints).prop_map(
@@ -301,4 +306,39 @@ fn latest_attempt_of_command_wins_without_dispute() {
         CapturedOutputContent::Inline(b"zzz".to_vec())
     );
     assert!(!results.is_disputed());
+}
+
+/// A task whose attempt 1 was resumed as attempt 2, and recorded with a status under each id.
+fn resumed_attempt(first: AttemptStatus, second: AttemptStatus) -> TaskState {
+    let id = |lease| AttemptId {
+        epoch: Epoch::NONE,
+        lease,
+    };
+    let failure = |status, started_as| FailedTaskAttempt {
+        node: NodeId::from_bytes([1; 32]),
+        status,
+        started_as,
+    };
+    let mut state = TaskState::failed(id(1), failure(first, None));
+    state.join(&TaskState::failed(id(2), failure(second, Some(id(1)))));
+    state
+}
+
+#[test]
+fn attempt_that_is_lost_under_two_ids_is_charged_once() {
+    let state = resumed_attempt(AttemptStatus::Lost, AttemptStatus::Lost);
+    assert_eq!(state.attempts_charged(RetryBudgetKind::Lost), 1);
+}
+
+#[test]
+fn attempt_that_failed_under_another_id_is_not_also_lost() {
+    let state = resumed_attempt(AttemptStatus::Lost, AttemptStatus::Exited(1));
+    assert_eq!(state.attempts_charged(RetryBudgetKind::Lost), 0);
+    assert_eq!(state.attempts_charged(RetryBudgetKind::Failed), 1);
+}
+
+#[test]
+fn refunded_attempt_is_charged_if_it_is_lost_later() {
+    let state = resumed_attempt(AttemptStatus::Unreachable, AttemptStatus::Lost);
+    assert_eq!(state.attempts_charged(RetryBudgetKind::Lost), 1);
 }

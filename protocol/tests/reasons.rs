@@ -262,6 +262,7 @@ fn failures(attempts: u64, ending: &AttemptStatus) -> TaskState {
     let failure = || FailedTaskAttempt {
         node: id(3),
         status: ending.clone(),
+        started_as: None,
     };
     TaskState {
         failures: (0..attempts)

@@ -33,7 +33,8 @@ const FAILURES_MAX: usize = 256;
 /// Maximum number of nodes that may each reject a task once without consuming its retry budget.
 const FREE_REJECTIONS_MAX: usize = 64;
 
-/// Identifies an attempt of a task by its lease: a lease contains a task only once.
+/// Identifies an attempt of a task by its lease: a lease contains a task only once. A resumed attempt
+/// gets a new id; see [`FailedTaskAttempt::started_as`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttemptId {
     /// The arbiter's epoch.
@@ -56,6 +57,10 @@ pub struct FailedTaskAttempt {
     /// The node that ran the attempt.
     pub node: NodeId,
     pub status: AttemptStatus,
+    /// The id under which the attempt was started, if it has been resumed under another lease since.
+    /// The worker and the arbiters may each record its loss under the id that they knew last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_as: Option<AttemptId>,
 }
 
 /// The retry budget to which a failed attempt is charged. A task's budgets are counted
@@ -410,19 +415,35 @@ impl TaskState {
             .filter(move |failure| RetryBudgetKind::for_status(&failure.status) == budget)
     }
 
-    /// The number of failed attempts that count against `budget`. The first time that each node
-    /// refuses to start the task does not count, since another node may be able to start it.
+    /// The distinct attempts that belong to `budget`, each as its node and the id under which it was
+    /// started.
+    fn attempts_of(&self, budget: RetryBudgetKind) -> BTreeSet<(NodeId, AttemptId)> {
+        self.failures
+            .iter()
+            .filter(|(_, failure)| RetryBudgetKind::for_status(&failure.status) == budget)
+            .map(|(id, failure)| (failure.node, failure.started_as.unwrap_or(*id)))
+            .collect()
+    }
+
+    /// The number of failed attempts that count against `budget`.
+    ///
+    /// An attempt counts once, under however many ids it was recorded, and does not count as lost if
+    /// its real failure is known. The first time that each node refuses to start the task does not
+    /// count, since another node may be able to start it.
     pub fn attempts_charged(&self, budget: RetryBudgetKind) -> usize {
-        let nodes: Vec<NodeId> = self
-            .failures_of(budget)
-            .map(|failure| failure.node)
-            .collect();
-        let free = if budget == RetryBudgetKind::Rejected {
-            nodes.iter().collect::<BTreeSet<_>>().len()
-        } else {
-            0
-        };
-        nodes.len() - free.min(FREE_REJECTIONS_MAX)
+        let attempts = self.attempts_of(budget);
+        match budget {
+            RetryBudgetKind::Free | RetryBudgetKind::Failed => attempts.len(),
+            RetryBudgetKind::Lost => {
+                let mut ended = self.attempts_of(RetryBudgetKind::Failed);
+                ended.extend(self.attempts_of(RetryBudgetKind::Rejected));
+                attempts.difference(&ended).count()
+            }
+            RetryBudgetKind::Rejected => {
+                let nodes: BTreeSet<_> = attempts.iter().map(|(node, _)| node).collect();
+                attempts.len() - nodes.len().min(FREE_REJECTIONS_MAX)
+            }
+        }
     }
 
     /// If the task is unfinished but has exceeded a retry budget, returns the status with which to
@@ -476,7 +497,10 @@ impl Span {
             .state
             .failures
             .values()
-            .map(|failure| 160 + failure.status.reason_len())
+            .map(|failure| {
+                let started_as = failure.started_as.map_or(0, |_| 80);
+                160 + started_as + failure.status.reason_len()
+            })
             .sum();
         64 + failures + outcomes + self.state.checkpoints.estimated_size()
     }

@@ -25,6 +25,7 @@ use self::work_search::{SEARCH_BACKOFF_MIN, WorkSearchState};
 use crate::admission::Role;
 use crate::blobs::{BlobReferences, BlobReplicator};
 use crate::jobs::JobTable;
+use crate::lattice::AttemptId;
 use crate::message::{Grant, LeaseProgress, RATES_MAX, StageThroughput, split_into_chunks};
 use crate::placement::PlacementKey;
 use crate::planted::PlantedBug;
@@ -173,13 +174,19 @@ impl HeldLease {
             || !self.succeeded().intersection(tasks).is_empty()
     }
 
+    /// The id of the attempts under the lease `started`, unless that is still this lease's id.
+    fn started_as(&self, started: LeaseId) -> Option<AttemptId> {
+        (started != self.current).then(|| started.into())
+    }
+
     /// Builds the message that offers this lease to a new arbiter.
-    fn resume_message(&self, now: Time) -> Message {
+    fn resume_message(&self, started: LeaseId, now: Time) -> Message {
         let run_time = self.frozen.since.unwrap_or(now).since(self.started_at);
         let progress = LeaseProgress {
             run_ms: u64::try_from(run_time.as_millis()).unwrap_or(u64::MAX),
             running: self.active().ranges().collect(),
             succeeded: self.succeeded().ranges().collect(),
+            started_as: self.started_as(started),
         };
         Message::Resume {
             lease: self.current,
@@ -992,7 +999,7 @@ impl Worker {
                 if let Some(arbiter) =
                     cx.first_reachable_replica(PlacementKey::of_shard(held.current.shard))
                 {
-                    cx.send(arbiter, held.resume_message(cx.now));
+                    cx.send(arbiter, held.resume_message(started, cx.now));
                 }
             }
         }

@@ -2,9 +2,11 @@
 //! after the restart.
 //!
 //! Invariants: the list is best-effort and is written without waiting for a sync. If the arbiter
-//! charges the same attempt, the two facts are equal, since an attempt is identified by its lease.
+//! charges the same attempt, it counts once: both facts name the lease under which it was started.
 //!
 //! See also: `worker` holds the leases; `arbiter` fails tasks that have exhausted their retries.
+
+use serde::{Deserialize, Serialize};
 
 use super::Worker;
 use crate::codec::{self, DecodeError};
@@ -19,7 +21,14 @@ pub(crate) const RUNNING_KEY: &[u8] = b"running";
 /// Size limit of the stored list of running tasks, which covers at most a few batches per slot.
 const RUNNING_TASKS_BYTES_MAX: usize = 4 << 20;
 
-type RunningTasks = Vec<(LeaseId, Vec<TaskIndexRange>)>;
+/// The stored form of a lease with running tasks: its current id, the tasks, and
+/// [`FailedTaskAttempt::started_as`].
+#[derive(Serialize, Deserialize)]
+struct RunningLease(
+    LeaseId,
+    Vec<TaskIndexRange>,
+    #[serde(default)] Option<AttemptId>,
+);
 
 impl Worker {
     /// After a restart, reads the stored list of tasks that were running when this node stopped,
@@ -31,11 +40,12 @@ impl Worker {
         shards: &mut ShardTable,
         value: &[u8],
     ) -> Result<(), DecodeError> {
-        let running_tasks: RunningTasks = codec::decode(value, RUNNING_TASKS_BYTES_MAX)?;
-        for (lease, ranges) in running_tasks {
+        let running_tasks: Vec<RunningLease> = codec::decode(value, RUNNING_TASKS_BYTES_MAX)?;
+        for RunningLease(lease, ranges, started_as) in running_tasks {
             let failure = FailedTaskAttempt {
                 node: cx.me(),
                 status: AttemptStatus::Lost,
+                started_as,
             };
             let state = TaskState::failed(AttemptId::from(lease), failure);
             let has_ended = |task| {
@@ -65,9 +75,14 @@ impl Worker {
     }
 
     pub(super) fn running_tasks_write(&self) -> StoreWrite {
-        let running = self.held.values().filter(|held| !held.running.is_empty());
-        let running_tasks: RunningTasks = running
-            .map(|held| (held.current, held.running.ranges().collect()))
+        let running_tasks: Vec<_> = self
+            .held
+            .iter()
+            .filter(|(_, held)| !held.running.is_empty())
+            .map(|(started, held)| {
+                let tasks = held.running.ranges().collect();
+                RunningLease(held.current, tasks, held.started_as(*started))
+            })
             .collect();
         StoreWrite::put(Table::Meta, RUNNING_KEY, codec::encode(&running_tasks))
     }

@@ -68,6 +68,7 @@ fn resume(lease: LeaseId, tasks: &[TaskIndexRange]) -> Message {
         run_ms: u64::MAX,
         running: tasks.to_vec(),
         succeeded: Vec::new(),
+        started_as: None,
     };
     Message::Resume {
         lease,
@@ -569,6 +570,7 @@ fn task_with_attempt_list_full_of_uncharged_attempts_fails_on_next_failure() {
             FailedTaskAttempt {
                 node: id(3),
                 status: AttemptStatus::Unreachable,
+                started_as: None,
             },
         );
     }

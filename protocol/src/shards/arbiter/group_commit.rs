@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use super::Arbiter;
 use crate::jobs::JobTable;
+use crate::lattice::AttemptId;
 use crate::message::{CHUNK_BYTES, split_into_chunks};
 use crate::shards::ShardTable;
 use crate::swarm::{NodeContext, ReconnectionMark};
@@ -26,6 +27,8 @@ use crate::{Hash, LeaseId, NodeId, Outcome, Purity, ShardId, TaskIndexRange};
 pub(crate) struct LeaseTaskOutcomes {
     pub(crate) from: NodeId,
     pub(crate) lease: LeaseId,
+    /// The id under which the lease's attempts were started, if they have been resumed since.
+    pub(super) started_as: Option<AttemptId>,
     pub(crate) outcomes: Vec<(TaskIndexRange, Outcome)>,
     /// The trusted nodes that hold the outcomes' blobs.
     pub(crate) holders: BTreeSet<NodeId>,
@@ -42,6 +45,7 @@ impl LeaseTaskOutcomes {
         Self {
             from,
             lease,
+            started_as: None,
             outcomes,
             holders: BTreeSet::new(),
             held_since: None,

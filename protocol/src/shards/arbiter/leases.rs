@@ -57,6 +57,8 @@ pub(super) struct Lease {
     /// The earlier lease whose running attempts this one took over, after that lease expired or its
     /// arbiter was replaced.
     pub(super) continues: Option<LeaseId>,
+    /// The id under which those attempts were started.
+    pub(super) started_as: Option<AttemptId>,
     granted: Time,
     /// How long the attempts had already run under earlier leases when this lease was granted.
     earlier_run_time: Duration,
@@ -66,6 +68,8 @@ pub(super) struct Lease {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InheritedLeaseState {
     pub(super) lease: LeaseId,
+    /// See [`Lease::started_as`].
+    pub(super) started_as: AttemptId,
     /// See [`Lease::deadline`].
     pub(super) deadline: Option<Time>,
     /// How long the earlier lease's attempts have run.
@@ -138,6 +142,7 @@ impl Arbiter {
             deadline,
             renewed: None,
             continues: continues.map(|earlier| earlier.lease),
+            started_as: continues.map(|earlier| earlier.started_as),
             granted: now,
             earlier_run_time: continues.map_or(Duration::ZERO, |earlier| earlier.run_time),
         };
@@ -293,7 +298,7 @@ impl ShardTable {
         if cx.is_trusted(from) || cx.has_bug(PlantedBug::ResumesAnyTask) {
             self.on_trusted_resume(cx, jobs, from, old, &tasks, progress);
         } else {
-            self.on_volunteer_resume(cx, jobs, from, old, &tasks);
+            self.on_volunteer_resume(cx, jobs, from, old, &tasks, progress);
         }
     }
 
@@ -309,9 +314,8 @@ impl ShardTable {
         tasks: &[TaskIndexRange],
     ) {
         let attempt = AttemptId::from(lease);
-        let lost = FailedTaskAttempt {
-            node: from,
-            status: AttemptStatus::Lost,
+        let is_lost = |failure: &FailedTaskAttempt| {
+            failure.node == from && failure.status == AttemptStatus::Lost
         };
         let Some(state) = self.shard(lease.shard).and_then(LocalShardReplica::state) else {
             return;
@@ -319,7 +323,7 @@ impl ShardTable {
         // Iterate over the stored state rather than over `tasks`, since a peer may list any number
         // of tasks.
         let is_charged = |state: &TaskState| {
-            state.terminal.is_none() && state.failures.get(&attempt) == Some(&lost)
+            state.terminal.is_none() && state.failures.get(&attempt).is_some_and(is_lost)
         };
         let charged = state
             .states()
@@ -331,6 +335,7 @@ impl ShardTable {
             FailedTaskAttempt {
                 node: from,
                 status: AttemptStatus::Unreachable,
+                started_as: None,
             },
         );
         if !charged.is_empty()
@@ -388,11 +393,11 @@ impl ShardTable {
                 .ranges()
                 .map(|range| (range, outcome.clone()))
                 .collect();
-            let facts = self.outcomes_to_facts(
-                cx,
-                jobs,
-                LeaseTaskOutcomes::new(lease.worker, lease_id, outcomes),
-            );
+            let mut report = LeaseTaskOutcomes::new(lease.worker, lease_id, outcomes);
+            if !cx.has_bug(PlantedBug::ChargesResumedAttemptsTwice) {
+                report.started_as = lease.started_as;
+            }
+            let facts = self.outcomes_to_facts(cx, jobs, report);
             self.record_facts(cx, jobs, id, facts, PendingAcks::new());
         }
         self.expire_overdue_volunteer_leases(cx, jobs, id);

@@ -106,6 +106,7 @@ impl ShardTable {
             }
             return;
         };
+        report.started_as = lease.started_as;
         let mut bytes_left = REPORT_FACTS_BYTES_MAX;
         for (range, mut outcome) in core::mem::take(&mut report.outcomes) {
             if matches!(
@@ -215,15 +216,11 @@ impl ShardTable {
         &mut self,
         cx: &mut NodeContext,
         jobs: &JobTable,
-        report: LeaseTaskOutcomes,
+        mut report: LeaseTaskOutcomes,
     ) -> Segment {
-        let LeaseTaskOutcomes {
-            from,
-            lease: id,
-            outcomes,
-            holders,
-            ..
-        } = report;
+        let from = report.from;
+        let id = report.lease;
+        let outcomes = core::mem::take(&mut report.outcomes);
         let mut segment = Segment::new();
         let running_elsewhere: TaskIndexSet = self
             .contested_trusted_tasks(cx, id.shard)
@@ -232,7 +229,7 @@ impl ShardTable {
         for (range, outcome) in outcomes {
             self.draw_findings(cx, jobs, id.shard, from, range, &outcome.status);
             if outcome.status.is_success() {
-                segment.extend(self.success_facts(cx, from, id, range, outcome, &holders));
+                segment.extend(self.success_facts(cx, from, id, range, outcome, &report.holders));
             } else {
                 for task in range.indexes() {
                     let excuse = self.excuse_failure(cx, jobs, id.shard, from, task, &outcome);
@@ -242,10 +239,9 @@ impl ShardTable {
                     });
                     segment.extend(self.failure_fact(
                         cx,
-                        from,
-                        id,
+                        &report,
                         task,
-                        (excused.as_ref().unwrap_or(&outcome), &holders),
+                        excused.as_ref().unwrap_or(&outcome),
                         &running_elsewhere,
                     ));
                 }
@@ -297,12 +293,13 @@ impl ShardTable {
     fn failure_fact(
         &mut self,
         cx: &mut NodeContext,
-        node: NodeId,
-        id: LeaseId,
+        report: &LeaseTaskOutcomes,
         task: u32,
-        (outcome, holders): (&Outcome, &BTreeSet<NodeId>),
+        outcome: &Outcome,
         running_elsewhere: &TaskIndexSet,
     ) -> Option<Span> {
+        let node = report.from;
+        let id = report.lease;
         let budget = RetryBudgetKind::for_status(&outcome.status);
         let retry_immediately = match budget {
             RetryBudgetKind::Free | RetryBudgetKind::Lost => true,
@@ -328,6 +325,7 @@ impl ShardTable {
         let failure = FailedTaskAttempt {
             node,
             status: outcome.status.clone(),
+            started_as: report.started_as,
         };
         let mut state = TaskState::failed(AttemptId::from(id), failure);
         // The worker may already have reported this attempt after a restart.
@@ -384,12 +382,13 @@ impl ShardTable {
             let uncharged = (budget == RetryBudgetKind::Lost).then_some(FailedTaskAttempt {
                 node,
                 status: AttemptStatus::Unreachable,
+                started_as: report.started_as,
             })?;
             state = TaskState::failed(AttemptId::from(id), uncharged);
         } else {
             state.terminal = Some(TerminalTaskState::Exhausted(RecordedOutcomes::one(
                 outcome.clone(),
-                holders.iter().copied(),
+                report.holders.iter().copied(),
             )));
         }
         Some(Span {

@@ -95,6 +95,7 @@ impl ShardTable {
             continued,
             Some(InheritedLeaseState {
                 lease: old,
+                started_as: progress.started_as.unwrap_or(old.into()),
                 deadline: None,
                 run_time,
             }),

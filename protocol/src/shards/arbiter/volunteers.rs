@@ -13,6 +13,7 @@ use core::time::Duration;
 use super::Arbiter;
 use super::leases::{InheritedLeaseState, Lease};
 use crate::jobs::JobTable;
+use crate::message::LeaseProgress;
 use crate::shards::{LocalShardReplica, ShardTable};
 use crate::swarm::NodeContext;
 use crate::types::TaskIndexSet;
@@ -90,6 +91,7 @@ impl ShardTable {
         from: NodeId,
         old: LeaseId,
         tasks: &[TaskIndexRange],
+        progress: &LeaseProgress,
     ) {
         let fits = |shard: &LocalShardReplica| {
             cx.record_of(from)
@@ -132,6 +134,7 @@ impl ShardTable {
             continued,
             Some(InheritedLeaseState {
                 lease: old,
+                started_as: progress.started_as.unwrap_or(old.into()),
                 deadline,
                 run_time: Duration::ZERO,
             }),

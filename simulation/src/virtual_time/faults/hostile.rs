@@ -356,6 +356,7 @@ impl ForgedMessageGenerator {
                 FailedTaskAttempt {
                     node: self.node_id(),
                     status: self.outcome(false).status,
+                    started_as: None,
                 },
             )
         });
@@ -996,6 +997,7 @@ fn resume_with_forged_progress(lease: LeaseId, tasks: Vec<TaskIndexRange>) -> Me
         run_ms: lease.number,
         running: tasks.clone(),
         succeeded,
+        started_as: None,
     };
     Message::Resume {
         lease,

@@ -506,6 +506,7 @@ mod tests {
                 run_ms,
                 running: vec![single_task(0)],
                 succeeded: Vec::new(),
+                started_as: None,
             };
             Message::Resume {
                 lease: job.lease(3, 1),

@@ -24,8 +24,18 @@ use crate::virtual_time::history::{
     SimObservation, SimObservationHistory, segment_in_message, task_indexes,
 };
 
-/// A task's failed attempts, each with the retry budget it counts against and the node that ran it.
-type ChargedAttempts = BTreeMap<AttemptId, (RetryBudgetKind, NodeId)>;
+/// A task's failed attempts, by the ids under which they were recorded.
+type ChargedAttempts = BTreeMap<AttemptId, AttemptCharge>;
+
+/// What a failed attempt counts against.
+#[derive(Clone, Copy, Debug)]
+struct AttemptCharge {
+    budget: RetryBudgetKind,
+    /// The node that ran the attempt.
+    node: NodeId,
+    /// The id under which the attempt was started. All its ids count as one attempt.
+    started_as: AttemptId,
+}
 
 const BUDGETS: [RetryBudgetKind; 3] = [
     RetryBudgetKind::Lost,
@@ -167,35 +177,35 @@ fn retry_policy(history: &SimObservationHistory, shard: ShardId) -> Option<&Retr
 fn merge_attempts(known: &mut ChargedAttempts, state: &TaskState) {
     for (attempt, charged) in attempts_of(state) {
         let known = known.entry(attempt).or_insert(charged);
-        if known.0 == RetryBudgetKind::Lost || charged.0 == RetryBudgetKind::Free {
+        if known.budget == RetryBudgetKind::Lost || charged.budget == RetryBudgetKind::Free {
             *known = charged;
         }
     }
 }
 
-fn attempts_of(
-    state: &TaskState,
-) -> impl Iterator<Item = (AttemptId, (RetryBudgetKind, NodeId))> + '_ {
+fn attempts_of(state: &TaskState) -> impl Iterator<Item = (AttemptId, AttemptCharge)> + '_ {
     state.failures.iter().map(|(attempt, failure)| {
-        (
-            *attempt,
-            (RetryBudgetKind::for_status(&failure.status), failure.node),
-        )
+        let charge = AttemptCharge {
+            budget: RetryBudgetKind::for_status(&failure.status),
+            node: failure.node,
+            started_as: failure.started_as.unwrap_or(*attempt),
+        };
+        (*attempt, charge)
     })
 }
 
 /// Counts the failed attempts that use up this retry budget. The first time that each node refuses
 /// to run the task is not counted.
 fn count_charged<'a>(
-    attempts: impl Iterator<Item = &'a (RetryBudgetKind, NodeId)>,
+    attempts: impl Iterator<Item = &'a AttemptCharge>,
     budget: RetryBudgetKind,
 ) -> usize {
-    let nodes: Vec<NodeId> = attempts
-        .filter(|(charged, _)| *charged == budget)
-        .map(|(_, node)| *node)
+    let nodes: BTreeMap<AttemptId, NodeId> = attempts
+        .filter(|charge| charge.budget == budget)
+        .map(|charge| (charge.started_as, charge.node))
         .collect();
     let uncharged = if budget == RetryBudgetKind::Rejected {
-        nodes.iter().collect::<BTreeSet<_>>().len()
+        nodes.values().collect::<BTreeSet<_>>().len()
     } else {
         0
     };
@@ -251,15 +261,11 @@ fn check_exhausted_tasks(
         // counted as lost then may since have been exempted from the retry budget, or have had
         // their real status reported.
         let were_lost = results.outcome().status == AttemptStatus::Lost;
-        let as_charged = |(budget, node)| {
-            (
-                if were_lost || budget == RetryBudgetKind::Free {
-                    RetryBudgetKind::Lost
-                } else {
-                    budget
-                },
-                node,
-            )
+        let as_charged = |mut charge: AttemptCharge| {
+            if were_lost || charge.budget == RetryBudgetKind::Free {
+                charge.budget = RetryBudgetKind::Lost;
+            }
+            charge
         };
         let attempts = attempts_of(state)
             .map(|(attempt, charge)| (attempt, as_charged(charge)))

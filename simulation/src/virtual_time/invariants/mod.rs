@@ -5,6 +5,7 @@
 
 mod acknowledged_jobs_are_durable;
 mod acknowledged_jobs_finish;
+mod attempts_are_charged_once;
 mod attempts_survive_gaps;
 mod attempts_within_budgets;
 mod busy_workers_are_not_charged;
@@ -89,6 +90,7 @@ impl InvariantChecker {
         let mut invariants: Vec<Box<dyn Invariant>> = vec![
             Box::new(acknowledged_jobs_are_durable::JobDurabilityInvariant::default()),
             Box::new(acknowledged_jobs_finish::AcknowledgedJobsFinishInvariant::default()),
+            Box::new(attempts_are_charged_once::AttemptsChargedOnceInvariant::default()),
             Box::new(attempts_within_budgets::RetryBudgetInvariant::default()),
             Box::new(busy_workers_are_not_charged::BusyWorkerNotLostInvariant::default()),
             Box::new(cancel_is_final::CancellationIsFinalInvariant::default()),

@@ -468,6 +468,7 @@ pub(super) fn failure(task: u32, lease: LeaseId, node: u8, status: AttemptStatus
             FailedTaskAttempt {
                 node: id(node),
                 status,
+                started_as: None,
             },
         ),
     )
