@@ -1,9 +1,9 @@
-//! Tests of the valid and invalid job files in `node/jobfile/tests/jobfiles/`. The full error
-//! message of each invalid file is stored as a snapshot.
+//! Tests of the valid and invalid job files in `node/jobfile/tests/jobfiles/`.
 
 mod definition;
 mod environment;
 mod files;
+mod invalid;
 mod limits;
 mod schema;
 mod template;
@@ -76,16 +76,6 @@ fn read_fixtures(dir: &Path) -> Vec<(String, String)> {
     files.sort();
     assert!(!files.is_empty());
     files
-}
-
-#[test]
-fn diagnostics_of_invalid_fixtures_match_snapshots() {
-    for (name, text) in read_fixtures(&fixture_path("bad")) {
-        let error =
-            parse_job(&text, &fixture_path("bad"), &format!("{name}.toml")).expect_err(&name);
-        assert!(matches!(error, JobFileError::Invalid(_)), "{name}: {error}");
-        insta::assert_snapshot!(name, error.to_string());
-    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::super::{JobFileDiagnosticCode, JobFileError, json_schema, keys};
 use super::environment::FakeSubmitter;
+use super::invalid::{InvalidJobFile, invalid_job_files};
 use super::{fixture_path, parse_job, read_fixtures};
 
 /// Converts a job file to JSON for schema validation. Returns `None` for invalid TOML.
@@ -53,7 +54,7 @@ fn schema_accepts_every_valid_fixture() {
 fn schema_rejects_structural_errors_but_not_semantic_ones() {
     let validator = validator();
     let mut seen = 0;
-    for (name, text) in read_fixtures(&fixture_path("bad")) {
+    for InvalidJobFile { name, text } in invalid_job_files() {
         let Err(JobFileError::Invalid(report)) = parse_job(&text, &fixture_path("bad"), &name)
         else {
             panic!("{name} should be invalid")
