@@ -417,7 +417,7 @@ pub enum WantedBlobs {
 }
 
 /// Tasks to run under one lease. The caller fetches their inputs; a task that cannot be started
-/// finishes as [`AttemptStatus::Rejected`](crate::AttemptStatus::Rejected).
+/// finishes as [`AttemptStatus::Rejected`].
 #[derive(Clone, Debug)]
 pub struct LeasedTaskBatch {
     pub lease: LeaseId,
@@ -586,7 +586,7 @@ impl MemberLivenessState {
 /// The blobs that the core knows to be in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlobsInUse {
-    /// Blobs that contain a CBOR list of [`Hash`]es. This node has announced that it holds these
+    /// Blobs that contain a CBOR list of [`struct@Hash`]es. This node has announced that it holds these
     /// lists and every blob in them.
     pub held_lists: BTreeSet<Hash>,
     /// Blob lists that are in use but may be missing locally, as may the blobs in them.

@@ -1,4 +1,8 @@
 //! Command-line arguments and help texts.
+#![expect(
+    rustdoc::broken_intra_doc_links,
+    reason = "brackets in help texts are not links"
+)]
 
 use std::ffi::OsString;
 use std::path::PathBuf;

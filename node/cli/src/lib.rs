@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Data goes to standard output, and messages go to standard error.
-//! - Every failure is reported by [`print_error`] and exits with the code of its [`ErrorCode`].
-//! - Commands talk to a node only through [`RemoteNodeClient`](swarm_api::RemoteNodeClient).
+//! - Every failure is reported by `print_error` and exits with the code of its [`ErrorCode`].
+//! - Commands talk to a node only through [`RemoteNodeClient`].
 //!
 //! See also: `swarm-api` defines a node's responses; `swarm-jobfile` parses job files.
 

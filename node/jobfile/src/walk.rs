@@ -158,7 +158,7 @@ pub fn output_matches(output: &str, file: &str) -> bool {
 }
 
 /// Returns whether the `path` of a `from` input selects an output file of the earlier stage. Unlike
-/// in a declaration, [`ALL_OUTPUTS`] includes hidden files: the stage has declared them.
+/// in a declaration, `ALL_OUTPUTS` includes hidden files: the stage has declared them.
 pub fn selects_output(selector: &str, file: &str) -> bool {
     selector == ALL_OUTPUTS || output_matches(selector, file)
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::limits::{COMMANDS_MAX, EXPANDED_BYTES_MAX, INPUT_BYTES_MAX};
 use crate::unsupported::WORKDIR_REMEDY;
 
-/// Why [`expand`](crate::expand) failed.
+/// Why [`expand`](crate::expand()) failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExpandError {
     #[error("no command was given")]

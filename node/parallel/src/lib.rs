@@ -1,6 +1,6 @@
 //! Expands a command line in the style of GNU parallel into shell commands.
 //!
-//! [`ParallelArgs`] holds the options, and [`expand`] turns them and the remaining words into one
+//! [`ParallelArgs`] holds the options, and [`expand()`] turns them and the remaining words into one
 //! bash line per command. Nothing here runs a command.
 //!
 //! Invariants:

@@ -14,19 +14,19 @@
 //!
 //! # Usage
 //!
-//! [`ClientNotification::NodeAdmissionState`](crate::Notification::NodeAdmissionState) publishes
+//! [`ClientNotification::Admission`](crate::ClientNotification::Admission) publishes
 //! the node's [`NodeAdmissionState`] at startup and after every change. The transport runs the
 //! handshake against the latest copy:
 //!
 //! 1. Both sides of a new connection send [`NodeAdmissionState::handshake`], encoded by
-//!    [`codec`](crate::codec).
+//!    [`codec`].
 //! 2. Each side checks the other's with [`NodeAdmissionState::check_handshake`].
 //! 3. On `Err`, reply [`HandshakeReply::Refused`] and close. If
 //!    [`NodeAdmissionError::is_caused_by_removal`], the refused node sends an
 //!    [`NodeAdmissionState::appeal`]; pass it to the core, which checks again.
 //! 4. On `Ok` with `is_new` set, pass the handshake to the core as
 //!    [`Event::HandshakeReceived`](crate::Event::HandshakeReceived) and wait for
-//!    [`ClientNotification::HandshakeChecked`](crate::Notification::HandshakeChecked). It arrives
+//!    [`ClientNotification::HandshakeChecked`](crate::ClientNotification::HandshakeChecked). It arrives
 //!    once the roster is durable, and may still refuse the peer if the invitation was just used up.
 //! 5. On success, reply [`HandshakeReply::Accepted`] with the peer's pass, if any.
 //! 6. A node that receives a pass gives it to the core as [`Event::Joined`](crate::Event::Joined)
@@ -42,7 +42,7 @@
 //! A new data directory is closed, unless [`ProtocolCoreConfig::open`](crate::ProtocolCoreConfig)
 //! is set. Once there is a statement, that setting changes nothing.
 //! [`ProtocolCoreConfig::code`](crate::ProtocolCoreConfig) is the invitation with which the node is
-//! started, at every start. Everything is stored in [`Table::Roster`](crate::Table::Roster).
+//! started, at every start. Everything is stored in [`Table::Roster`].
 //!
 //! See also: `swarm::roster_sync` replicates the roster; `node::authorization` defines what each
 //! role may send.

@@ -66,7 +66,7 @@ pub struct SignedRosterChange {
     /// since the removed node knows the secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<InvitationRedemption>,
-    /// Ed25519 signature over [`SIGNING_CONTEXT`], the swarm id, the subject and the other fields.
+    /// Ed25519 signature over `SIGNING_CONTEXT`, the swarm id, the subject and the other fields.
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
 }

@@ -1,7 +1,7 @@
 //! Deterministic simulation of whole swarms in virtual time: the real protocol core with simulated
 //! machines, network and tasks, all driven by one seed.
 //!
-//! [`run`] executes a [`SimScenario`] in two phases. During the fault phase, safety invariants are
+//! [`run()`] executes a [`SimScenario`] in two phases. During the fault phase, safety invariants are
 //! checked at every step. Then all faults are healed, and every acknowledged job must finish. A
 //! [`SimRunReport`] names the violated invariant, if any, and the scenario's command reproduces the
 //! run. [`ScriptedFaultSimulation`] lets tests script faults step by step.

@@ -31,7 +31,7 @@ const BUNDLE_BYTES_MIN: u64 = 1 << 20;
 /// Input blobs that are stored together on the same nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobBundle {
-    /// A blob with a CBOR list of the [`Hash`]es of the bundle's blobs. It is in the job's blob
+    /// A blob with a CBOR list of the [`struct@Hash`]es of the bundle's blobs. It is in the job's blob
     /// list, whereas those blobs are not.
     pub list: Hash,
     /// The total size of the bundle's blobs.

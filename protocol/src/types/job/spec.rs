@@ -57,7 +57,7 @@ pub struct JobSpec {
     pub nonce: u64,
     /// The original text of the job file.
     pub source: Option<JobFileText>,
-    /// A blob with a CBOR list of [`Hash`]es: the blobs that the job's replicas store with it. A
+    /// A blob with a CBOR list of [`struct@Hash`]es: the blobs that the job's replicas store with it. A
     /// client lists everything that the job needs. The submitting node moves the inputs to
     /// [`JobOptions::bundles`] if they are large, which leaves lists, manifests and the job file.
     pub blobs: Hash,
