@@ -9,6 +9,11 @@ mod stderr;
 mod real;
 mod virtual_time;
 
+/// A simulated swarm allocates millions of small messages. With glibc's allocator, it runs a sixth
+/// slower.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 pub use real::{bench, cluster, crash_points, damage};
 pub use virtual_time::{
     AttemptExclusivityKind, DEFAULT_NODE_COUNT, DEFAULT_TASK_COUNT, DataTrafficOptions,

@@ -1,5 +1,6 @@
 //! Identifier types. `Debug` prints an abbreviated form for logs, and `Display` the full value.
 
+use core::cmp::Ordering;
 use core::fmt;
 use core::str::FromStr;
 
@@ -16,7 +17,7 @@ pub(crate) const COUNTER_JUMP_MAX: u64 = 1 << 32;
 macro_rules! bytes32 {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub struct $name(#[serde(with = "serde_bytes")] [u8; 32]);
 
         impl $name {
@@ -39,6 +40,20 @@ macro_rules! bytes32 {
             }
         }
 
+        impl Ord for $name {
+            #[inline]
+            fn cmp(&self, other: &Self) -> Ordering {
+                big_endian_words(self.0).cmp(&big_endian_words(other.0))
+            }
+        }
+
+        impl PartialOrd for $name {
+            #[inline]
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(&self.to_hex()[..8])
@@ -47,7 +62,18 @@ macro_rules! bytes32 {
     };
 }
 
-/// The text is not 64 hexadecimal digits (for a [`Hash`]: after `blake3:`).
+/// Converts an id to numbers that sort like its bytes. Ids are the keys of most maps, and comparing
+/// the bytes would call `memcmp` for every key.
+#[inline]
+const fn big_endian_words(bytes: [u8; 32]) -> (u128, u128) {
+    let (halves, _) = bytes.as_chunks();
+    (
+        u128::from_be_bytes(halves[0]),
+        u128::from_be_bytes(halves[1]),
+    )
+}
+
+/// The text is not 64 hexadecimal digits (for a [`struct@Hash`]: after `blake3:`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected 64 hexadecimal digits")]
 pub struct ParseIdError;

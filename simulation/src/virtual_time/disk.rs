@@ -6,8 +6,10 @@
 //!   random.
 
 use swarm_protocol::lattice::Segment;
-use swarm_protocol::{JobId, ShardId, StoreWrite, Table, decode_segment_record, shard_key};
+use swarm_protocol::{JobId, ShardId, StoreWrite, Table, shard_key};
 use swarm_store::{MemoryStore, Store, StoreError};
+
+use crate::virtual_time::segment_cache::DecodedSegmentCache;
 
 /// The tables that the protocol core reads at startup.
 const STARTUP_TABLES: [Table; 10] = [
@@ -102,14 +104,19 @@ impl SimDisk {
     }
 
     /// Reads all segments (batches of task state updates) that are stored for a shard.
-    pub(crate) fn segments(&self, shard: ShardId) -> Result<Vec<Segment>, StoreError> {
+    pub(crate) fn segments(
+        &self,
+        shard: ShardId,
+        cache: &mut DecodedSegmentCache,
+    ) -> Result<Vec<Segment>, StoreError> {
         let mut segments = Vec::new();
         let mut collect = |key: &[u8], value: &[u8]| {
-            segments.extend(decode_segment_record(Table::Segments, key, value))
+            let batch = cache.decode(Table::Segments, key, value);
+            segments.extend(batch.map(|batch| batch.segment.clone()));
         };
         self.memory
             .scan(Table::Segments, &shard_key(shard), &mut collect)?;
-        Ok(segments.into_iter().map(|(_, segment)| segment).collect())
+        Ok(segments)
     }
 
     pub(crate) fn job(&self, job: JobId) -> Result<Option<Vec<u8>>, StoreError> {

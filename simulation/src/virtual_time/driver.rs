@@ -252,10 +252,14 @@ impl SimWorld {
         if !self.is_current_boot(node, boot) {
             return;
         }
-        if let Some(process) = &mut self.machines[node].process {
+        let now = self.now();
+        let process = self.machines[node].process.as_mut();
+        // A tick that an earlier one has replaced stays in the queue. Handling it would schedule a
+        // duplicate of the next tick, and so would every duplicate after it.
+        if let Some(process) = process.filter(|process| process.tick_at == Some(now)) {
             process.tick_at = None;
+            self.run_turn(node);
         }
-        self.run_turn(node);
     }
 
     /// Schedules a tick for the core's next deadline, unless an earlier tick is already scheduled.
@@ -539,7 +543,7 @@ impl SimWorld {
             self.counts.increment("paged-out shard read");
             let segments = self.machines[node]
                 .disk
-                .segments(shard)
+                .segments(shard, &mut self.segment_cache)
                 .expect("read errors are only injected at startup");
             self.deliver_event(node, boot, Event::FactsRead { shard, segments });
         }
