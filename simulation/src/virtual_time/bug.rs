@@ -85,11 +85,27 @@ impl InjectedBugKind {
         }
     }
 
+    /// Whether this bug violates an invariant in the run that [`Self::search`] makes for `seed`.
+    pub fn is_found_by(self, seed: u64) -> bool {
+        let report = run(&self.scenario(seed), SimTraceRecordingMode::HashTimes);
+        is_caused_by_bug(&report)
+    }
+
     /// Runs swarms of several sizes with this bug, and returns the report of the first run in which
     /// it violates an invariant.
     pub fn search(self, seeds: Range<u64>, threads: usize) -> Option<SimRunReport> {
-        let size =
-            |seed: u64| SEARCH_NODE_COUNTS[(seed % SEARCH_NODE_COUNTS.len() as u64) as usize];
+        let scenarios: Vec<_> = seeds.map(|seed| self.scenario(seed)).collect();
+        let mut found = None;
+        sweep(&scenarios, threads, |report| {
+            found = Some(report).filter(is_caused_by_bug);
+            found.is_none()
+        });
+        found
+    }
+
+    /// A scenario with this bug, and with the conditions that it needs to manifest.
+    fn scenario(self, seed: u64) -> SimScenario {
+        let nodes = SEARCH_NODE_COUNTS[(seed % SEARCH_NODE_COUNTS.len() as u64) as usize];
         // Default to an open swarm (no invitations needed): with invitations, finding the rarest
         // bugs takes more seeds than a test can afford.
         let mode = if self.needs_untrusted_node() {
@@ -101,7 +117,7 @@ impl InjectedBugKind {
         let dynamic_tasks = self == Self::NondeterministicExpansion;
         let slow_links = self == Self::Core(PlantedBug::ChargesBusyWorkers);
         // Repair usually makes the copies that a handover omits, unless little else is left.
-        let base = |seed| match self {
+        let base = match self {
             Self::Core(PlantedBug::SkipsBlobHandover) => SimScenario {
                 faults: HANDOVER_FAULTS.into_iter().collect(),
                 tasks: 40,
@@ -132,29 +148,18 @@ impl InjectedBugKind {
                 checkpoints: true,
                 ..SimScenario::new(seed, 4)
             },
-            _ => SimScenario::new(seed, size(seed)),
+            _ => SimScenario::new(seed, nodes),
         };
-        let scenario = |seed| SimScenario {
+        SimScenario {
             bug: Some(self),
             mode,
             upgrades,
             dynamic_tasks,
             slow_links,
-            ..base(seed)
-        };
-        let scenarios: Vec<_> = seeds.map(scenario).collect();
-        let mut found = None;
-        sweep(&scenarios, threads, |report| {
-            found = Some(report).filter(|report| {
-                report.violation.is_some() && self.causes_violation(&report.scenario)
-            });
-            found.is_none()
-        });
-        found
+            ..base
+        }
     }
-}
 
-impl InjectedBugKind {
     /// Whether the bug only manifests in the presence of an untrusted machine.
     const fn needs_untrusted_node(self) -> bool {
         use PlantedBug as It;
@@ -174,19 +179,18 @@ impl InjectedBugKind {
                 | It::IgnoresRosterLimit
         )
     }
+}
 
-    /// Whether the scenario satisfies every invariant once the bug is removed.
-    fn causes_violation(self, scenario: &SimScenario) -> bool {
-        run(
-            &SimScenario {
-                bug: None,
-                ..scenario.clone()
-            },
-            SimTraceRecordingMode::HashTimes,
-        )
-        .violation
-        .is_none()
-    }
+/// Whether a run violated an invariant, and satisfies all of them once its bug is removed.
+fn is_caused_by_bug(report: &SimRunReport) -> bool {
+    let without_bug = SimScenario {
+        bug: None,
+        ..report.scenario.clone()
+    };
+    report.violation.is_some()
+        && run(&without_bug, SimTraceRecordingMode::HashTimes)
+            .violation
+            .is_none()
 }
 
 impl ValueEnum for InjectedBugKind {
