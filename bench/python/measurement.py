@@ -14,10 +14,10 @@ import subprocess
 import tempfile
 import time
 
-import machine
-from clients import MACHINES
-from cluster import Account, NodeOptions, running_cluster
-from systems import SYSTEM_PATH, BenchmarkError, CpuMeter
+from bench.peers import machine
+from bench.python.clients import MACHINES
+from bench.run.systems import SYSTEM_PATH, BenchmarkError, CpuMeter
+from tests.harness.cluster import Account, NodeOptions, running_cluster
 
 MB = 1_000_000
 CALLER = pathlib.Path(__file__).resolve().with_name("caller.py")

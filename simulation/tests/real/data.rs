@@ -1,7 +1,7 @@
 //! Tests of jobs with much data on nodes with small disk budgets: the disks are pooled, lost copies
 //! are replaced, and finished jobs make room for new ones.
 //!
-//! Each story runs at a small scale, and at full scale with `make test-data`.
+//! Each story runs at a small scale, and at full scale with `--ignored --test-threads 1`.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn delivered_results_make_room_on_all_nodes() {
 }
 
 #[test]
-#[ignore = "run by `make test-data`"]
+#[ignore = "moves gigabytes"]
 fn two_hundred_jobs_run_on_disks_that_hold_four() {
     run_consecutive_jobs(3, 200, 10 * MB);
 }
@@ -54,7 +54,7 @@ fn job_of_three_disks_survives_its_submitter_and_another_node() {
 }
 
 #[test]
-#[ignore = "run by `make test-data`"]
+#[ignore = "moves gigabytes"]
 fn large_job_of_three_disks_survives_its_submitter_and_another_node() {
     run_job_of_three_disks(100 * MIB, 5 * MB);
 }
@@ -65,7 +65,7 @@ fn nothing_is_lost_with_two_of_five_disks() {
 }
 
 #[test]
-#[ignore = "run by `make test-data`"]
+#[ignore = "moves gigabytes"]
 fn nothing_large_is_lost_with_two_of_five_disks() {
     lose_two_disks(30, 10 * MB);
 }

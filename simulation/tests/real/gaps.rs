@@ -1,7 +1,7 @@
 //! Tests that a native command's attempt survives when its node is temporarily unreachable (a gap),
 //! or when it is much slower than the other tasks.
 //!
-//! The long gaps take three minutes, so only `make test-gaps` runs them.
+//! The long gaps take three minutes, so they run only with `--ignored --test-threads 7`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,31 +40,31 @@ fn tasks_survive_5_second_sigstop() {
 }
 
 #[test]
-#[ignore = "run by `make test-gaps`"]
+#[ignore = "a long gap"]
 fn tasks_survive_25_second_sigstop() {
     assert_attempts_survive(NodeOutageKind::Stopped, Duration::from_secs(25));
 }
 
 #[test]
-#[ignore = "run by `make test-gaps`"]
+#[ignore = "a long gap"]
 fn tasks_survive_150_second_sigstop() {
     assert_attempts_survive(NodeOutageKind::Stopped, Duration::from_secs(150));
 }
 
 #[test]
-#[ignore = "run by `make test-gaps`"]
+#[ignore = "a long gap"]
 fn tasks_survive_5_second_partition() {
     assert_attempts_survive(NodeOutageKind::Partitioned, Duration::from_secs(5));
 }
 
 #[test]
-#[ignore = "run by `make test-gaps`"]
+#[ignore = "a long gap"]
 fn tasks_survive_25_second_partition() {
     assert_attempts_survive(NodeOutageKind::Partitioned, Duration::from_secs(25));
 }
 
 #[test]
-#[ignore = "run by `make test-gaps`"]
+#[ignore = "a long gap"]
 fn tasks_survive_150_second_partition() {
     assert_attempts_survive(NodeOutageKind::Partitioned, Duration::from_secs(150));
 }

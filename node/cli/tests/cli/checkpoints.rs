@@ -162,7 +162,7 @@ fn checkpoint_beyond_the_size_limit_fails_the_task() {
 }
 
 #[test]
-#[ignore = "takes 13 minutes; run by `make test-checkpoints`"]
+#[ignore = "takes 13 minutes"]
 fn long_program_finishes_although_its_node_is_killed_every_two_minutes() {
     const KILL_INTERVAL: Duration = Duration::from_secs(120);
     /// Ten checkpoints, of the sixty that are taken.

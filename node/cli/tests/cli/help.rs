@@ -190,8 +190,7 @@ fn every_test_that_the_threat_model_names_exists() {
         "store",
         "executor",
         "simulation/tests",
-        "sdk/python/tests",
-        "sdk/snakemake/tests",
+        "tests",
     ];
     let files = directories
         .iter()

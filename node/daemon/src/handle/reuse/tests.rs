@@ -54,7 +54,7 @@ fn reused_results_equal_a_fresh_run_after_random_edits() {
 }
 
 #[test]
-#[ignore = "takes a minute; run by `make test-reuse`"]
+#[ignore = "takes a minute"]
 fn reused_results_equal_a_fresh_run_after_many_random_edits() {
     check_edit_sequences(0..1000);
 }

@@ -1,0 +1,1 @@
+"""Programs, images and URLs on machines with different software. See README.md."""

@@ -1,0 +1,1 @@
+"""Swarms, users and machines for the tests and benchmarks."""

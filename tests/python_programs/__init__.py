@@ -1,0 +1,1 @@
+"""The differential test of the Python SDK against local process pools. See README.md."""

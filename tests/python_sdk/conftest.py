@@ -1,0 +1,21 @@
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import swarm
+from tests.harness.cluster import Account
+from tests.python_sdk.support import SLOTS
+
+
+@pytest.fixture(scope="package", autouse=True)
+def nodes(
+    swarm_binary: Path, account: Account, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[None]:
+    """Start the swarm that most tests share, and work in an empty directory."""
+    with (
+        contextlib.chdir(tmp_path_factory.mktemp("work")),
+        swarm.local(nodes=SLOTS, disk="2GiB"),
+    ):
+        yield

@@ -1,0 +1,145 @@
+import asyncio
+import concurrent.futures
+import itertools
+import multiprocessing
+import operator
+import time
+from collections.abc import Iterator
+from concurrent.futures.process import BrokenProcessPool
+
+import joblib
+import pytest
+
+import swarm
+from swarm import _executor
+from tests.python_sdk.support import DEADLINE_SECONDS, SLOTS, wait_until
+
+FOREVER_SECONDS = 3600
+
+
+def test_submit_resolves_futures() -> None:
+    with swarm.Executor() as pool:
+        futures = [pool.submit(divmod, 17, divisor) for divisor in (5, 3, 0)]
+        done, _ = concurrent.futures.wait(futures)
+        assert len(done) == 3
+    assert [future.result() for future in futures[:2]] == [(3, 2), (5, 2)]
+    assert repr(futures[2]) == "<swarm.Future of divmod: raised ZeroDivisionError>"
+
+
+def test_map_preserves_order() -> None:
+    with swarm.Executor() as pool:
+        assert list(pool.map(operator.neg, range(2000))) == list(range(0, -2000, -1))
+
+
+def test_futures_work_with_asyncio() -> None:
+    async def run(pool: swarm.Executor) -> bytes:
+        return await asyncio.get_running_loop().run_in_executor(pool, bytes, 100_000)
+
+    with swarm.Executor() as pool:
+        assert asyncio.run(run(pool)) == bytes(100_000)
+
+
+def test_submit_after_shutdown_raises() -> None:
+    pool = swarm.Executor()
+    pool.shutdown()
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        pool.submit(abs, 1)
+
+
+def test_calls_that_have_not_started_can_be_cancelled() -> None:
+    pool = swarm.Executor()
+    futures = [pool.submit(time.sleep, FOREVER_SECONDS) for _ in range(20)]
+    wait_until(futures[0].running)
+    assert not futures[0].cancel()
+    assert futures[-1].cancel()
+
+    pool.shutdown(wait=False, cancel_futures=True)
+    assert sum(not future.cancelled() for future in futures) <= 2 * SLOTS
+
+    pool.cancel()
+    assert not concurrent.futures.wait(futures, DEADLINE_SECONDS).not_done
+    assert isinstance(futures[0].exception(), swarm.CallCancelledError)
+
+
+def test_exception_that_leaves_the_block_cancels_the_rest() -> None:
+    with pytest.raises(KeyError), swarm.Executor(max_workers=1) as pool:
+        futures = [pool.submit(time.sleep, 0.2) for _ in range(1000)]
+        raise KeyError
+    assert all(future.done() for future in futures)
+    assert futures[-1].cancelled()
+
+
+def test_single_worker_runs_calls_one_after_the_other() -> None:
+    def interval(_: int) -> tuple[float, float]:
+        return time.monotonic(), time.monotonic()
+
+    with swarm.Executor(max_workers=1) as pool:
+        times = list(itertools.chain(*pool.map(interval, range(100))))
+    assert times == sorted(times)
+
+
+def test_slow_call_hands_back_the_rest_of_its_batch() -> None:
+    durations = [0.0] * 400
+    durations[20] = 1.1
+    with swarm.Executor() as pool:
+        results = pool.map(lambda it: time.sleep(it) or it, durations)  # type: ignore[func-returns-value]
+        assert list(results) == durations
+
+
+def test_failed_initializer_breaks_the_executor() -> None:
+    with swarm.Executor(initializer=int, initargs=("ten",)) as pool:
+        with pytest.raises(BrokenProcessPool, match="initializer raised ValueError"):
+            pool.submit(abs, 1).result()
+        with pytest.raises(BrokenProcessPool):
+            pool.submit(abs, 1)
+
+
+def test_fork_context_causes_a_warning() -> None:
+    with pytest.warns(RuntimeWarning, match="initializer"):
+        swarm.Executor(2, multiprocessing.get_context("fork"))
+
+
+def test_map_reads_at_most_its_buffer_ahead() -> None:
+    numbers = itertools.count()
+    with swarm.Executor() as pool:
+        results = pool.map(abs, numbers, buffersize=4)
+        assert list(itertools.islice(results, 10)) == list(range(10))
+    assert next(numbers) == 14
+
+
+def test_long_iterator_is_read_lazily_but_completely(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_executor, "READ_AHEAD_CALLS_MAX", 5)
+    numbers = iter(range(20))
+    with swarm.Executor() as pool:
+        with pytest.warns(RuntimeWarning, match="buffersize"):
+            results = pool.map(abs, numbers)
+        assert operator.length_hint(numbers) == 15
+    assert list(results) == list(range(20))
+
+
+def test_joblib_backend_runs_calls() -> None:
+    with joblib.parallel_config("swarm", n_jobs=-1):
+        assert joblib.effective_n_jobs(-1) >= 2
+        squares = joblib.Parallel(return_as="generator")(
+            joblib.delayed(pow)(number, 2) for number in range(20)
+        )
+        # Two loops overlap.
+        negated = joblib.Parallel()(map(joblib.delayed(operator.neg), squares))
+    assert negated == [-(number**2) for number in range(20)]
+
+
+@pytest.mark.filterwarnings("ignore:.*adjusting the input task iterator")
+def test_joblib_reads_an_endless_input_lazily() -> None:
+    taken = itertools.count()
+
+    def calls() -> Iterator[object]:
+        for number in taken:
+            yield joblib.delayed(time.sleep)(FOREVER_SECONDS if number else 0)
+
+    parallel = joblib.Parallel(2, "swarm", return_as="generator", pre_dispatch=4)
+    results = parallel(calls())
+    next(results)
+    results.close()
+    assert next(taken) <= 8

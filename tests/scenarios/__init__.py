@@ -1,0 +1,1 @@
+"""Behaviour of `swarm run` and `swarm attach` that GNU parallel has no counterpart for."""

@@ -1,0 +1,150 @@
+"""Tasks run only on nodes that have what they need."""
+
+import json
+import shutil
+
+import pytest
+
+from tests.harness.cluster import SLOTS_PER_NODE, NodeOptions, running_cluster
+from tests.harness.machine import assert_failed, assert_succeeded
+
+SHARE = "/srv/nas"
+# How many idle sandboxes with a workspace a node keeps.
+IDLE_WORKSPACES = max(SLOTS_PER_NODE, 8)
+
+
+class TestPlacement:
+    def test_line_that_no_node_can_run_leaves_no_job_waiting(
+        self, machine, cluster, subtests
+    ):
+        for arguments, cause in [
+            ("no-such-program ::: a", "no-such-program"),
+            ("--gpus 64 echo ::: a", "gpu"),
+            ("--network echo ::: a", "network"),
+            ("--where 'label.zone = moon' echo ::: a", "zone"),
+        ]:
+            with subtests.test(arguments):
+                assert_failed(machine.run(f"swarm run {arguments}"), cause)
+                assert cluster.jobs("--state", "running") == []
+
+    def test_detached_line_with_a_missing_program_leaves_no_job_waiting(
+        self, machine, cluster
+    ):
+        # Nodes remember which programs they lack, so no other test uses this name.
+        run = machine.run("swarm run --detach mistyped-program ::: a")
+
+        assert_failed(run, "mistyped-program")
+        assert cluster.jobs("--state", "running") == []
+
+    def test_finished_jobs_do_not_use_up_inotify_instances(self, machine, cluster):
+        for _ in range(IDLE_WORKSPACES + 3):
+            machine.succeed("swarm run --where 'node = node1' --once true")
+
+        # Two for each idle sandbox, and one sandbox may be about to be evicted.
+        instances = cluster.open_files("node1").count("anon_inode:inotify")
+        assert instances in range(2, 2 * (IDLE_WORKSPACES + 1) + 1)
+
+    def test_on_all_keeps_the_files_of_each_machine_apart(self, machine, cluster):
+        machine.write({"input": "one\n"})
+        run = machine.succeed("swarm run --on-all 'cat input | tee report'")
+
+        names = ["node1", "node2", "node3"]
+        reports = {f"{name}/report": "one\n" for name in names}
+        assert machine.files() == {"input": "one\n", **reports}
+        assert run.stdout.count("one\n") == len(names)
+        assert sorted(nodes_of_last_job(cluster)) == sorted(names)
+
+
+class TestSharedDirectory:
+    """All nodes offer `SHARE`, but on `unmounted` it is an empty mount point."""
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def cluster(cls, swarm_binary, account, work_root):
+        directory = account.make_directory(work_root / "shared-directory")
+        cls.mounted, cls.unmounted = directory / "mounted", directory / "unmounted"
+        for mount_point in (cls.mounted, cls.unmounted):
+            account.make_directory(account.make_directory(mount_point) / "nas")
+        flags = ("--allow-folder", f"{SHARE}:rw")
+        nodes = [
+            NodeOptions("node1", 0, flags, mounts={"/srv": cls.mounted}),
+            NodeOptions("mounted", 1, flags, mounts={"/srv": cls.mounted}),
+            NodeOptions(
+                "unmounted",
+                4,
+                (*flags, "--label", "nas=missing"),
+                mounts={"/srv": cls.unmounted},
+            ),
+        ]
+        with running_cluster(swarm_binary, directory / "nodes", account, nodes) as it:
+            yield it
+
+    @pytest.fixture(autouse=True)
+    def prepare(self, machine):
+        self.share = self.mounted / "nas"
+        (self.share / "README").unlink(missing_ok=True)
+        shutil.rmtree(self.share / "data", ignore_errors=True)
+        script = (
+            f"mkdir {SHARE}/data; cd $_; for n in 1 2 3 4; do echo $n > $n.in; done"
+        )
+        assert_succeeded(self.start_with_share(machine, script))
+
+    def test_tasks_use_it_in_place_on_the_nodes_that_see_it(self, machine, cluster):
+        run = self.start_with_share(
+            machine,
+            f"swarm run -k 'stat -c %i {{}}; cp {{}} {{.}}.out' ::: {SHARE}/data/*.in",
+        )
+
+        assert_succeeded(run)
+        inputs = sorted(self.share.glob("data/*.in"))
+        assert run.stdout.split() == [str(it.stat().st_ino) for it in inputs]
+        for path in inputs:
+            assert path.with_suffix(".out").read_text() == path.read_text()
+        assert set(nodes_of_last_job(cluster)) == {"mounted"}
+        self.assert_mount_point_is_empty()
+
+    def test_it_can_be_the_working_directory(self, machine):
+        run = self.start_with_share(
+            machine, f"cd {SHARE}/data; swarm run gzip ::: *.in"
+        )
+
+        assert_succeeded(run)
+        names = [path.name for path in self.share.glob("data/*")]
+        assert sorted(names) == [f"{number}.in.gz" for number in range(1, 5)]
+        self.assert_mount_point_is_empty()
+
+    def test_node_with_an_empty_mount_point_does_not_write_into_it(
+        self, machine, cluster
+    ):
+        assert_succeeded(
+            self.start_with_share(machine, f"echo Lab data > {SHARE}/README")
+        )
+
+        assert_failed(self.write_on_unmounted_node(machine), SHARE)
+        self.assert_mount_point_is_empty()
+        cluster.wait_for_no_running_job()
+
+    def test_results_are_delivered_if_nodes_cannot_verify_it(self, machine):
+        assert_succeeded(self.write_on_unmounted_node(machine))
+
+        assert (self.share / "data/out").read_text() == "result\n"
+        self.assert_mount_point_is_empty()
+
+    def write_on_unmounted_node(self, machine):
+        return self.start_with_share(
+            machine,
+            "swarm run --where 'label.nas = missing'"
+            f" 'mkdir -p {SHARE}/data; echo result > {SHARE}/data/{{}}' ::: out",
+        )
+
+    def start_with_share(self, machine, line):
+        return machine.start(line, mounts=["--bind", str(self.mounted), "/srv"])
+
+    def assert_mount_point_is_empty(self):
+        assert list((self.unmounted / "nas").iterdir()) == []
+
+
+def nodes_of_last_job(cluster):
+    """Return the name of the node that ran each task of the newest job."""
+    job = json.loads(cluster.query("show", "@last", "--tasks", "-o", "json"))
+    return [task["node_name"] for task in job["outcomes"]]

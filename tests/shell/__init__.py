@@ -1,0 +1,1 @@
+"""The differential test of `swarm run` against GNU parallel. See README.md."""
