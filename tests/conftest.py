@@ -17,6 +17,12 @@ from tests.harness.prerequisites import require_installed, skip_missing
 from tests.harness.quota import QuotaPlugin
 from tests.harness.runner import HARNESS_MOUNT
 
+# More than a small machine has cores, because tests spend much of their time waiting for nodes.
+WORKERS_MAX = 4
+INOTIFY_LIMIT_FILE = pathlib.Path("/proc/sys/fs/inotify/max_user_instances")
+# What the idle sandboxes of a worker's nodes use, with room for the user's other programs.
+INOTIFY_INSTANCES_PER_WORKER = 42
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("swarm").addoption
@@ -91,6 +97,14 @@ def pytest_configure(config: pytest.Config) -> None:
     # Stop the nodes and remove their files, as after Ctrl-C.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     config.pluginmanager.register(QuotaPlugin())
+
+
+def pytest_xdist_auto_num_workers() -> int:
+    """Use fewer workers where they would exhaust inotify, whose limit is often 128."""
+    if not INOTIFY_LIMIT_FILE.exists():
+        return WORKERS_MAX
+    affordable = int(INOTIFY_LIMIT_FILE.read_text()) // INOTIFY_INSTANCES_PER_WORKER
+    return max(1, min(WORKERS_MAX, affordable))
 
 
 # Before xdist reads the groups.

@@ -3,6 +3,8 @@
 import json
 import re
 
+import pytest
+
 from tests.environments.support import assert_prints_everywhere
 from tests.harness.fixture import HOME
 from tests.harness.gate import Gate
@@ -20,6 +22,7 @@ read -r colour < "/usr/share/${kind}s/default" && echo "$1 is $colour"
 
 
 class TestNodesLeftOut:
+    @pytest.mark.full
     def test_run_and_explain_name_them(self, machine, machines):
         gate = Gate()
         run = machine.start(
@@ -75,6 +78,7 @@ class TestIncompleteEnvironment:
         assert assert_succeeded(run).stdout == "A\nB\nC\n"
         self.assert_fell_back(machines, run)
 
+    @pytest.mark.full
     def test_task_that_misses_a_file_is_retried_where_it_is_installed(
         self, machine, machines
     ):
@@ -85,12 +89,14 @@ class TestIncompleteEnvironment:
         assert assert_succeeded(run).stdout == expected
         self.assert_fell_back(machines, run)
 
+    @pytest.mark.full
     def test_with_adds_the_missing_directory(self, machine, machines):
         machine.write({f"{HOME}/.local/bin/paint": PAINT})
 
         arguments = "--with /usr/share/palettes paint a"
         assert_prints_everywhere(machines, arguments, "a is green\n")
 
+    @pytest.mark.full
     def test_failures_of_the_command_itself_are_reported_once_each(
         self, machine, cluster
     ):

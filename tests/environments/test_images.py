@@ -24,7 +24,7 @@ VARIABLES = ("PATH=/opt/sim:/bin", "MODEL=ocean")
 
 class TestImages:
     def test_index_in_a_registry_needs_a_login_and_runs_everywhere(
-        self, machine, machines, servers, request
+        self, machine, machines, request
     ):
         require_programs("docker-registry", "openssl", "skopeo")
         servers = LoopbackServers()

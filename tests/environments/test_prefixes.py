@@ -56,6 +56,7 @@ class TestPythonInstallations:
             activate = f"source ~/{name}/bin/activate"
             assert_prints_everywhere(machines, "edition", f"{name}\n", before=activate)
 
+    @pytest.mark.full
     def test_virtual_environment_may_be_in_the_working_directory(
         self, machine, machines
     ):
@@ -77,6 +78,7 @@ class TestPythonInstallations:
         assert_failed(run, "3.99")
         assert run.stdout == ""
 
+    @pytest.mark.full
     def test_script_runs_if_a_python_is_new_enough(self, machine, machines):
         machine.write({"present.py": script_that_requires(">=3.8")})
 

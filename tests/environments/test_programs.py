@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.environments.support import NAMES, assert_prints_everywhere, require_programs
 from tests.harness.fixture import HOME
 from tests.harness.gate import Gate
@@ -94,6 +96,7 @@ class TestShippedPrograms:
 
 
 class TestWorkingDirectory:
+    @pytest.mark.full
     def test_it_may_be_where_the_environment_has_or_lacks_a_directory(
         self, machine, machines, subtests
     ):
@@ -129,6 +132,7 @@ class TestStoredLayers:
         assert "shipping" in first.stderr
         assert "shipping" not in second.stderr
 
+    @pytest.mark.full
     def test_restarted_node_does_not_unpack_again(self, machine, cluster):
         line = (
             "swarm run --where 'node = ben' --with render"

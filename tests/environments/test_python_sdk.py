@@ -37,6 +37,7 @@ class TestPythonSdk:
 
         assert printed == "True\n"
 
+    @pytest.mark.full
     def test_large_package_is_stored_once_for_different_imports(
         self, machine, machines
     ):
@@ -60,6 +61,7 @@ class TestPythonSdk:
         assert stored[0] > TABLE_BYTES
         assert stored[2] - stored[0] < SMALL_CHANGE_BYTES_MAX
 
+    @pytest.mark.full
     def test_editing_a_module_ships_little(self, machine, machines):
         machine.write({"model/table.txt": random_table(2)})
         stored = []
@@ -77,6 +79,7 @@ class TestPythonSdk:
 
         assert stored[1] - stored[0] < SMALL_CHANGE_BYTES_MAX
 
+    @pytest.mark.full
     def test_named_program_is_shipped(self, machine):
         machine.write({f"{HOME}/.local/bin/greet": "#!/bin/sh\necho hello\n"})
         printed = self.run_program(
@@ -91,6 +94,7 @@ class TestPythonSdk:
 
         assert printed == "hello\nrendered it\n"
 
+    @pytest.mark.full
     def test_nodes_use_their_own_python_or_are_named_if_nothing_is_shipped(
         self, machine
     ):

@@ -78,6 +78,7 @@ class TestUrls:
         assert_failed(machine.run(f"swarm run cat ::: {items}"), "missing")
         assert len(cluster.jobs()) == jobs
 
+    @pytest.mark.full
     def test_upload_keeps_identical_objects_and_replaces_others_only_by_force(
         self, machine
     ):
@@ -98,6 +99,7 @@ class TestUrls:
         assert read.stdout == "TWO\n", str(read)
         assert list(machine.files()) == ["job.toml"]
 
+    @pytest.mark.full
     def test_s3_items_are_files_whose_outputs_arrive_in_the_working_directory(
         self, machine
     ):
@@ -119,6 +121,7 @@ class TestUrls:
         again = machine.succeed("swarm run 'cat {} {.}.log' ::: s3://films/raw/c.mov")
         assert again.stdout == "two\nTWO\n", str(again)
 
+    @pytest.mark.full
     def test_only_s3_items_of_commands_without_network_are_fetched_by_default(
         self, machine
     ):

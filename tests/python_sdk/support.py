@@ -9,9 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 # The shared swarm has this many nodes, with one slot each.
 SLOTS = 2
 DEADLINE_SECONDS = 300
+# Marks about half of the tests. On one xdist worker, this suite would finish long after the others.
+SECOND_WORKER = pytest.mark.xdist_group("python_sdk_2")
 
 
 def write_script(script: str, directory: Path) -> list[str]:

@@ -18,11 +18,13 @@ def word_counts(shuffle: str) -> dict[str, int]:
         return dict(counts.compute(scheduler=pool))
 
 
+@pytest.mark.full
 def test_disk_shuffle_is_rejected() -> None:
     with pytest.raises(TypeError, match='shuffle="tasks"'):
         word_counts("disk")
 
 
+@pytest.mark.full
 def test_metadata_is_found_through_the_backport_that_dask_imports() -> None:
     def version() -> str:
         import dask  # noqa: F401
@@ -33,6 +35,7 @@ def test_metadata_is_found_through_the_backport_that_dask_imports() -> None:
         assert pool.submit(version).result() == version()
 
 
+@pytest.mark.full
 def test_task_shuffle_keeps_all_rows() -> None:
     assert word_counts("tasks") == {"apple": 50, "pear": 50}
 

@@ -10,6 +10,9 @@ import pytest
 
 import swarm
 from tests.python_sdk import reference
+from tests.python_sdk.support import SECOND_WORKER
+
+pytestmark = SECOND_WORKER
 
 GUIDE = reference.REFERENCE_FILE.with_name("python.md").read_text()
 EXAMPLES = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
@@ -21,6 +24,7 @@ ENTRIES = list(reference.entries())
 @pytest.mark.parametrize(
     "example", [it for it in EXAMPLES if not SKIPPED.search(it)], ids=itertools.count()
 )
+@pytest.mark.full
 def test_guide_example_runs(example: str, monkeypatch: pytest.MonkeyPatch) -> None:
     main = type(sys)("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)

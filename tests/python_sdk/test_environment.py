@@ -16,7 +16,9 @@ import pytest
 import swarm
 from swarm import _command, _environment, _managers, _node, _packages, _remote
 from swarm._options import JobOptions
-from tests.python_sdk.support import script_result
+from tests.python_sdk.support import SECOND_WORKER, script_result
+
+pytestmark = SECOND_WORKER
 
 
 @pytest.fixture

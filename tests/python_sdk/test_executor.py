@@ -69,6 +69,7 @@ def test_exception_that_leaves_the_block_cancels_the_rest() -> None:
     assert futures[-1].cancelled()
 
 
+@pytest.mark.full
 def test_single_worker_runs_calls_one_after_the_other() -> None:
     def interval(_: int) -> tuple[float, float]:
         return time.monotonic(), time.monotonic()
@@ -78,6 +79,7 @@ def test_single_worker_runs_calls_one_after_the_other() -> None:
     assert times == sorted(times)
 
 
+@pytest.mark.full
 def test_slow_call_hands_back_the_rest_of_its_batch() -> None:
     durations = [0.0] * 400
     durations[20] = 1.1
@@ -99,6 +101,7 @@ def test_fork_context_causes_a_warning() -> None:
         swarm.Executor(2, multiprocessing.get_context("fork"))
 
 
+@pytest.mark.full
 def test_map_reads_at_most_its_buffer_ahead() -> None:
     numbers = itertools.count()
     with swarm.Executor() as pool:
@@ -107,6 +110,7 @@ def test_map_reads_at_most_its_buffer_ahead() -> None:
     assert next(numbers) == 14
 
 
+@pytest.mark.full
 def test_long_iterator_is_read_lazily_but_completely(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

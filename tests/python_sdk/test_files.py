@@ -11,7 +11,9 @@ import pytest
 
 import swarm
 from swarm import _node, _workspace
-from tests.python_sdk.support import run_script
+from tests.python_sdk.support import SECOND_WORKER, run_script
+
+pytestmark = SECOND_WORKER
 
 # More than the budget for files that no call names.
 UNSENT_BYTES = 60_000_000
@@ -112,6 +114,7 @@ def test_appends_are_concatenated_and_overwrites_conflict() -> None:
     assert sorted(it.read_text() for it in Path().glob("w-log*")) == ["1", "2"]
 
 
+@pytest.mark.full
 def test_files_of_forked_calls_arrive_or_fail_the_job() -> None:
     def write(mode: str, text: str) -> None:
         with open(f"{mode}-log", mode) as file:
@@ -128,6 +131,7 @@ def test_files_of_forked_calls_arrive_or_fail_the_job() -> None:
         swarm.gather(swarm.call(fork, "w"))
 
 
+@pytest.mark.full
 def test_writes_through_a_file_that_the_worker_keeps_open_arrive(
     pool: swarm.Executor,
 ) -> None:
@@ -182,6 +186,7 @@ def test_error_in_a_future_that_nobody_reads_is_printed_at_exit(
     assert "never read (1 in total)" in stderr and "table.bin" in stderr
 
 
+@pytest.mark.full
 def test_calls_may_cache_the_same_result_at_once() -> None:
     square = joblib.Memory("cache", verbose=0).cache(lambda number: number**2)
     assert list(swarm.map(square, [3, 3], chunksize=1)) == [9, 9]

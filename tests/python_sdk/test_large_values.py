@@ -38,6 +38,7 @@ def transfers(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.full
 def test_shared_object_is_sent_once(transfers: list[int]) -> None:
     words = {number: os.urandom(250).hex() for number in range(2000)}
 

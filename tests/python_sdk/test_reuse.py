@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 import swarm
-from tests.python_sdk.support import run_script
+from tests.python_sdk.support import SECOND_WORKER, run_script
+
+pytestmark = SECOND_WORKER
 
 MEASURE = """
     import dataclasses, glob, json, os, uuid
@@ -61,6 +63,7 @@ def test_only_calls_with_changed_code_or_files_run_again(tmp_path: Path) -> None
     assert third[1][0] == 2
 
 
+@pytest.mark.full
 def test_file_that_a_worker_remembers_counts_for_later_calls(tmp_path: Path) -> None:
     script = """
         import functools, json

@@ -11,7 +11,9 @@ import numpy
 import pytest
 
 import swarm
-from tests.python_sdk.support import script_result
+from tests.python_sdk.support import SECOND_WORKER, script_result
+
+pytestmark = SECOND_WORKER
 
 # Large enough to be pickled out of band.
 ARRAY_LENGTH = 20_000
@@ -143,6 +145,7 @@ def test_spawn_does_not_reload_the_function() -> None:
     assert list(swarm.map(descend, [0, 0], dynamic=True, chunksize=2))[:2] == [1, 2]
 
 
+@pytest.mark.full
 def test_model_is_loaded_once_by_map_executor_and_joblib(tmp_path: Path) -> None:
     script = """
         import functools, joblib, uuid
@@ -215,6 +218,7 @@ def test_worker_is_replaced_after_max_tasks_per_child() -> None:
     assert list(collections.Counter(pids).values()) == [2, 2, 2]
 
 
+@pytest.mark.full
 def test_joblib_gives_each_batch_fresh_variables() -> None:
     seen: list[int] = []
 

@@ -10,6 +10,9 @@ import pytest
 
 import swarm
 from swarm import _command, _local
+from tests.python_sdk.support import SECOND_WORKER
+
+pytestmark = SECOND_WORKER
 
 
 @pytest.fixture

@@ -36,6 +36,7 @@ class TestPlacement:
         assert_failed(run, "mistyped-program")
         assert cluster.jobs("--state", "running") == []
 
+    @pytest.mark.full
     def test_finished_jobs_do_not_use_up_inotify_instances(self, machine, cluster):
         for _ in range(IDLE_WORKSPACES + 3):
             machine.succeed("swarm run --where 'node = node1' --once true")
