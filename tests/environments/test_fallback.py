@@ -22,7 +22,6 @@ read -r colour < "/usr/share/${kind}s/default" && echo "$1 is $colour"
 
 
 class TestNodesLeftOut:
-    @pytest.mark.full
     def test_run_and_explain_name_them(self, machine, machines):
         gate = Gate()
         run = machine.start(
@@ -46,7 +45,8 @@ class TestNodesLeftOut:
         self.assert_names_who_lacks(plan.stdout + plan.stderr, "shout")
 
     def test_on_all_names_the_option_that_ships_a_program(self, machine):
-        # Nodes report what they lack once a job has needed it.
+        # Nodes report what they lack once a job has needed it. Unless the first test of this
+        # class has done that, the first job takes half a minute to fail.
         machine.run("swarm run --on-all --ship never render a")
         run = machine.run("swarm run --on-all --ship never render a")
 
