@@ -9,6 +9,10 @@ const ARCHIVE: &str = "libstdc++.a";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
+    if prebuilt_rocksdb_has_archive() {
+        // librocksdb-sys adds that directory to the search path.
+        return Ok(());
+    }
     let compiler = cc::Build::new()
         .cpp(true)
         .cargo_metadata(false)
@@ -28,4 +32,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo::rustc-link-search=native={}", dir.display());
     }
     Ok(())
+}
+
+/// Returns whether a prebuilt RocksDB is linked, and comes with the C++ standard library of its own
+/// compiler. That of `make setup` does, because it needs a newer one than most systems have.
+fn prebuilt_rocksdb_has_archive() -> bool {
+    println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
+    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    let is_compiled = env::var("ROCKSDB_COMPILE")
+        .is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
+    let library_dir = env::var_os("ROCKSDB_LIB_DIR").map(PathBuf::from);
+    !is_compiled && library_dir.is_some_and(|dir| dir.join(ARCHIVE).exists())
 }

@@ -6,6 +6,8 @@ on:
 permissions:
   contents: write
 jobs:
+  tests:
+    uses: ./.github/workflows/test.yml
   packages:
     strategy:
       matrix:
@@ -28,7 +30,7 @@ jobs:
           name: ${{ matrix.machine }}
           path: dist
   release:
-    needs: packages
+    needs: [tests, packages]
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/download-artifact@v4

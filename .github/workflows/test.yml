@@ -1,20 +1,25 @@
-# Runs `make test` with CI=true via .ci/run. This workflow has not run yet.
+# Runs `make test` for each change, and `make test-full` daily and for a release, with CI=true via .ci/run.
+# This workflow has not run yet.
 name: test
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_call:
 permissions:
   contents: read
 concurrency:
-  group: test-${{ github.ref }}
+  group: test-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150 # without the cache, RocksDB and wasmtime are compiled first
+    timeout-minutes: 90
     env:
       CARGO_TARGET_DIR: ${{ github.workspace }}/target
+      MAKE_TARGET: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 'test-full' || 'test' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -28,14 +33,16 @@ jobs:
             target
           key: test-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml') }}
           restore-keys: test-
+      # `make setup` installs RocksDB and cargo-nextest with it, and .ci/run an S3 server.
+      - uses: mamba-org/setup-micromamba@v2
       - name: Enable user namespaces for the sandbox
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # As root, since tests mount disks, create network namespaces and act as other users.
-      - name: make test
+      - name: Run the tests
         run: |
           sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
-          sudo env PATH="$PATH" CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" CARGO_TARGET_DIR="$CARGO_TARGET_DIR" .ci/run
+          sudo env PATH="$PATH" CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" CARGO_TARGET_DIR="$CARGO_TARGET_DIR" .ci/run "$MAKE_TARGET"
       - name: Remove workspace artifacts so that only dependencies are cached
         run: |
           sudo chown -R "$USER" "$HOME/.cargo" target
-          cargo clean --release --workspace
+          cargo clean --workspace

@@ -104,6 +104,9 @@ fn static_quarter(x: u64) -> Result<u64, OddNumberTestError> {
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
+    if args.contains(&"--list".to_owned()) {
+        return list_tests(&args);
+    }
     if args == ["begins"] {
         let batch = Swarm::connect()
             .unwrap()
@@ -120,6 +123,13 @@ fn main() {
         // Re-execute with the `swarm` binary on the `PATH`, so that child processes can find it.
         Some(dir) if !args.contains(&"found".to_owned()) => reexec_with_path(dir, &program),
         _ => run_tests(&program),
+    }
+}
+
+/// Tells cargo-nextest that this program is one test, which is not ignored.
+fn list_tests(args: &[String]) {
+    if !args.contains(&"--ignored".to_owned()) {
+        std::io::stdout().write_all(b"functions: test\n").unwrap();
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests with clusters of real processes. They share one test binary, because linking is slow.
 //!
-//! Build `swarm` first: `cargo build --release --workspace --bins`.
+//! Build `swarm` first: `cargo build --workspace --bins`.
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 mod blobs;
