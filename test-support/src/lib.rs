@@ -1,14 +1,19 @@
-//! Reports tests that cannot run on this machine, so that none of them passes unnoticed.
+//! Reports tests that cannot run on this machine, so that none of them passes unnoticed, and mounts
+//! small disks for those that can.
 //!
 //! A skipped test appends the line `NAME: REASON` to the file named by `SWARM_SKIPPED_LOG`, or to
 //! standard error if that variable is unset. `make test` prints the file when it finishes.
 //! `.ci/skip` does the same for scripts.
+
+mod tmpfs;
 
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::panic::Location;
 use std::{env, thread};
+
+pub use tmpfs::TmpfsMount;
 
 const LOG_VARIABLE: &str = "SWARM_SKIPPED_LOG";
 

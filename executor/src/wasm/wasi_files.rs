@@ -2,8 +2,11 @@
 //! `/in` and `/out`. Directory listings and file attributes are the same on every machine, and
 //! written bytes and created files count against quotas.
 //!
-//! Invariants: listings are sorted by name; timestamps are always 0; inode numbers are assigned in
-//! the order in which the guest sees files.
+//! Invariants:
+//! - Listings are sorted by name, timestamps are always 0, and inode numbers are assigned in the
+//!   order in which the guest sees files.
+//! - A guest is aborted if the disk cannot store what it writes. It never sees that error, because
+//!   it could ignore it and succeed with incomplete files.
 
 use std::future::Future;
 
@@ -30,7 +33,43 @@ const OFLAGS_CREAT: i32 = 1;
 const FILESTAT_BYTES: usize = 64;
 const SUCCESS: i32 = 0;
 const ERRNO_FAULT: i32 = 21;
+/// What wasmtime reports for host errors that it does not know, such as an exceeded disk quota.
+const ERRNO_IO: i32 = 29;
 const ERRNO_NOMEM: i32 = 48;
+const ERRNO_NOSPC: i32 = 51;
+/// A WASI `ciovec` is the address and the length of a buffer, with 4 bytes each.
+const IOVEC_BYTES: u32 = 8;
+
+/// The guest addresses of a write call's arguments.
+#[derive(Clone, Copy)]
+struct WriteArguments {
+    /// The array of buffers, and its length.
+    iovs: i32,
+    len: i32,
+    /// Where the call stores the number of bytes written.
+    out: i32,
+}
+
+impl WriteArguments {
+    /// The number of bytes that the call must write: wasmtime writes only the first buffer that is
+    /// not empty.
+    fn requested_bytes(self, memory: &mut [u8]) -> u32 {
+        let array_bytes = (self.len as u32).saturating_mul(IOVEC_BYTES);
+        let array = guest_slice(memory, self.iovs as u32, array_bytes).unwrap_or_default();
+        array
+            .chunks_exact(IOVEC_BYTES as usize)
+            .filter_map(|iovec| iovec.last_chunk().copied().map(u32::from_le_bytes))
+            .find(|bytes| *bytes > 0)
+            .unwrap_or(0)
+    }
+
+    /// The number of bytes that a successful call has written.
+    fn written_bytes(self, memory: &mut [u8]) -> u32 {
+        let count = guest_slice(memory, self.out as u32, 4);
+        let count = count.and_then(|bytes| bytes.first_chunk().copied());
+        count.map_or(0, u32::from_le_bytes)
+    }
+}
 
 /// Wraps wasmtime's WASI functions with a hook that runs after each successful call.
 macro_rules! wrap {
@@ -40,6 +79,9 @@ macro_rules! wrap {
             let (memory, guest) = memory_and_state(&mut caller)?;
             guest.wasi.set_hostcall_fuel(fuel);
             let errno = block_on(wasi::$name(&mut guest.wasi, &mut GuestMemory::Unshared(memory), $($arg),*))?;
+            if errno == ERRNO_NOSPC {
+                return Err(GuestAbortReason::DiskFull.into());
+            }
             if errno == SUCCESS {
                 $hook(memory, guest)?;
             }
@@ -73,6 +115,10 @@ pub(crate) fn add_to_linker(linker: &mut Linker<WasmGuestHostState>) -> wasmtime
             then count_created(true);
         path_link(old_fd: i32, lookup: i32, old: i32, old_len: i32, fd: i32, path: i32, len: i32)
             then count_created(true);
+        path_rename(old_fd: i32, old: i32, old_len: i32, fd: i32, path: i32, len: i32)
+            then count_created(false);
+        fd_sync(fd: i32) then count_created(false);
+        fd_datasync(fd: i32) then count_created(false);
     );
     Ok(())
 }
@@ -90,9 +136,12 @@ fn fd_write(
     len: i32,
     out: i32,
 ) -> wasmtime::Result<i32> {
-    count_written(caller, fd, Some(out), |wasi, memory| {
-        block_on(wasi::fd_write(wasi, memory, fd, iovs, len, out))
-    })
+    count_written(
+        caller,
+        fd,
+        Some(WriteArguments { iovs, len, out }),
+        |wasi, memory| block_on(wasi::fd_write(wasi, memory, fd, iovs, len, out)),
+    )
 }
 
 fn fd_pwrite(
@@ -103,9 +152,12 @@ fn fd_pwrite(
     at: i64,
     out: i32,
 ) -> wasmtime::Result<i32> {
-    count_written(caller, fd, Some(out), |wasi, memory| {
-        block_on(wasi::fd_pwrite(wasi, memory, fd, iovs, len, at, out))
-    })
+    count_written(
+        caller,
+        fd,
+        Some(WriteArguments { iovs, len, out }),
+        |wasi, memory| block_on(wasi::fd_pwrite(wasi, memory, fd, iovs, len, at, out)),
+    )
 }
 
 fn fd_filestat_set_size(
@@ -119,29 +171,30 @@ fn fd_filestat_set_size(
 }
 
 /// Runs a call that modifies a file, and aborts a guest that writes far more than its output limit,
-/// before it can fill the disk. `out` is the guest address at which the call stores the number of
-/// bytes written.
+/// before it can fill the disk. `write` is `None` for a call that only resizes the file.
 ///
 /// Holes in sparse files count as written, because one byte in a hole allocates a whole block.
 /// Counting allocated blocks instead would make the task's status depend on the file system.
 fn count_written(
     mut caller: Caller<'_, WasmGuestHostState>,
     fd: i32,
-    out: Option<i32>,
+    write: Option<WriteArguments>,
     modify: impl FnOnce(&mut WasiP1Ctx, &mut GuestMemory<'_>) -> wasmtime::Result<i32>,
 ) -> wasmtime::Result<i32> {
     let fuel = caller.as_context_mut().hostcall_fuel();
     let (memory, guest) = memory_and_state(&mut caller)?;
     guest.wasi.set_hostcall_fuel(fuel);
     let size_before = file_size(&mut guest.wasi, fd);
+    let requested = write.map_or(0, |write| write.requested_bytes(memory));
     let errno = modify(&mut guest.wasi, &mut GuestMemory::Unshared(memory))?;
     let Some(size_before) = size_before else {
         return Ok(errno);
     };
-    let written = out
+    let written = write
         .filter(|_| errno == SUCCESS)
-        .and_then(|out| guest_slice(memory, out as u32, 4)?.first_chunk().copied());
-    let written = u64::from(u32::from_le_bytes(written.unwrap_or_default()));
+        .map_or(0, |write| write.written_bytes(memory));
+    let is_short_write = errno == SUCCESS && written < requested;
+    let written = u64::from(written);
     let growth = file_size(&mut guest.wasi, fd)
         .unwrap_or(0)
         .saturating_sub(size_before);
@@ -149,6 +202,9 @@ fn count_written(
         .file_bytes_left
         .checked_sub(written.max(growth))
         .ok_or(GuestAbortReason::WriteLimitExceeded)?;
+    if is_short_write || matches!(errno, ERRNO_NOSPC | ERRNO_IO) {
+        return Err(GuestAbortReason::DiskFull.into());
+    }
     guest.disk_reserve.charge(written.max(BLOCK_BYTES))?;
     Ok(errno)
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use swarm_protocol::AttemptStatus;
+use swarm_test_support::TmpfsMount;
 
 use crate::{ENGINE, MIB, TestTaskSpec, compile_and_load, run_module};
 
@@ -170,6 +171,11 @@ fn sparse_file_holes_count_against_the_write_limit() {
 /// Runs a guest that creates `$file`, runs `setup`, and repeats `write` with `$at` advancing
 /// by 4096. Address 0 has an `iovec` of one byte.
 fn status_after_2000_writes(setup: &str, write: &str) -> AttemptStatus {
+    let out = tempfile::tempdir().unwrap();
+    status_after_2000_writes_in(out.path(), setup, write)
+}
+
+fn status_after_2000_writes_in(out: &Path, setup: &str, write: &str) -> AttemptStatus {
     let text = format!(
         r#"(module
         (import "wasi_snapshot_preview1" "path_open" (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
@@ -192,9 +198,8 @@ fn status_after_2000_writes(setup: &str, write: &str) -> AttemptStatus {
                 (br_if $more (i64.lt_u (local.get $at) (i64.const 8192000))))))"#
     );
     let module = compile_and_load(&ENGINE, &wat::parse_str(text).unwrap()).unwrap();
-    let out = tempfile::tempdir().unwrap();
     TestTaskSpec {
-        out_dir: Some(out.path()),
+        out_dir: Some(out),
         ..TestTaskSpec::new("writes")
     }
     .run(&module)
@@ -218,6 +223,40 @@ fn full_disk_reports_the_attempt_as_lost() {
     };
     (run.limits.stdout_bytes_max, run.limits.fuel_max) = (10 * MIB, Some(1_000_000_000));
     assert_eq!(run.execute_with_fuel().status, AttemptStatus::Lost);
+}
+
+#[test]
+fn guest_that_ignores_a_failed_or_short_write_does_not_succeed() {
+    let write = |bytes: u32| {
+        format!(
+            "(i32.store (i32.const 4) (i32.const {bytes}))
+            (drop (call $write (local.get $file) (i32.const 0) (i32.const 1) (i32.const 8)))"
+        )
+    };
+    let failed_write = write(32 << 10) + &write(1);
+    let short_write = write(64 << 10);
+    for writes in [failed_write, short_write] {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(disk) = TmpfsMount::new(dir.path(), "32k") else {
+            return;
+        };
+        let status = status_after_2000_writes_in(disk.path(), &writes, "");
+        assert_eq!(status, AttemptStatus::Lost, "{writes}");
+    }
+}
+
+#[test]
+fn guest_is_not_blamed_for_a_disk_without_inodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(disk) = TmpfsMount::new(dir.path(), "32k") else {
+        return;
+    };
+    disk.limit_inodes(1);
+    let task = TestTaskSpec {
+        out_dir: Some(disk.path()),
+        ..TestTaskSpec::new("writes_out")
+    };
+    assert_eq!(task.execute().status, AttemptStatus::Lost);
 }
 
 #[test]

@@ -13,9 +13,8 @@ use swarm_simulation::cluster::{
 use swarm_simulation::damage::{
     JobFixture, JobFixtureParams, OutputComparisonResult, verify_outputs,
 };
+use swarm_test_support::TmpfsMount;
 use tempfile::TempDir;
-
-use crate::tmpfs::TmpfsMount;
 
 /// The size of a disk that fits a node, its write-ahead log and a few small jobs. The node
 /// reserves a sixteenth of it.

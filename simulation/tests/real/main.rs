@@ -13,7 +13,6 @@ mod path_mtu;
 mod scheduling;
 mod slow_links;
 mod stores;
-mod tmpfs;
 
 use swarm_simulation::cluster::{LocalCluster, TestSwarmConfig, find_swarm};
 

@@ -10,8 +10,7 @@ use swarm_api::view::StateChangeEventView;
 use swarm_simulation::cluster::{
     DEADLINE, LocalCluster, NodeProcess, TestClusterError, find_swarm, wait_until,
 };
-
-use crate::tmpfs::TmpfsMount;
+use swarm_test_support::TmpfsMount;
 
 /// The bandwidth of each node's link, in Mbit/s. Jobs are submitted at the first node.
 const MEGABITS: [u32; 3] = [20, 20, 4];

@@ -1,17 +1,17 @@
-//! In-memory file systems for the data directories of nodes.
+//! In-memory file systems that tests can fill.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A mounted tmpfs. It is unmounted on drop, even if the test panics.
-pub(crate) struct TmpfsMount(PathBuf);
+pub struct TmpfsMount(PathBuf);
 
 impl TmpfsMount {
     /// Mounts a tmpfs of `size`, such as `64m`, at `dir`. Returns `None`, and reports the test as
     /// skipped, if the current user may not mount file systems.
-    pub(crate) fn new(dir: &Path, size: &str) -> Option<Self> {
-        fs::create_dir_all(dir).unwrap();
+    pub fn new(dir: &Path, size: &str) -> Option<Self> {
+        fs::create_dir_all(dir).expect("the mount point can be created");
         let mount = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
             .arg(dir)
@@ -19,19 +19,20 @@ impl TmpfsMount {
         if mount.is_ok_and(|output| output.status.success()) {
             return Some(Self(dir.to_owned()));
         }
-        swarm_test_support::skip_missing_prerequisite("only root may mount a tmpfs");
+        crate::skip_missing_prerequisite("only root may mount a tmpfs");
         None
     }
 
     /// Limits the number of files and directories.
-    pub(crate) fn limit_inodes(&self, count: usize) {
+    pub fn limit_inodes(&self, count: usize) {
         let options = format!("remount,nr_inodes={count}");
         let mut mount = Command::new("mount");
         let status = mount.args(["-o", &options]).arg(&self.0).status();
-        assert!(status.unwrap().success());
+        assert!(status.is_ok_and(|status| status.success()));
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// The mount point.
+    pub fn path(&self) -> &Path {
         &self.0
     }
 }
