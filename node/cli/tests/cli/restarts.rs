@@ -1,8 +1,10 @@
 //! Tests restarting a node, or starting a clone of it, with its original command line.
 
+use std::net::UdpSocket;
 use std::process::Command;
 
 use rustix::process::Signal;
+use swarm_daemon::PORT_DEFAULT;
 
 use crate::support::{TestDir, TestNode, eventually};
 
@@ -14,6 +16,14 @@ fn start(dir: &TestDir, bootstrap: &[String]) -> TestNode {
         .chain(first.into_iter().flatten())
         .collect();
     TestNode::wait_until_ready(dir.swarm(&args), dir)
+}
+
+/// Reserves the ports that nodes try first, as a node does. A node that starts meanwhile gets a
+/// higher port, which the nodes of other tests do not take while it is down.
+fn reserve_lowest_ports() -> Vec<UdpSocket> {
+    (PORT_DEFAULT..PORT_DEFAULT + 100)
+        .filter_map(|port| UdpSocket::bind(("0.0.0.0", port)).ok())
+        .collect()
 }
 
 fn alive_count(dir: &TestDir) -> u64 {
@@ -33,27 +43,22 @@ fn kill(nodes: impl IntoIterator<Item = TestNode>) {
 #[test]
 fn nodes_reconnect_after_power_loss_in_any_start_order() {
     let dirs = [TestDir::new(), TestDir::new(), TestDir::new()];
+    let lowest_ports = reserve_lowest_ports();
     let one = start(&dirs[0], &[]);
     let address = one.listen.clone();
     let mut nodes = vec![one, start(&dirs[1], &address), start(&dirs[2], &address)];
+    drop(lowest_ports);
     eventually("three nodes are alive", || {
         dirs.iter().all(|dir| alive_count(dir) == 3)
     });
     let port_of =
         |node: &TestNode| -> u16 { node.listen[0].split('/').nth(4).unwrap().parse().unwrap() };
-    let mut ports = Vec::from_iter(nodes.iter().map(port_of));
+    let ports = Vec::from_iter(nodes.iter().map(port_of));
     for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
         kill(nodes.drain(..));
         for which in order {
-            // The node of another test may have taken the port meanwhile.
-            let is_free = std::net::TcpListener::bind(("0.0.0.0", ports[which])).is_ok();
             let node = start(&dirs[which], if which == 0 { &[] } else { &address });
-            let previous = std::mem::replace(&mut ports[which], port_of(&node));
-            assert!(
-                !is_free || ports[which] == previous,
-                "{:?} is not on port {previous}",
-                node.listen
-            );
+            assert_eq!(port_of(&node), ports[which]);
             nodes.push(node);
         }
         eventually("all nodes have reconnected", || {
