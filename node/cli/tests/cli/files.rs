@@ -57,6 +57,9 @@ fn job_file_paths_expand_tilde() {
 #[test]
 fn command_outputs_are_downloaded_next_to_their_inputs() {
     let dir = TestDir::closed();
+    // Inside the working directory, each run would list the workspaces of all earlier ones.
+    let data_dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(data_dir.path(), dir.data_dir()).unwrap();
     let _node = TestNode::wait_until_ready(
         dir.swarm(&["start", "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "2"]),
         &dir,

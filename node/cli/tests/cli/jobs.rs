@@ -130,8 +130,8 @@ fn misbehaving_guests_fail_in_isolation_with_a_reason() {
         ),
         (
             "flood",
-            "limits = { stdout = \"64KiB\", fuel = 1000000 }",
-            "out of fuel (limits.fuel = 1_000_000)",
+            "limits = { stdout = \"64KiB\", fuel = 10000 }",
+            "out of fuel (limits.fuel = 10_000)",
         ),
         (
             "sleeper",

@@ -257,7 +257,7 @@ fn json_logs_are_complete() {
     let dir = TestDir::new();
     let _node = TestNode::start(&dir);
     let job = "name = \"echo\"\n[task.say]\nwasm = \"echo.wasm\"\nargs = [\"{{ index }}\"]\narray = \"0..20\"\n\
-               [task.flood]\nwasm = \"flood.wasm\"\nlimits = { stdout = \"300KiB\", fuel = 10000000 }\n";
+               [task.flood]\nwasm = \"flood.wasm\"\nlimits = { stdout = \"300KiB\", fuel = 1000 }\n";
     let done = dir.swarm(&["submit", "-", "--wait"]).stdin(job).finish();
     assert_eq!(done.code, 3, "{done:?}");
     let lines = dir
