@@ -1,5 +1,7 @@
 //! Randomized fault injection on swarms of several sizes, in every mode of the simulator.
 
+use std::ops::Range;
+
 use swarm_simulation::{
     FaultKindSet, InjectedBugKind, SimAdmissionAndAttackMode, SimRunReport, SimScenario,
     SimTraceRecordingMode, run, shrink,
@@ -7,10 +9,11 @@ use swarm_simulation::{
 
 use crate::support::assert_invariants_hold;
 
-/// How many seeds of each mode `make test` runs.
-const QUICK_SEEDS: u64 = 10;
-/// How many seeds of each mode `make test-full` runs.
-const FULL_SEEDS: u64 = 40;
+/// The seeds of each mode that `make test` runs. Seed 0 is not among them, because a sweep runs it
+/// twice with a full trace.
+const QUICK_SEEDS: Range<u64> = 1..10;
+/// The seeds of each mode that `make test-full` runs.
+const FULL_SEEDS: Range<u64> = 0..40;
 /// How many seeds to run so that every kind of fault occurs.
 const COVERAGE_SEEDS: u64 = 200;
 /// One of this many seeds must fail with a planted bug, and shrink well.
@@ -18,12 +21,13 @@ const SHRINK_SEEDS: u64 = 120;
 
 #[test]
 fn invariants_hold_in_every_mode() {
-    assert_invariants_hold((0..QUICK_SEEDS).flat_map(every_mode));
+    assert_invariants_hold(QUICK_SEEDS.flat_map(every_mode));
 }
 
 #[test]
 fn invariants_hold_in_every_mode_for_more_seeds() {
-    assert_invariants_hold((QUICK_SEEDS..FULL_SEEDS).flat_map(every_mode));
+    let seeds = FULL_SEEDS.filter(|seed| !QUICK_SEEDS.contains(seed));
+    assert_invariants_hold(seeds.flat_map(every_mode));
 }
 
 #[test]
