@@ -84,7 +84,7 @@ impl JobTable {
         }
     }
 
-    fn mark_detached(&mut self, cx: &mut NodeContext, id: JobId) {
+    pub(super) fn mark_detached(&mut self, cx: &mut NodeContext, id: JobId) {
         let facts = JobDataState {
             is_detached: self.get(id).is_some_and(LocalJobEntry::is_attached),
             ..JobDataState::default()

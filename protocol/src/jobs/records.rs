@@ -122,7 +122,12 @@ impl JobTable {
                 return None;
             }
             self.check_capacity(&signed, &spec).ok()?;
+            // A submitter that learns of its own job has lost its disk, and its client with it.
+            let has_lost_client = spec.submitter == cx.me() && spec.options.attached;
             self.store_new_job(cx, signed, spec, false);
+            if has_lost_client && parent.is_none() {
+                self.mark_detached(cx, id);
+            }
         }
         Some(id)
     }

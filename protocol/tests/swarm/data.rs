@@ -1,5 +1,6 @@
 //! Placing the inputs of jobs, releasing data under disk pressure, and removing jobs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_protocol::{
@@ -41,6 +42,24 @@ fn attached_job_that_cannot_fit_runs_but_cannot_be_detached() {
         answer(&cluster, 0, 2),
         Some(Err(UserRequestRejection::InsufficientSpace { .. }))
     ));
+}
+
+#[test]
+fn attached_job_is_detached_when_its_submitter_returns_without_its_disk() {
+    let mut cluster = TestCluster::new(3);
+    let job = submit_with(&mut cluster, 0, |spec| spec.options.attached = true);
+    let is_detached = |cluster: &TestCluster| {
+        let node = &cluster.cores[&id(1)].node;
+        node.job_data(job).unwrap().is_detached
+    };
+    cluster.advance(Duration::from_secs(3));
+    assert!(!is_detached(&cluster));
+
+    cluster.disconnect(0);
+    cluster.cores.remove(&id(0));
+    cluster.add(0, BTreeMap::new());
+    cluster.advance(Duration::from_secs(30));
+    assert!(is_detached(&cluster));
 }
 
 #[test]
