@@ -8,6 +8,8 @@
 //!   again.
 //! - Attempts that their worker resumed or released count against no budget, since a node may
 //!   withdraw such a charge first.
+//! - An attempt that was recorded under several ids counts once, and not as lost if its real failure
+//!   is known.
 //! - After the swarm settles, a task is reported as exhausted only if a budget is used up or its
 //!   failure is not retryable.
 
@@ -152,9 +154,21 @@ fn charged_attempts(
     task: u32,
 ) -> ChargedAttempts {
     let is_charged = |attempt: &AttemptId| !uncharged.contains(&(shard, task, *attempt));
+    let has_ended = |started_as: AttemptId| {
+        known.values().any(|charge| {
+            charge.started_as == started_as
+                && matches!(
+                    charge.budget,
+                    RetryBudgetKind::Failed | RetryBudgetKind::Rejected
+                )
+        })
+    };
     known
         .iter()
         .filter(|(attempt, _)| is_charged(attempt))
+        .filter(|(_, charge)| {
+            charge.budget != RetryBudgetKind::Lost || !has_ended(charge.started_as)
+        })
         .map(|(attempt, charge)| (*attempt, *charge))
         .collect()
 }
