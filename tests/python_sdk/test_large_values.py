@@ -69,6 +69,18 @@ def test_array_is_not_sent_again_for_another_function(transfers: list[int]) -> N
     assert transfers == [array.nbytes]
 
 
+def test_large_arrays_of_one_value_keep_their_order() -> None:
+    count = _wire.BLOB_BYTES_MIN
+    arrays = [numpy.full(count, number) for number in range(3)]
+
+    def negate(arrays: list[Any]) -> tuple[list[int], list[Any]]:
+        return [int(array[0]) for array in arrays], [-array for array in arrays]
+
+    [(received, negated)] = swarm.map(negate, [arrays])
+    assert received == [0, 1, 2]
+    assert [array[0] for array in negated] == [0, -1, -2]
+
+
 def test_shared_array_is_mapped_instead_of_read() -> None:
     def look(array: Any, index: int) -> tuple[float, int]:
         bytes_read = int(Path("/proc/self/io").read_text().split()[1])

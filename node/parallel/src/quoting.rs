@@ -66,6 +66,24 @@ mod tests {
     }
 
     #[test]
+    fn shell_reads_each_ascii_character_literally() {
+        let words: Vec<_> = (1..128)
+            .map(|byte| format!("{}HOME", char::from(byte)))
+            .collect();
+        let quoted: Vec<_> = words.iter().map(|word| quote(word.as_bytes())).collect();
+        let line = format!(
+            r"printf '%s\0' {}",
+            str::from_utf8(&quoted.join(&b' ')).unwrap()
+        );
+        let output = std::process::Command::new("sh")
+            .args(["-c", &line])
+            .output()
+            .unwrap();
+        let printed = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(Vec::from_iter(printed.split_terminator('\0')), words);
+    }
+
+    #[test]
     fn unknown_escapes_are_literal() {
         assert_eq!(unescape(br"\t\0\033\q"), b"\t\0\x1b\\q");
     }

@@ -16,7 +16,6 @@ use swarm_protocol::workspace::{CommandReport, WorkspaceCommand};
 
 use super::WorkspaceJob;
 use super::console::{OutputStream, TaskOutputConsole};
-use super::reader::TaskResultReader;
 use super::results::FinishedTask;
 
 /// Size of the buffer through which output is copied.
@@ -216,7 +215,7 @@ fn mentions_missing_library(stream: OutputStream, bytes: &[u8]) -> bool {
 }
 
 /// Reads as many bytes as were streamed, and returns whether they are the same.
-fn skip_streamed(reader: &mut TaskResultReader, streamed: &blake3::Hasher) -> io::Result<bool> {
+fn skip_streamed(reader: &mut impl Read, streamed: &blake3::Hasher) -> io::Result<bool> {
     let mut hasher = blake3::Hasher::new();
     hasher.update_reader(reader.take(streamed.count()))?;
     Ok(hasher.finalize() == streamed.finalize())
@@ -276,6 +275,18 @@ mod tests {
         }
         all.extend_from_slice(prefixer.finish());
         String::from_utf8(all).unwrap()
+    }
+
+    #[test]
+    fn streamed_output_is_skipped_only_if_the_result_starts_with_it() {
+        let mut streamed = blake3::Hasher::new();
+        streamed.update(b"pid 12\n");
+        let mut result = &b"pid 12\ndone\n"[..];
+        assert!(skip_streamed(&mut result, &streamed).unwrap());
+        assert_eq!(result, b"done\n");
+        for other_attempt in ["pid 34\ndone\n", "pid 1"] {
+            assert!(!skip_streamed(&mut other_attempt.as_bytes(), &streamed).unwrap());
+        }
     }
 
     #[test]

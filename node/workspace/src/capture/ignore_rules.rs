@@ -100,3 +100,29 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, Capt
         }),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credential_files_are_told_from_similar_ones() {
+        let is_credential_name = |name: &str| {
+            let path = WorkspacePath::new(format!("/project/{name}")).unwrap();
+            is_credential(&path)
+        };
+        for name in [
+            ".env",
+            ".env.production",
+            "prod.env",
+            "id_rsa",
+            "server.pem",
+            ".ssh",
+        ] {
+            assert!(is_credential_name(name), "{name}");
+        }
+        for name in [".environment", "env.txt", "id_rsa.pub", "monkey"] {
+            assert!(!is_credential_name(name), "{name}");
+        }
+    }
+}
