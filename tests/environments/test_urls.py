@@ -143,7 +143,6 @@ class TestUrls:
         for arguments, cause in [
             ("cat ::: s3://films/../../x", "not supported"),
             ("cat ::: s3://films/raw/c.mov ~/ca.crt", "would upload files"),
-            ("--volunteers cat ::: s3://films/raw/c.mov", "--fetch"),
         ]:
             assert_failed(machine.run(f"swarm run {arguments}"), cause)
 

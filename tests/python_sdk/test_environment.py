@@ -207,18 +207,12 @@ def test_environment_is_packed_again_only_after_an_edit(
     assert len(pack_requests) == 2
 
 
-def test_pack_is_told_about_volunteers() -> None:
-    options = _environment.SoftwareOptions((), "auto", volunteers=True)
-
-    assert _environment.pack_request(_packages.select(set()), options)["volunteers"]
-
-
 def test_environment_is_packed_again_for_a_new_node_or_a_lost_layer(
     monkeypatch: pytest.MonkeyPatch, pack_requests: list[Any]
 ) -> None:
     client = _node.connect().client
-    nodes = client.list_nodes(volunteers=False)
-    monkeypatch.setattr(client, "list_nodes", lambda volunteers: nodes)
+    nodes = client.list_nodes()
+    monkeypatch.setattr(client, "list_nodes", lambda: nodes)
     prepare = functools.partial(_environment.prepare, client, frozenset(), JobOptions())
     prepare()
     pack_requests.clear()

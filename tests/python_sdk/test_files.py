@@ -30,7 +30,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def pool() -> Iterator[swarm.Executor]:
     """An executor whose calls all run in one slot."""
-    nodes = _node.connect().client.list_nodes(volunteers=False)
+    nodes = _node.connect().client.list_nodes()
     with swarm.Executor(where=f"node = {nodes[0]['id']}") as executor:
         yield executor
 

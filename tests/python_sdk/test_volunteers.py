@@ -1,10 +1,9 @@
-"""Volunteers are opt-in, because unpickling their results can run arbitrary code."""
+"""Calls never run on volunteers, because unpickling a result can run arbitrary code."""
 
 import os
 import subprocess
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -35,32 +34,9 @@ def volunteer_niceness() -> Iterator[int]:
             subprocess.run(remove, check=False, capture_output=True)
 
 
-def test_calls_reach_a_volunteer_only_on_request(volunteer_niceness: int) -> None:
+def test_calls_never_reach_a_volunteer(volunteer_niceness: int) -> None:
     def nice_value(_: object) -> int:
         time.sleep(0.2)
         return os.nice(0)
 
-    on_volunteer = swarm.map(
-        nice_value, [0], volunteers=True, where={"require": ["node = volunteer"]}
-    )
-    assert list(on_volunteer) == [volunteer_niceness]
     assert volunteer_niceness not in list(swarm.map(nice_value, range(12), chunksize=1))
-
-
-@pytest.mark.usefixtures("volunteer_niceness")
-def test_volunteer_gets_only_named_files_and_cannot_create_hidden_ones(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def copy(name: str, prefix: str) -> bool:
-        Path(prefix + name).write_text(Path(name).read_text())
-        return os.path.exists("private")
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-    for name in ("named", "private"):
-        Path(name).write_text(name)
-    with swarm.Executor(volunteers=True, where="node = volunteer") as pool:
-        assert pool.submit(copy, "named", "new-").result() is False
-        with pytest.raises(swarm.WorkspaceError, match="may not create"):
-            pool.submit(copy, "named", ".").result()
-    assert sorted(os.listdir()) == ["named", "new-named", "private"]

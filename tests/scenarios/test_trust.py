@@ -18,8 +18,6 @@ from tests.harness.machine import POLL_SECONDS, PROJECT, assert_failed
 
 SOCKET_NAME = "api.sock"
 THESIS = f"{HOME}/documents/thesis.txt"
-# Expands to `diary` without naming that file.
-UNNAMED_DIARY = "$(echo DIARY | tr A-Z a-z)"
 
 
 class ForgingProxy(socketserver.ThreadingUnixStreamServer):
@@ -154,69 +152,9 @@ class TestVolunteerResults:
         NodeOptions("stranger", flags=("--allow-commands",), is_volunteer=True),
     )
 
-    @pytest.fixture(autouse=True)
-    def prepare(self, machine):
-        self.originals = {"item": "draft\n", "config": "draft\n", "diary": "private\n"}
-        machine.write(self.originals)
+    def test_commands_never_reach_a_volunteer(self, machine, cluster):
+        machine.write({"diary": "private\n"})
 
-    def test_volunteer_may_create_files_and_change_its_item(self, machine):
-        machine.succeed("swarm run --volunteers 'cp {} {}.bak; echo new > {}' ::: item")
-
-        expected = self.originals | {"item": "new\n", "item.bak": "draft\n"}
-        assert machine.files() == expected
-
-    def test_volunteer_cannot_change_other_files(self, machine, subtests):
-        for command in [
-            "sed -i s/draft/evil/ config",
-            "echo evil >> config",
-            "echo evil > config",
-            "rm config",
-            f"echo evil > {UNNAMED_DIARY}",
-        ]:
-            with subtests.test(command):
-                run = machine.run(f"swarm run --volunteers '{command} #' ::: item")
-
-                assert_failed(run)
-                for name, text in self.originals.items():
-                    assert machine.read(name) == text
-
-    def test_volunteer_creates_executables_and_hidden_files_only_on_request(
-        self, machine, subtests
-    ):
-        for command, name in [
-            ("install {} tool", "tool"),
-            ("cp {} .envrc", ".envrc"),
-            ("mkdir .git; cp {} .git/config", ".git"),
-        ]:
-            with subtests.test(command):
-                run = machine.run(f"swarm run --volunteers '{command}' ::: item")
-
-                assert_failed(run, name)
-                assert sorted(os.listdir(machine.path("."))) == sorted(self.originals)
-
-        machine.succeed(
-            "swarm run --volunteers --trust-volunteers"
-            " 'install {} tool; cp {} .envrc' ::: item"
-        )
-        machine.succeed("test -x tool -a -f .envrc")
-
-    def test_volunteer_gets_only_named_files_and_variables(self, machine):
-        command = f"cat {{}}; env; ! test -e {UNNAMED_DIARY}"
-        run = machine.succeed(
-            "UNNAMED=private NAMED=public"
-            f" swarm run --volunteers --env NAMED '{command}' ::: item"
-        )
-
-        assert {"draft", "NAMED=public"} <= set(run.stdout.split())
-        assert "UNNAMED" not in run.stdout
-
-    def test_volunteer_gets_no_listing(self, machine):
-        run = machine.run("swarm run --volunteers 'ls >&2; cat {}' ::: item")
-
-        assert_failed(run, "not sent")
-        assert "diary" not in run.stderr
-
-    def test_job_that_does_not_opt_in_is_refused(self, machine, cluster):
         assert_failed(machine.run("swarm run cat ::: diary"))
         assert cluster.jobs("--state", "running") == []
 

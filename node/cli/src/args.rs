@@ -828,12 +828,6 @@ pub(super) struct RunArgs {
     /// Do not fail a command that tries to use the network and carries on without it
     #[arg(long, conflicts_with = "network", help_heading = PLACEMENT_HEADING)]
     pub(super) offline: bool,
-    /// Allow volunteers to run tasks; they can read the inputs and falsify results
-    #[arg(long, conflicts_with = "local", help_heading = PLACEMENT_HEADING)]
-    pub(super) volunteers: bool,
-    /// Accept executable and hidden files from volunteers
-    #[arg(long, requires = "volunteers", help_heading = PLACEMENT_HEADING)]
-    pub(super) trust_volunteers: bool,
 
     /// The job's name [default: the name of the program]
     #[arg(long, help_heading = JOB_HEADING)]

@@ -649,6 +649,7 @@ mod tests {
             description: "Tiles.".into(),
             keep_ms: 2_592_000_000,
             has_explicit_keep: false,
+            volunteers: false,
             seed: String::new(),
             stages: vec![stage],
             next_generation: None,

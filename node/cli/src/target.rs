@@ -208,6 +208,7 @@ mod tests {
             description: String::new(),
             keep_ms: 0,
             has_explicit_keep: false,
+            volunteers: false,
             seed: String::new(),
             stages,
             next_generation: None,

@@ -80,6 +80,9 @@ pub struct JobDetail {
     /// Whether the job sets `keep`, so that its data is neither released nor pruned.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_keep: bool,
+    /// Whether volunteers may run the job's tasks, which makes all of its results untrusted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub volunteers: bool,
     /// The value of `seed` with which another job gets the same random numbers.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub seed: String,

@@ -54,8 +54,6 @@ pub(crate) struct DeliveryPlan {
     pub halt: Option<HaltPolicy>,
     /// One label for each command, by its sequence number minus one.
     pub labels: Vec<CommandLabel>,
-    /// Whether volunteers' results may create executables and hidden files.
-    pub trusts_volunteers: bool,
     /// With `--on-all`, the subdirectory for the results of each stage. Otherwise empty.
     pub stage_directories: Vec<String>,
     /// Absent for a job that runs in an image.
@@ -191,7 +189,6 @@ impl WorkspaceJob {
                 output: OutputOptions::default(),
                 halt: None,
                 labels: items.iter().map(label).collect(),
-                trusts_volunteers: false,
                 stage_directories: Vec::new(),
                 environment: None,
             },

@@ -27,7 +27,6 @@ pub(super) struct FinishedTask {
     pub truncation: Option<String>,
     /// The id of the node that ran the task, if it is known.
     pub node: Option<String>,
-    pub by_volunteer: bool,
     /// Standard output and standard error.
     pub output: [TaskResultReader; 2],
     /// The change archive, unless the task did not run to its end.
@@ -169,7 +168,6 @@ impl<'a> FinishedTaskFeed<'a> {
                 status: entry.status.clone(),
                 truncation: entry.truncation.clone(),
                 node: node.filter(|node| !node.is_empty()).cloned(),
-                by_volunteer: entry.by_volunteer,
                 output: [reader(&entry.stdout)?, reader(&entry.stderr)?],
                 archive: entry.changes.as_ref().map(reader).transpose()?,
             });

@@ -185,10 +185,7 @@ impl RunningSession<'_> {
             state.record_submission(&job)?;
         }
         let is_in_place = matches!(destination, Destination::InPlace);
-        let (manifest, options) = (
-            Arc::clone(&job.manifest),
-            state.apply_options(destination, job.plan.trusts_volunteers),
-        );
+        let (manifest, options) = (Arc::clone(&job.manifest), state.apply_options(destination));
         let applier = blocking(move || ChangeApplier::open(manifest, options))
             .await
             .map_err(|error| {

@@ -77,11 +77,7 @@ impl LocalRunState {
     }
 
     /// Returns the options for delivering the run to `destination`, which has its own journal.
-    pub(crate) fn apply_options(
-        &self,
-        destination: Destination,
-        trusts_volunteers: bool,
-    ) -> ApplyOptions {
+    pub(crate) fn apply_options(&self, destination: Destination) -> ApplyOptions {
         let name = match &destination {
             Destination::InPlace => self.key.clone(),
             Destination::Below(directory) => {
@@ -93,7 +89,6 @@ impl LocalRunState {
             destination,
             journal: self.directory.join("journals").join(name),
             trash: self.directory.join("trash"),
-            trusts_volunteers,
         }
     }
 

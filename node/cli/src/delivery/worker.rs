@@ -36,8 +36,6 @@ use super::results::FinishedTask;
 /// Maximum number of tasks that are applied together, and that keep prefetched bytes in memory
 /// while they wait for other tasks.
 pub(super) const BATCH_TASKS_MAX: usize = 256;
-/// Maximum number of changes in a volunteer's result that waits in memory for earlier tasks.
-const HELD_VOLUNTEER_CHANGES_MAX: usize = 1024;
 
 /// What the worker is told.
 pub(super) enum DeliveryEvent {
@@ -243,19 +241,7 @@ impl DeliveryWorker {
         let report = self.read_report(&mut result)?;
         let turn = match report.as_ref().filter(|report| !report.changes.is_empty()) {
             Some(report) if needs_task_order(self.job.task(position), report) => {
-                let is_too_large =
-                    result.by_volunteer && report.changes.len() > HELD_VOLUNTEER_CHANGES_MAX;
-                if is_too_large && self.to_apply.first_missing() < position {
-                    let cause = format!(
-                        "appended ahead of earlier tasks, because a volunteer's result with more \
-                         than {HELD_VOLUNTEER_CHANGES_MAX} changes cannot wait for them"
-                    );
-                    let hint = "run the command on trusted nodes only".to_owned();
-                    self.report_problem(position, &cause, Some(hint))?;
-                    ApplyTurn::Immediately
-                } else {
-                    ApplyTurn::AfterEarlierTasks
-                }
+                ApplyTurn::AfterEarlierTasks
             }
             _ => ApplyTurn::Immediately,
         };
@@ -511,7 +497,6 @@ impl ReceivedTask {
             archive: archive.hash(),
             report,
             content: Box::new(archive),
-            by_volunteer: self.result.by_volunteer,
             subdirectory: job.machine(position).map(str::to_owned),
             originals: BTreeMap::new(),
         })

@@ -227,7 +227,6 @@ impl<'a> CommandJobBuilder<'a> {
             output: self.args.parallel.output(),
             halt: self.args.parallel.halt(),
             labels: commands.map(command_label).collect(),
-            trusts_volunteers: self.args.trust_volunteers,
             stage_directories: machines.map(|it| it.directory.clone()).collect(),
             environment,
         }

@@ -15,15 +15,7 @@ use crate::help::command_with_groups;
 
 /// The options without a value that may follow the name of a WebAssembly program. Any other word
 /// starts the program's arguments.
-const MODULE_FLAGS: [&str; 7] = [
-    "--force",
-    "--help",
-    "--local",
-    "--on-all",
-    "--volunteers",
-    "--wasm",
-    "-h",
-];
+const MODULE_FLAGS: [&str; 6] = ["--force", "--help", "--local", "--on-all", "--wasm", "-h"];
 /// Like [`MODULE_FLAGS`], for options with a value.
 const MODULE_OPTIONS: [&str; 17] = [
     "--config",

@@ -97,7 +97,7 @@ impl CommandList {
             report_no_items(args)?;
         }
         let groups_items = args.parallel.groups_items();
-        reject_private_items(&expanded, &url_items, args.volunteers, groups_items)?;
+        reject_private_items(&expanded, &url_items, groups_items)?;
         match &args.stdin {
             Some(path) => share_stdin(&mut expanded, path)?,
             None if once && stdin::has_unread_input() => stderr_line!(
@@ -161,7 +161,6 @@ impl CapturedCommands {
             includes: &includes,
             excludes: &excludes,
             shared_directories: &target.shared_directories(),
-            for_volunteers: args.volunteers,
             software: match args.image {
                 Some(_) => SoftwareSource::Image,
                 None => SoftwareSource::Submitter {
@@ -221,7 +220,6 @@ fn capture_environment(
     CapturedEnvironment::capture(EnvironmentRequest {
         variables,
         explicit: &args.env,
-        for_volunteers: args.volunteers,
     })
     .map_err(|error| library_error(ErrorCode::Usage, &error, error.hint()))
 }

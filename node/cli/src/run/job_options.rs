@@ -23,7 +23,6 @@ pub(super) fn job_keys(args: &RunArgs, program: &str, concurrency: Option<u32>) 
         .with_optional("priority", priority)
         .with_optional("keep", args.keep.as_deref())
         .with_optional("reuse", args.reuse.then_some(true))
-        .with_optional("volunteers", args.volunteers.then_some(true))
 }
 
 /// Adds the limits, resources and placement to a `[task.NAME]` table. `conditions` apply besides

@@ -26,8 +26,7 @@ pub(super) struct RunOnAllTarget {
 
 impl RunOnAllTarget {
     /// Returns a target for each live node. The short node id is appended to names that could
-    /// collide, and to those of volunteers, which could otherwise pick a name that matches one of
-    /// the user's directories.
+    /// collide.
     pub(super) fn all_alive(nodes: &[NodeListEntry]) -> Result<Vec<Self>, ApiError> {
         let alive = nodes.iter().filter(|node| node.state == "alive");
         let named = alive
@@ -43,8 +42,7 @@ impl RunOnAllTarget {
                 other.id != node.id
                     && (is_same || name.as_str().to_lowercase().contains(short_hex(&other.id)))
             };
-            let is_volunteer = node.role.as_deref() == Some("volunteer");
-            let suffix = if is_volunteer || named.iter().any(collides) {
+            let suffix = if named.iter().any(collides) {
                 format!("-{}", short_hex(&node.id))
             } else {
                 String::new()
@@ -111,21 +109,6 @@ mod tests {
             "{stages:?} {directories:?}"
         );
         assert!(directories.contains("ben"));
-    }
-
-    #[test]
-    fn a_volunteer_cannot_choose_a_directory_of_the_user_by_its_name() {
-        let volunteer = NodeListEntry {
-            id: hex::encode([1; 32]),
-            name: "tests".into(),
-            state: "alive".into(),
-            role: Some("volunteer".into()),
-            ..NodeListEntry::default()
-        };
-        assert_eq!(
-            RunOnAllTarget::all_alive(&[volunteer]).unwrap()[0].directory,
-            "tests-010101010101"
-        );
     }
 
     #[test]

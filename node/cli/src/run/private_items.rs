@@ -1,7 +1,7 @@
 //! Refuses item lists that may come from an untrusted source and would upload private files.
 //!
 //! An item that names a file is sent with its task. Whoever can add a line to a list of URLs could
-//! thus have `~/.ssh` stored on every node, and any list of text could hand it to a volunteer.
+//! thus have `~/.ssh` stored on every node.
 
 use std::ffi::OsString;
 use std::path::{Component, Path};
@@ -11,17 +11,15 @@ use swarm_parallel::ExpandedCommand;
 
 use super::url_items::UrlItems;
 
-/// Fails if an input source has both a private path and a URL or, for volunteers, any item that is
-/// not a path. If commands have groups of items, positions do not tell the sources apart, so all
+/// Fails if an input source has both a private path and a URL. If commands have groups of items, positions do not tell the sources apart, so all
 /// items count as one source.
 pub(super) fn reject_private_items(
     commands: &[ExpandedCommand],
     url_items: &UrlItems,
-    for_volunteers: bool,
     groups_items: bool,
 ) -> Result<(), ApiError> {
     let is_untrusted_text = |item: &&OsString| {
-        let is_text = for_volunteers || item.to_string_lossy().contains("://");
+        let is_text = item.to_string_lossy().contains("://");
         url_items.contains(item) || is_text && !Path::new(item).exists()
     };
     let sources = commands.iter().map(|command| command.items.len()).max();
@@ -77,7 +75,7 @@ mod tests {
             stdin: None,
         }];
         let url_items = UrlItems::default();
-        assert!(reject_private_items(&commands, &url_items, false, true).is_err());
-        assert!(reject_private_items(&commands, &url_items, false, false).is_ok());
+        assert!(reject_private_items(&commands, &url_items, true).is_err());
+        assert!(reject_private_items(&commands, &url_items, false).is_ok());
     }
 }

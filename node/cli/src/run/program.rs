@@ -110,7 +110,6 @@ pub(super) fn check_wasm_options(args: &RunArgs) -> Result<(), ApiError> {
         ("--on-all", args.on_all),
         ("--secret", !args.secrets.is_empty()),
         ("--ship", args.ship.is_some()),
-        ("--trust-volunteers", args.trust_volunteers),
         ("--with", !args.with.is_empty()),
     ];
     if let Some(option) = first_used(command_options).or(args.parallel.first_used_option()) {

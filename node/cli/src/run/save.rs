@@ -100,7 +100,6 @@ fn check_options(builder: &CommandJobBuilder<'_>) -> Result<(), ApiError> {
         ("`--tag`", commands.iter().any(|it| it.tag.is_some())),
         ("`--joblog`", output.joblog.is_some()),
         ("options for how output is printed", prints_differently),
-        ("`--trust-volunteers`", args.trust_volunteers),
     ];
     first_used(features).map_or(Ok(()), |feature| Err(inexpressible(feature)))
 }

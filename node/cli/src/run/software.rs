@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use swarm_api::display::{abbreviate_list, sanitize};
+use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_environment::{CondaActivation, EnvironmentPreview, ExtraFiles, ShipPolicy, UserShell};
 use swarm_jobfile::{ImageSelection, JobFileTable};
@@ -18,7 +18,6 @@ use super::target::RunTarget;
 use crate::args::RunArgs;
 use crate::environment::{
     BuiltEnvironment, ImageRequest, ImageShell, LocalSoftwareRequest, activate_conda,
-    find_on_search_path,
 };
 use crate::node::working_directory;
 
@@ -147,9 +146,6 @@ fn with_request<T>(
     let variables = captured.environment.variables.iter();
     let variables = variables.map(|(name, value)| (name.as_str().into(), value.as_str().into()));
     let variables = Vec::from_iter(variables);
-    if args.volunteers && args.conda.is_none() {
-        warn_about_other_search_path(captured, &variables);
-    }
     let mut conda = captured.shell.conda.clone();
     if let Some(conda) = &mut conda {
         let explicit = explicit_variable_names(args);
@@ -168,7 +164,7 @@ fn with_request<T>(
         variables: &variables,
         working_directory: &captured.shell.working_directory,
         shell: &captured.shell.user_shell(),
-        for_volunteers: args.volunteers,
+        for_volunteers: false,
         has_workspace: true,
         ship: args.ship.unwrap_or_default(),
     };
@@ -196,25 +192,4 @@ pub(super) fn explicit_variable_names(args: &RunArgs) -> BTreeSet<&str> {
         None => it.split(',').collect(),
     });
     names.collect()
-}
-
-/// Volunteers do not get the user's `PATH`, so a name may mean another program than in the shell.
-fn warn_about_other_search_path(captured: &CapturedCommands, variables: &[(OsString, OsString)]) {
-    let locate = |name: &str, variables: &[(OsString, OsString)]| {
-        let program = find_on_search_path(name, variables)?;
-        program.parent()?.canonicalize().ok()
-    };
-    let differs = |name: &&str| {
-        let in_shell = locate(name, &captured.shell.variables);
-        in_shell.is_some() && in_shell != locate(name, variables)
-    };
-    let names = captured.workspace.programs.iter().map(|(name, _)| name);
-    let names = Vec::from_iter(names.filter(differs).map(|name| format!("`{name}`")));
-    if !names.is_empty() {
-        stderr_line!(
-            "warning: with `--volunteers`, tasks do not use the {} from your `PATH`; add `--env PATH` \
-             to ship it",
-            sanitize(&abbreviate_list(&names))
-        );
-    }
 }

@@ -57,8 +57,8 @@ impl RunTarget {
             check_needs_no_swarm(args, submits)?;
             (RunTargetKind::NoNode, Vec::new())
         };
-        let platforms = node_platforms(&nodes, args.volunteers);
-        nodes.retain(|node| node.state == "alive" && (args.volunteers || !node.is_volunteer()));
+        let platforms = node_platforms(&nodes, false);
+        nodes.retain(|node| node.state == "alive" && !node.is_volunteer());
         Ok(Self {
             kind,
             node_dir,

@@ -134,12 +134,6 @@ fn check_options(args: &RunArgs, url: &str) -> Result<(), ApiError> {
             "`--save` cannot write a job file that downloads its items",
             "list the URLs in the job file as `inputs.NAME = { url = \"...\" }`, or add `--no-fetch`",
         )
-    } else if args.volunteers && !args.fetch {
-        // A list from an untrusted source could name any object that the user's credentials reach.
-        (
-            "volunteers could read what is downloaded with your credentials",
-            "add `--fetch` to download the items anyway, or `--no-fetch` to pass them as text",
-        )
     } else {
         return Ok(());
     };

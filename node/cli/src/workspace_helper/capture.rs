@@ -36,7 +36,6 @@ pub(super) struct CaptureCallsRequest {
     include: Vec<ByteString>,
     exclude: Vec<String>,
     shared_directories: Vec<PathBuf>,
-    volunteers: bool,
     #[serde(default)]
     reuse: bool,
 }
@@ -174,7 +173,6 @@ impl CaptureCallsRequest {
             includes: self.include.into_iter().map(|it| it.0.into()).collect(),
             excludes: self.exclude,
             shared_directories: self.shared_directories,
-            for_volunteers: self.volunteers,
             reuse: self.reuse,
         }
     }

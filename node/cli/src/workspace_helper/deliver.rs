@@ -36,10 +36,9 @@ pub(super) struct DeliverRequest {
     job: String,
     /// The task's index in the first stage.
     task: u32,
-    /// These three are fields of the task's record in the API.
+    /// These two are fields of the task's record in the API.
     changes: InlineOrBlobOutput,
     holders: Vec<String>,
-    by_volunteer: bool,
     /// The files that the task opened only for appending, by its own account.
     appended: Vec<ByteString>,
     /// Set if another process submitted the job: this process's working directory, which receives
@@ -148,7 +147,7 @@ impl<'a> ChangeDeliverer<'a> {
             }
             other => other,
         };
-        let options = LocalRunState::with_key(detail.item.job)?.apply_options(destination, false);
+        let options = LocalRunState::with_key(detail.item.job)?.apply_options(destination);
         let applier = match std::mem::replace(&mut self.has_removed_expired_state, true) {
             true => ChangeApplier::open_without_expiry(Arc::clone(&manifest), &options),
             false => ChangeApplier::open(Arc::clone(&manifest), options),
@@ -219,9 +218,7 @@ impl OpenJob {
             return Ok(problems);
         }
         let mut task = task.clone();
-        if !request.by_volunteer {
-            allow_appends(&self.manifest, &mut task, &report, &request.appended);
-        }
+        allow_appends(&self.manifest, &mut task, &report, &request.appended);
         let before = self.applier.summary();
         let changes = TaskChanges {
             task_index,
@@ -229,7 +226,6 @@ impl OpenJob {
             archive: archive.hash(),
             report: &report,
             content: Box::new(archive),
-            by_volunteer: request.by_volunteer,
             subdirectory: None,
             // Packed files are no blobs. The applier reports an original that it misses.
             originals: Default::default(),

@@ -99,6 +99,20 @@ fn prebuilt_workspace_lists_its_blobs_and_needs_a_persistent_worker() {
 }
 
 #[test]
+fn workspace_cannot_be_given_to_volunteers() {
+    let blob = format!("blake3:{}", Hash::of(b"").to_hex());
+    let lines =
+        format!("persistent = true\nworkspace.manifest = '{blob}'\nworkspace.tasks = '{blob}'");
+    let text = format!("volunteers = true\n{}", job(&lines));
+    let error = parse_job(&text, Path::new("."), "job.toml").unwrap_err();
+    let error = error.to_string();
+    assert!(
+        error.contains("volunteers cannot run tasks in a workspace"),
+        "{error}"
+    );
+}
+
+#[test]
 fn keys_of_the_submitter_are_errors_on_a_node() {
     for lines in [
         "image = 'docker://a'",

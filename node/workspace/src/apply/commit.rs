@@ -65,12 +65,6 @@ pub(super) enum PreparationStep {
     },
     /// Removes a file in whose place the task created a directory.
     Evict(RemovalStep),
-    /// Moves a volunteer's file or directory out of the way of a trusted node's.
-    SetAside {
-        path: WorkspacePath,
-        inode: u64,
-        to: WorkspacePath,
-    },
 }
 
 /// Renames a temporary file to its path.
@@ -155,8 +149,7 @@ impl TaskPlan {
     fn created_paths(&self) -> impl Iterator<Item = &WorkspacePath> {
         let prepared = self.preparations.iter().map(|step| match step {
             PreparationStep::CreateDirectory { path, .. }
-            | PreparationStep::Evict(RemovalStep { path, .. })
-            | PreparationStep::SetAside { to: path, .. } => path,
+            | PreparationStep::Evict(RemovalStep { path, .. }) => path,
         });
         let placements = self.placements.iter().chain(&self.late_placements);
         prepared.chain(placements.map(|step| &step.path))
@@ -368,15 +361,6 @@ impl ChangeApplier {
                         Ok(()) => undo.is_irreversible = true,
                         Err(problem) => self.report(key, path, problem)?,
                     }
-                }
-            }
-            PreparationStep::SetAside { path, inode, to } => {
-                let at = ApplyError::at(path);
-                let status = self.tree.status(path).map_err(&at)?;
-                if status.is_some_and(|it| it.inode == *inode) {
-                    self.tree.rename(path, to).map_err(&at)?;
-                    self.tree.forget_directories();
-                    undo.is_irreversible = true;
                 }
             }
         }

@@ -66,8 +66,6 @@ pub struct ApplyOptions {
     pub journal: PathBuf,
     /// The parent of the trash directories of all runs.
     pub trash: PathBuf,
-    /// Whether volunteers may create executables, hidden files and symbolic links.
-    pub trusts_volunteers: bool,
 }
 
 /// The result of one task.
@@ -80,7 +78,6 @@ pub struct TaskChanges<'a> {
     /// The rest of the archive after [`read_report`]. It is read to its end before anything is
     /// changed, so it may verify the hash there.
     pub content: Box<dyn Read + Send + 'a>,
-    pub by_volunteer: bool,
     /// A directory in the working directory that receives all of the task's files (`--on-all`).
     /// Nothing outside it is changed.
     pub subdirectory: Option<String>,
@@ -113,7 +110,6 @@ pub struct ApplySummary {
 /// Delivers the results of one run. All calls block.
 pub struct ChangeApplier {
     manifest: Arc<WorkspaceManifest>,
-    trusts_volunteers: bool,
     layout: DestinationLayout,
     journal: Journal,
     tree: FileTree,
@@ -157,7 +153,6 @@ impl ChangeApplier {
         let journal = Journal::open(&options.journal, layout.root())?;
         let mut applier = Self {
             manifest,
-            trusts_volunteers: options.trusts_volunteers,
             layout,
             staging: StagingArea::new(journal.id()),
             trash: Trash::new(&options.trash, journal.id()),

@@ -49,7 +49,6 @@ pub(super) enum ConflictCause {
 pub(super) enum ConflictResolution {
     KeptAs(String),
     AppendedBytesKeptAs(String),
-    VolunteerVersionKeptAs(String),
     Recreated,
     NotRemoved,
     MetadataNotSet,
@@ -72,16 +71,8 @@ pub(super) enum Refusal {
     DiscardedResult,
     #[error("its path in the destination would be too long or ambiguous")]
     Unmappable,
-    #[error("a volunteer may only create files and change its own item")]
-    VolunteerChange,
-    #[error("a volunteer may not create executables, hidden files or symbolic links")]
-    VolunteerFileType,
     #[error("it would remove or replace the directory that receives the results")]
     ReplacesDestination,
-    #[error("a volunteer may give a file only one new name")]
-    VolunteerLinks,
-    #[error("a volunteer may not create or add to a virtual environment or conda environment")]
-    VolunteerInstallation,
 }
 
 impl ApplyProblem {
@@ -98,12 +89,6 @@ impl ApplyProblem {
     /// What the user can do about the problem.
     pub fn hint(&self) -> Option<String> {
         let hint = match &self.kind {
-            ProblemKind::Refused(
-                Refusal::VolunteerChange
-                | Refusal::VolunteerFileType
-                | Refusal::VolunteerLinks
-                | Refusal::VolunteerInstallation,
-            ) => "run the command on trusted nodes only",
             ProblemKind::Refused(Refusal::Unmappable) => "attach on the submitting machine",
             ProblemKind::Refused(Refusal::ReplacesDestination) => {
                 "use a command that leaves its working directory in place"
@@ -186,7 +171,6 @@ impl fmt::Display for ConflictResolution {
         match self {
             Self::KeptAs(path) => write!(f, "the task's version is `{path}`"),
             Self::AppendedBytesKeptAs(path) => write!(f, "what the task appended is in `{path}`"),
-            Self::VolunteerVersionKeptAs(path) => write!(f, "the volunteer's version is `{path}`"),
             Self::Recreated => f.write_str("it was created again"),
             Self::NotRemoved => f.write_str("it was not removed"),
             Self::MetadataNotSet => f.write_str("its mode and time were not changed"),

@@ -238,70 +238,6 @@ fn archive_with_a_wrong_length_or_hash_is_not_applied() {
 }
 
 #[test]
-fn volunteer_cannot_enter_a_directory_that_it_was_not_shown() {
-    let run = TestRun::new().sent("item", "1");
-    fs::create_dir(run.local("venv")).unwrap();
-    let volunteer = TestResult {
-        by_volunteer: true,
-        ..run.result(0)
-    };
-    let intrusion = volunteer.directory("venv").write("venv/start.pth", "code");
-    assert_eq!(run.apply(&[&intrusion]).len(), 1);
-    assert!(!run.local("venv/start.pth").exists());
-}
-
-#[test]
-fn volunteer_neither_creates_nor_extends_an_installation() {
-    let run = TestRun::new().sent("item", "1");
-    let start = || TestResult {
-        by_volunteer: true,
-        ..run.result(0)
-    };
-    let is_refused = |result| run.apply(&[&result])[0].contains("conda environment");
-    assert!(is_refused(start().directory("conda-meta")));
-    assert!(is_refused(start().write("pyvenv.cfg", "")));
-    assert!(is_refused(start().write("a.egg-link", "/")));
-    assert!(is_refused(
-        start()
-            .directory("site-packages")
-            .write("site-packages/a.pth", "/")
-    ));
-
-    fs::create_dir(run.local("env")).unwrap();
-    fs::write(run.local("env/pyvenv.cfg"), "").unwrap();
-    assert!(is_refused(start().directory("env").write("env/a.py", "")));
-    fs::write(run.local("pyvenv.cfg"), "").unwrap();
-    assert!(is_refused(start().directory("lib")));
-    assert_eq!(run.apply(&[&start().write("model.pth", "")]), NO_PROBLEMS);
-}
-
-#[test]
-fn volunteer_changes_only_its_item_and_loses_conflicts() {
-    let mut run = TestRun::new().sent("item", "1").sent("other", "2");
-    run.task.items.insert(run.path("item"));
-    let start = || TestResult {
-        by_volunteer: true,
-        ..run.result(0)
-    };
-    for refused in [
-        start().write("other", "x"),
-        start().remove("other"),
-        start().write(".bashrc", "x"),
-        start().symlink("link", "/"),
-        start().write("tool", "x").with_mode(0o755),
-    ] {
-        assert!(run.apply(&[&refused])[0].contains("volunteer"));
-    }
-    let volunteer = start().remove("item").write("out", "forged");
-    let trusted = run.result(1).write("out", "real");
-    assert_eq!(run.apply(&[&volunteer, &trusted]).len(), 1);
-    assert_eq!(
-        run.files(),
-        ["other=2", "out=real", "out.swarm-conflict-1=forged"]
-    );
-}
-
-#[test]
 fn modes_and_times_are_translated() {
     let run = TestRun::new().sent("script", "1");
     let result = run.result(0).directory("d").with_mode(0o555);
@@ -481,59 +417,14 @@ fn destination_is_never_replaced_and_nothing_is_written_beside_it() {
 }
 
 #[test]
-fn volunteer_links_only_its_item_and_only_once() {
-    let mut run = TestRun::new().sent("item", "1").sent("other", "2");
-    run.task.items.insert(run.path("item"));
-    let start = || TestResult {
-        by_volunteer: true,
-        ..run.result(0)
-    };
-    for refused in [
-        start().link("a", "other"),
-        start().link("a", "item").link("b", "item"),
-    ] {
-        assert!(run.apply(&[&refused])[0].contains("volunteer"));
-    }
-    let renamed = start().link("a", "item").remove("item");
-    assert_eq!(run.apply(&[&renamed]), NO_PROBLEMS);
-    assert_eq!(run.files(), ["a=1", "other=2"]);
-}
-
-#[test]
-fn volunteer_that_is_applied_first_gives_way_to_a_trusted_node() {
-    let run = TestRun::new();
-    let volunteer = TestResult {
-        by_volunteer: true,
-        ..run.result(0)
-    };
-    let volunteer = volunteer.write("a", "forged");
-    let volunteer = volunteer.directory("b").write("b/x", "forged");
-    assert_eq!(run.apply(&[&volunteer]), NO_PROBLEMS);
-    let trusted = run.result(1).directory("a").write("a/x", "real");
-    assert_eq!(run.apply(&[&trusted.write("b", "real")]).len(), 2);
-    assert_eq!(
-        run.files(),
-        [
-            "a/x=real",
-            "a.swarm-conflict-1=forged",
-            "b=real",
-            "b.swarm-conflict-1/x=forged"
-        ]
-    );
-}
-
-#[test]
 fn hard_links_see_a_write_into_the_file_but_not_a_replacement() {
-    let mut run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
-    run.task.items.insert(run.path("c"));
-    for name in ["a", "b", "c"] {
+    let run = TestRun::new().sent("a", "1").sent("b", "2");
+    for name in ["a", "b"] {
         fs::hard_link(run.local(name), run.local(&format!("{name}2"))).unwrap();
     }
-    let trusted = run.result(0).overwrite("a", "x").write("b", "y");
-    let mut volunteer = run.result(1).overwrite("c", "z");
-    volunteer.by_volunteer = true;
-    assert_eq!(run.apply(&[&trusted, &volunteer]), NO_PROBLEMS);
-    assert_eq!(run.files(), ["a=x", "a2=x", "b=y", "b2=2", "c=z", "c2=3"]);
+    let result = run.result(0).overwrite("a", "x").write("b", "y");
+    assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=x", "a2=x", "b=y", "b2=2"]);
 }
 
 #[test]
@@ -650,7 +541,6 @@ struct TestResult<'a> {
     task_index: u32,
     entries: Vec<(FileChange, String)>,
     keeps_order: bool,
-    by_volunteer: bool,
     subdirectory: Option<String>,
     report: std::cell::OnceCell<WorkspaceReport>,
 }
@@ -734,7 +624,6 @@ impl TestRun {
             destination: self.destination.clone(),
             journal: self.root.join("journals/run"),
             trash: self.root.join("trash"),
-            trusts_volunteers: false,
         }
     }
 
@@ -754,7 +643,6 @@ impl TestRun {
             task_index,
             entries: Vec::new(),
             keeps_order: false,
-            by_volunteer: false,
             subdirectory: None,
             report: std::cell::OnceCell::new(),
         }
@@ -852,7 +740,6 @@ impl TestResult<'_> {
             archive: self.archive(),
             report: self.report(),
             content: Box::new(Cursor::new(self.content())),
-            by_volunteer: self.by_volunteer,
             subdirectory: self.subdirectory.clone(),
             originals: BTreeMap::new(),
         }

@@ -1,9 +1,6 @@
 //! Checks a worker's report against what its task was allowed to do, without changing any file.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::collections::BTreeMap;
 
 use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WORKSPACE_PATH_BYTES_MAX, WorkspaceEntry,
@@ -13,12 +10,6 @@ use swarm_protocol::workspace::{
 use super::TaskChanges;
 use super::layout::{DestinationLayout, NAME_BYTES_MAX};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
-
-/// The files that make a directory a virtual environment or a conda environment.
-const INSTALLATION_MARKERS: [&str; 2] = ["conda-meta", "pyvenv.cfg"];
-/// The parts of an installation whose directory is also the user's project.
-const INSTALLATION_DIRECTORIES: [&str; 7] =
-    ["bin", "etc", "include", "lib", "lib64", "libexec", "share"];
 
 /// A change that may be applied.
 pub(super) struct AcceptedChange<'a> {
@@ -33,7 +24,6 @@ pub(super) struct ReportValidator<'a, 'b> {
     pub(super) manifest: &'a WorkspaceManifest,
     pub(super) layout: &'b DestinationLayout,
     pub(super) result: &'b TaskChanges<'a>,
-    pub(super) trusts_volunteers: bool,
 }
 
 impl<'a> ReportValidator<'a, '_> {
@@ -42,7 +32,6 @@ impl<'a> ReportValidator<'a, '_> {
         let report = self.result.report;
         let is_discarded = (report.violations.iter()).any(WorkspaceViolation::discards_result);
         let mut earlier = BTreeMap::new();
-        let mut sources = BTreeSet::new();
         let mut accepted = Vec::with_capacity(report.changes.len());
         for change in &report.changes {
             let previous = earlier.last_key_value();
@@ -50,12 +39,6 @@ impl<'a> ReportValidator<'a, '_> {
                 Err(Refusal::DiscardedResult)
             } else if previous.is_some_and(|(path, _)| *path >= &change.path) {
                 Err(Refusal::Unsorted)
-            } else if self.result.by_volunteer
-                && let FileChangeKind::Link { source } = &change.kind
-                && !sources.insert(source)
-            {
-                // A link takes a few bytes in the archive, but may become a full copy here.
-                Err(Refusal::VolunteerLinks)
             } else {
                 self.accept(change, &earlier)
             };
@@ -81,9 +64,6 @@ impl<'a> ReportValidator<'a, '_> {
         check_format(change)?;
         self.check_original(change)?;
         self.check_parent(change, earlier)?;
-        if self.result.by_volunteer {
-            self.check_volunteer(change)?;
-        }
         let subdirectory = self.result.subdirectory.as_deref();
         let leaves_directory = matches!(
             change.kind,
@@ -93,19 +73,11 @@ impl<'a> ReportValidator<'a, '_> {
             return Err(Refusal::ReplacesDestination);
         }
         let path = self.layout.redirect(&change.path, subdirectory)?;
-        // Files in a subdirectory are not a volunteer's items, so it must not replace them.
-        let may_replace = subdirectory.is_none() || !self.result.by_volunteer;
         let target = self.layout.locate(&path)?;
-        let is_distrusted = self.result.by_volunteer && !self.trusts_volunteers;
-        if is_distrusted
-            && (defines_installation(&change.path) || self.is_in_installation(&target)?)
-        {
-            return Err(Refusal::VolunteerInstallation);
-        }
         Ok(Some(AcceptedChange {
             change,
             target,
-            baseline: self.entry(&path).filter(|_| may_replace),
+            baseline: self.entry(&path),
         }))
     }
 
@@ -124,9 +96,6 @@ impl<'a> ReportValidator<'a, '_> {
                 self.layout.locate(source)?;
                 match content(source) {
                     None => false,
-                    Some(_) if self.result.by_volunteer && !self.is_item(source) => {
-                        return Err(Refusal::VolunteerChange);
-                    }
                     Some(FileContent::Sent(_)) => true,
                     Some(_) if self.scope(source) != WriteScope::Result => {
                         return Err(Refusal::OutOfScope);
@@ -158,61 +127,6 @@ impl<'a> ReportValidator<'a, '_> {
         is_valid.then_some(()).ok_or(Refusal::InvalidParent)
     }
 
-    fn check_volunteer(&self, change: &FileChange) -> Result<(), Refusal> {
-        let entry = self.entry(&change.path);
-        if entry.is_some() && !self.is_item(&change.path) {
-            return Err(Refusal::VolunteerChange);
-        }
-        let is_unsafe = match change.kind {
-            FileChangeKind::Remove => return Ok(()),
-            FileChangeKind::Symlink { .. } => true,
-            FileChangeKind::CreateDirectory => false,
-            FileChangeKind::Metadata => change.mode & 0o111 & !entry.map_or(0, |it| it.mode) != 0,
-            _ => change.mode & 0o111 != 0,
-        };
-        if !self.trusts_volunteers && (is_unsafe || self.is_hidden(&change.path)) {
-            return Err(Refusal::VolunteerFileType);
-        }
-        Ok(())
-    }
-
-    /// Whether the path has a hidden component that the user did not choose.
-    fn is_hidden(&self, path: &WorkspacePath) -> bool {
-        let task = self.result.task;
-        let is_chosen = |it: &WorkspacePath| {
-            let is_named = task.writable.contains(it) || self.manifest.writable.contains(it);
-            task.items.contains(it)
-                || self.manifest.working_directory.starts_with(it)
-                || (is_named && it != path)
-        };
-        path.ancestors()
-            .take_while(|it| !is_chosen(it))
-            .any(|it| it.file_name().is_some_and(|name| name.starts_with(b".")))
-    }
-
-    /// Whether a local path is in an installation, which later jobs would run and ship.
-    fn is_in_installation(&self, target: &WorkspacePath) -> Result<bool, Refusal> {
-        let working_directory = self.layout.locate(&self.manifest.working_directory)?;
-        let mut unchosen = target
-            .ancestors()
-            .take_while(|it| !working_directory.starts_with(it));
-        Ok(unchosen.any(|child| {
-            child.parent().is_some_and(|directory| {
-                let local = Path::new(OsStr::from_bytes(directory.as_bytes()));
-                let is_project = working_directory.starts_with(&directory);
-                (!is_project || has_name(&child, &INSTALLATION_DIRECTORIES))
-                    && INSTALLATION_MARKERS
-                        .iter()
-                        .any(|it| local.join(it).exists())
-            })
-        }))
-    }
-
-    fn is_item(&self, path: &WorkspacePath) -> bool {
-        let items = &self.result.task.items;
-        path.ancestors().any(|it| items.contains(&it))
-    }
-
     fn entry(&self, path: &WorkspacePath) -> Option<&'a WorkspaceEntry> {
         self.manifest.entry(self.result.task, path)
     }
@@ -220,26 +134,6 @@ impl<'a> ReportValidator<'a, '_> {
     fn scope(&self, path: &WorkspacePath) -> WriteScope {
         self.manifest.write_scope(self.result.task, path)
     }
-}
-
-/// Whether a path would mark a directory as an installation, or add other files to one.
-fn defines_installation(path: &WorkspacePath) -> bool {
-    let name = path.file_name().unwrap_or_default().to_ascii_lowercase();
-    let is_site = |it: WorkspacePath| has_name(&it, &["dist-packages", "site-packages"]);
-    // Elsewhere, `.pth` is the suffix of PyTorch's models.
-    (name.ends_with(b".pth") && path.parent().is_some_and(is_site))
-        || name.ends_with(b".egg-link")
-        || path
-            .ancestors()
-            .any(|it| has_name(&it, &INSTALLATION_MARKERS))
-}
-
-/// Ignores case, as the file systems of macOS do.
-fn has_name(path: &WorkspacePath, names: &[&str]) -> bool {
-    let name = path.file_name().unwrap_or_default();
-    names
-        .iter()
-        .any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
 }
 
 fn check_format(change: &FileChange) -> Result<(), Refusal> {

@@ -32,8 +32,6 @@ pub(super) struct PathClaim {
     pub(super) task_index: u32,
     /// Whether other tasks did the same, so that a retry of this one may not undo it.
     pub(super) is_shared: bool,
-    /// Whether only volunteers did it.
-    pub(super) by_volunteer: bool,
     pub(super) effect: ClaimedEffect,
 }
 

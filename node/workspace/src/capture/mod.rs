@@ -80,8 +80,6 @@ pub struct CaptureRequest<'a> {
     pub excludes: &'a [String],
     /// The shared directories that the swarm offers.
     pub shared_directories: &'a [PathBuf],
-    /// Whether tasks may run on volunteers, which get only named and included files.
-    pub for_volunteers: bool,
     pub software: SoftwareSource<'a>,
     /// Called on the calling thread.
     pub on_progress: &'a dyn Fn(CaptureProgress),
@@ -176,10 +174,8 @@ fn capture_with_cache<'a>(
                 continue;
             }
         };
-        if !request.for_volunteers {
-            let named_files = tasks.iter().flat_map(|it| paths_used_as(it, PathUse::Sent));
-            planner.add_unnamed_files(&named_files.collect())?;
-        }
+        let named_files = tasks.iter().flat_map(|it| paths_used_as(it, PathUse::Sent));
+        planner.add_unnamed_files(&named_files.collect())?;
         planner.warnings.append(&mut warnings);
         let common = planner.common.clone();
         let workspace = assemble::assemble(&mut planner, &tasks, checks, hashes)?;

@@ -33,8 +33,6 @@ pub(super) enum TreeContent {
     /// Everything but credentials that links lead to outside it. `tar` needs `.env` and `.git`.
     Complete,
     WithoutCredentials,
-    /// Neither credentials, nor version control directories, nor what links lead to outside it.
-    Public,
 }
 
 impl WorkspacePlanner<'_> {
@@ -119,11 +117,7 @@ impl WorkspacePlanner<'_> {
             return Err(CaptureError::SystemDirectory(resolved.path));
         }
         if resolved.is_directory() && !self.is_protected(&resolved.path) {
-            let content = match self.request.for_volunteers {
-                true => TreeContent::Public,
-                false => TreeContent::Complete,
-            };
-            self.add_tree(&resolved.path, content, uses)?;
+            self.add_tree(&resolved.path, TreeContent::Complete, uses)?;
         }
         let paths = resolved.link.iter().chain([&resolved.path]);
         let paths = paths.filter(|path| !self.is_protected(path));
@@ -222,7 +216,7 @@ impl WorkspacePlanner<'_> {
             }
         }
         // A missing path may be the prefix of an index, as in `bowtie2 -x ref/genome`.
-        if !is_redirection && (resolved.is_file() || !self.request.for_volunteers) {
+        if !is_redirection {
             for named in resolved.link.iter().chain([path]) {
                 self.add_sidecars(named, uses)?;
             }
@@ -292,7 +286,7 @@ impl WorkspacePlanner<'_> {
         let Some((resolved, role)) = self.resolve_known_part(base, text, role) else {
             return Ok(());
         };
-        if !self.is_withheld_guess(text, &resolved) {
+        if !self.leads_to_credential(&resolved) {
             return self.add_resolved(&resolved, role, uses);
         }
         if resolved.file.is_some() {
@@ -371,7 +365,7 @@ impl WorkspacePlanner<'_> {
             };
             if !self.leads_to_credential(&target) && !self.is_ignored(&sidecar)? {
                 self.send_target(&sidecar, PathUse::Sidecar, uses);
-            } else if !self.request.for_volunteers {
+            } else {
                 uses.insert((PathUse::Visible, sidecar));
             }
         }
@@ -409,10 +403,7 @@ impl WorkspacePlanner<'_> {
                     || self.ignore_rules.matches(&path, is_directory)?;
                 if is_directory {
                     let kind = self.file_system.directory_kind(&path);
-                    let is_hidden = (is_ignored && self.request.for_volunteers)
-                        || (kind == DirectoryKind::VersionControl
-                            && content == TreeContent::Public);
-                    if kind != DirectoryKind::VirtualEnvironment && !is_hidden {
+                    if kind != DirectoryKind::VirtualEnvironment {
                         pending.push((path, is_ignored));
                     }
                 } else if file.file_type.is_file() && !is_ignored {
@@ -439,7 +430,6 @@ impl WorkspacePlanner<'_> {
             return false;
         };
         match content {
-            TreeContent::Public => false,
             TreeContent::Complete if target.path.starts_with(root) => true,
             TreeContent::Complete => !self.is_within_credential(&target.path),
             TreeContent::WithoutCredentials => !self.leads_to_credential(&target),
@@ -489,8 +479,7 @@ impl WorkspacePlanner<'_> {
         uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
         let directory = resolved.path;
         let names = self.file_system.names(&directory).unwrap_or_default();
-        let is_private = self.request.for_volunteers
-            || (is_temporary_directory(&directory) && directory != self.working_directory);
+        let is_private = is_temporary_directory(&directory) && directory != self.working_directory;
         if directory.mount_point().is_none() {
             self.warn_about_system_directory(&directory);
         } else if self.use_share(&directory) {
@@ -498,8 +487,7 @@ impl WorkspacePlanner<'_> {
         } else if is_private {
             uses.insert((PathUse::Filtered, directory));
             self.warnings.insert(
-                "where a wildcard is used in `/tmp` or on a volunteer, tasks see only the files \
-                 that the command names"
+                "where a wildcard is used in `/tmp`, tasks see only the files that the command names"
                     .to_owned(),
             );
         } else {

@@ -10,7 +10,6 @@ use std::rc::Rc;
 use swarm_protocol::workspace::{WorkspacePath, is_cache_name};
 
 use super::file_system::{DirectoryKind, LocalFile, LocalFileSystem, is_gone};
-use super::guesses::ItemFragments;
 use super::ignore_rules::IgnoreRules;
 use super::{CaptureError, CaptureRequest, InvokedPrograms};
 
@@ -54,7 +53,6 @@ pub(super) struct WorkspacePlanner<'a> {
     pub request: &'a CaptureRequest<'a>,
     pub file_system: LocalFileSystem,
     pub ignore_rules: IgnoreRules,
-    pub item_fragments: ItemFragments<'a>,
     pub working_directory: WorkspacePath,
     pub home: Option<WorkspacePath>,
     /// What every task needs.
@@ -102,7 +100,6 @@ impl<'a> WorkspacePlanner<'a> {
             request,
             file_system,
             ignore_rules: IgnoreRules::new(&start.path, request.excludes)?,
-            item_fragments: ItemFragments::new(request),
             working_directory: start.path.clone(),
             home: home.as_ref().map(|it| it.path.clone()),
             common: PathUses::new(),
@@ -138,7 +135,7 @@ impl<'a> WorkspacePlanner<'a> {
 
     /// Whether small files of the working directory are sent although no line names them.
     pub(super) fn sends_unnamed_files(&self) -> bool {
-        !self.request.for_volunteers && !self.is_home_or_above(&self.working_directory)
+        !self.is_home_or_above(&self.working_directory)
     }
 
     /// The children that a complete listing of `directory` has: not caches, and not the hidden

@@ -21,7 +21,6 @@ struct TestSubmitter {
     includes: Vec<PathBuf>,
     excludes: Vec<String>,
     shared_directories: Vec<PathBuf>,
-    for_volunteers: bool,
     uses_image: bool,
 }
 
@@ -146,17 +145,6 @@ fn directory_beyond_the_bound_is_partial_but_its_named_files_are_sent() {
     captured.assert_sees(0, "partial", "many");
     captured.assert_sees(0, "sent", "many/7 small/x");
     captured.assert_sees(0, "absent", "many/8");
-}
-
-#[test]
-fn volunteers_get_only_named_and_included_files() {
-    let mut submitter = TestSubmitter::with_files(&["a", "b", "other", "lib/x"]);
-    submitter.for_volunteers = true;
-    submitter.includes.push("lib".into());
-    let captured = submitter.run("cat {}", &["a", "b"]);
-    captured.assert_sees(0, "sent", "a lib/x");
-    captured.assert_sees(0, "absent", "b other");
-    captured.assert_sees(0, "partial", ".");
 }
 
 #[test]
@@ -331,24 +319,6 @@ fn link_with_a_harmless_name_does_not_send_a_credential() {
 }
 
 #[test]
-fn text_of_an_item_gives_volunteers_nothing_hidden_or_outside() {
-    let mut submitter =
-        TestSubmitter::with_files(&["../d/x", "../d/y.txt", "../ref", ".notes", "in/a"]);
-    submitter.for_volunteers = true;
-    for (line, item, private) in [
-        ("x '{}'", "a=../d/x", "../d/x"),
-        ("x '{}'", "see .notes", ".notes"),
-        ("x '{}.txt'", "see ../d/y", "../d/y.txt"),
-        ("x --in=in/{}", "../../d/x", "../d/x"),
-    ] {
-        let captured = submitter.run(&format!("{line} --ref=../ref"), &[item]);
-        captured.assert_sees(0, "placeholder", private);
-        captured.assert_sees(0, "sent", "../ref");
-        assert_eq!(captured.scope("../d/x"), WriteScope::Forbidden);
-    }
-}
-
-#[test]
 fn directory_gives_away_credentials_only_as_the_item_of_a_trusted_node() {
     let files = "d/x d/.env d/.aws/credentials d/.git/config ../.ssh/id_rsa ../outside";
     let mut submitter = TestSubmitter::with_files(&Vec::from_iter(files.split(' ')));
@@ -362,13 +332,6 @@ fn directory_gives_away_credentials_only_as_the_item_of_a_trusted_node() {
     );
     trusted.assert_sees(0, "placeholder", "../.ssh/id_rsa");
 
-    submitter.for_volunteers = true;
-    let public = submitter.run("ls {}", &["d"]);
-    public.assert_sees(0, "sent", "d/x");
-    public.assert_sees(0, "placeholder", "d/.env ../.ssh/id_rsa ../outside");
-    public.assert_sees(0, "partial", "d/.aws d/.git");
-
-    submitter.for_volunteers = false;
     submitter.includes.push(".".into());
     let included = submitter.run("true", &["1"]);
     included.assert_sees(0, "placeholder", "d/.env d/.aws/credentials ../.ssh/id_rsa");
@@ -440,7 +403,6 @@ impl TestSubmitter {
             includes: Vec::new(),
             excludes: Vec::new(),
             shared_directories: Vec::new(),
-            for_volunteers: false,
             uses_image: false,
         };
         files.iter().for_each(|file| submitter.file(file, 10));
@@ -487,7 +449,6 @@ impl TestSubmitter {
             includes: &self.includes,
             excludes: &self.excludes,
             shared_directories: &self.shared_directories,
-            for_volunteers: self.for_volunteers,
             software: match self.uses_image {
                 true => SoftwareSource::Image,
                 false => SoftwareSource::Submitter {

@@ -2,9 +2,7 @@
 //!
 //! Unlike the words of a command line, most strings are data, which may be untrusted.
 //!
-//! Invariants:
-//! - A string never sends a credential, and only an argument sends a whole directory.
-//! - For volunteers, a string reaches nothing that is hidden or outside the working directory.
+//! Invariant: a string never sends a credential, and only an argument sends a whole directory.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -66,12 +64,8 @@ impl WorkspacePlanner<'_> {
             return Ok(());
         };
         let is_argument = matches!(value, PathValue::Argument(_));
-        let is_for_volunteers = self.request.for_volunteers;
         let is_system_path = resolved.path.mount_point().is_none();
-        if self.leaves_missing_directory(&resolved)
-            || (!is_argument && (is_for_volunteers || is_system_path))
-            || (is_for_volunteers && self.is_private(&resolved))
-        {
+        if self.leaves_missing_directory(&resolved) || (!is_argument && is_system_path) {
             return Ok(());
         }
         if self.leads_to_credential(&resolved) {
@@ -104,11 +98,7 @@ impl WorkspacePlanner<'_> {
             && resolved.is_directory()
             && self.file_system.directory_kind(path) != DirectoryKind::VirtualEnvironment
         {
-            let content = match self.request.for_volunteers {
-                true => TreeContent::Public,
-                false => TreeContent::WithoutCredentials,
-            };
-            self.add_tree(path, content, uses)?;
+            self.add_tree(path, TreeContent::WithoutCredentials, uses)?;
         }
         if is_item && resolved.file.is_some() {
             let paths = resolved.link.iter().chain([path]);

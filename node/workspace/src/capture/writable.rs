@@ -22,7 +22,7 @@ impl WorkspacePlanner<'_> {
         match missing.last() {
             // A word such as sed's `/pattern/d`. No task can create a mount point.
             Some(first) if first.mount_point().is_none_or(|it| it == first) => {}
-            Some(first) if first != *path || self.request.for_volunteers => self.grant(first, uses),
+            Some(first) if first != *path => self.grant(first, uses),
             _ if resolved.is_directory() => self.grant(path.clone(), uses),
             _ => self.grant_neighbors(path, uses),
         }

@@ -672,6 +672,11 @@ impl JobSpec {
     }
 
     fn check_options(&self, stage: &StageSpec) -> Result<(), JobSpecError> {
+        // A result that lands among the user's files could steer the next run.
+        ensure(
+            !(self.options.volunteers && stage.program.workspace().is_some()),
+            "volunteers cannot run tasks in a workspace; declare the inputs and outputs instead",
+        )?;
         let options = &stage.options;
         let qualified_needs = options
             .needs_finished

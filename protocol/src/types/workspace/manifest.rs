@@ -212,7 +212,7 @@ pub struct WorkspaceTask {
     /// The paths that the commands name after `>>`.
     #[serde(skip_serializing_if = "is_default")]
     pub appended: BTreeSet<WorkspacePath>,
-    /// The task's items that are paths: all that a volunteer's result may replace or remove.
+    /// The task's items that are paths.
     #[serde(skip_serializing_if = "is_default")]
     pub items: BTreeSet<WorkspacePath>,
     /// The files that this task names, but that are entries of the manifest because they are tiny.

@@ -119,21 +119,16 @@ class NodeClient:
                     raise
                 time.sleep(RETRY_INTERVAL_SECONDS)
 
-    def list_nodes(self, *, volunteers: bool) -> list[NodeRecord]:
-        """Return the trusted nodes, and optionally the volunteers, whatever their state."""
-        is_stale = time.monotonic() - self._nodes_listed_at > NODE_LIST_TTL_SECONDS
-        if is_stale or volunteers:
+    def list_nodes(self) -> list[NodeRecord]:
+        """Return the trusted nodes, whatever their state."""
+        if time.monotonic() - self._nodes_listed_at > NODE_LIST_TTL_SECONDS:
             self._nodes = self.get("/v1/nodes")["items"]
             self._nodes_listed_at = time.monotonic()
-        return [
-            node
-            for node in self._nodes
-            if volunteers or node.get("role") != "volunteer"
-        ]
+        return [node for node in self._nodes if node.get("role") != "volunteer"]
 
-    def count_slots(self, *, volunteers: bool) -> int:
+    def count_slots(self) -> int:
         """Count the slots of the live nodes that may run calls. Returns at least 1."""
-        nodes = self.list_nodes(volunteers=volunteers)
+        nodes = self.list_nodes()
         return max(1, sum(node["slots"] for node in nodes if node["state"] == "alive"))
 
     def missing_blobs(self, hashes: Sequence[str]) -> set[str]:

@@ -68,7 +68,6 @@ class SoftwareOptions(NamedTuple):
     # The names of programs, and paths.
     extra: tuple[str, ...]
     ship: str
-    volunteers: bool = False
 
 
 class Environment(NamedTuple):
@@ -150,8 +149,8 @@ def prepare(
     """
     models = _models.directories(as_strings(job_options.models))
     extra = (*as_strings(job_options.with_), *models)
-    options = SoftwareOptions(extra, job_options.ship, job_options.volunteers)
-    nodes = client.list_nodes(volunteers=options.volunteers)
+    options = SoftwareOptions(extra, job_options.ship)
+    nodes = client.list_nodes()
     with cache.lock:
         selection = _packages.select(modules)
         key = (
@@ -222,7 +221,6 @@ def pack_request(selection: Selection, options: SoftwareOptions) -> dict[str, An
     request: dict[str, Any] = {
         "with": options.extra,
         "ship": options.ship,
-        "volunteers": options.volunteers,
     }
     if sys.platform == "linux":
         request |= native_files(selection)

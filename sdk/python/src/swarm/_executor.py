@@ -67,7 +67,6 @@ class Executor(futures.Executor):
         secrets: Secrets to expose in ``os.environ``.
         network: Give calls network access.
         folders: Shared directories of the nodes that calls can access.
-        volunteers: Also run calls on untrusted nodes, which can then run code here.
         name: The name of the executor's jobs.
         labels: The labels of its jobs.
         priority: The priority of its jobs.
@@ -108,7 +107,6 @@ class Executor(futures.Executor):
         secrets: Sequence[str] = (),
         network: bool = False,
         folders: Sequence[StrPath] = (),
-        volunteers: bool = False,
         name: str | None = None,
         labels: Mapping[str, str] | None = None,
         priority: int | None = None,

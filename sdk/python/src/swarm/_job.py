@@ -387,8 +387,8 @@ def job(id: str) -> Job[Any]:
         A handle for reading the job's results or cancelling it.
 
     Raises:
-        Error: If the job does not exist or was not submitted by `swarm.map`, or the local
-            node is unavailable.
+        Error: If the job does not exist, was not submitted by `swarm.map` or allows
+            volunteers, or the local node is unavailable.
 
     Example:
         >>> job_id = swarm.map(abs, [-1, -2], detach=True).id
@@ -403,6 +403,11 @@ def job(id: str) -> Job[Any]:
         raise Error(
             f"{job_id} was not submitted by `swarm.map` of this version\n"
             f"hint: run `swarm get {job_id}` to download its outputs"
+        )
+    if details.get("volunteers"):
+        raise Error(
+            f"{job_id} allows volunteers, and unpickling their results could run any code\n"
+            f"hint: run `swarm get {job_id}` to download its outputs as files"
         )
     call_count = int(labels[CALLS_LABEL])
     batches = split_into_batches(call_count, int(labels[CALLS_PER_TASK_LABEL]))

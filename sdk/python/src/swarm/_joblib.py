@@ -115,9 +115,8 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None or n_jobs > 0:
             return n_jobs or 1
-        volunteers = bool(self.backend_kwargs.get("volunteers"))
         # With 1, joblib would bypass the backend and run the calls sequentially.
-        return max(2, _node.connect().client.count_slots(volunteers=volunteers))
+        return max(2, _node.connect().client.count_slots())
 
     def start_call(self) -> None:
         self.capture_pass = self.executor._capturer.start_pass()

@@ -51,7 +51,6 @@ def map(
     secrets: Sequence[str] = (),
     network: bool = False,
     folders: Sequence[StrPath] = (),
-    volunteers: bool = False,
     name: str | None = None,
     labels: Mapping[str, str] | None = None,
     priority: int | None = None,
@@ -100,8 +99,6 @@ def map(
         secrets: Secrets to expose in ``os.environ``. Calls run only on nodes that have them.
         network: Give calls network access. They run only on nodes that allow it.
         folders: Shared directories of the nodes that calls can access.
-        volunteers: Also run calls on untrusted nodes. Results are pickles, so this lets
-            every volunteer run arbitrary code in this process, as your user.
         name: The job's name in ``swarm ls``. By default, that of the function.
         labels: Labels for ``swarm ls --label``.
         priority: From -100 to 100. Jobs with a higher priority run first.
@@ -199,7 +196,7 @@ def submit_job(
 
 def warn_if_not_replicated(connection: _node.Connection, job_id: str) -> None:
     """Warn if the swarm has other trusted nodes, but none of them has the job."""
-    nodes = connection.client.list_nodes(volunteers=False)
+    nodes = connection.client.list_nodes()
     if sum(node["state"] != "left" for node in nodes) < 2:
         return
     # Older nodes do not report replicas.

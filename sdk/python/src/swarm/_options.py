@@ -44,7 +44,6 @@ class JobOptions:
     secrets: Sequence[str] = ()
     network: bool = False
     folders: Sequence[StrPath] = ()
-    volunteers: bool = False
     name: str | None = None
     labels: Mapping[str, str] | None = None
     priority: int | None = None
@@ -79,9 +78,7 @@ class JobOptions:
 
     def job_keys(self) -> dict[str, Any]:
         """Return the top-level keys of the job that are given explicitly."""
-        return without_defaults(
-            priority=self.priority, keep=self.keep, volunteers=self.volunteers
-        )
+        return without_defaults(priority=self.priority, keep=self.keep)
 
     def task_keys(self) -> dict[str, Any]:
         """Return the keys of the job's stage that are given explicitly."""

@@ -104,7 +104,7 @@ class JobSubmitter:
 
     def count_slots(self) -> int:
         """Return how many calls the swarm can run at once."""
-        slots = self.connection.client.count_slots(volunteers=self.options.volunteers)
+        slots = self.connection.client.count_slots()
         return max(1, slots // (self.options.cpus or 1))
 
     def submit(

@@ -125,7 +125,6 @@ def capture(
         "include": encode_all(map(os.path.expanduser, as_strings(options.include))),
         "exclude": as_strings(options.exclude),
         "shared_directories": as_strings(options.folders),
-        "volunteers": options.volunteers,
         "reuse": reuse,
     }
     response = connection.helper.request("capture", request)
@@ -171,7 +170,6 @@ def deliver(
         "task": task_index,
         "changes": record["changes"],
         "holders": record["holders"],
-        "by_volunteer": record.get("by_volunteer", False),
         "appended": encode_all(appended),
         "attached_in": attached_in and encode(attached_in),
     }

@@ -45,6 +45,7 @@ pub(in crate::api) fn job_detail(
         item: job_item(&JobSummary::new(job, spec, status.clone())),
         description: spec.description.clone().unwrap_or_default(),
         keep_ms: spec.options.retention_ms,
+        volunteers: spec.options.volunteers,
         has_explicit_keep: spec.options.is_retention_explicit(),
         stages: spec.stages.iter().enumerate().map(stage).collect(),
         seed: spec.seed(job).to_string(),

@@ -7,7 +7,7 @@ use std::io;
 
 use swarm_protocol::workspace::{WorkspaceEntry, WorkspacePath};
 
-use super::{PathVerdict, TaskPlanner};
+use super::{PathVerdict, TaskPlanner, permitted_mode};
 use crate::apply::ApplyError;
 use crate::apply::commit::{MetadataStep, PreparationStep, RemovalStep};
 use crate::apply::layout::conflict_suffix;
@@ -113,24 +113,14 @@ impl TaskPlanner<'_> {
         change: Option<&AcceptedChange<'_>>,
     ) -> Result<(), ApplyError> {
         let created = ClaimedEffect::Wrote(FileVersion::Directory);
-        // A volunteer must not reach a directory that it was not shown, such as `venv`, by claiming
-        // to have created it.
-        let is_intrusion = self.result.by_volunteer
-            && !self.applier.trusts_volunteers
-            && change.is_some()
-            && self.earlier_claim(target).is_none();
-        if place.status.is_some_and(|it| it.is_directory()) && !is_intrusion {
-            let is_volunteers = self.earlier_claim(target).is_some_and(|it| it.by_volunteer);
-            if is_volunteers && !self.result.by_volunteer {
-                self.claim(target, created);
-            }
+        if place.status.is_some_and(|it| it.is_directory()) {
             let (path, existing) = (place.path.clone(), place.path);
             let place = DirectoryPlace { path, existing };
             self.directories.insert(target.clone(), place);
             return Ok(());
         }
         let path = self.make_room_for_directory(&place, change)?;
-        let mode = change.map(|it| self.mode(it.change, true));
+        let mode = change.map(|it| permitted_mode(it.change, true));
         self.plan
             .preparations
             .push(PreparationStep::CreateDirectory {
@@ -174,9 +164,6 @@ impl TaskPlanner<'_> {
                 let path = path.clone();
                 let step = PreparationStep::Evict(RemovalStep { path, file });
                 self.plan.preparations.push(step);
-            }
-            PathVerdict::HeldByVolunteer(task) => {
-                self.displace_volunteer(&path, place.status, task)?;
             }
             _ => {
                 let diverted = self.unused_path(&path, &conflict_suffix(self.result.task_index))?;

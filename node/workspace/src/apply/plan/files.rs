@@ -14,7 +14,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::directories::FilePlace;
-use super::{PathVerdict, TaskPlanner};
+use super::{PathVerdict, TaskPlanner, permitted_mode};
 use crate::apply::ApplyError;
 use crate::apply::commit::{AppendStep, MetadataStep, PlacementStep, RemovalStep};
 use crate::apply::layout::{appended_suffix, conflict_suffix};
@@ -53,7 +53,7 @@ impl TaskPlanner<'_> {
         if is_append && let Some(original) = self.appendable(&place, change.baseline)? {
             return self.append_in_place(change, &place, original, content);
         }
-        let mut mode = self.mode(change.change, false);
+        let mut mode = permitted_mode(change.change, false);
         // Like a local write, one that leaves the mode alone does not undo the user's `chmod`.
         if let Some(status) = place.status.filter(|it| it.kind == LocalFileKind::Regular)
             && (change.baseline).is_some_and(|it| it.mode == change.change.mode)
@@ -98,7 +98,6 @@ impl TaskPlanner<'_> {
             }
         ) && self.is_in_place()
             && self.result.subdirectory.is_none()
-            && !self.result.by_volunteer
             && place
                 .status
                 .is_some_and(|it| it.kind == LocalFileKind::Regular)
@@ -116,7 +115,7 @@ impl TaskPlanner<'_> {
         if !has_subdirectory && let Some(original) = self.appendable(&place, change.baseline)? {
             return self.append_in_place(change, &place, original, content);
         }
-        let mode = self.mode(change.change, false);
+        let mode = permitted_mode(change.change, false);
         let modified = self.local_time(change.change.modified);
         let claim = self.earlier_claim(&place.path);
         let is_absent_elsewhere = place.status.is_none() && claim.is_none() && !self.is_in_place();
@@ -199,7 +198,7 @@ impl TaskPlanner<'_> {
             OriginalFile::Downloaded(_) => None,
         };
         let mode = (local.filter(|_| change.mode == entry.mode))
-            .map_or_else(|| self.mode(change, false), |status| status.mode);
+            .map_or_else(|| permitted_mode(change, false), |status| status.mode);
         let modified = (local.filter(|_| change.modified == entry.modified))
             .map_or_else(|| self.local_time(change.modified), |it| it.modified);
         let version = match (FileVersion::of(entry), local) {
@@ -237,8 +236,7 @@ impl TaskPlanner<'_> {
         let path = &place.path;
         let baseline = change.baseline.filter(|_| !place.has_new_parent);
         let verdict = self.judge(path, place.status, baseline)?;
-        if let (PathVerdict::Conflict(_) | PathVerdict::HeldByVolunteer(_), Some(status)) =
-            (&verdict, place.status)
+        if let (PathVerdict::Conflict(_), Some(status)) = (&verdict, place.status)
             && matches!(effect, ClaimedEffect::Wrote(_))
             && self.is_identical(&staged, path, &status)?
         {
@@ -265,9 +263,6 @@ impl TaskPlanner<'_> {
                 return Ok(path.clone());
             }
             PathVerdict::Obsolete(file) => step.replaces = Some(file),
-            PathVerdict::HeldByVolunteer(task) => {
-                self.displace_volunteer(path, place.status, task)?;
-            }
             PathVerdict::Conflict(cause) => {
                 let kept = self.unused_path(path, &conflict_suffix(self.result.task_index))?;
                 let resolution = ConflictResolution::KeptAs(self.applier.layout.display(&kept));
@@ -346,7 +341,7 @@ impl TaskPlanner<'_> {
         self.plan.metadata.push(MetadataStep {
             path: place.path.clone(),
             inode: Some(original.inode),
-            mode: has_new_mode.then(|| self.mode(accepted.change, false)),
+            mode: has_new_mode.then(|| permitted_mode(accepted.change, false)),
             modified: (!self.is_during_task(modified)).then_some(modified),
         });
         Ok(())
@@ -396,8 +391,7 @@ impl TaskPlanner<'_> {
         // A hard link shares its mode and time, so the task must be allowed to change the source.
         let task = self.result.task;
         let may_change_source = self.manifest.write_scope(task, source) == WriteScope::Result
-            && self.result.subdirectory.is_none()
-            && (!self.result.by_volunteer || task.items.contains(source));
+            && self.result.subdirectory.is_none();
         let (OriginalFile::Local(local, _), true) = (original, may_change_source) else {
             return Ok(None);
         };

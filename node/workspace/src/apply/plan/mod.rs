@@ -17,9 +17,9 @@ use swarm_protocol::workspace::{
 };
 
 use self::directories::DirectoryPlace;
-use super::commit::{MetadataStep, ObsoleteFile, PreparationStep, RemovalStep, TaskPlan};
+use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
-use super::layout::{as_std_path, conflict_suffix};
+use super::layout::as_std_path;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::tree::{FileStatus, LocalFileKind};
 use super::validate::{AcceptedChange, ReportValidator};
@@ -48,8 +48,6 @@ struct TaskPlanner<'a> {
 enum PathVerdict {
     Vacant,
     Obsolete(ObsoleteFile),
-    /// A volunteer's task with this index changed the path, and must give way.
-    HeldByVolunteer(u32),
     Conflict(ConflictCause),
 }
 
@@ -63,7 +61,6 @@ impl ChangeApplier {
             manifest: &manifest,
             layout: &self.layout,
             result,
-            trusts_volunteers: self.trusts_volunteers,
         };
         let changes = match validator.validate() {
             Ok(changes) => changes,
@@ -179,7 +176,7 @@ impl TaskPlanner<'_> {
                     return Ok(());
                 }
                 PathVerdict::Conflict(cause) => cause,
-                PathVerdict::Vacant | PathVerdict::HeldByVolunteer(_) => ConflictCause::OtherTask,
+                PathVerdict::Vacant => ConflictCause::OtherTask,
             },
         };
         self.report_conflict(path, cause, ConflictResolution::NotRemoved);
@@ -213,7 +210,8 @@ impl TaskPlanner<'_> {
                 _ => self.plan_link(accepted, &change.path),
             };
         }
-        let mode = (change.mode != entry.mode).then(|| self.mode(change, entry.is_directory()));
+        let mode =
+            (change.mode != entry.mode).then(|| permitted_mode(change, entry.is_directory()));
         let effect = claim.map(|claim| claim.effect);
         let cause = match (status, &effect) {
             (None, _) => Some(ConflictCause::MissingLocally),
@@ -225,7 +223,7 @@ impl TaskPlanner<'_> {
             _ => match self.judge(path, status, Some(entry))? {
                 PathVerdict::Obsolete(_) => None,
                 PathVerdict::Conflict(cause) => Some(cause),
-                _ => Some(ConflictCause::OtherTask),
+                PathVerdict::Vacant => Some(ConflictCause::OtherTask),
             },
         };
         if let Some(cause) = cause {
@@ -264,9 +262,6 @@ impl TaskPlanner<'_> {
                     _ => return Ok(PathVerdict::Conflict(ConflictCause::ChangedLocally)),
                 }
             }
-            Some(claim) if claim.by_volunteer && !self.result.by_volunteer => {
-                return Ok(PathVerdict::HeldByVolunteer(claim.task_index));
-            }
             Some(_) => return Ok(PathVerdict::Conflict(ConflictCause::OtherTask)),
             None => baseline.map(FileVersion::of),
         };
@@ -292,28 +287,6 @@ impl TaskPlanner<'_> {
         Ok(PathVerdict::Conflict(cause))
     }
 
-    /// Plans to move what a volunteer's task left at `path` out of the way.
-    fn displace_volunteer(
-        &mut self,
-        path: &WorkspacePath,
-        status: Option<FileStatus>,
-        task_index: u32,
-    ) -> Result<(), ApplyError> {
-        let resolution = match status {
-            None => ConflictResolution::Recreated,
-            Some(FileStatus { inode, .. }) => {
-                let to = self.unused_path(path, &conflict_suffix(task_index))?;
-                let shown = self.applier.layout.display(&to);
-                let path = path.clone();
-                let step = PreparationStep::SetAside { path, inode, to };
-                self.plan.preparations.push(step);
-                ConflictResolution::VolunteerVersionKeptAs(shown)
-            }
-        };
-        self.report_conflict(path, ConflictCause::OtherTask, resolution);
-        Ok(())
-    }
-
     fn earlier_claim(&self, path: &WorkspacePath) -> Option<PathClaim> {
         self.applier.journal.claims().get(path).cloned()
     }
@@ -322,14 +295,12 @@ impl TaskPlanner<'_> {
         let mut claim = PathClaim {
             task_index: self.result.task_index,
             is_shared: false,
-            by_volunteer: self.result.by_volunteer,
             effect,
         };
         if let Some(earlier) = self.earlier_claim(path) {
             let is_append = matches!(claim.effect, ClaimedEffect::Appended { .. });
             if is_append || earlier.effect == claim.effect {
                 claim.is_shared = earlier.is_shared || earlier.task_index != claim.task_index;
-                claim.by_volunteer &= earlier.by_volunteer;
             }
         }
         self.plan.claims.push((path.clone(), claim));
@@ -344,14 +315,6 @@ impl TaskPlanner<'_> {
         let kind = ProblemKind::Conflict(cause, how);
         let problem = self.applier.layout.problem(path, kind);
         self.plan.problems.push(problem);
-    }
-
-    /// The permission bits that a change may set.
-    fn mode(&self, change: &FileChange, is_directory: bool) -> u32 {
-        let allowed = if is_directory { 0o7777 } else { 0o1777 };
-        let is_distrusted = self.result.by_volunteer && !self.applier.trusts_volunteers;
-        let withheld = if is_distrusted { 0o022 } else { 0 };
-        change.mode & allowed & !(withheld & self.manifest.umask)
     }
 
     fn is_during_task(&self, time: FileTime) -> bool {
@@ -400,4 +363,10 @@ impl TaskPlanner<'_> {
         let unused = self.applier.tree.unused_path(path, suffix);
         unused.map_err(ApplyError::at(path))
     }
+}
+
+/// The permission bits that a change may set.
+const fn permitted_mode(change: &FileChange, is_directory: bool) -> u32 {
+    let allowed = if is_directory { 0o7777 } else { 0o1777 };
+    change.mode & allowed
 }

@@ -31,8 +31,6 @@ pub struct EnvironmentRequest<'a> {
     pub variables: Vec<(OsString, OsString)>,
     /// The values of `--env`: `NAME=VALUE`, or comma-separated names of variables and functions.
     pub explicit: &'a [String],
-    /// Whether tasks may run on volunteers, which get only a few basic variables and `explicit`.
-    pub for_volunteers: bool,
 }
 
 /// Everything besides the user's files that makes a task behave like a local command.
@@ -212,12 +210,10 @@ mod tests {
         let environment = CapturedEnvironment::capture(EnvironmentRequest {
             variables: variables.map(|(a, b)| (a.into(), b.into())).into(),
             explicit: &[],
-            for_volunteers: true,
         })
         .unwrap();
         assert_eq!(environment.home, Some("/home/anna".into()));
-        let reason = environment.withheld_function("f");
-        assert_eq!(reason, Some(WithheldReason::Volunteers));
+        assert_eq!(environment.withheld_function("f"), None);
 
         let directory = WorkspacePath::new("/home/anna").unwrap();
         let manifest = WorkspaceManifest {

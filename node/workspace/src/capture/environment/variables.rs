@@ -17,9 +17,6 @@ pub(super) const VARIABLE_BYTES_MAX: usize = (128 << 10) - 1;
 /// Maximum total length of the variables: half of what Linux allows a new process by default.
 pub(super) const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
 
-/// The `PATH` for volunteers, which reveals nothing about the submitter's machine.
-const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
-
 // In these lists, a trailing `*` matches any suffix.
 
 /// Variables that bash or the node sets for each task.
@@ -36,8 +33,6 @@ const GPU_VARIABLES: &str = "\
     ONEAPI_DEVICE_SELECTOR ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK";
 /// These are also common in lower case.
 const PROXY_VARIABLES: &str = "ALL_PROXY FTP_PROXY HTTPS_PROXY HTTP_PROXY NO_PROXY RSYNC_PROXY";
-/// What volunteers get without `--env`.
-const BASIC_VARIABLES: &str = "HOME LANG LC_* LOGNAME PWD TZ USER";
 
 /// Why tasks do not get an exported variable. Displays as a clause that can follow "because".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +44,6 @@ pub enum WithheldReason {
     CredentialValue,
     NotUtf8,
     TooLarge,
-    Volunteers,
 }
 
 /// The submitter's variables, and those of the tasks.
@@ -70,10 +64,7 @@ impl TaskVariables {
             ..Self::default()
         };
         for (name, value) in &request.variables {
-            variables.add_exported(name, value, request.for_volunteers);
-        }
-        if request.for_volunteers {
-            variables.set("PATH", SYSTEM_PATH);
+            variables.add_exported(name, value);
         }
         for argument in request.explicit {
             variables.add_explicit(argument)?;
@@ -114,7 +105,7 @@ impl TaskVariables {
         }
     }
 
-    fn add_exported(&mut self, name: &OsStr, value: &OsStr, for_volunteers: bool) {
+    fn add_exported(&mut self, name: &OsStr, value: &OsStr) {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
             let name = name.to_string_lossy().into_owned();
             if !is_listed(TASK_VARIABLES, &name) {
@@ -128,7 +119,7 @@ impl TaskVariables {
         // `TEMP` may also be a temperature.
         if name == "TMPDIR" || (matches!(name, "TMP" | "TEMP") && value.starts_with('/')) {
             self.set(name, "/tmp");
-        } else if let Some(reason) = withheld_reason(name, value, for_volunteers) {
+        } else if let Some(reason) = withheld_reason(name, value) {
             self.withheld.insert(name.to_owned(), reason);
         } else if matches!(name, "MAKEFLAGS" | "MFLAGS" | "CARGO_MAKEFLAGS") {
             self.set(name, &without_jobserver(value));
@@ -201,7 +192,6 @@ impl fmt::Display for WithheldReason {
             Self::CredentialValue => f.write_str("it appears to contain a credential"),
             Self::NotUtf8 => f.write_str("it is not valid UTF-8"),
             Self::TooLarge => write!(f, "it exceeds the limit of {VARIABLE_BYTES_MAX} bytes"),
-            Self::Volunteers => f.write_str("volunteers get only what `--env` names"),
         }
     }
 }
@@ -213,7 +203,7 @@ pub(super) fn function_name(variable: &str) -> Option<&str> {
     rest.strip_suffix("%%").or_else(|| rest.strip_suffix("()"))
 }
 
-fn withheld_reason(name: &str, value: &str, for_volunteers: bool) -> Option<WithheldReason> {
+fn withheld_reason(name: &str, value: &str) -> Option<WithheldReason> {
     // `ENV` is either a shell's startup file or a word such as `production`.
     let is_startup_file = name == "ENV" && value.contains('/');
     let is_function = function_name(name).is_some();
@@ -225,8 +215,6 @@ fn withheld_reason(name: &str, value: &str, for_volunteers: bool) -> Option<With
         Some(WithheldReason::Proxy)
     } else if !is_function && !value.is_empty() && is_credential_name(name) {
         Some(WithheldReason::CredentialName)
-    } else if for_volunteers && !is_listed(BASIC_VARIABLES, name) {
-        Some(WithheldReason::Volunteers)
     } else if entry_len(name, value) > VARIABLE_BYTES_MAX {
         Some(WithheldReason::TooLarge)
     } else if contains_credential(value) {
@@ -304,7 +292,7 @@ mod tests {
 
     #[test]
     fn local_variables_and_credentials_are_withheld() {
-        let variables = select(&[], false).unwrap();
+        let variables = select(&[]).unwrap();
         let expected = TaskVariables::from_pairs(&[
             ("BASH_FUNC_get_token%%", "() { :; }"),
             ("ENV", "production"),
@@ -319,24 +307,17 @@ mod tests {
     }
 
     #[test]
-    fn volunteers_get_only_basic_and_named_variables() {
-        let variables = select(&["HF_TOKEN,get_token", "A=b,c=d"], true).unwrap();
-        let expected = TaskVariables::from_pairs(&[
-            ("A", "b,c=d"),
-            ("BASH_FUNC_get_token%%", "() { :; }"),
-            ("HF_TOKEN", "x"),
-            ("HOME", "/home/anna"),
-            ("PATH", SYSTEM_PATH),
-            ("TMPDIR", "/tmp"),
-        ]);
-        assert_eq!(variables.passed, expected.passed);
-        assert_eq!(variables.withheld["ENV"], WithheldReason::Volunteers);
+    fn named_variables_are_passed_even_if_they_are_credentials() {
+        let variables = select(&["HF_TOKEN,get_token", "A=b,c=d"]).unwrap();
+        assert_eq!(variables.passed["A"], "b,c=d");
+        assert_eq!(variables.passed["BASH_FUNC_get_token%%"], "() { :; }");
+        assert_eq!(variables.passed["HF_TOKEN"], "x");
         assert!(!variables.withheld.contains_key("HF_TOKEN"));
     }
 
     #[test]
     fn naming_an_unset_variable_is_an_error() {
-        let selected = select(&["MISSING"], false);
+        let selected = select(&["MISSING"]);
         assert!(matches!(selected, Err(EnvironmentError::Unset { .. })));
     }
 
@@ -348,7 +329,6 @@ mod tests {
                 ("HUGE".into(), "x".repeat(VARIABLE_BYTES_MAX).into()),
             ],
             explicit: &[],
-            for_volunteers: false,
         };
         let mut warnings = Vec::new();
         let variables = TaskVariables::select(&request, &mut warnings).unwrap();
@@ -360,12 +340,11 @@ mod tests {
         assert!(matches!(selected, Err(EnvironmentError::NotUtf8 { .. })));
     }
 
-    fn select(explicit: &[&str], for_volunteers: bool) -> Result<TaskVariables, EnvironmentError> {
+    fn select(explicit: &[&str]) -> Result<TaskVariables, EnvironmentError> {
         let explicit: Vec<String> = explicit.iter().map(|&it| it.into()).collect();
         let request = EnvironmentRequest {
             variables: EXPORTED.map(|(a, b)| (a.into(), b.into())).into(),
             explicit: &explicit,
-            for_volunteers,
         };
         TaskVariables::select(&request, &mut Vec::new())
     }

@@ -39,8 +39,6 @@ pub struct CallerContext {
     pub excludes: Vec<String>,
     /// The shared directories that the job uses.
     pub shared_directories: Vec<PathBuf>,
-    /// See [`CaptureRequest::for_volunteers`].
-    pub for_volunteers: bool,
     /// Whether later jobs may reuse the results.
     pub reuse: bool,
 }
@@ -154,7 +152,6 @@ impl CaptureSession {
             includes: &context.includes,
             excludes: &context.excludes,
             shared_directories: &context.shared_directories,
-            for_volunteers: context.for_volunteers,
             software: SoftwareSource::Submitter {
                 is_in_installation: &|_| false,
             },
@@ -168,13 +165,8 @@ impl CaptureSession {
         let observed = Some(planner.into_observed_paths())
             .filter(|observed| policy.is_some_and(|it| observed.are_trusted(&it)));
 
-        // An existing pack may hold files that volunteers must not get.
-        let packs = if context.for_volunteers {
-            &PackSet::default()
-        } else {
-            self.packs.update(&mut captured.manifest);
-            &self.packs
-        };
+        self.packs.update(&mut captured.manifest);
+        let packs = &self.packs;
         // A failed connection raises an exception, unlike in a shell's pipeline.
         captured.manifest.ignores_network_attempts = true;
         let ignored = captured.excluded_paths;
@@ -217,9 +209,7 @@ impl LatestCapture {
     }
 
     fn has_environment_of(&self, context: &CallerContext) -> bool {
-        self.context.variables == context.variables
-            && self.context.umask == context.umask
-            && self.context.for_volunteers == context.for_volunteers
+        self.context.variables == context.variables && self.context.umask == context.umask
     }
 }
 
@@ -261,7 +251,6 @@ fn capture_environment(context: &CallerContext) -> Result<CapturedEnvironment, E
     let environment = CapturedEnvironment::capture(EnvironmentRequest {
         variables: context.variables.clone(),
         explicit: &[],
-        for_volunteers: context.for_volunteers,
     })?;
     Ok(CapturedEnvironment {
         umask: context.umask.unwrap_or(environment.umask),

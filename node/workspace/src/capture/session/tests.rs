@@ -114,26 +114,6 @@ fn string_makes_a_missing_path_outside_the_working_directory_writable() {
     assert_eq!(scope(1, "../linked/new.csv"), WriteScope::Result);
 }
 
-#[test]
-fn volunteers_get_only_arguments_in_the_working_directory() {
-    let mut caller = TestCaller::with_files(&["named", "other", ".hidden", "../outside"]);
-    caller.capture([argument("")]);
-    caller.context.for_volunteers = true;
-    let directory = OsString::from(&caller.context.working_directory);
-    caller.context.common_values = [
-        PathValue::Mention("./other".into()),
-        PathValue::SearchDirectory(directory.clone()),
-    ]
-    .into();
-    let captured = caller.capture(["named", ".hidden", "../outside"].map(argument));
-    assert!(caller.content(&captured, 0, "named").is_some());
-    for (task, name) in [(0, "other"), (1, ".hidden"), (2, "../outside")] {
-        assert_eq!(caller.content(&captured, task, name), None, "{name}");
-    }
-    assert_eq!(captured.0.manifest.packs, []);
-    assert_eq!(captured.0.partial_search_directories, [directory]);
-}
-
 impl TestCaller {
     /// Each file has its name as its content.
     fn with_files(names: &[&str]) -> Self {
