@@ -9,7 +9,8 @@ use swarm_protocol::lattice::{
     TaskState, TerminalTaskState,
 };
 use swarm_protocol::{
-    AttemptStatus, CapturedOutputContent, Checkpoint, Epoch, Hash, NodeId, Outcome, TaskIndexRange,
+    AttemptStatus, CapturedOutputContent, Checkpoint, Epoch, Hash, NodeId, Outcome,
+    OutcomeReportingNode, TaskIndexRange,
 };
 
 fn node() -> impl Strategy<Value = NodeId> {
@@ -29,8 +30,9 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         attempt_status(),
         prop::option::of(0u8..3),
         prop::option::of(attempt()),
+        node(),
     )
-        .prop_map(|(ending, blob, attempt)| {
+        .prop_map(|(ending, blob, attempt, node)| {
             let blob = blob.map(|byte| CapturedOutputContent::Blob {
                 hash: Hash::from_bytes([byte; 32]),
                 len: 9,
@@ -38,9 +40,17 @@ fn outcome() -> impl Strategy<Value = Outcome> {
             Outcome {
                 attempt: attempt.map(Reverse),
                 stdout: blob.unwrap_or(CapturedOutputContent::EMPTY),
+                producer: produced_by(node),
                 ..Outcome::without_output(ending)
             }
         })
+}
+
+fn produced_by(node: NodeId) -> Option<Box<OutcomeReportingNode>> {
+    Some(Box::new(OutcomeReportingNode {
+        node,
+        is_volunteer: false,
+    }))
 }
 
 fn results() -> impl Strategy<Value = RecordedOutcomes> {
@@ -268,6 +278,33 @@ fn conflicting_outcomes_are_kept_and_resolved_deterministically() {
     };
     assert!(left.is_disputed());
     assert_eq!(left.outcome(), right.outcome());
+}
+
+#[test]
+fn equal_results_of_many_nodes_share_their_holders_and_hide_no_dispute() {
+    let done = |byte: u8, content: u8| {
+        let node = NodeId::from_bytes([byte; 32]);
+        let outcome = Outcome {
+            stdout: CapturedOutputContent::Blob {
+                hash: Hash::from_bytes([content; 32]),
+                len: 9,
+            },
+            producer: produced_by(node),
+            ..Outcome::without_output(AttemptStatus::Exited(0))
+        };
+        let results = RecordedOutcomes::one(outcome, [node]);
+        TaskState::from_terminal(TerminalTaskState::Done(results))
+    };
+    let mut state = done(0, 0);
+    state.join(&done(1, 0));
+    assert_eq!(state.results().unwrap().holders().count(), 2);
+
+    for byte in 2..8 {
+        state.join(&done(byte, 0));
+    }
+    assert!(!state.results().unwrap().is_disputed());
+    state.join(&done(8, 1));
+    assert!(state.results().unwrap().is_disputed());
 }
 
 #[test]

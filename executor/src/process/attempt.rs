@@ -262,7 +262,6 @@ impl NativeCommandAttempt {
         let elapsed_ms = u64::try_from(run.as_millis()).unwrap_or(u64::MAX);
         let run_ms = elapsed_ms.saturating_sub(self.frozen_ms.load(Ordering::Relaxed));
         ResourceUsage {
-            node: None,
             run_ms,
             cpu_ms: self.cpu_ms.load(Ordering::Relaxed),
             memory_bytes: self.memory_bytes(),

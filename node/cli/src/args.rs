@@ -464,8 +464,8 @@ pub(super) struct RetryJobArgs {
     /// reuse all other results
     #[arg(long)]
     pub(super) failed: bool,
-    /// Like --failed, but also rerun tasks whose results this node produced (for jobs that allow
-    /// volunteers); NODE is its name or id
+    /// Like --failed, but also rerun tasks whose results this node produced;
+    /// NODE is its name or id
     #[arg(long, value_name = "NODE")]
     pub(super) produced_by: Option<String>,
     /// Wait for the job to finish; exits with 3 if it fails

@@ -181,12 +181,7 @@ fn task_item(stage: &JobStageSummary, run: &TaskRangeListEntry, task: u32) -> Ta
         .join("; ");
     let task = task_name(stage, task);
     let usage = run.usage.as_ref();
-    let node = run
-        .producer
-        .as_ref()
-        .or(usage.map(|usage| &usage.node))
-        .or(run.failed_on.as_ref())
-        .cloned();
+    let node = run.producer.as_ref().or(run.failed_on.as_ref()).cloned();
     let run_ms = usage.map(|usage| usage.run_ms);
     let memory_bytes = usage.map(|usage| usage.memory_bytes);
     TaskListEntry {

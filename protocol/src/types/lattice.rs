@@ -218,9 +218,20 @@ impl RecordedOutcomes {
 
     fn join_all(&mut self, other: &Self) {
         for (outcome, holders) in &other.0 {
-            match self.0.binary_search_by(|(known, _)| known.cmp(outcome)) {
-                Ok(at) => self.0[at].1.extend(holders),
-                Err(at) => self.0.insert(at, (outcome.clone(), holders.clone())),
+            // Nodes that produced the same result share one entry, so that they count as its
+            // holders and cannot crowd out a conflicting result. The first producer represents them.
+            let mut entries = self.0.iter_mut();
+            match entries.find(|(known, _)| known.has_same_result(outcome)) {
+                Some((known, known_holders)) => {
+                    if outcome.producer < known.producer {
+                        known.producer.clone_from(&outcome.producer);
+                    }
+                    known_holders.extend(holders);
+                }
+                None => {
+                    let position = self.0.partition_point(|(known, _)| known < outcome);
+                    self.0.insert(position, (outcome.clone(), holders.clone()));
+                }
             }
         }
         for (_, holders) in &mut self.0 {

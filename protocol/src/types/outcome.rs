@@ -258,8 +258,6 @@ pub struct OutputFile {
 /// The resources used by one attempt of a native command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ResourceUsage {
-    /// The node that ran the attempt. Set by the arbiter.
-    pub node: Option<NodeId>,
     /// Wall-clock run time, in milliseconds.
     pub run_ms: u64,
     /// CPU time, in milliseconds.
@@ -306,7 +304,7 @@ pub struct Outcome {
     /// have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Box<ResourceUsage>>,
-    /// The node that reported the outcome, recorded by the arbiter if the job allows volunteers.
+    /// The node that reported the outcome, recorded by the arbiter.
     /// Must be the last field, so that the derived ordering, which picks among conflicting results,
     /// uses it only to break ties.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -331,11 +329,27 @@ impl Outcome {
 
     /// Whether two outcomes are equal, ignoring which nodes produced them.
     pub fn has_same_result(&self, other: &Self) -> bool {
-        *self
-            == Self {
-                producer: self.producer.clone(),
-                ..other.clone()
-            }
+        let Self {
+            attempt,
+            status,
+            stdout,
+            stderr,
+            outputs,
+            truncated,
+            outputs_omitted,
+            changes,
+            usage,
+            producer: _,
+        } = self;
+        *attempt == other.attempt
+            && *status == other.status
+            && *stdout == other.stdout
+            && *stderr == other.stderr
+            && *outputs == other.outputs
+            && *truncated == other.truncated
+            && *outputs_omitted == other.outputs_omitted
+            && *changes == other.changes
+            && *usage == other.usage
     }
 
     /// Estimated encoded size in bytes, used to split messages.

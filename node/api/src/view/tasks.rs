@@ -54,8 +54,7 @@ pub struct TaskRangeListEntry {
     /// Resource usage of the recorded attempt, if it ran a command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<AttemptResourceUsageView>,
-    /// The id of the node that produced the result (64 hex digits). Recorded only if the job allows
-    /// volunteers.
+    /// The id of the node that produced the result (64 hex digits).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producer: Option<String>,
     /// Whether a volunteer produced the result, which makes it untrusted.
@@ -69,8 +68,6 @@ pub struct TaskRangeListEntry {
 /// The resource usage of one attempt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AttemptResourceUsageView {
-    /// The id of the node that ran the attempt (64 hex digits).
-    pub node: String,
     /// Wall-clock time in milliseconds.
     pub run_ms: u64,
     /// CPU time in milliseconds.

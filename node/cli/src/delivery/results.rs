@@ -148,12 +148,7 @@ impl<'a> FinishedTaskFeed<'a> {
                 Arc::clone(&holders),
             ))
         };
-        let usage_node = entry.usage.as_ref().map(|usage| &usage.node);
-        let node = entry
-            .producer
-            .as_ref()
-            .or(usage_node)
-            .or(entry.failed_on.as_ref());
+        let node = entry.producer.as_ref().or(entry.failed_on.as_ref());
         let positions = entry
             .indexes()
             .map_while(|index| self.job.position(entry.stage, index));

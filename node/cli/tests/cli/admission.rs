@@ -58,6 +58,35 @@ fn expect_join_rejected(dir: &TestDir, bootstrap: &str) -> String {
 }
 
 #[test]
+fn results_of_a_removed_machine_are_neither_reused_nor_kept() {
+    let (home, stolen) = (TestDir::closed(), TestDir::closed());
+    let anna = start(&home, &["--name", "anna"]);
+    let invitation = invite(&home, &[]);
+    let mallory = start(&stolen, &["--name", "mallory", "--bootstrap", &invitation]);
+    eventually("both nodes are alive", || alive_count(&home) == 2);
+    let job = "name = 'greeting'\nreuse = true\n[task.greet]\nwasm = 'hello.wasm'\n";
+    home.write("anywhere.toml", job);
+    home.write(
+        "there.toml",
+        &format!("{job}where.require = ['node = mallory']"),
+    );
+    let producer = |command: &[&str]| {
+        home.succeed(command);
+        let shown = home.succeed(&["show", "@last", "--tasks", "-o", "json"]);
+        shown.json()["outcomes"][0]["node"].clone()
+    };
+    let submit_anywhere = ["submit", "--wait", "anywhere.toml"];
+    assert_eq!(producer(&["submit", "--wait", "there.toml"]), mallory.id);
+    assert_eq!(producer(&submit_anywhere), mallory.id);
+    let reusing_job = home.succeed(&["show", "@last", "-o", "id"]).stdout;
+
+    home.succeed(&["remove", "mallory"]);
+    assert_eq!(producer(&submit_anywhere), anna.id);
+    let retry = ["retry", "--failed", "--wait", reusing_job.trim()];
+    assert_eq!(producer(&retry), anna.id);
+}
+
+#[test]
 fn printed_invitation_admits_exactly_one_node() {
     let dirs = [TestDir::closed(), TestDir::closed(), TestDir::closed()];
     let (anna, output) =

@@ -368,8 +368,6 @@ fn retry_api_error(error: RetryJobError, id: &str) -> ApiError {
         RetryJobError::Command(error) => to_api_error(error),
         RetryJobError::UnknownStage(_) => ApiError::new(ErrorCode::NotFound, text)
             .hint(format!("run `swarm show {id}` to see the job")),
-        RetryJobError::ProducersNotRecorded => ApiError::new(ErrorCode::Usage, text)
-            .hint(format!("run `swarm retry {id}` to rerun the job")),
         RetryJobError::SideEffects(_) => ApiError::new(ErrorCode::NotAllowed, text),
         RetryJobError::StillRunning => ApiError::new(ErrorCode::Usage, text)
             .hint(format!("run `swarm wait {id}` to wait for the job")),

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use swarm_api::view::{JobRetryScope, OutdatedResults};
+use swarm_protocol::admission::Roster;
 use swarm_protocol::lattice::Span;
 use swarm_protocol::{
     BlobBundle, BundleUsage, Checkpoint, DataRelease, Hash, JobId, JobSpec, JobStatus, Outcome,
@@ -41,11 +42,6 @@ pub enum RetryJobError {
     /// The job has no stage with this name.
     #[error("the job has no task `{0}`")]
     UnknownStage(String),
-    /// The job did not record which nodes produced its results.
-    #[error(
-        "the job does not allow volunteers, so the nodes that produced its results are not recorded"
-    )]
-    ProducersNotRecorded,
     /// The tasks of this stage must not be repeated just to compare their results.
     #[error("`{0}` may have side effects, so it is not run again")]
     SideEffects(String),
@@ -108,9 +104,6 @@ impl NodeHandle {
         match scope {
             JobRetryScope::Stage(stage) if new.stages.iter().all(|it| it.name != *stage) => {
                 return Err(RetryJobError::UnknownStage(stage.clone()));
-            }
-            JobRetryScope::ProducedBy(_) if !old.options.volunteers => {
-                return Err(RetryJobError::ProducersNotRecorded);
             }
             JobRetryScope::All => {}
             partial => {
@@ -188,9 +181,10 @@ impl NodeHandle {
         scope: &JobRetryScope,
     ) -> Result<JobTasks, UserRequestError> {
         let mut earlier = self.load_finished_job(job, old, status).await?;
+        let admission = self.admission();
         let is_distrusted = |producer: &OutcomeReportingNode| {
             *scope == JobRetryScope::ProducedBy(producer.node)
-                || (producer.is_volunteer && !new.options.volunteers)
+                || !may_reuse_results_of(producer, new, admission.roster())
         };
         let has_changed = new.stages != old.stages;
         for (stage, tasks) in old.stages.iter().zip(&mut earlier.stages) {
@@ -297,6 +291,16 @@ fn has_outdated_results(stage: &StageSpec, old: &JobSpec, outdated: &[OutdatedRe
         .iter()
         .any(|it| it.name == stage.name && it.options.has_outdated_results);
     had_some || outdated.iter().any(|it| it.stage == stage.name)
+}
+
+/// Whether `job` may take over a result of `producer`. A machine that was removed may have been
+/// stolen, or caught falsifying results.
+pub(super) fn may_reuse_results_of(
+    producer: &OutcomeReportingNode,
+    job: &JobSpec,
+    roster: &Roster,
+) -> bool {
+    !roster.is_removed(producer.node) && (job.options.volunteers || !producer.is_volunteer)
 }
 
 /// Drops the results of distrusted nodes. If there are any in a stage whose tasks can spawn further

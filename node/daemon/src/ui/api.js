@@ -18,7 +18,7 @@
  * @typedef {{ text?: string, hex?: string, blob?: { hash: string, len_bytes: number } }} Bytes
  * @typedef {{ stage: number, first: number, count: number, state: string | null, status: string, truncation?: string, attempts: number,
  *   failed_on: string | null, stdout: Bytes, stderr: Bytes, outputs: { path: string, hash: string, len_bytes: number }[],
- *   holders: string[], released?: string[], disputed: boolean, usage?: { node: string, run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
+ *   holders: string[], released?: string[], disputed: boolean, producer?: string, usage?: { run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
  * @typedef {{ text: string, cause: string, stage?: string, first?: string, tasks?: number }} Reason
  * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string }} Explanation
  */

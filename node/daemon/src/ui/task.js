@@ -98,7 +98,7 @@ export class TaskPanel {
     render(this.element,
       h('h2', null, selected.name, ' ', h(`span.state.${state}`, null, state)),
       run?.status && h(`p.task-status${failed ? '.bad' : ''}`, null, run.status, run.failed_on && !this.isRunning && ` on ${live.nodeName(run.failed_on)}`, run.attempts > 1 && `, after ${run.attempts} attempts`),
-      run?.usage && h('p.quiet', null, `Used ${formatDuration(run.usage.run_ms)}`, run.usage.memory_bytes > 0 && ` and ${bytes(run.usage.memory_bytes)} of memory`, ` on ${live.nodeName(run.usage.node)}.`),
+      run?.usage && h('p.quiet', null, `Used ${formatDuration(run.usage.run_ms)}`, run.usage.memory_bytes > 0 && ` and ${bytes(run.usage.memory_bytes)} of memory`, ` on ${live.nodeName(run.producer ?? '')}.`),
       streams.map(([name, title]) => this.output(title, captured[name])),
       run?.truncation && h('p.quiet', null, run.truncation),
       !streams.length && h('p.quiet', null, run?.state ? 'No output.' : this.isRunning ? 'No output yet.' : 'Not running.'),

@@ -25,8 +25,8 @@ use crate::shards::{LocalShardReplica, ShardTable};
 use crate::swarm::NodeContext;
 use crate::types::TaskIndexSet;
 use crate::{
-    AttemptStatus, LeaseId, Message, NodeId, Outcome, OutcomeReportingNode, Purity, ResourceUsage,
-    RetryPolicy, ShardId, StageSpec, TaskIndexRange,
+    AttemptStatus, LeaseId, Message, NodeId, Outcome, OutcomeReportingNode, Purity, RetryPolicy,
+    ShardId, StageSpec, TaskIndexRange,
 };
 
 /// How long a retry avoids the node on which the task failed, so that other nodes can claim it
@@ -65,15 +65,10 @@ impl ShardTable {
         }
         let time_to_deliver = volunteer_stage.map(volunteer_lease_duration);
         let runs_command = self.stage_of(id.shard).is_some_and(StageSpec::runs_command);
-        let records_producer = self
-            .shard(id.shard)
-            .is_some_and(|shard| shard.spec.options.volunteers);
-        let producer = records_producer.then(|| {
-            Box::new(OutcomeReportingNode {
-                node: from,
-                is_volunteer: !cx.is_trusted(from),
-            })
-        });
+        let producer = OutcomeReportingNode {
+            node: from,
+            is_volunteer: !cx.is_trusted(from),
+        };
         let contested = if cx.is_trusted(from) {
             Vec::new()
         } else {
@@ -119,13 +114,8 @@ impl ShardTable {
                 let reason = "the node reported a status that only an arbiter may assign";
                 outcome.status = AttemptStatus::Rejected(reason.into());
             }
-            outcome.usage = outcome.usage.filter(|_| runs_command).map(|took| {
-                Box::new(ResourceUsage {
-                    node: Some(from),
-                    ..*took
-                })
-            });
-            outcome.producer.clone_from(&producer);
+            outcome.usage = outcome.usage.filter(|_| runs_command);
+            outcome.producer = Some(Box::new(producer));
             let tasks_max =
                 u32::try_from(bytes_left / outcome.estimated_size()).unwrap_or(u32::MAX);
             let accepted = lease.tasks.take(&[TaskIndexRange {

@@ -48,20 +48,6 @@ pub(in crate::api) fn task_range_item(
     } else {
         (Vec::new(), files)
     };
-    let usage_item = |ResourceUsage {
-                          node,
-                          run_ms,
-                          cpu_ms,
-                          memory_bytes,
-                      }| {
-        let node = node.map(|node| node.to_hex()).unwrap_or_default();
-        AttemptResourceUsageView {
-            node,
-            run_ms,
-            cpu_ms,
-            memory_bytes,
-        }
-    };
     TaskRangeListEntry {
         state: Some(state),
         status: stage.describe_status(&outcome.status),
@@ -89,7 +75,7 @@ pub(in crate::api) fn task_range_item(
             .map(|blob| blob.hash.to_hex())
             .collect(),
         disputed: results.is_disputed(),
-        usage: outcome.usage.as_deref().copied().map(usage_item),
+        usage: outcome.usage.as_deref().map(usage_view),
         producer: outcome
             .producer
             .as_ref()
@@ -100,6 +86,14 @@ pub(in crate::api) fn task_range_item(
             .as_ref()
             .is_some_and(|producer| producer.is_volunteer),
         ..item
+    }
+}
+
+const fn usage_view(usage: &ResourceUsage) -> AttemptResourceUsageView {
+    AttemptResourceUsageView {
+        run_ms: usage.run_ms,
+        cpu_ms: usage.cpu_ms,
+        memory_bytes: usage.memory_bytes,
     }
 }
 

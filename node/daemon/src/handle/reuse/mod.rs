@@ -39,6 +39,7 @@ use self::explanation::{exclusion, explain};
 pub(super) use self::matching::MatchPolicy;
 pub(super) use self::tasks::{JobTasks, StageTasks};
 use self::workspace::EarlierOutputs;
+use super::retry::may_reuse_results_of;
 use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::blocking::blocking;
 use crate::core::reused_results::{REUSED_RESULTS_BYTES_MAX, ReusedResults, has_reused_result};
@@ -262,10 +263,8 @@ impl NodeHandle {
                 .filter(|results| !results.is_disputed())?;
             let outcome = results.outcome();
             let producer = outcome.producer.as_deref();
-            // A volunteer that was removed may have been caught falsifying results.
-            let is_trusted = producer.is_none_or(|it| {
-                !it.is_volunteer || (new.options.volunteers && admission.role(it.node).is_some())
-            });
+            let is_trusted =
+                producer.is_none_or(|it| may_reuse_results_of(it, new, admission.roster()));
             let holders: Option<Vec<_>> = outcome.blobs().map(|hash| holders.get(&hash)).collect();
             let located =
                 RecordedOutcomes::one(outcome.clone(), holders?.into_iter().flatten().copied());
