@@ -104,11 +104,3 @@ class TestOutput:
             [row] = [line for line in lines if f"[{index}]" in line]
             assert re.search(r"\bnode[123]\b", row)
             assert item in row
-
-    def test_saved_job_file_runs_the_same_commands(self, machine):
-        machine.write({"a b": "one\n", "c": "two\n"})
-        machine.succeed("swarm run --save job.toml 'tr a-z A-Z < {}' ::: 'a b' c")
-        machine.succeed("swarm submit job.toml --wait")
-
-        logs = machine.succeed("swarm logs @last").stdout
-        assert re.search(r"(?s)ONE\n.*TWO\n", logs)

@@ -745,7 +745,7 @@ pub(super) struct RunArgs {
     #[arg(long, conflicts_with = "local")]
     pub(super) on_all: bool,
     /// Print the job's id and return once it is replicated; `swarm attach` gets the results
-    #[arg(long, conflicts_with_all = ["local", "save"])]
+    #[arg(long, conflicts_with = "local")]
     pub(super) detach: bool,
     /// Run the job in this process, without a node [default if no node is running]
     #[arg(long)]
@@ -763,9 +763,6 @@ pub(super) struct RunArgs {
     /// Size limit of one checkpoint [default: 4GiB]
     #[arg(long, value_name = "SIZE", requires = "checkpoint", help_heading = JOB_HEADING)]
     pub(super) checkpoint_max_size: Option<String>,
-    /// Write a job file instead of running the job
-    #[arg(long, value_name = "FILE", conflicts_with = "dry_run")]
-    pub(super) save: Option<PathBuf>,
 
     /// Also send this file or directory; a WebAssembly program sees SRC[:DST] under /in
     /// (repeatable)
@@ -863,13 +860,6 @@ pub(super) struct RunArgs {
     /// The environment as the shell passed it, before the configuration file was applied to it.
     #[arg(skip)]
     pub(super) inherited_variables: Vec<(OsString, OsString)>,
-}
-
-impl RunArgs {
-    /// Whether the job is run, as opposed to being printed or saved.
-    pub(super) const fn submits(&self) -> bool {
-        !self.parallel.dry_run && self.save.is_none()
-    }
 }
 
 /// Renames the global `-v` and `--verbose` inside `swarm run`, where they have GNU parallel's

@@ -38,7 +38,7 @@ const DESCRIPTION_BYTES_MAX: usize = 1024;
 
 /// Builds a job from captured commands and the options.
 pub(super) struct CommandJobBuilder<'a> {
-    pub(super) args: &'a RunArgs,
+    args: &'a RunArgs,
     pub(super) captured: CapturedCommands,
     /// The targets of `--on-all`, in stage order.
     machines: Vec<RunOnAllTarget>,
@@ -131,7 +131,7 @@ impl<'a> CommandJobBuilder<'a> {
     }
 
     /// Builds a job whose stages are `task` with the keys that the options set.
-    pub(super) fn job(&self, task: JobFileTable) -> JobFileTable {
+    fn job(&self, task: JobFileTable) -> JobFileTable {
         let CapturedCommands {
             commands,
             workspace,
@@ -159,8 +159,7 @@ impl<'a> CommandJobBuilder<'a> {
         };
         // `--jobs` limits the commands on one machine, and `--on-all` runs one on each. With
         // `-j1`, there is only one task.
-        let is_limited =
-            !self.args.on_all && (self.args.save.is_some() || !commands.is_sequential());
+        let is_limited = !self.args.on_all && !commands.is_sequential();
         let concurrency = commands.concurrency.filter(|_| is_limited);
         job_keys(self.args, &self.program_name(), concurrency)
             .with("max_failures", self.failures_max())
@@ -201,7 +200,7 @@ impl<'a> CommandJobBuilder<'a> {
 
     /// How many tasks may fail before the swarm stops the job. The client carries out `--halt`, but
     /// the swarm can do so for the most common policy, which then also stops a detached job.
-    pub(super) fn failures_max(&self) -> u32 {
+    fn failures_max(&self) -> u32 {
         let timing = self.args.parallel.halt().map(|policy| policy.when);
         match (timing, self.halt_condition()) {
             (Some(HaltTiming::Now), Some(HaltCondition::Failed(count))) => count.saturating_sub(1),

@@ -17,7 +17,7 @@ use crate::help::command_with_groups;
 /// starts the program's arguments.
 const MODULE_FLAGS: [&str; 6] = ["--force", "--help", "--local", "--on-all", "--wasm", "-h"];
 /// Like [`MODULE_FLAGS`], for options with a value.
-const MODULE_OPTIONS: [&str; 17] = [
+const MODULE_OPTIONS: [&str; 16] = [
     "--config",
     "--each-line",
     "--exclude",
@@ -29,7 +29,6 @@ const MODULE_OPTIONS: [&str; 17] = [
     "--out",
     "--output",
     "--range",
-    "--save",
     "--secret",
     "--stdin",
     "--timeout",

@@ -19,7 +19,6 @@ mod job_options;
 mod machines;
 mod private_items;
 mod program;
-mod save;
 mod software;
 mod target;
 #[cfg(test)]
@@ -91,7 +90,7 @@ async fn run_commands(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiErro
 }
 
 /// Reads the items and the files, and builds the job. Returns `None` if nothing is to be submitted:
-/// there are no items, or `--dry-run` or `--save` has been carried out. Blocking is fine,
+/// there are no items, or `--dry-run` has been carried out. Blocking is fine,
 /// because the command has nothing else to do.
 fn prepare(args: &RunArgs, target: &RunTarget) -> Result<Option<PreparedCommandJob>, ApiError> {
     let shell = SubmitterShell::activate(args)?;
@@ -109,9 +108,6 @@ fn prepare(args: &RunArgs, target: &RunTarget) -> Result<Option<PreparedCommandJ
         dry_run::print_workspace(&builder.captured);
         dry_run::print_software(args, &builder.captured)?;
         return Ok(None);
-    }
-    if let Some(path) = &args.save {
-        return save::save_commands(path, &builder).map(|()| None);
     }
     builder.build(target).map(Some)
 }

@@ -1,7 +1,7 @@
 //! The software with which the commands of `swarm run` run: `--with`, `--conda`, `--image` and
 //! `--ship`.
 //!
-//! Invariant: `--dry-run` and `--save` neither pull, install nor pack an environment.
+//! Invariant: `--dry-run` neither pulls, installs nor packs an environment.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_environment::{CondaActivation, EnvironmentPreview, ExtraFiles, ShipPolicy, UserShell};
-use swarm_jobfile::{ImageSelection, JobFileTable};
+use swarm_jobfile::ImageSelection;
 use swarm_protocol::{PlacementConstraint, StageSpec};
 
 use super::commands::CapturedCommands;
@@ -50,7 +50,7 @@ impl SubmitterShell {
         }
         let working_directory = working_directory()?;
         let mut variables = args.inherited_variables.clone();
-        let conda = args.conda.as_deref().filter(|_| args.submits());
+        let conda = args.conda.as_deref().filter(|_| !args.parallel.dry_run);
         let conda = conda.map(|path| activate_conda(path, &working_directory, &mut variables));
         Ok(Self {
             conda: conda.transpose()?,
@@ -171,22 +171,8 @@ fn with_request<T>(
     use_request(software)
 }
 
-/// Adds the job file keys that correspond to the options.
-pub(super) fn with_software_keys(task: JobFileTable, args: &RunArgs) -> JobFileTable {
-    let ship = match args.ship.unwrap_or_default() {
-        ShipPolicy::Auto => None,
-        ShipPolicy::Always => Some("always"),
-        ShipPolicy::Never => Some("never"),
-    };
-    let conda = args.conda.as_ref().map(|path| path.display().to_string());
-    task.with_optional("image", args.image.clone())
-        .with_optional("conda", conda)
-        .with_non_empty("with", args.with.clone())
-        .with_optional("ship", ship)
-}
-
 /// The names of the variables that `--env` sets or passes on.
-pub(super) fn explicit_variable_names(args: &RunArgs) -> BTreeSet<&str> {
+fn explicit_variable_names(args: &RunArgs) -> BTreeSet<&str> {
     let names = args.env.iter().flat_map(|it| match it.split_once('=') {
         Some((name, _value)) => vec![name],
         None => it.split(',').collect(),

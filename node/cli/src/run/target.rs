@@ -42,7 +42,7 @@ impl RunTarget {
     /// Asks the local node about its swarm, if it is running.
     pub(super) async fn discover(global: &GlobalArgs, args: &RunArgs) -> Result<Self, ApiError> {
         let node_dir = node_dir(global)?;
-        let submits = args.submits();
+        let submits = !args.parallel.dry_run;
         let needs_node = global.node.is_some() && submits;
         let (kind, mut nodes) = if args.local {
             (RunTargetKind::Local, Vec::new())

@@ -46,7 +46,6 @@ impl UrlItems {
         let Some(pattern) = str::from_utf8(item).ok().filter(|it| is_fetched(args, it)) else {
             return Ok(None);
         };
-        check_options(args, pattern)?;
         let client = match &mut self.client {
             Some(client) => client,
             none => none.insert(remote_client()?),
@@ -126,19 +125,6 @@ fn is_fetched(args: &RunArgs, item: &str) -> bool {
         (true, _) => is_url(item),
         (false, keeps_urls) => !keeps_urls && item.starts_with(S3_SCHEME),
     }
-}
-
-fn check_options(args: &RunArgs, url: &str) -> Result<(), ApiError> {
-    let (problem, hint) = if args.save.is_some() {
-        (
-            "`--save` cannot write a job file that downloads its items",
-            "list the URLs in the job file as `inputs.NAME = { url = \"...\" }`, or add `--no-fetch`",
-        )
-    } else {
-        return Ok(());
-    };
-    let message = format!("the item `{}` is a URL, and {problem}", redact_url(url));
-    Err(ApiError::new(ErrorCode::Usage, message).hint(hint))
 }
 
 fn download_error(error: DownloadError) -> ApiError {

@@ -11,10 +11,10 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_executor::WasmModuleInfo;
 use swarm_jobfile::{JobFileTable, MODULE_BYTES_MAX, ModuleReference, text};
 
+use super::diagnostics;
 use super::job_options::{STAGE_NAME, job_keys, with_task_keys};
 use super::program::{WasmProgram, check_wasm_options};
 use super::target::RunTarget;
-use super::{diagnostics, save};
 use crate::args::{GlobalArgs, RunArgs};
 use crate::modules::read_limited;
 use crate::stdin;
@@ -46,9 +46,6 @@ pub(super) async fn run(
     let invocation = WasmInvocation::read(args, program)?;
     let target = RunTarget::discover(global, args).await?;
     let job = invocation.job(target.total_slots())?;
-    if let Some(path) = &args.save {
-        return save::write_job_file(path, &job);
-    }
     let resolver = PublishedModuleResolver::new(global, target.is_embedded())?;
     let plan = parse_value(&job, &resolver, None)
         .map_err(|error| diagnostics::invalid_job(&error, Some(&invocation.program)))?;

@@ -270,21 +270,6 @@ fn a_script_runs_once_its_runtime_was_added() {
         (0, "/in/sum.py\n"),
         "{run:?}"
     );
-    // Adding a runtime does not change which interpreter runs a script without `--wasm`.
-    assert_eq!(
-        dir.swarm(&["run", "--save", "native.toml", "--once", "sum.py"])
-            .finish()
-            .code,
-        0
-    );
-    assert!(
-        dir.read("native.toml")
-            .contains(r#"items = ["python3 sum.py"]"#),
-        "{}",
-        dir.read("native.toml")
-    );
-    assert_eq!(dir.swarm(&["validate", "native.toml"]).finish().code, 0);
-
     // Once published, the runtime is available to other users of the swarm.
     let _node = TestNode::start(&dir);
     let other_dir = TestDir::new();

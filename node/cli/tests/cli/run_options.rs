@@ -92,30 +92,3 @@ fn only_machine_must_stay_on_for_a_detached_job() {
         "later\n"
     );
 }
-
-#[test]
-fn saved_job_file_runs_the_same_commands() {
-    let dir = TestDir::closed();
-    let _node = TestNode::start(&dir);
-    if !dir.has_command_sandbox() {
-        return;
-    }
-    dir.write("a b.txt", "text\n");
-    let save = |line| {
-        dir.swarm(&["run", "--save", "saved.toml", line, ":::", "a b.txt"])
-            .finish()
-    };
-    let refused = save("echo {%}");
-    assert!(
-        refused.code == 2 && refused.stderr.contains("`{%}`"),
-        "{refused:?}"
-    );
-
-    let saved = save("tr a-z A-Z < {}");
-    assert_eq!(saved.code, 0, "{saved:?}");
-    assert_eq!(
-        dir.swarm(&["submit", "saved.toml", "--wait"]).finish().code,
-        0
-    );
-    assert_eq!(dir.swarm(&["logs", "@last"]).finish().stdout, "TEXT\n");
-}

@@ -112,14 +112,9 @@ fn node_name_cannot_impersonate_another_node_id() {
 #[test]
 fn escape_sequences_in_messages_are_sanitized() {
     let dir = TestDir::new();
-    let saved = dir
-        .swarm(&["run", "--save", "\u{1b}[2J.toml", "hello.wasm"])
-        .finish();
-    assert_eq!(
-        (saved.code, saved.stderr.as_str()),
-        (
-            0,
-            "hint: run `swarm submit \u{fffd}[2J.toml --wait` to run the job\n"
-        )
+    let output = dir.swarm(&["submit", "\u{1b}[2J.toml"]).finish();
+    assert!(
+        output.stderr.contains("\u{fffd}[2J.toml") && !output.stderr.contains('\u{1b}'),
+        "{output:?}"
     );
 }
