@@ -28,7 +28,6 @@ pub(crate) fn check(bytes: &[u8], repository: &Path) -> bool {
         confined: true,
         validate: &|_module, _entry| Ok(0),
         resolve: &|reference| Ok(Hash::of(reference.as_bytes())),
-        runtimes_dir: None,
         submitter: None,
     };
     let is_toml = is_accepted(parse(text, &base, "job.toml", &options));

@@ -28,7 +28,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Manage the swarm", &["nodes", "invite", "remove", "close"]),
     (
         "Manage storage",
-        &["df", "rm", "prune", "blob", "module", "runtime", "pack"],
+        &["df", "rm", "prune", "blob", "module", "pack"],
     ),
     (
         "Other commands",

@@ -31,11 +31,13 @@ mod generations;
 mod get;
 mod help;
 mod invitation_flag;
+mod job_options;
 mod jobs;
 mod label;
 mod logging;
 mod logs;
 mod missing_outputs;
+mod module_run;
 mod modules;
 mod node;
 mod output;
@@ -47,7 +49,6 @@ mod replication;
 mod restart;
 mod retry;
 mod run;
-mod runtimes;
 mod schemas;
 mod secrets;
 mod service;
@@ -76,7 +77,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 
-use self::args::{Cli, CliSubcommand, GlobalArgs};
+use self::args::{Cli, CliSubcommand, GlobalArgs, ModuleSubcommand};
 use self::exit::exit_process;
 use self::logging::LogFormat;
 use self::node::node_dir;
@@ -153,7 +154,11 @@ fn run(cli: Cli) -> Result<(), ApiError> {
     let runtime = runtime.map_err(|error| {
         ApiError::with_cause(ErrorCode::Failed, "cannot start the async runtime", &error)
     })?;
-    let may_block_on_stdin = !needs_threads || matches!(cli.command, CliSubcommand::Run(_));
+    let may_block_on_stdin = !needs_threads
+        || matches!(
+            cli.command,
+            CliSubcommand::Run(_) | CliSubcommand::Module(_)
+        );
     let result = runtime.block_on(dispatch(cli));
     if may_block_on_stdin {
         runtime.shutdown_background(); // threads may be blocked on a read
@@ -167,6 +172,7 @@ const fn needs_threads(command: &CliSubcommand) -> bool {
     match command {
         CliSubcommand::Start(_)
         | CliSubcommand::Run(_)
+        | CliSubcommand::Module(ModuleSubcommand::Run(_))
         | CliSubcommand::Get(_)
         | CliSubcommand::Blob(_) => true,
         CliSubcommand::Submit(args) => args.local,
@@ -234,9 +240,6 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Blob(args) => blob::blob(&client(&global)?, &global, &args).await,
         CliSubcommand::Module(command) => {
             modules::module(&client(&global)?, &global, &command).await
-        }
-        CliSubcommand::Runtime(command) => {
-            runtimes::runtime(&client(&global)?, &global, &command).await
         }
         CliSubcommand::Logs(args) => logs::logs(&client(&global)?, &global, &args).await,
     }

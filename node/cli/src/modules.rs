@@ -46,6 +46,7 @@ pub(super) async fn module(
     command: &args::ModuleSubcommand,
 ) -> Result<(), ApiError> {
     match command {
+        args::ModuleSubcommand::Run(args) => crate::module_run::run(global, args).await,
         args::ModuleSubcommand::Publish { manifest } => publish(client, global, manifest).await,
         args::ModuleSubcommand::Ls { name } => output::print_list(
             global.output,

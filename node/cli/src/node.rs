@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, default_node_dir};
+use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, connect_socket, default_node_dir};
 use swarm_daemon::{AllowCommandsFlag, NodeRuntime, NodeRuntimeOptions};
 use swarm_protocol::{JobSpec, SecretName};
 use tempfile::TempDir;
@@ -17,6 +18,9 @@ use super::cache::persistent_cache_directory;
 use super::exit::make_temporary;
 use super::secrets::{self, SecretSource};
 
+/// The message of a command that starts an embedded node because no other is running.
+pub(super) const NO_NODE_NOTICE: &str =
+    "no node is running, so only this machine is used; run `swarm start` to use others";
 /// Name of the default data directory, under the user's XDG data directory.
 const DATA_DIR_NAME: &str = "swarm";
 /// The subdirectory of the user's cache in which embedded nodes keep compiled modules.
@@ -45,6 +49,16 @@ pub(super) fn node_dir(global: &GlobalArgs) -> Result<PathBuf, ApiError> {
         .node
         .clone()
         .map_or_else(|| data_dir(global).map(default_node_dir), Ok)
+}
+
+/// Returns `false` only if no process listens on the node's socket. A node that is suspended or
+/// belongs to another user is running.
+pub(super) async fn is_node_running(node_dir: &Path) -> bool {
+    let error = connect_socket(node_dir).await.err();
+    !matches!(
+        error.map(|error| error.kind()),
+        Some(ErrorKind::NotFound | ErrorKind::ConnectionRefused)
+    )
 }
 
 /// Returns the working directory of this process.

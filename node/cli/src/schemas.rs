@@ -26,7 +26,6 @@ use super::get::{DOWNLOAD_SCHEMA, DownloadReport};
 use super::logs::{LOGS_SCHEMA, TaskStdoutAndStderr};
 use super::modules::{INSPECTION_SCHEMA, MODULE_SCHEMA, ModuleInspectionReport};
 use super::output::{JobWithTasks, SchemaTaggedJson, print};
-use super::runtimes::{RUNTIMES_SCHEMA, ScriptInterpreterInfo};
 use super::submit::{JobFileValidationResult, SUBMITTED_SCHEMA, VALIDATION_SCHEMA};
 use super::{VERSION_SCHEMA, VersionInfo, args};
 use crate::verify;
@@ -38,7 +37,7 @@ pub(super) const JOB_FILE_SCHEMA: &str = "job";
 type SchemaBuilder = fn(&str) -> Schema;
 
 /// The name and schema builder of every JSON document that commands print.
-const DOCUMENTS: [(&str, SchemaBuilder); 34] = [
+const DOCUMENTS: [(&str, SchemaBuilder); 33] = [
     (view::BLOB_SCHEMA, list_schema::<BlobAvailability>),
     (view::BLOBS_SCHEMA, list_schema::<BlobListEntry>),
     (CHECKS_SCHEMA, list_schema::<DoctorCheckResult>),
@@ -79,7 +78,6 @@ const DOCUMENTS: [(&str, SchemaBuilder); 34] = [
     (view::PLAN_SCHEMA, object_schema::<JobDryRunResponse>),
     (view::REMOVED_SCHEMA, object_schema::<NodeRemovalResponse>),
     (view::REVOKED_SCHEMA, object_schema::<RevokeInvitesResponse>),
-    (RUNTIMES_SCHEMA, list_schema::<ScriptInterpreterInfo>),
     (view::STATUS_SCHEMA, object_schema::<NodeStatus>),
     (view::STORED_SCHEMA, list_schema::<BlobInfo>),
     (SUBMITTED_SCHEMA, object_schema::<SubmitResponse>),

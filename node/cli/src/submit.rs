@@ -29,7 +29,6 @@ use super::modules::validate_module;
 use super::node::{CliNodeConnection, node_dir};
 use super::output::{self, CliOutputFormat, sanitize};
 use super::replication::{complete_submission, warn_if_alone};
-use super::runtimes;
 use super::target::JobOrTaskSelector;
 use super::upload::FileGrowthPolicy;
 use super::wait::{
@@ -226,23 +225,22 @@ fn try_load(
     {
         let message = format!("`{}` is a module, not a job file", path.display());
         return Err(ApiError::new(ErrorCode::Invalid, message)
-            .hint(format!("run `swarm run {}` instead", path.display())));
+            .hint(format!("run `swarm module run {}` instead", path.display())));
     }
     Ok(jobfile::load(path, &options))
 }
 
-/// Reads the job that `swarm run` has built. Its paths are relative to the working directory.
+/// Reads the job that a command line describes. Its paths are relative to the working directory.
 pub(crate) fn parse_value(
     job: &JobFileTable,
     resolver: &PublishedModuleResolver,
-    submitter: Option<&dyn SubmitterResolver>,
 ) -> Result<JobReadyToSign, JobFileError> {
     let resolve = |reference: &str| resolver.resolve(reference);
     swarm_jobfile::parse_value(
         job,
         Path::new("."),
-        "swarm run",
-        &load_options(None, Vec::new(), &resolve, submitter),
+        "the command line",
+        &load_options(None, Vec::new(), &resolve, None),
     )
 }
 
@@ -259,7 +257,6 @@ fn load_options<'a>(
         confined: false,
         validate: &validate_module,
         resolve,
-        runtimes_dir: runtimes::runtimes_dir(),
         submitter,
     }
 }

@@ -9,10 +9,8 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::builder::{NonEmptyStringValueParser, PathBufValueParser, TypedValueParser};
 use swarm_daemon::from_socket;
-use swarm_jobfile::runtime_module_name;
 use swarm_jobfile::text::expand_tilde;
 use swarm_protocol::admission::{InvitationCode, ParseInvitationError};
-use swarm_protocol::modules::is_module_name;
 use swarm_protocol::{Hash, RESOURCE_LABEL_PREFIX, check_label, check_unreserved_label};
 
 /// A `--bootstrap` value at least this long, with no colon, dot or slash, is parsed as an
@@ -141,16 +139,6 @@ pub(super) fn parse_parameter(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
         _ => Err("expected NAME=VALUE, such as size=8192".into()),
-    }
-}
-
-/// Parses a runtime name, which must be valid in both a module name and a file name.
-pub(super) fn parse_runtime_name(text: &str) -> Result<String, String> {
-    let is_name = !text.contains('.') && is_module_name(&runtime_module_name(text));
-    if is_name {
-        Ok(text.into())
-    } else {
-        Err("expected a single word, such as python".into())
     }
 }
 

@@ -47,23 +47,6 @@ pub enum BlobContentSource {
     File(PathBuf),
 }
 
-/// Script file extensions, and the runtime that executes each.
-const RUNTIMES: [(&str, &str); 2] = [("py", "python"), ("lua", "lua")];
-
-/// Returns the runtime for a script, or `None` if the file extension is not a known script type.
-pub fn runtime_for_script(path: &str) -> Option<&'static str> {
-    let extension = Path::new(path).extension()?;
-    RUNTIMES
-        .iter()
-        .find(|(known, _)| extension == *known)
-        .map(|(_, runtime)| *runtime)
-}
-
-/// Returns the module name under which a script runtime is published.
-pub fn runtime_module_name(runtime: &str) -> String {
-    format!("runtime.{runtime}")
-}
-
 /// Collects and hashes the blobs that a job file refers to.
 pub(super) struct JobBlobLoader<'a> {
     /// The job file's directory. It is absolute, so that glob matches start with it and paths
@@ -71,7 +54,6 @@ pub(super) struct JobBlobLoader<'a> {
     base: PathBuf,
     validate: &'a ModuleValidator<'a>,
     resolve: &'a ModuleResolver<'a>,
-    runtimes: Option<&'a Path>,
     submitter: Option<&'a dyn SubmitterResolver>,
     referenced: BTreeSet<Hash>,
     sources: BTreeMap<Hash, LocalBlobToUpload>,
@@ -154,7 +136,6 @@ impl<'a> JobBlobLoader<'a> {
             base: std::path::absolute(base).unwrap_or_else(|_| base.to_owned()),
             validate: options.validate,
             resolve: options.resolve,
-            runtimes: options.runtimes_dir.as_deref(),
             submitter: options.submitter,
             referenced: BTreeSet::new(),
             sources: BTreeMap::new(),
@@ -546,42 +527,6 @@ impl<'a> JobBlobLoader<'a> {
             hash,
             memory_bytes: 0,
         }
-    }
-
-    /// Resolves the runtime module for a script: the latest version published in the swarm, or else
-    /// a locally installed one.
-    pub(super) fn add_runtime(
-        &mut self,
-        script: PathWithTaskName<'_>,
-        entry: &str,
-    ) -> Result<ResolvedModule, JobFileErrorWithSpan> {
-        let unknown = || {
-            let known: Vec<_> = RUNTIMES
-                .iter()
-                .map(|(extension, _)| format!("`.{extension}`"))
-                .collect();
-            script.error(format!(
-                "has an unsupported script type; expected the extension {}",
-                known.join(" or ")
-            ))
-        };
-        let name = runtime_for_script(script.path()?).ok_or_else(unknown)?;
-        if let Ok(hash) = (self.resolve)(&format!("{}@*", runtime_module_name(name))) {
-            return Ok(self.add_module_reference(hash));
-        }
-        let installed = self
-            .runtimes
-            .map(|dir| dir.join(format!("{name}.wasm")))
-            .filter(|path| path.exists());
-        let missing = || {
-            let message = format!(
-                "requires the `{name}` runtime; install it with `swarm runtime add {name} FILE.wasm`"
-            );
-            script
-                .error(message)
-                .with_code(JobFileDiagnosticCode::Module)
-        };
-        self.add_module_file(installed.ok_or_else(missing)?, script, entry)
     }
 
     fn add_module_file(

@@ -203,39 +203,6 @@ pub(super) fn resolve_input(
     Ok(())
 }
 
-/// Adds a script as an input under its file name, and passes its path as the runtime's first
-/// argument.
-pub(super) fn add_script(
-    path: &LocatedString,
-    task: &mut JobFileTaskDefinition,
-    blobs: &mut JobBlobLoader<'_>,
-) -> Result<(), JobFileErrorWithSpan> {
-    let (hash, _) = blobs.add_file(PathWithTaskName {
-        path,
-        task: &task.name.value,
-    })?;
-    let name = path.value.rsplit('/').next().unwrap_or_default().to_owned();
-    naming::check_input_path(&name).map_err(|reason| path.error(reason))?;
-    if task.inputs.contains_key(&name) {
-        return Err(path.error(format!(
-            "input `{name}` conflicts with the script of the same name"
-        )));
-    }
-    task.args.insert(
-        0,
-        Located {
-            value: format!("/in/{name}"),
-            span: path.span.clone(),
-        },
-    );
-    task.spec.inputs.push(InputSpec {
-        path: name,
-        source: InputSource::File(hash),
-        workdir: InputStagingMode::Absent,
-    });
-    Ok(())
-}
-
 /// Validates the declared outputs (a list of path templates, or a table keyed by them) and returns
 /// them in source order.
 pub(super) fn resolve_outputs(

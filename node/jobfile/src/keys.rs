@@ -73,7 +73,7 @@ const SHIP_SETTINGS: &[(&str, ShipSetting)] = &[
     ("never", ShipSetting::Never),
 ];
 /// The keys that specify what a task runs. A task must have exactly one.
-pub(super) const PROGRAM_KEYS: &[&str] = &["wasm", "script", "command"];
+pub(super) const PROGRAM_KEYS: &[&str] = &["wasm", "command"];
 /// The keys that are only valid together with `command`.
 const COMMAND_ONLY_KEYS: &[&str] = &[
     "persistent",
@@ -234,13 +234,12 @@ pub(super) struct JobFileResourceRequest {
     pub(super) generic: TableEntries<ResourceQuantity>,
 }
 
-/// What a task runs: a WebAssembly module, a script or a native command.
+/// What a task runs: a WebAssembly module or a native command.
 #[derive(Clone, Default)]
 pub(super) enum TaskProgram {
     #[default]
     None,
     Module(LocatedString),
-    Script(LocatedString),
     Command(Vec<LocatedString>),
 }
 
@@ -472,9 +471,6 @@ fn inheritable_keys() -> JobFileTableSchema<JobFileTaskDefinition> {
         /// The WebAssembly module to run: a path, "blake3:HEX", or a published
         /// "NAMESPACE.NAME@VERSION".
         wasm: string().map_value(TaskProgram::Module) => it.program,
-        /// The script to run, such as "sum.py". Install its runtime first, as in `swarm runtime add
-        /// python FILE`.
-        script: string().map_value(TaskProgram::Script) => it.program,
         /// The native command to run, with its arguments, such as ["ffmpeg", "-i", "/in/a.mov",
         /// "a.mp4"]. `swarm submit` ships the program to nodes that need it.
         command: command() => it.program,

@@ -40,7 +40,7 @@ mod workspace;
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use schemars::Schema;
 use serde_json::json;
@@ -63,7 +63,7 @@ pub use template::{
 pub use walk::GLOB_FILES_MAX;
 pub use workspace::{AttachWorkspaceError, WorkspaceAttachment};
 
-pub use blobs::{file_stamp, runtime_for_script, runtime_module_name};
+pub use blobs::file_stamp;
 pub use error::JobFileErrorWithSpan;
 pub use inputs::{STDIN_BYTES_MAX, UPSTREAM_FILES_MAX};
 pub use naming::check_shared_dir as check_folder;
@@ -103,8 +103,6 @@ pub struct JobFileLoadOptions<'a> {
     pub validate: &'a ModuleValidator<'a>,
     /// Resolves the names of published modules.
     pub resolve: &'a ModuleResolver<'a>,
-    /// The directory of locally installed script runtimes, each stored as `NAME.wasm`.
-    pub runtimes_dir: Option<PathBuf>,
     /// Ships programs and downloads URLs. Without it, `image`, `conda`, `with`, `ship` and `url`
     /// are errors, and a `command` without `environment` must be installed on the nodes.
     pub submitter: Option<&'a dyn SubmitterResolver>,

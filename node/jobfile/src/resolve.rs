@@ -196,7 +196,7 @@ fn apply_resources(task: &mut JobFileTaskDefinition) -> Result<(), JobFileErrorW
     }
 }
 
-/// Resolves the task's module, script or command, and adds the placement conditions it implies.
+/// Resolves the task's module or command, and adds the placement conditions it implies.
 fn resolve_program(
     task: &mut JobFileTaskDefinition,
     blobs: &mut JobBlobLoader<'_>,
@@ -225,7 +225,7 @@ fn resolve_program(
     match task.program.clone() {
         TaskProgram::None if task.keys_are_valid(PROGRAM_KEYS) => {
             let message = format!(
-                "task `{}` has nothing to run; set `wasm`, `script` or `command`",
+                "task `{}` has nothing to run; set `wasm` or `command`",
                 task.name.value
             );
             Err(task
@@ -243,16 +243,6 @@ fn resolve_program(
             check_memory(at, module, task)?;
             task.spec.program = module_program(module.hash, task).into();
             Ok(())
-        }
-        TaskProgram::Script(path) => {
-            let at = PathWithTaskName {
-                path: &path,
-                task: &task.name.value,
-            };
-            let module = blobs.add_runtime(at, &task.entry)?;
-            check_memory(at, module, task)?;
-            task.spec.program = module_program(module.hash, task).into();
-            inputs::add_script(&path, task, blobs)
         }
         TaskProgram::Command(mut argv) => {
             let name = argv.remove(0);

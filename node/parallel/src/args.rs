@@ -256,31 +256,6 @@ impl ParallelArgs {
         self.skips_blank_items
     }
 
-    /// The name of a given option other than `--jobs`, `--timeout` and those without any effect.
-    pub fn first_used_option(&self) -> Option<&'static str> {
-        let options = [
-            ("--retries", self.retries.is_some()),
-            ("--halt", self.halt.is_some()),
-            ("--workdir", self.changes_directory()),
-            ("--dry-run", self.dry_run),
-            ("--quote", self.quotes_words),
-            ("-I", self.replacement_string().is_some()),
-            ("--plus", self.plus),
-            ("--max-chars", self.max_chars.is_some()),
-            ("--keep-order", self.keep_order),
-            ("-v", self.prints_commands),
-            ("-t", self.traces_commands),
-            ("--ungroup", self.ungroup),
-            ("--line-buffer", self.line_buffer),
-            ("--group", self.group),
-            ("--tag", self.tag),
-            ("--tagstring", self.tagstring.is_some()),
-            ("--joblog", self.joblog.is_some()),
-            ("--progress", self.progress),
-        ];
-        first_given(options).or_else(|| self.first_input_option())
-    }
-
     /// The name of a given option that concerns items or blocks.
     pub(crate) fn first_input_option(&self) -> Option<&'static str> {
         let options = [

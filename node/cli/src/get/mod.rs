@@ -10,8 +10,7 @@
 //!   request.
 //! - An interrupted download resumes where it stopped.
 //! - A lost or released output is reported, and the others are still downloaded.
-//! - A file from a volunteer is never executable or hidden and never overwrites a file. When
-//!   written among the user's own files, it never goes into a subdirectory.
+//! - A file from a volunteer is never executable or hidden and never overwrites a file.
 //!
 //! See also: `download_dir`, which ensures that nothing is written outside DEST, and `bucket`
 //! for a DEST in S3.
@@ -522,40 +521,6 @@ impl OutputDownloader {
         let files = list_outputs(client, job, target, &self.include, &mut lost).await?;
         let items = self.download_files(client, files, &mut lost).await?;
         Ok(OutputDownloadSummary { items, lost })
-    }
-
-    /// Downloads one task's outputs directly into the directory, among the user's own files, and
-    /// lists any that came from a volunteer. Records lost and rejected outputs in `lost`.
-    pub(super) async fn download_task_outputs(
-        &self,
-        client: &RemoteNodeClient,
-        run: &TaskRangeListEntry,
-        lost: &mut UnretrievedTaskOutputs,
-    ) -> Result<(), ApiError> {
-        let source = TaskOutputOrigin::from_run(run);
-        let mut files = Vec::new();
-        for output in &run.outputs {
-            let file = OutputFileToDownload::from_output("", output, Arc::clone(&source))?;
-            if source.is_volunteer && file.path.contains('/') {
-                lost.reject(
-                    &self.display_path(&file.path),
-                    "outside the directory of its task's item",
-                );
-            } else {
-                files.push(file);
-            }
-        }
-        let items = self.download_files(client, files, lost).await?;
-        for item in items
-            .iter()
-            .filter(|item| source.is_volunteer && item.fetched)
-        {
-            stderr_line!(
-                "from a volunteer: {}",
-                display::sanitize(&self.display_path(&item.path))
-            );
-        }
-        Ok(())
     }
 
     /// Downloads `files` concurrently. Downloads nothing if an existing file has a conflicting type

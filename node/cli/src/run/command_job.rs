@@ -6,6 +6,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::unix::ffi::OsStringExt as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_bytes::ByteBuf;
 use swarm_api::display::{sanitize, short_hex};
@@ -20,15 +21,15 @@ use swarm_protocol::workspace::{
 use swarm_workspace::capture::{CapturedBlob, CapturedBlobSource};
 
 use super::commands::CapturedCommands;
-use super::job_options::{STAGE_NAME, job_keys, with_task_keys};
 use super::machines::RunOnAllTarget;
 use super::program::ITEMS_SEPARATOR;
 use super::software::{CommandSoftware, SHELL};
 use super::target::RunTarget;
-use super::{PreparedCommandJob, diagnostics, dry_run};
+use super::{PreparedCommandJob, dry_run};
 use crate::args::RunArgs;
 use crate::delivery::{CommandLabel, DeliveryPlan, WorkspaceJob};
 use crate::environment::{EnvironmentSummary, record_images};
+use crate::job_options::{STAGE_NAME, invalid_job};
 use crate::submit::{PublishedModuleResolver, parse_value};
 
 /// Maximum length of the text that stands for a command or a task in messages and listings.
@@ -80,7 +81,7 @@ impl<'a> CommandJobBuilder<'a> {
         record_images(&mut plan.spec, [&environment]);
         let delivery = self.delivery_plan(environment.summary());
         let halt = self.halt_condition();
-        let reuse = self.args.reuse.then(|| self.reuse_options());
+        let reuse = self.args.job.reuse.then(|| self.reuse_options());
         let CapturedCommands {
             commands,
             workspace,
@@ -126,8 +127,8 @@ impl<'a> CommandJobBuilder<'a> {
         // By default no kind of failure is retried. `retry.max` must stay above zero all the same,
         // because it also limits how often a rejected task goes to another node.
         let task = task.with("command", vec![shell]);
-        parse_value(&self.job(task), &PublishedModuleResolver::Unavailable, None)
-            .map_err(|error| diagnostics::invalid_job(&error, None))
+        parse_value(&self.job(task), &PublishedModuleResolver::Unavailable)
+            .map_err(|error| invalid_job(&error).hint("see `swarm run --help` for the options"))
     }
 
     /// Builds a job whose stages are `task` with the keys that the options set.
@@ -144,10 +145,13 @@ impl<'a> CommandJobBuilder<'a> {
             .with_optional("network", self.args.network.then_some(true))
             .with_non_empty("folders", Vec::from_iter(directories))
             .with_non_empty("secrets", Vec::from_iter(secrets))
+            .with_optional("timeout", self.args.parallel.timeout().map(format_timeout))
             .with_optional("checkpoint", self.checkpoint_table());
         let placed_on = |machine: Option<&RunOnAllTarget>| {
             let condition = machine.map(|machine| format!("node = {}", short_hex(&machine.id)));
-            with_task_keys(task.clone(), self.args, Vec::from_iter(condition))
+            self.args
+                .job
+                .with_task_keys(task.clone(), self.args.gpus, condition)
         };
         let stages: JobFileTable = if self.args.on_all {
             let machines = self.machines.iter();
@@ -161,7 +165,9 @@ impl<'a> CommandJobBuilder<'a> {
         // `-j1`, there is only one task.
         let is_limited = !self.args.on_all && !commands.is_sequential();
         let concurrency = commands.concurrency.filter(|_| is_limited);
-        job_keys(self.args, &self.program_name(), concurrency)
+        self.args
+            .job
+            .job_keys(&self.program_name(), concurrency)
             .with("max_failures", self.failures_max())
             .with("task", stages)
     }
@@ -232,6 +238,13 @@ impl<'a> CommandJobBuilder<'a> {
     }
 }
 
+fn format_timeout(timeout: Duration) -> String {
+    match timeout.subsec_millis() {
+        0 => format!("{}s", timeout.as_secs()),
+        _ => format!("{}ms", timeout.as_millis()),
+    }
+}
+
 fn check_checkpoint(args: &RunArgs, captured: &CapturedCommands) -> Result<(), ApiError> {
     let Some(path) = &args.checkpoint else {
         return Ok(());
@@ -255,7 +268,7 @@ fn check_checkpoint(args: &RunArgs, captured: &CapturedCommands) -> Result<(), A
 fn check_reuse(args: &RunArgs, captured: &CapturedCommands) -> Result<(), ApiError> {
     let directory = captured.workspace.shared_directories.first();
     let obstacle = match directory {
-        _ if !args.reuse => return Ok(()),
+        _ if !args.job.reuse => return Ok(()),
         _ if args.network => "what commands do with `--network`".to_owned(),
         _ if args.on_all => "the machines that `--on-all` examines".to_owned(),
         Some(directory) => format!("the shared directory `{}`", directory.display()),

@@ -1,21 +1,16 @@
-//! `swarm run`: runs command lines as GNU parallel does, or a WebAssembly program, without a job
-//! file.
+//! `swarm run`: runs command lines as GNU parallel does, without a job file.
 //!
-//! `program` tells the two apart. For commands, `commands` expands the command line and captures
-//! the workspace, `software` builds the environment, `command_job` builds the job, and [`crate::delivery`] prints the output and
-//! applies the changes. A WebAssembly program has no workspace, and takes the path in `wasm`.
+//! `commands` expands the command line and captures the workspace, `software` builds the
+//! environment, `command_job` builds the job, and [`crate::delivery`] prints the output and applies
+//! the changes.
 //!
-//! Invariants:
-//! - Every option is validated by the job file reader, so both accept the same values.
-//! - A job of commands is not submitted if the nodes' labels show that no node can run it.
+//! Invariant: a job is not submitted if the nodes' labels show that no node can run it.
 
 mod command_job;
 mod command_line;
 mod commands;
 mod detach;
-mod diagnostics;
 mod dry_run;
-mod job_options;
 mod machines;
 mod private_items;
 mod program;
@@ -24,8 +19,6 @@ mod target;
 #[cfg(test)]
 mod tests;
 mod url_items;
-mod wasm;
-mod wasm_delivery;
 
 use swarm_api::ApiError;
 use swarm_api::view::{StageReuse, SubmitResponse};
@@ -36,7 +29,6 @@ pub(crate) use self::command_job::blob_to_upload;
 pub(crate) use self::command_line::parse_command_line;
 pub(crate) use self::commands::node_dir_pattern;
 use self::commands::{CapturedCommands, CommandList};
-use self::program::WasmProgram;
 use self::software::SubmitterShell;
 use self::target::RunTarget;
 use crate::args::{GlobalArgs, RunArgs};
@@ -55,14 +47,7 @@ struct PreparedCommandJob {
 
 /// Runs the `swarm run` command.
 pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiError> {
-    match WasmProgram::resolve(args) {
-        Some(program) => wasm::run(global, args, program).await,
-        None => run_commands(global, args).await,
-    }
-}
-
-async fn run_commands(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiError> {
-    program::check_command_options(args)?;
+    program::reject_non_commands(args)?;
     let target = RunTarget::discover(global, args).await?;
     let Some(job) = prepare(args, &target)? else {
         return Ok(());
@@ -112,7 +97,7 @@ fn prepare(args: &RunArgs, target: &RunTarget) -> Result<Option<PreparedCommandJ
     builder.build(target).map(Some)
 }
 
-fn print_reuse(submitted: &SubmitResponse) {
+pub(crate) fn print_reuse(submitted: &SubmitResponse) {
     for stage in &submitted.reuse {
         let stage = StageReuse {
             stage: "swarm".to_owned(),

@@ -120,7 +120,7 @@ fn pack_programs(
 ) -> Result<BuiltEnvironment, ApiError> {
     // Only the first conditions come from `--where`.
     let conditions = stage.options.placement.require.iter();
-    let conditions = conditions.take(args.conditions.len());
+    let conditions = conditions.take(args.job.conditions.len());
     let installed_programs = conditions.filter_map(PlacementConstraint::tested_program);
     with_request(args, captured, &installed_programs.collect(), |request| {
         request.build(&target.platforms)

@@ -2,21 +2,19 @@
 //!
 //! Invariant: a node that the user selected is never replaced by an embedded one.
 
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use semver::Version;
 use swarm_api::display::pluralize;
 use swarm_api::view::{NodeListEntry, NodeStatus};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, connect_socket};
+use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 use swarm_environment::NodePlatform;
 use swarm_jobfile::JobReadyToSign;
 use swarm_protocol::{DIRECTORY_LABEL_PREFIX, JobSpec};
 
-use super::program::first_used;
 use crate::args::{GlobalArgs, RunArgs};
 use crate::environment::{node_platforms, was_built_for};
-use crate::node::{CliNodeConnection, node_dir};
+use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
 
 /// Where a job of `swarm run` goes, and what is known about the nodes there.
 pub(super) struct RunTarget {
@@ -102,9 +100,7 @@ impl RunTarget {
         job: &JobSpec,
     ) -> Result<CliNodeConnection, ApiError> {
         if matches!(self.kind, RunTargetKind::NoNode) {
-            stderr_line!(
-                "no node is running, so only this machine is used; run `swarm start` to use others"
-            );
+            stderr_line!("{NO_NODE_NOTICE}");
         }
         CliNodeConnection::open(global, self.is_embedded(), job).await
     }
@@ -185,16 +181,6 @@ pub(super) fn unschedulable_reason(
     stages.find_map(|stage| stage.unschedulable_reason)
 }
 
-/// Returns `false` only if no process listens on the node's socket. A node that is suspended or
-/// belongs to another user is running.
-async fn is_node_running(node_dir: &Path) -> bool {
-    let error = connect_socket(node_dir).await.err();
-    !matches!(
-        error.map(|error| error.kind()),
-        Some(ErrorKind::NotFound | ErrorKind::ConnectionRefused)
-    )
-}
-
 /// Refuses a node that was started before this program was upgraded. It would drop the parts of the
 /// job that it does not know, and run the rest. The node itself checks its peers.
 fn check_node_version(status: &NodeStatus) -> Result<(), ApiError> {
@@ -215,7 +201,8 @@ fn check_needs_no_swarm(args: &RunArgs, submits: bool) -> Result<(), ApiError> {
         ("--detach", args.detach && submits),
         ("--on-all", args.on_all),
     ];
-    first_used(options).map_or(Ok(()), |option| {
+    let used = options.into_iter().find(|(_, is_used)| *is_used);
+    used.map_or(Ok(()), |(option, _)| {
         let message = format!("`{option}` requires a node, but none is running");
         Err(ApiError::new(ErrorCode::Unreachable, message).hint(format!(
             "run `swarm start` to start a node, or remove `{option}`"

@@ -365,7 +365,7 @@ fn privileged_commands_on_a_volunteer_are_rejected_with_a_hint() {
         &["close"],
     ];
     let job_commands = [
-        &["run", "hello.wasm"][..],
+        &["module", "run", "hello.wasm"][..],
         &["ls"],
         &["logs", "any"],
         &["cancel", "any"],

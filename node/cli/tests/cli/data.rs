@@ -112,7 +112,10 @@ fn lack_of_space_refuses_a_detached_job_and_warns_an_attached_one() {
     );
     assert_eq!(job_names(dir), [""; 0]);
 
-    let attached = run(dir, &["run", "--include", "input.bin", "spin.wasm"]);
+    let attached = run(
+        dir,
+        &["module", "run", "--include", "input.bin", "spin.wasm"],
+    );
     assert!(
         attached.stderr.contains("keep this machine on"),
         "{attached:?}"

@@ -19,7 +19,7 @@ fn run_accepts_unusual_input_file_names() {
     ] {
         dir.write(file, &format!("{file}\n"));
         let output = dir
-            .swarm(&["run", "--local", "cat.wasm", "--include", typed])
+            .swarm(&["module", "run", "--local", "cat.wasm", "--include", typed])
             .finish();
         assert_eq!(
             (output.code, output.stdout),
@@ -242,71 +242,6 @@ fn stdout_is_piped_to_downstream_tasks() {
 }
 
 #[test]
-fn a_script_runs_once_its_runtime_was_added() {
-    let dir = TestDir::new();
-    dir.write("sum.py", "print(1 + 1)\n");
-    dir.write(
-        "sum.toml",
-        "name = \"sum\"\n[task.sum]\nscript = \"sum.py\"\n",
-    );
-    let line = ["run", "--local", "--wasm", "sum.py", "--", "7"];
-    let rejected = dir.swarm(&["submit", "--local", "sum.toml"]).finish();
-    let next =
-        "requires the `python` runtime; install it with `swarm runtime add python FILE.wasm`";
-    assert!(
-        rejected.code == 10 && rejected.stderr.contains(next),
-        "{rejected:?}"
-    );
-    // `echo.wasm` stands in for the runtime and prints its first argument.
-    assert_eq!(
-        dir.swarm(&["runtime", "add", "python", "echo.wasm"])
-            .finish()
-            .code,
-        0
-    );
-    let run = dir.swarm(&line).finish();
-    assert_eq!(
-        (run.code, run.stdout.as_str()),
-        (0, "/in/sum.py\n"),
-        "{run:?}"
-    );
-    // Once published, the runtime is available to other users of the swarm.
-    let _node = TestNode::start(&dir);
-    let other_dir = TestDir::new();
-    for _ in 0..2 {
-        let added = dir
-            .swarm(&["runtime", "add", "python", "echo.wasm"])
-            .finish();
-        assert_eq!(
-            (added.code, added.stdout.as_str()),
-            (0, "runtime.python@1.0.0\n"),
-            "{added:?}"
-        );
-    }
-    other_dir.write(
-        "job.toml",
-        "name = \"a\"\n[task.a]\nscript = \"a/sum.py\"\n",
-    );
-    fs::create_dir(other_dir.path("a")).unwrap();
-    other_dir.write("a/sum.py", "");
-    let data = dir.data_dir();
-    let run = other_dir
-        .swarm(&[
-            "submit",
-            "job.toml",
-            "--wait",
-            "--node",
-            data.to_str().unwrap(),
-        ])
-        .finish();
-    assert_eq!(run.code, 0, "{run:?}");
-    assert_eq!(
-        dir.swarm(&["logs", "@last"]).finish().stdout,
-        "/in/sum.py\n"
-    );
-}
-
-#[test]
 fn broken_symlinks_in_input_directory_are_skipped() {
     let dir = TestDir::new();
     fs::create_dir_all(dir.path("in/run-7")).unwrap();
@@ -316,6 +251,7 @@ fn broken_symlinks_in_input_directory_are_skipped() {
     symlink("gone", dir.path("in/.#lock")).unwrap();
     dir.write("in/run-7/2.tmp", "");
     let line = [
+        "module",
         "run",
         "--local",
         "cat.wasm",

@@ -656,7 +656,7 @@ fn event_stream_resumes_after_last_event_id() {
     let dir = TestDir::new();
     let node = TestNode::start(&dir);
     let client = HttpClient::new(&dir, &node);
-    assert_eq!(dir.swarm(&["run", "hello.wasm"]).finish().code, 0);
+    assert_eq!(dir.swarm(&["module", "run", "hello.wasm"]).finish().code, 0);
     let events = |count: usize, seen: &[(&str, &str)]| {
         let headers = [
             &client.headers()[..],
@@ -692,7 +692,7 @@ fn grafana_dashboard_only_uses_exported_metrics() {
     let dir = TestDir::new();
     let node = TestNode::start(&dir);
     let client = HttpClient::new(&dir, &node);
-    assert_eq!(dir.swarm(&["run", "hello.wasm"]).finish().code, 0);
+    assert_eq!(dir.swarm(&["module", "run", "hello.wasm"]).finish().code, 0);
     let metrics = client.get("/metrics").body;
     assert!(
         metrics.contains("swarm_task_attempts_total{status=\"done\"} 1\n"),
@@ -737,7 +737,7 @@ fn grafana_dashboard_only_uses_exported_metrics() {
             .collect()
     };
     for _ in 0..3 {
-        assert_eq!(dir.swarm(&["run", "hello.wasm"]).finish().code, 0);
+        assert_eq!(dir.swarm(&["module", "run", "hello.wasm"]).finish().code, 0);
     }
     assert_eq!(series(&client.get("/metrics").body), series(&metrics));
 }
@@ -747,7 +747,10 @@ fn task_runs_are_visible_from_every_node() {
     let [dir_a, dir_b] = [(); 2].map(|()| TestDir::new());
     let first = TestNode::start(&dir_a);
     let second = TestNode::join(&dir_b, &first.listen[0]);
-    assert_eq!(dir_b.swarm(&["run", "hello.wasm"]).finish().code, 0);
+    assert_eq!(
+        dir_b.swarm(&["module", "run", "hello.wasm"]).finish().code,
+        0
+    );
     let tasks_seen = |client: &HttpClient| -> u64 {
         let response = client.get("/v1/runs").json();
         let nodes = response["items"].as_array().unwrap().iter();

@@ -176,7 +176,7 @@ fn misbehaving_guests_fail_in_isolation_with_a_reason() {
         );
     }
     assert_eq!(dir.swarm(&["wait", steady.trim()]).finish().code, 0);
-    let good = dir.swarm(&["run", "hello.wasm"]).finish();
+    let good = dir.swarm(&["module", "run", "hello.wasm"]).finish();
     assert_eq!(
         (good.code, good.stdout.as_str()),
         (0, "hello\n"),

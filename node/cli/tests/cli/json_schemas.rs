@@ -147,15 +147,8 @@ fn json_output_matches_its_declared_schema() {
         "blake3:{}",
         blake3::hash(&fs::read(dir_a.path("hello.wasm")).unwrap())
     );
-    assert_eq!(
-        dir_a
-            .swarm(&["runtime", "add", "python", "echo.wasm"])
-            .finish()
-            .code,
-        0
-    );
     // The commands to run, with their expected exit codes.
-    let commands: [(&[&str], i32); 44] = [
+    let commands: [(&[&str], i32); 43] = [
         (&["version"], 0),
         (&["validate", "job.toml", "wrong.toml"], 10),
         (&["plan", "job.toml"], 0),
@@ -198,7 +191,6 @@ fn json_output_matches_its_declared_schema() {
         (&["module", "show", "sh.example.loudify@1"], 0),
         (&["module", "inspect", "alien.wasm"], 0),
         (&["module", "yank", "sh.example.loudify@1.0.0"], 0),
-        (&["runtime", "ls"], 0),
         (&["doctor"], 0),
     ];
     for (line, code) in commands {

@@ -140,13 +140,17 @@ fn unwritable_data_directory_error_includes_the_path() {
 #[test]
 fn local_run_reports_module_output_and_exit_status() {
     let dir = TestDir::new();
-    let hello = dir.swarm(&["run", "--local", "hello.wasm"]).finish();
+    let hello = dir
+        .swarm(&["module", "run", "--local", "hello.wasm"])
+        .finish();
     assert_eq!(
         (hello.code, hello.stdout.as_str()),
         (0, "hello\n"),
         "{hello:?}"
     );
-    let seven = dir.swarm(&["run", "--local", "seven.wasm"]).finish();
+    let seven = dir
+        .swarm(&["module", "run", "--local", "seven.wasm"])
+        .finish();
     assert_eq!(seven.code, 3, "{seven:?}");
     assert!(seven.stderr.contains("exited 7"), "{}", seven.stderr);
 }
@@ -156,6 +160,7 @@ fn each_line_runs_one_task_per_line_with_ordered_output() {
     let dir = TestDir::new();
     dir.write("lines.txt", "one\ntwo\nthree\n");
     let line = [
+        "module",
         "run",
         "--local",
         "echo.wasm",

@@ -59,11 +59,11 @@ fn a_module_is_published_at_one_node_and_used_at_another() {
     );
 
     let run = dir_b
-        .swarm(&["run", "sh.example.loudify@1", "--", "aloud"])
+        .swarm(&["module", "run", "sh.example.loudify@1", "--", "aloud"])
         .finish();
     assert_eq!((run.code, run.stdout.as_str()), (0, "aloud\n"), "{run:?}");
     let run = dir_b
-        .swarm(&["run", "sh.example.loudify", "--", "again"])
+        .swarm(&["module", "run", "sh.example.loudify", "--", "again"])
         .finish();
     assert_eq!((run.code, run.stdout.as_str()), (0, "again\n"), "{run:?}");
     let job = "name = \"named\"\n[task.say]\nwasm = \"sh.example.loudify@1.0.0\"\n";
@@ -75,7 +75,9 @@ fn a_module_is_published_at_one_node_and_used_at_another() {
         named.code == 0 && named.stdout.ends_with("hello\n"),
         "{named:?}"
     );
-    let unknown = dir_b.swarm(&["run", "sh.example.quieten@1"]).finish();
+    let unknown = dir_b
+        .swarm(&["module", "run", "sh.example.quieten@1"])
+        .finish();
     assert!(
         unknown.code == 10 && unknown.stderr.contains("no module `sh.example.quieten`"),
         "{unknown:?}"
@@ -91,7 +93,11 @@ fn a_module_is_published_at_one_node_and_used_at_another() {
     dir_b.write("module.toml", &manifest("1.2.0", "seven.wasm"));
     assert_eq!(dir_b.swarm(&["module", "publish"]).finish().code, 0);
     eventually("the first node sees the new version", || {
-        dir_a.swarm(&["run", "sh.example.loudify@1"]).finish().code == 3
+        dir_a
+            .swarm(&["module", "run", "sh.example.loudify@1"])
+            .finish()
+            .code
+            == 3
     });
 
     // Any node may yank a version, which excludes it from version resolution.
@@ -139,7 +145,7 @@ fn a_module_is_published_at_one_node_and_used_at_another() {
     dir_b.write("module.toml", &manifest("1.3.0", "echo.wasm"));
     assert_eq!(dir_b.swarm(&["module", "publish"]).finish().code, 0);
     let run = dir_b
-        .swarm(&["run", "sh.example.loudify@1", "--", "again"])
+        .swarm(&["module", "run", "sh.example.loudify@1", "--", "again"])
         .finish();
     assert_eq!((run.code, run.stdout.as_str()), (0, "again\n"), "{run:?}");
 }
@@ -180,7 +186,7 @@ fn module_that_requires_an_extension_is_published_but_not_run() {
     );
     let published = dir.succeed(&["module", "publish", "module.toml"]);
     assert_eq!(published.stdout, "sh.example.loud@1.0.0\n");
-    let refused = dir.swarm(&["run", "sh.example.loud"]).finish();
+    let refused = dir.swarm(&["module", "run", "sh.example.loud"]).finish();
     assert_ne!(refused.code, 0);
     for output in [published, refused] {
         assert!(

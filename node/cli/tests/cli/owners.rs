@@ -60,7 +60,7 @@ fn priority_is_lowered_on_a_node_whose_session_is_outside_its_pid_namespace() {
         .args(LISTEN);
     start.env("SWARM_TASK_PRIORITY", "low");
     let _node = TestNode::wait_until_ready(dir.run(start), &dir);
-    dir.succeed(&["run", "hello.wasm"]);
+    dir.succeed(&["module", "run", "hello.wasm"]);
 }
 
 #[test]

@@ -94,6 +94,7 @@ fn embedded_swarm_removes_temporary_files_on_exit_and_signals() {
         command.args([
             "--default-signal",
             env!("CARGO_BIN_EXE_swarm"),
+            "module",
             "run",
             "--local",
             guest,
@@ -132,27 +133,31 @@ fn embedded_swarm_removes_temporary_files_on_exit_and_signals() {
 fn existing_files_are_not_overwritten_without_force() {
     let dir = TestDir::new();
     let run = |args: &[&str]| {
-        dir.swarm(&[&["run", "--local", "file.wasm", "--out", "made.txt"], args].concat())
+        let line = ["module", "run", "--local", "file.wasm", "--out", "made.txt"];
+        dir.swarm(&[&line[..], &["--get", "got"], args].concat())
+            .finish()
     };
+    let made = "got/main/made.txt";
+    fs::create_dir_all(dir.path("got/main")).unwrap();
     dir.write("precious.txt", "months of work");
     for kind in ["a file", "a link", "a second name"] {
         match kind {
-            "a file" => dir.write("made.txt", "months of work"),
-            "a link" => symlink("precious.txt", dir.path("made.txt")).unwrap(),
-            _ => fs::hard_link(dir.path("precious.txt"), dir.path("made.txt")).unwrap(),
+            "a file" => dir.write(made, "months of work"),
+            "a link" => symlink(dir.path("precious.txt"), dir.path(made)).unwrap(),
+            _ => fs::hard_link(dir.path("precious.txt"), dir.path(made)).unwrap(),
         }
-        let rejected = run(&["--include", "made.txt"]).finish();
+        let rejected = run(&[]);
         assert!(
-            rejected.code == 2 && rejected.stderr.contains("`made.txt` already exists"),
+            rejected.code == 2 && rejected.stderr.contains("made.txt` already exists"),
             "{kind}: {rejected:?}"
         );
-        assert_eq!(dir.read("made.txt"), "months of work", "{kind}");
-        assert_eq!(run(&["--force"]).finish().code, 0, "{kind}");
+        assert_eq!(dir.read(made), "months of work", "{kind}");
+        assert_eq!(run(&["--force"]).code, 0, "{kind}");
         assert_eq!(
-            (dir.read("made.txt"), dir.read("precious.txt")),
+            (dir.read(made), dir.read("precious.txt")),
             ("made\n".into(), "months of work".into())
         );
-        fs::remove_file(dir.path("made.txt")).unwrap();
+        fs::remove_file(dir.path(made)).unwrap();
     }
 }
 
@@ -234,7 +239,7 @@ fn piped_stdin_is_forwarded_to_tasks() {
     let dir = TestDir::new();
     dir.write("in.txt", "from a file\n");
     let run = |args: &[&str]| {
-        dir.swarm(&[&["run", "--local", "strict.wasm"], args].concat())
+        dir.swarm(&[&["module", "run", "--local", "strict.wasm"], args].concat())
             .stdin("piped\n")
             .finish()
     };
@@ -245,6 +250,7 @@ fn piped_stdin_is_forwarded_to_tasks() {
     );
     assert_eq!(run(&["--stdin", "in.txt"]).stdout, "from a file\n");
     let lines = dir.swarm(&[
+        "module",
         "run",
         "--local",
         "echo.wasm",
@@ -256,7 +262,7 @@ fn piped_stdin_is_forwarded_to_tasks() {
     assert_eq!(lines.stdin("one\ntwo\n").finish().stdout, "one\ntwo\n");
     dir.write("two.txt", "first\nsecond\n");
     let looped = dir
-        .shell("while read line; do swarm run --local strict.wasm; done <two.txt")
+        .shell("while read line; do swarm module run --local strict.wasm; done <two.txt")
         .finish();
     assert_eq!(
         (looped.stdout.as_str(), looped.code),
@@ -264,13 +270,13 @@ fn piped_stdin_is_forwarded_to_tasks() {
         "the second iteration should find stdin exhausted: {looped:?}"
     );
     assert_eq!(
-        dir.shell("swarm run --local strict.wasm <in.txt")
+        dir.shell("swarm module run --local strict.wasm <in.txt")
             .finish()
             .stdout,
         "from a file\n"
     );
     assert_eq!(
-        dir.shell("swarm run --local strict.wasm </dev/null")
+        dir.shell("swarm module run --local strict.wasm </dev/null")
             .finish()
             .code,
         3,
@@ -278,7 +284,7 @@ fn piped_stdin_is_forwarded_to_tasks() {
     );
     // Standard input stays open, but `swarm run` must not wait for EOF, because this module cannot
     // read it.
-    let hello = dir.swarm(&["run", "--local", "hello.wasm"]);
+    let hello = dir.swarm(&["module", "run", "--local", "hello.wasm"]);
     assert_eq!(
         hello
             .stdout

@@ -59,7 +59,9 @@ fn explanation_of_a_failed_line_does_not_ask_for_a_job_file() {
 #[test]
 fn embedded_node_stands_in_only_for_the_default_node() {
     let dir = TestDir::new();
-    let ran = dir.shell("unset SWARM_NODE; swarm run hello.wasm").finish();
+    let ran = dir
+        .shell("unset SWARM_NODE; swarm module run hello.wasm")
+        .finish();
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "hello\n"), "{ran:?}");
     assert!(ran.stderr.starts_with("no node is running"), "{ran:?}");
 
@@ -70,7 +72,7 @@ fn embedded_node_stands_in_only_for_the_default_node() {
         detached.code == 6 && detached.stderr.contains("`--detach`"),
         "{detached:?}"
     );
-    assert_eq!(dir.swarm(&["run", "hello.wasm"]).finish().code, 6);
+    assert_eq!(dir.swarm(&["module", "run", "hello.wasm"]).finish().code, 6);
 }
 
 #[test]

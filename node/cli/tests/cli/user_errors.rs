@@ -32,12 +32,9 @@ const ERRORS_WITHOUT_NODE: [(&str, &str); 32] = [
     ),
     (
         "a text file instead of a module",
-        "swarm run text.wasm --local",
+        "swarm module run text.wasm --local",
     ),
-    (
-        "a source file instead of a module",
-        "swarm run --wasm hello.c --local",
-    ),
+    ("a module instead of a command", "swarm run hello.wasm"),
     ("unknown parameter", "swarm validate job.toml --set sise=3"),
     ("a duration without a unit", "swarm wait @last --timeout 90"),
     (
@@ -79,23 +76,23 @@ const ERRORS_WITHOUT_NODE: [(&str, &str); 32] = [
     ),
     (
         "reversed range",
-        "swarm run hello.wasm --local --range 5..1",
+        "swarm module run hello.wasm --local --range 5..1",
     ),
     (
         "invalid memory size",
-        "swarm run hello.wasm --local --memory lots",
+        "swarm module run hello.wasm --local --memory lots",
     ),
     (
         "input file not found",
-        "swarm run hello.wasm --local --include nosuch.txt",
+        "swarm module run hello.wasm --local --include nosuch.txt",
     ),
     (
         "an item without an array",
-        "swarm run echo.wasm --local -- '{{ item }}'",
+        "swarm module run echo.wasm --local -- '{{ item }}'",
     ),
     (
         "a component instead of a module",
-        "swarm run component.wasm --local",
+        "swarm module run component.wasm --local",
     ),
     ("man page directory is a file", "swarm man job.toml"),
 ];
@@ -147,7 +144,7 @@ const ERRORS_WITH_NODE: [(&str, &str); 30] = [
     ("publishing without a manifest", "swarm module publish"),
     (
         "a module that nobody published",
-        "swarm run sh.example.loudify@1",
+        "swarm module run sh.example.loudify@1",
     ),
     (
         "a job for a module that nobody published",
@@ -161,8 +158,11 @@ const ERRORS_WITH_NODE: [(&str, &str); 30] = [
     ),
     ("more memory than any node has", "swarm plan vast.toml"),
     ("unknown node", "swarm drain carl"),
-    ("a module with unsupported imports", "swarm run alien.wasm"),
-    ("a task that fails", "swarm run seven.wasm"),
+    (
+        "a module with unsupported imports",
+        "swarm module run alien.wasm",
+    ),
+    ("a task that fails", "swarm module run seven.wasm"),
 ];
 
 /// Asserts that a failed command reports `error: ` and makes suggestions only in a final `hint: `
@@ -328,7 +328,7 @@ fn errors_with_a_node_match_snapshot() {
             .replace("FILES", &files)
             .replace("NOBLOB", &unknown_blob);
         let output = dir.shell(&typed).finish();
-        if line.starts_with("swarm run seven") {
+        if line.starts_with("swarm module run seven") {
             redactions.push((
                 dir.swarm(&["ls", "-o", "id", "--limit", "1"])
                     .finish()
@@ -357,21 +357,4 @@ fn errors_with_a_node_match_snapshot() {
         &redactions,
     ));
     insta::assert_snapshot!("with_a_node", all);
-}
-
-#[test]
-fn renamed_options_are_errors_that_name_the_new_option() {
-    let dir = TestDir::new();
-    for (args, new) in [
-        (&["run", "--in", "data", "ls"][..], "--include"),
-        (&["run", "count.wasm", "--in=data"], "--include"),
-        (&["invite", "--helper"], "--volunteer"),
-    ] {
-        let output = dir.swarm(args).finish();
-        let hint = format!("hint: use `{new}`");
-        assert!(
-            output.code == 2 && output.stderr.contains(&hint),
-            "{output:?}"
-        );
-    }
 }

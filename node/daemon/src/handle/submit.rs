@@ -76,7 +76,6 @@ impl NodeHandle {
                 confined,
                 validate,
                 resolve: &resolve,
-                runtimes_dir: None,
                 submitter: None,
             })
         })

@@ -379,7 +379,6 @@ fn module_is_checked_against_entry_point_and_memory_limit() {
             confined: false,
             validate: &validate,
             resolve: &resolve_test_module,
-            runtimes_dir: None,
             submitter: None,
         };
         let text = format!("name = \"a\"\n[task.a]\nwasm = \"m.wasm\"\n{lines}\n");
@@ -410,7 +409,6 @@ fn confined_job_file_cannot_read_outside_its_directory() {
             confined: true,
             validate: &|_, _| Ok(0),
             resolve: &resolve_test_module,
-            runtimes_dir: None,
             submitter: None,
         };
         let text = format!("name = \"a\"\n[task.a]\nwasm = \"m.wasm\"\ninputs.x = {input}\n");

@@ -29,7 +29,6 @@ fn check_wasm_header(bytes: &[u8], _entry: &str) -> Result<u64, String> {
 fn resolve_test_module(reference: &str) -> Result<Hash, String> {
     match reference {
         "sh.example.loudify@1" => Ok(Hash::of(b"loud")),
-        "runtime.python@*" => Ok(Hash::of(b"python")),
         _ => Err(format!("no module `{reference}` is published")),
     }
 }
@@ -47,7 +46,6 @@ fn options() -> JobFileLoadOptions<'static> {
         confined: false,
         validate: &check_wasm_header,
         resolve: &resolve_test_module,
-        runtimes_dir: None,
         submitter: None,
     }
 }
@@ -86,7 +84,6 @@ fn missing_job_file_error_includes_the_path() {
         confined: false,
         validate: &check_wasm_header,
         resolve: &resolve_test_module,
-        runtimes_dir: None,
         submitter: None,
     };
     let error = super::load(Path::new("/nowhere/job.toml"), &options).unwrap_err();
@@ -102,7 +99,6 @@ fn name_override_is_applied_and_validated() {
             confined: false,
             validate: &check_wasm_header,
             resolve: &resolve_test_module,
-            runtimes_dir: None,
             submitter: None,
         };
         super::load(&fixture_path("good/smallest.toml"), &options)
@@ -120,26 +116,6 @@ fn published_module_is_referenced_by_hash_and_not_uploaded() {
         Hash::of(b"loud")
     );
     assert!(plan.blobs.iter().all(|blob| blob.hash != Hash::of(b"loud")));
-}
-
-#[test]
-fn a_script_becomes_an_input_and_the_first_argument_of_its_runtime() {
-    let text = "name = \"a\"\n[task.a]\nscript = \"sum.py\"\nargs = [\"-v\"]";
-    let stage = &parse_job(text, &fixture_path("docs"), "job.toml")
-        .unwrap()
-        .spec
-        .stages[0];
-    assert_eq!(
-        (
-            stage.program.as_module().unwrap().wasm,
-            stage.args.as_slice()
-        ),
-        (
-            Hash::of(b"python"),
-            &["/in/sum.py".to_owned(), "-v".into()][..]
-        )
-    );
-    assert_eq!(stage.inputs[0].path, "sum.py");
 }
 
 #[test]
@@ -254,7 +230,6 @@ fn oversized_or_binary_job_file_is_rejected() {
         confined: false,
         validate: &check_wasm_header,
         resolve: &resolve_test_module,
-        runtimes_dir: None,
         submitter: None,
     };
     let load = |bytes: &[u8]| {

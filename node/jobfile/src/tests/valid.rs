@@ -672,7 +672,6 @@ fn parameters_are_substituted_and_usable_in_expressions() {
             confined: false,
             validate: &check_wasm_header,
             resolve: &resolve_test_module,
-            runtimes_dir: None,
             submitter: None,
         };
         parse(&text, &fixture_path("good"), "everything.toml", &options)

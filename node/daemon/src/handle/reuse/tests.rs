@@ -331,7 +331,6 @@ impl Project {
             confined: false,
             validate: &|_, _| Ok(0),
             resolve: &|name| Err(name.to_owned()),
-            runtimes_dir: None,
             submitter: None,
         };
         swarm_jobfile::parse(&text, dir, "job.toml", &options).unwrap()
