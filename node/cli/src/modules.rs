@@ -35,7 +35,7 @@ struct ModuleManifest {
     description: String,
     #[serde(default)]
     required_extensions: Vec<String>,
-    #[serde(default, alias = "required_permissions")]
+    #[serde(default)]
     permissions: Vec<String>,
 }
 

@@ -544,9 +544,6 @@ fn inheritable_keys() -> JobFileTableSchema<JobFileTaskDefinition> {
         where: placement().spanned() => it.placement,
     }
     .at_most_one_of(PROGRAM_KEYS)
-    .removed("stays", "use `persistent`")
-    .removed("root", "use `image`")
-    .removed("unpack", "ship a directory with `with`, or make it an input with `dir`")
 }
 
 pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>> =
@@ -564,10 +561,7 @@ pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>>
             /// Tasks that must complete before this one starts.
             needs: list("task names", dependency()) => it.needs,
         };
-        inheritable_keys().merge(task_only.at_most_one_of(FAN_OUT_KEYS).removed(
-            "more",
-            "use `dynamic`, and write `tasks.jsonl` instead of `more.jsonl`",
-        ))
+        inheritable_keys().merge(task_only.at_most_one_of(FAN_OUT_KEYS))
     });
 
 fn command() -> JobFileValueSchema<TaskProgram> {

@@ -469,8 +469,6 @@ pub(super) struct JobFileTableSchema<T> {
     /// Dependencies between keys: if the first key is present, at least one of the listed keys must
     /// be too. If the first key is the empty string, one of them is always required.
     requires: Vec<(&'static str, &'static [&'static str])>,
-    /// Keys of earlier versions, each with what replaces it.
-    removed: Vec<(&'static str, &'static str)>,
 }
 
 type ParseAdditionalKeyFn<T> = Box<
@@ -519,7 +517,6 @@ impl<T: 'static> JobFileTableSchema<T> {
             additional_keys: None,
             exclusive: Vec::new(),
             requires: Vec::new(),
-            removed: Vec::new(),
         }
     }
 
@@ -527,7 +524,6 @@ impl<T: 'static> JobFileTableSchema<T> {
     pub(super) fn merge(mut self, other: Self) -> Self {
         self.keys.extend(other.keys);
         self.exclusive.extend(other.exclusive);
-        self.removed.extend(other.removed);
         self
     }
 
@@ -563,12 +559,6 @@ impl<T: 'static> JobFileTableSchema<T> {
     /// Requires at least one of `names` whenever `key` is present.
     pub(super) fn requires(mut self, key: &'static str, names: &'static [&'static str]) -> Self {
         self.requires.push((key, names));
-        self
-    }
-
-    /// Rejects a key of an earlier version with a `remedy`.
-    pub(super) fn removed(mut self, name: &'static str, remedy: &'static str) -> Self {
-        self.removed.push((name, remedy));
         self
     }
 
@@ -684,11 +674,6 @@ impl<T: 'static> JobFileTableSchema<T> {
         key: &LocatedString,
     ) -> JobFileErrorWithSpan {
         let name = key.value.as_str();
-        if let Some((_, remedy)) = self.removed.iter().find(|(removed, _)| *removed == name) {
-            return key
-                .error(format!("the key `{name}` has been removed; {remedy}"))
-                .with_code(JobFileDiagnosticCode::UnknownKey);
-        }
         let nested_hint = |key: &JobFileKeySchema<T>| {
             let hint = suggestion(name, property_names(&key.schema));
             (!hint.is_empty()).then(|| hint.replacen('`', &format!("`{}.", key.name), 1))

@@ -60,8 +60,8 @@ struct JobReferences {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct OutputKey {
-    /// Stage index and shard number. `None` if protocol version 3 or earlier wrote the reference.
-    shard: Option<(u16, u32)>,
+    /// Stage index and shard number.
+    shard: (u16, u32),
     hash: Hash,
     is_intermediate: bool,
     checkpoint: Option<CheckpointPosition>,
@@ -70,7 +70,7 @@ struct OutputKey {
 impl OutputKey {
     const fn new(shard: ShardId, blob: &OutputBlob) -> Self {
         Self {
-            shard: Some((shard.stage, shard.number)),
+            shard: (shard.stage, shard.number),
             hash: blob.hash,
             is_intermediate: blob.is_intermediate,
             checkpoint: blob.checkpoint,
@@ -80,7 +80,7 @@ impl OutputKey {
     /// The keys of a shard's outputs.
     fn range_of(shard: ShardId) -> RangeInclusive<Self> {
         let with_hash = |byte| Self {
-            shard: Some((shard.stage, shard.number)),
+            shard: (shard.stage, shard.number),
             hash: Hash::from_bytes([byte; 32]),
             is_intermediate: false,
             checkpoint: None,
@@ -90,15 +90,14 @@ impl OutputKey {
 
     fn encode(self, job: JobId) -> Vec<u8> {
         let mut key = [&job.as_bytes()[..], self.hash.as_bytes()].concat();
-        if let Some((stage, number)) = self.shard {
-            key.push(match (self.checkpoint, self.is_intermediate) {
-                (Some(_), _) => CHECKPOINT_TAG,
-                (None, true) => INTERMEDIATE_TAG,
-                (None, false) => RESULT_TAG,
-            });
-            key.extend(stage.to_be_bytes());
-            key.extend(number.to_be_bytes());
-        }
+        let (stage, number) = self.shard;
+        key.push(match (self.checkpoint, self.is_intermediate) {
+            (Some(_), _) => CHECKPOINT_TAG,
+            (None, true) => INTERMEDIATE_TAG,
+            (None, false) => RESULT_TAG,
+        });
+        key.extend(stage.to_be_bytes());
+        key.extend(number.to_be_bytes());
         key.extend(self.checkpoint.iter().flat_map(codec::encode));
         key
     }
@@ -169,7 +168,6 @@ impl BlobReferences {
         let references = self.jobs.entry(job).or_default();
         let mut checkpoint = None;
         let (shard, is_intermediate) = match *suffix {
-            [] => (None, false),
             [BUNDLE_TAG, high, low] => {
                 let index = u16::from_be_bytes([high, low]);
                 references.bundles.insert(index, hash);
@@ -183,7 +181,7 @@ impl BlobReferences {
             ] => {
                 let number = u32::from_be_bytes(number.try_into().map_err(|_| malformed())?);
                 let stage = u16::from_be_bytes([high, low]);
-                (Some((stage, number)), tag == INTERMEDIATE_TAG)
+                ((stage, number), tag == INTERMEDIATE_TAG)
             }
             [CHECKPOINT_TAG, high, low, ref rest @ ..] => {
                 let (number, position) = rest.split_first_chunk().ok_or_else(malformed)?;
@@ -192,7 +190,7 @@ impl BlobReferences {
                 checkpoint = Some(codec::decode(position, position.len())?);
                 self.checkpointed_shards
                     .insert(ShardId { job, stage, number });
-                (Some((stage, number)), true)
+                ((stage, number), true)
             }
             _ => return Err(malformed()),
         };
@@ -431,15 +429,15 @@ impl BlobReferences {
     /// The outputs that this node holds for a job, each with its shard.
     pub(super) fn outputs_of(&self, job: JobId) -> impl Iterator<Item = (ShardId, OutputBlob)> {
         let outputs = self.jobs.get(&job).into_iter().flat_map(|it| &it.outputs);
-        outputs.filter_map(move |(key, len)| {
-            let (stage, number) = key.shard?;
+        outputs.map(move |(key, len)| {
+            let (stage, number) = key.shard;
             let blob = OutputBlob {
                 hash: key.hash,
                 len: *len,
                 is_intermediate: key.is_intermediate,
                 checkpoint: key.checkpoint,
             };
-            Some((ShardId { job, stage, number }, blob))
+            (ShardId { job, stage, number }, blob)
         })
     }
 

@@ -6,7 +6,6 @@ use crate::jobs::LocalJobEntry;
 use crate::modules::ModuleRegistry;
 use crate::queries::{job_report, query_job, query_jobs, query_shard};
 use crate::shards::{Arbiter, LeaseTaskOutcomes};
-use crate::types::HOLD_PROTOCOL_VERSION;
 use crate::{
     BlobsInUse, Hash, JobDataState, JobFileText, JobId, JobStatus, MemberView, Message, NodeId,
     Query, QueryResponse, ShardId,
@@ -102,11 +101,6 @@ impl Node {
             used.job_lists.insert(job.spec.blobs);
             used.blobs
                 .extend(job.spec.source.as_ref().and_then(JobFileText::blob));
-        }
-        // The arbiters and replicas of older jobs stored outputs without a reference.
-        let shards = self.shards.stored().values();
-        for shard in shards.filter(|it| it.has_blobs && it.spec.version < HOLD_PROTOCOL_VERSION) {
-            used.blobs.extend(shard.blobs());
         }
         let reports = self.shards.reports_awaiting_blobs();
         used.blobs

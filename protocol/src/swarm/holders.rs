@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::context::NodeContext;
 use crate::placement::PlacementKey;
 use crate::planted::PlantedBug;
-use crate::types::HOLD_PROTOCOL_VERSION;
 use crate::{MemberLivenessState, NodeId};
 
 /// How long a silent node's copies count by default. A laptop that is closed for a moment then
@@ -105,9 +104,7 @@ impl NodeContext {
         key: PlacementKey,
     ) -> impl Iterator<Item = NodeId> + '_ {
         self.replica_ring().nearest(key).filter(|node| {
-            let record = self.record_of(*node);
-            record.is_some_and(|it| it.protocol_version >= HOLD_PROTOCOL_VERSION)
-                && (self.is_live(*node) || self.is_reachable(*node))
+            self.record_of(*node).is_some() && (self.is_live(*node) || self.is_reachable(*node))
         })
     }
 

@@ -16,7 +16,7 @@ pub struct ResourceQuantity {
     thousandths: u64,
 }
 
-/// Whole units are plain numbers, as before protocol version 5.
+/// Whole units are plain numbers.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum EncodedQuantity {

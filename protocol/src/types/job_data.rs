@@ -16,8 +16,6 @@ use crate::{
 
 /// The number of trusted nodes besides the submitter that store each input and result.
 pub const BLOB_REPLICAS: usize = 2;
-/// The first protocol version whose nodes store blobs on request.
-pub(crate) const HOLD_PROTOCOL_VERSION: u16 = 4;
 /// Inputs may not take the last 1/20 of a node's capacity, so that their tasks can store results.
 const RESULT_RESERVE_DIVISOR: u64 = 20;
 

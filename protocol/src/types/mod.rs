@@ -74,7 +74,6 @@ pub use self::job::{
     UNBUNDLED_BYTES_MAX, UpstreamOutputSelector, WasmModuleProgram, check_label, is_contained_path,
     plan_bundles,
 };
-pub(crate) use self::job_data::HOLD_PROTOCOL_VERSION;
 pub use self::job_data::{
     BLOB_REPLICAS, BlobFetchPriority, BundlesByNode, DataRelease, DiskSpace, DiskUsage,
     HeldContent, HoldStatus, JobCompletion, JobDataReport, JobDataState, JobDiskUsage, OutputBlob,

@@ -13,6 +13,7 @@ use swarm_protocol::{
 };
 
 use crate::virtual_time::clients::{PendingSimClientRequest, SimStageSpec, simulated_process};
+use crate::virtual_time::faults::INSTALLED_VERSION;
 use crate::virtual_time::garbage_collection::CacheRetention;
 use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::tasks::SimAttempt;
@@ -61,7 +62,9 @@ pub(crate) fn plan_checkpoints(plans: &mut [SimStageSpec]) {
 
 /// Raises a job's version if it has checkpoints.
 pub(crate) fn require_version_for_checkpoints(spec: &mut JobSpec) {
-    spec.version = spec.version.max(spec.required_protocol_version());
+    if spec.stages.iter().any(|it| it.options.checkpoint.is_some()) {
+        spec.version = spec.version.max(INSTALLED_VERSION);
+    }
 }
 
 impl SimCheckpointer {

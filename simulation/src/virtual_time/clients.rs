@@ -19,6 +19,7 @@ use crate::virtual_time::attached::AttachedSimClient;
 use crate::virtual_time::checkpoints::{plan_checkpoints, require_version_for_checkpoints};
 use crate::virtual_time::dynamic_tasks::enable_dynamic_tasks;
 use crate::virtual_time::environments::add_environments;
+use crate::virtual_time::faults::INSTALLED_VERSION;
 use crate::virtual_time::faults::{EnabledFaults, FaultKind};
 use crate::virtual_time::history::{SimObservation, task_indexes};
 use crate::virtual_time::job_inputs::parked_stage;
@@ -802,7 +803,7 @@ pub(crate) fn build_job_spec(
         .enumerate()
         .map(|(index, plan)| build_stage_spec(index, plan, wasm, nodes));
     JobSpec {
-        version: swarm_protocol::PROTOCOL_VERSION,
+        version: INSTALLED_VERSION,
         name: "simulated".into(),
         description: None,
         submitter,

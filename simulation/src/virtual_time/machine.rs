@@ -10,6 +10,7 @@ use swarm_protocol::{DiskUsage, Event, Hash, Node, NodeId, Time};
 use crate::virtual_time::checkpoints::SimCheckpointer;
 use crate::virtual_time::disk::SimDisk;
 use crate::virtual_time::disk_space::AMPLE_CAPACITY_BYTES;
+use crate::virtual_time::faults::INSTALLED_VERSION;
 use crate::virtual_time::rounds::EffectsAwaitingDiskSync;
 use crate::virtual_time::tasks::SimTaskSlots;
 
@@ -77,7 +78,7 @@ impl SimMachine {
             boot: 0,
             wall_clock_offset_ms: 0,
             is_decommissioned: false,
-            protocol_version: swarm_protocol::PROTOCOL_VERSION,
+            protocol_version: INSTALLED_VERSION,
             process: None,
         }
     }

@@ -302,7 +302,7 @@ fn send_raw(port: u16, request: &[u8]) -> Vec<u8> {
             .unwrap()
             .compat();
         let noise = noise::Config::new(&Keypair::ed25519_from_bytes([7; 32]).unwrap()).unwrap();
-        let (name, socket) = dialer_select_proto(socket, ["/swarm/noise/2"], Version::V1)
+        let (name, socket) = dialer_select_proto(socket, ["/swarm/noise/3"], Version::V1)
             .await
             .unwrap();
         let (_, mut stream) = noise.upgrade_outbound(socket, name).await.unwrap();

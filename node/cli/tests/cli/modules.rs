@@ -182,7 +182,7 @@ fn module_that_requires_an_extension_is_published_but_not_run() {
     dir.write(
         "module.toml",
         "name = 'loud'\nnamespace = 'sh.example'\nversion = '1'\nbinary = 'hello.wasm'\n\
-         required_extensions = ['shouting']\nrequired_permissions = []",
+         required_extensions = ['shouting']\npermissions = []",
     );
     let published = dir.succeed(&["module", "publish", "module.toml"]);
     assert_eq!(published.stdout, "sh.example.loud@1.0.0\n");

@@ -507,29 +507,10 @@ impl Network {
         let request = PeerRequest::BlobLengths(hashes.to_vec());
         let lengths = match self.call(at, &request).await? {
             PeerResponseFrame::BlobLengths(lengths) if lengths.len() == hashes.len() => lengths,
-            PeerResponseFrame::Unknown => self.probe_lengths(at, hashes).await?,
             _ => return Err(PeerTransferError::Corrupt),
         };
         let stored = |(&hash, len): (&Hash, Option<u64>)| len.map(|len| BlobRef { hash, len });
         Ok(hashes.iter().zip(lengths).filter_map(stored).collect())
-    }
-
-    /// Learns the lengths of blobs from a peer of an earlier version, by opening a download of
-    /// each.
-    async fn probe_lengths(
-        &self,
-        at: NodeId,
-        hashes: &[Hash],
-    ) -> Result<Vec<Option<u64>>, PeerTransferError> {
-        let mut lengths = Vec::with_capacity(hashes.len());
-        for hash in hashes {
-            lengths.push(match self.open_download(at, *hash, None).await {
-                Ok(session) => session.available().is_none().then(|| session.len()),
-                Err(PeerTransferError::NotFound) => None,
-                Err(error) => return Err(error),
-            });
-        }
-        Ok(lengths)
     }
 
     /// Requests the next chunk of a running task's output from a peer. Returns `None` if the task

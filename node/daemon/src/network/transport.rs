@@ -41,9 +41,9 @@ use super::gate::PeerAdmissionGate;
 use super::handshakes::{HANDSHAKE_TIMEOUT, HandshakeLimiter};
 
 /// The protocol name for Noise followed by the admission handshake. Other libp2p programs are
-/// rejected before any key exchange. Version 1 was that of pre-release nodes, whose protocol
-/// versions and job format are incompatible (decision 0145).
-const NOISE_PROTOCOL: &str = "/swarm/noise/2";
+/// rejected before any key exchange. Versions 1 and 2 were those of development builds, whose
+/// protocol versions mean something else (decision 0145).
+const NOISE_PROTOCOL: &str = "/swarm/noise/3";
 /// The read buffer size of each connection: slightly more than one encrypted frame.
 const READ_BYTES: usize = 128 << 10;
 /// The read size until the peer is admitted, which is larger than any handshake message.

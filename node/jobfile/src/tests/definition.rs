@@ -1,4 +1,4 @@
-//! Jobs given as JSON or as values, key paths in diagnostics, and renamed keys.
+//! Jobs given as JSON or as values, and key paths in diagnostics.
 
 use std::path::Path;
 
@@ -113,20 +113,6 @@ fn diagnostic_for_a_value_has_no_line_and_can_name_an_option() {
     };
     let message = problems.first().message_for_option(Some("--timeout"));
     assert_eq!(message, "`--timeout` must be a duration such as \"1m 30s\"");
-}
-
-#[test]
-fn renamed_keys_are_errors_that_name_the_new_key() {
-    for (old, new) in [
-        ("stays", "persistent"),
-        ("more", "dynamic"),
-        ("root", "image"),
-    ] {
-        let text = format!("name = 'a'\n[task.a]\ncommand = ['ls']\n{old} = true");
-        let error = parse_job(&text, &fixture_path("good"), "job.toml").unwrap_err();
-        let expected = format!("the key `{old}` has been removed; use `{new}`");
-        assert!(error.to_string().starts_with(&expected), "{error}");
-    }
 }
 
 #[test]

@@ -148,8 +148,6 @@ fn invalid_job_file_never_reaches_the_submitter() {
         ("image = 'blake3:00'", "cannot be a stored blob"),
         ("image = {}", "must not be empty"),
         ("image.amd64 = 'a.tar'", "did you mean `x86_64`"),
-        ("root = 'a.tar'", "removed; use `image`"),
-        ("unpack = 'a.tar'", "has been removed"),
         ("environment.variants = [{ arch = 'a' }]", "`manifest`"),
         ("inputs.a.url = 'ftp://a'", "must start with"),
         ("inputs.a = { url = 's3://a/b', sha256 = '0' }", "64 hex"),

@@ -52,8 +52,6 @@ pub(crate) struct PagedOutShardSummary {
     digest: Hash,
     /// The number of segments on disk.
     segments: u64,
-    /// All blobs that the shard's results refer to.
-    blobs: Vec<Hash>,
     /// For each of the shard's results, the set of nodes that hold its blobs, with duplicate sets
     /// removed.
     holders: BTreeSet<BTreeSet<NodeId>>,
@@ -97,17 +95,6 @@ impl LocalShardReplica {
         match &self.facts {
             PageableShardState::Loaded(state) => Some(state),
             PageableShardState::PagedOut(_) => None,
-        }
-    }
-
-    /// Returns all blobs that the shard's results refer to.
-    pub(crate) fn blobs(&self) -> Vec<Hash> {
-        match &self.facts {
-            PageableShardState::Loaded(state) => state
-                .states()
-                .flat_map(|(_, state)| state.blobs())
-                .collect(),
-            PageableShardState::PagedOut(summary) => summary.blobs.clone(),
         }
     }
 
@@ -210,12 +197,6 @@ impl ShardTable {
             counts: shard.counts(),
             digest: shard.digest(),
             segments: shard.segments,
-            blobs: shard
-                .blobs()
-                .into_iter()
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .collect(),
             holders: shard.holder_sets(),
         };
         if !core::mem::replace(&mut shard.is_summarised, true) {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{JOB_SPEC_BYTES_MAX, TaskIndexRange};
 
-/// The most ranges that are always a list, which is all that protocol version 4 reads.
+/// The most ranges that are always a list.
 const LISTED_RANGES_MAX: usize = 1024;
 /// The approximate size of one range in a list.
 const RANGE_BYTES: usize = 16;
@@ -19,7 +19,7 @@ enum EncodedTasks {
     Bitmap(serde_bytes::ByteBuf),
 }
 
-pub(super) fn is_bitmap(ranges: &[TaskIndexRange]) -> bool {
+fn is_bitmap(ranges: &[TaskIndexRange]) -> bool {
     ranges.len() > LISTED_RANGES_MAX && bitmap_len(ranges) < ranges.len() * RANGE_BYTES
 }
 

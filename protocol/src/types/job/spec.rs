@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, DecodeError};
 use crate::types::is_default;
 use crate::types::limits::ensure;
-use crate::types::{HOLD_PROTOCOL_VERSION, is_signed, sign};
+use crate::types::{is_signed, sign};
 use crate::{
     AttemptLimits, AttemptStatus, Hash, InvalidLabels, JobId, JobOptions, NodeId,
     OutputDeclarationError, OutputFileSpec, Program, Purity, ShardId, StageOptions, TaskDependency,
@@ -21,7 +21,7 @@ use crate::{
 
 /// The protocol version of this build. Incremented when jobs can use a feature that older versions
 /// would misinterpret, but not for messages and fields that they can safely skip.
-pub const PROTOCOL_VERSION: u16 = 5;
+pub const PROTOCOL_VERSION: u16 = 1;
 /// Maximum number of stages per job. Keeps a spec within one frame and dependency lists short.
 pub const STAGES_MAX: usize = 256;
 /// Maximum number of tasks per stage. 2^24 keeps shard numbers and task indexes small while fitting
@@ -482,16 +482,6 @@ impl StageSpec {
         self.program.environment()?.reference_target()
     }
 
-    fn requires_version_5(&self) -> bool {
-        let mut choices = self.resource_choices();
-        let mut quantities = self.program.generic_resources().values();
-        choices.any(|it| it.slots == TaskResourceRequirements::ALL_SLOTS)
-            || quantities.any(|it| !it.is_whole())
-            || self.options.context.is_some()
-            || self.options.checkpoint.is_some()
-            || super::skipped::is_bitmap(&self.options.skip)
-    }
-
     /// How many shards the stage has.
     pub fn shards(&self) -> u32 {
         self.count.div_ceil(self.shard_tasks.max(1))
@@ -548,15 +538,10 @@ impl JobSpec {
 
     /// The lowest protocol version that can replicate and run the job, so that older nodes can take
     /// part where possible.
-    pub fn required_protocol_version(&self) -> u16 {
-        if self.options.seed.is_some() || self.stages.iter().any(StageSpec::requires_version_5) {
-            return 5;
-        }
-
+    pub const fn required_protocol_version(&self) -> u16 {
         // Deliberately not `PROTOCOL_VERSION`: when that is incremented, jobs that use no new
-        // feature must still run on older nodes (decision 0111). Any job may have outputs, and
-        // earlier versions neither store them on request nor keep those of other nodes' shards.
-        HOLD_PROTOCOL_VERSION
+        // feature must still run on older nodes (decision 0111).
+        1
     }
 
     /// Whether the user wants earlier results to stand in for this stage's tasks. A stage with side

@@ -38,6 +38,7 @@ use swarm_protocol::{
 };
 
 use crate::virtual_time::clients::{SimStageSpec, build_job_spec};
+use crate::virtual_time::faults::INSTALLED_VERSION;
 use crate::virtual_time::faults::untrusted::SimAttackerNode;
 use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::random;
@@ -396,7 +397,7 @@ impl ForgedMessageGenerator {
             labels: BTreeMap::new(),
             arch: "virtual".into(),
             version: "0".into(),
-            protocol_version: swarm_protocol::PROTOCOL_VERSION,
+            protocol_version: INSTALLED_VERSION,
             draining: self.rng.bool(),
             is_partially_connected: self.rng.bool(),
             pause: None,

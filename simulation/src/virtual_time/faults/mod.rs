@@ -21,6 +21,7 @@ mod slowdowns;
 pub(super) mod untrusted;
 mod upgrades;
 
+pub(crate) use self::upgrades::INSTALLED_VERSION;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;

@@ -13,6 +13,7 @@ use swarm_protocol::{
     StoreWrite, Time,
 };
 
+use crate::virtual_time::faults::INSTALLED_VERSION;
 use crate::virtual_time::machine::SimMachine;
 
 /// The number of signed admissions and removals with which an attacker floods the membership
@@ -94,7 +95,7 @@ pub(super) fn foreign_member_writes(
         },
     );
     let handshake = HandshakeMessage {
-        protocol_version: swarm_protocol::PROTOCOL_VERSION,
+        protocol_version: INSTALLED_VERSION,
         swarm: None,
         credential: HandshakeCredential::Invitation(secret),
     };

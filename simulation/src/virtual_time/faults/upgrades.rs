@@ -4,17 +4,19 @@
 //! The two versions differ only in their protocol version number, and half of the jobs require the
 //! new one.
 
-use swarm_protocol::PROTOCOL_VERSION;
-
 use crate::virtual_time::faults::FaultKind;
 use crate::virtual_time::random;
 use crate::virtual_time::world::{SimEvent, SimWorld};
 
+// The simulated versions do not track `PROTOCOL_VERSION`. A job's version is part of its id, and so
+// determines the replicas in every recorded seed.
+
+/// The protocol version of nodes that have not been upgraded.
+pub(crate) const INSTALLED_VERSION: u16 = 5;
 /// The protocol version of upgraded nodes.
-const UPGRADED_VERSION: u16 = PROTOCOL_VERSION + 1;
-/// The protocol version that ordinary jobs require. It does not track [`PROTOCOL_VERSION`], because
-/// it is part of the job ID and so determines the replicas in every seed.
-const JOB_VERSION: u16 = 4;
+const UPGRADED_VERSION: u16 = INSTALLED_VERSION + 1;
+/// The protocol version that ordinary jobs require.
+const JOB_VERSION: u16 = INSTALLED_VERSION - 1;
 /// Interval between two upgrades. `DOWNTIME_MS` is how long an upgrading machine is down.
 const UPGRADE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 500..=4000;
 const DOWNTIME_MS: std::ops::RangeInclusive<u64> = 50..=2000;
@@ -36,7 +38,7 @@ impl SimWorld {
         if let Some(node) = random::pick(&mut self.timing_rng, &up).filter(|_| self.in_fault_phase)
         {
             let version = if self.machines[node].protocol_version == UPGRADED_VERSION {
-                PROTOCOL_VERSION
+                INSTALLED_VERSION
             } else {
                 UPGRADED_VERSION
             };

@@ -14,7 +14,7 @@
 //! trusting them.
 //!
 //! The options ([`ChunkRequestOptions`]) allow the source to decline a request, with a status but
-//! no data. Nodes of earlier versions ignore the flags and never decline.
+//! no data.
 //!
 //! Invariants:
 //! - Data is verified against its hash before it is stored or sent.
