@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use procfs_core::ProcessCGroups;
+
+use super::proc_file::read_proc_file;
 use rustix::process::{Pid, geteuid};
 
 use super::THREADS_MAX;
@@ -232,12 +235,11 @@ fn parent_dir(hierarchy: &str) -> PathBuf {
     if v1_hierarchy.is_dir() {
         return v1_hierarchy;
     }
-    let current = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let current = current
-        .lines()
-        .find_map(|line| line.strip_prefix("0::/"))
-        .map(Path::new);
-    Path::new(CGROUP_ROOT).join(current.and_then(Path::parent).unwrap_or(Path::new("")))
+    let groups = read_proc_file::<ProcessCGroups>("/proc/self/cgroup");
+    let unified = groups.into_iter().flatten().find(|it| it.hierarchy == 0);
+    let current = unified.map(|it| it.pathname).unwrap_or_default();
+    let parent = Path::new(current.trim_start_matches('/')).parent();
+    Path::new(CGROUP_ROOT).join(parent.unwrap_or(Path::new("")))
 }
 
 impl Drop for Cgroup {

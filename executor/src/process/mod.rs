@@ -31,6 +31,7 @@ mod host_directories;
 mod host_files;
 mod persistent_worker;
 #[cfg_attr(not(target_os = "linux"), path = "processes_stub.rs")]
+mod proc_file;
 mod processes;
 mod sandbox;
 #[cfg(target_os = "linux")]

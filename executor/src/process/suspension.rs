@@ -7,10 +7,12 @@
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use procfs_core::process::Stat;
 use swarm_protocol::{AttemptStatus, FreezerState};
 
 use super::attempt::LIMIT_CHECK_INTERVAL;
 use super::cgroup::Cgroup;
+use super::proc_file::read_proc_file;
 use super::processes::SandboxProcesses;
 use super::usage;
 
@@ -125,12 +127,9 @@ pub(super) fn is_suspended(processes: &SandboxProcesses) -> bool {
             .into_iter()
             .flatten()
             .flatten();
-        let mut statuses = threads.filter_map(|it| fs::read_to_string(it.path().join("stat")).ok());
-        // The state follows the name, which is in parentheses and may contain any character.
-        statuses.all(|it| {
-            it.rsplit_once(") ")
-                .is_some_and(|(_, rest)| rest.starts_with(['T', 't', 'Z', 'X']))
-        })
+        threads
+            .filter_map(|thread| read_proc_file::<Stat>(thread.path().join("stat")))
+            .all(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X'))
     };
     processes.cgroup().is_some_and(Cgroup::is_frozen)
         || usage::sandbox_pids(processes.init_pid()).is_ok_and(|pids| pids.iter().all(is_stopped))

@@ -6,7 +6,10 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use super::proc_file::read_proc_file;
 use crate::{entry_names, open_entry};
+use procfs_core::VmStat;
+use procfs_core::process::{SmapsRollup, Stat, Status};
 use rustix::fs::{AtFlags, CWD, FileType, statat, statfs, statvfs};
 use rustix::process::geteuid;
 use swarm_protocol::{AttemptStatus, format_size};
@@ -180,71 +183,43 @@ fn shared_memory(init_pid: u32) -> Option<(u64, DeletedOpenFileBytes)> {
 pub(super) fn memory_bytes(processes: &[u32], files: u64, bytes_max: u64) -> u64 {
     // RSS is cheap to read but counts shared pages once per process. Read the slower PSS only if
     // this upper bound exceeds the limit.
-    let upper_bound = files
-        + sum_proc_fields(processes, "status", ["RssAnon:", "RssShmem:", "VmSwap:"])
-            .iter()
-            .sum::<u64>();
+    let resident_kib: u64 = processes
+        .iter()
+        .filter_map(|process| read_proc_file::<Status>(format!("/proc/{process}/status")))
+        .flat_map(|status| [status.rssanon, status.rssshmem, status.vmswap])
+        .flatten()
+        .sum();
+    let upper_bound = files + resident_kib * 1024;
     if upper_bound <= bytes_max {
         return upper_bound;
     }
-    let [private, shared, swapped] = sum_proc_fields(
-        processes,
-        "smaps_rollup",
-        ["Pss_Anon:", "Pss_Shmem:", "SwapPss:"],
-    );
+    let rollups: Vec<_> = processes
+        .iter()
+        .filter_map(|process| read_proc_file(format!("/proc/{process}/smaps_rollup")))
+        .flat_map(|rollup: SmapsRollup| rollup.memory_map_rollup)
+        .collect();
+    let [private, shared, swapped] = ["Pss_Anon", "Pss_Shmem", "SwapPss"].map(|field| {
+        let bytes = rollups.iter().filter_map(|it| it.extension.map.get(field));
+        bytes.sum::<u64>()
+    });
     private + swapped + shared.max(files)
 }
 
 /// The number of processes that the kernel's OOM killer has killed on this machine.
 pub(super) fn oom_kill_count() -> u64 {
-    let counters = fs::read_to_string("/proc/vmstat").unwrap_or_default();
-    counters
-        .lines()
-        .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
-        .unwrap_or(0)
+    let count =
+        read_proc_file::<VmStat>("/proc/vmstat").and_then(|it| it.0.get("oom_kill").copied());
+    count.map_or(0, i64::unsigned_abs)
 }
 
 /// The CPU time of these processes and their reaped children, in milliseconds.
 pub(super) fn cpu_ms(processes: &[u32]) -> u64 {
-    let stats = processes
+    let hundredths: u64 = processes
         .iter()
-        .filter_map(|process| fs::read_to_string(format!("/proc/{process}/stat")).ok());
-    // In `/proc/PID/stat`, the process name (field 2, in parentheses) may contain spaces, so split
-    // after it. Fields 14 to 17 are CPU times in hundredths of a second.
-    let times = stats.flat_map(|metadata| {
-        let times = metadata
-            .rsplit(')')
-            .next()
-            .into_iter()
-            .flat_map(str::split_whitespace)
-            .skip(11)
-            .take(4);
-        times
-            .filter_map(|time| time.parse::<u64>().ok())
-            .collect::<Vec<_>>()
-    });
-    times.sum::<u64>() * 10
-}
-
-fn sum_proc_fields(processes: &[u32], file: &str, fields: [&str; 3]) -> [u64; 3] {
-    let texts = processes
-        .iter()
-        .filter_map(|process| fs::read_to_string(format!("/proc/{process}/{file}")).ok());
-    let texts: String = texts.collect();
-    let kilobytes = |field, line: &str| {
-        line.strip_prefix(field)?
-            .strip_suffix("kB")?
-            .trim()
-            .parse::<u64>()
-            .ok()
-    };
-    fields.map(|field| {
-        texts
-            .lines()
-            .filter_map(|line| kilobytes(field, line))
-            .sum::<u64>()
-            .saturating_mul(1024)
-    })
+        .filter_map(|process| read_proc_file::<Stat>(format!("/proc/{process}/stat")))
+        .map(|stat| stat.utime + stat.stime + (stat.cutime + stat.cstime).unsigned_abs())
+        .sum();
+    hundredths * 10
 }
 
 /// The disk usage of directory trees.

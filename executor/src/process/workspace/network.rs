@@ -32,7 +32,8 @@ impl NetworkCounters {
             || missed_local_service
     }
 
-    /// Each protocol has a line of names, followed by a line of values.
+    /// Each protocol has a line of names, followed by a line of values. `procfs-core` fails if the
+    /// kernel lacks any of its protocols or counters, and attempts would then go unnoticed.
     fn parse(text: &str) -> Option<Self> {
         let counter = |protocol: &str, name: &str| {
             let mut lines = text.lines().filter(|line| line.starts_with(protocol));

@@ -6,6 +6,9 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
 
+use procfs_core::process::Stat;
+
+use crate::process::proc_file::read_proc_file;
 use swarm_protocol::workspace::WorkspacePath;
 
 use crate::process::usage::{DESCRIPTORS_MAX, MAPS_BYTES_MAX, sandbox_pids};
@@ -54,8 +57,7 @@ fn any_process(init_pid: u32, mut test: impl FnMut(u32) -> io::Result<bool>) -> 
 
 /// Also true for a zombie, whose files are closed and whose directory in `/proc` belongs to root.
 fn has_exited(process: u32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{process}/status"));
-    status.map_or(true, |status| status.contains("\nState:\tZ"))
+    read_proc_file::<Stat>(format!("/proc/{process}/stat")).is_none_or(|stat| stat.state == 'Z')
 }
 
 /// Tests the paths of a process's working directory and descriptors.
@@ -71,7 +73,8 @@ fn any_link(process: u32, count_left: &mut u64, test: &dyn Fn(&[u8]) -> bool) ->
     Ok(false)
 }
 
-/// Tests the permissions and the path of each file that a process has mapped.
+/// Tests the permissions and the path of each file that a process has mapped. `procfs-core` would
+/// keep all mappings in memory, and lose the paths that are not UTF-8.
 fn any_mapping(
     process: u32,
     bytes_left: &mut u64,

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use procfs_core::{FromRead as _, ProcessCGroups};
 use swarm_protocol::NodeName;
 
 /// The memory size that is assumed if the operating system does not report one.
@@ -28,15 +29,14 @@ pub(crate) fn memory_bytes() -> u64 {
 
 /// Returns the lowest memory limit of this process's cgroup and its ancestors, for cgroup v1 or v2.
 fn cgroup_memory_limit_bytes() -> Option<u64> {
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let limits = groups.lines().filter_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        let (root, file) = match controllers {
+    let groups = ProcessCGroups::from_file("/proc/self/cgroup").ok()?;
+    let limits = groups.into_iter().filter_map(|group| {
+        let (root, file) = match group.controllers.join(",").as_str() {
             "" => ("/sys/fs/cgroup", "memory.max"),
             "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => return None,
         };
-        let group = Path::new(root).join(path.trim_start_matches('/'));
+        let group = Path::new(root).join(group.pathname.trim_start_matches('/'));
         // In cgroup v2, `max` means no limit. It fails to parse and is skipped.
         let limit = |group: &Path| {
             fs::read_to_string(group.join(file))

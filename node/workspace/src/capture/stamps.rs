@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use super::hashing::HashedFile;
+use procfs_core::FromRead as _;
+use procfs_core::process::{MMPermissions, MemoryMaps};
 
 /// How far file times may lag behind the system's clock: two ticks of a kernel with 100 Hz.
 const CLOCK_LAG_MAX: Duration = Duration::from_millis(20);
@@ -74,17 +76,15 @@ impl StampPolicy {
     pub(super) fn starting_now(process: u32) -> Self {
         let started = SystemTime::now();
         let maps = fs::read(format!("/proc/{process}/maps")).unwrap_or_default();
-        // A line has the address range, permissions, offset, device, inode and path.
-        let writable_inode = |line: &str| {
-            let mut fields = line.split(' ');
-            let permissions = fields.nth(1)?;
-            let is_writable = permissions.contains('w') && permissions.ends_with('s');
-            fields.nth(2).filter(|_| is_writable)?.parse().ok()
-        };
-        let maps = String::from_utf8_lossy(&maps);
+        // The parser requires UTF-8, and the paths do not matter here.
+        let maps = MemoryMaps::from_read(String::from_utf8_lossy(&maps).as_bytes());
+        let writable = maps.into_iter().flatten().filter(|it| {
+            it.perms
+                .contains(MMPermissions::WRITE | MMPermissions::SHARED)
+        });
         Self {
             started,
-            mapped_inodes: maps.lines().filter_map(writable_inode).collect(),
+            mapped_inodes: writable.map(|mapping| mapping.inode).collect(),
         }
     }
 

@@ -6,8 +6,10 @@ use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::mem::MaybeUninit;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::{fs, ptr};
+use std::ptr;
 
+use procfs_core::FromRead as _;
+use procfs_core::process::Status;
 use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, umask};
 use swarm_protocol::workspace::WorkspaceUser;
@@ -51,9 +53,7 @@ pub(super) fn current_umask() -> u32 {
 }
 
 fn umask_from_proc() -> Option<u32> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let digits = status.lines().find_map(|it| it.strip_prefix("Umask:"))?;
-    u32::from_str_radix(digits.trim(), 8).ok()
+    Status::from_file("/proc/self/status").ok()?.umask
 }
 
 #[cfg_attr(
