@@ -19,12 +19,11 @@ use swarm_executor::{
 use swarm_layers::{DiskQuota, LayerCache, LayerCacheOptions};
 use swarm_protocol::workspace::{
     CommandPart, DirectoryListing, EntryKind, FileChangeKind, FileContent, FileTime, HaltCondition,
-    REPORT_BYTES_MAX, REPORT_LENGTH_BYTES, SharedPathCheck, SystemFile, WorkspaceCommand,
-    WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
-    WorkspaceUser, WorkspaceViolation,
+    SharedPathCheck, SystemFile, WorkspaceCommand, WorkspaceEntry, WorkspaceManifest,
+    WorkspacePath, WorkspaceReport, WorkspaceTask, WorkspaceUser, WorkspaceViolation,
 };
 use swarm_protocol::{
-    AttemptLimits, AttemptStatus, BlobRef, EnvironmentManifest, EnvironmentRoot, Hash, codec,
+    AttemptLimits, AttemptStatus, BlobRef, EnvironmentManifest, EnvironmentRoot, Hash,
 };
 use tempfile::TempDir;
 
@@ -635,11 +634,7 @@ impl FinishedTestTask {
         let mut archive = result
             .changes
             .unwrap_or_else(|| panic!("{status}: {stderr}"));
-        let mut report_len = [0; REPORT_LENGTH_BYTES];
-        archive.read_exact(&mut report_len).unwrap();
-        let mut encoded = vec![0; u32::from_be_bytes(report_len) as usize];
-        archive.read_exact(&mut encoded).unwrap();
-        let report: WorkspaceReport = codec::decode(&encoded, REPORT_BYTES_MAX).unwrap();
+        let report = WorkspaceReport::read_header(&mut archive).unwrap();
         let work = WorkspacePath::new(WORK).unwrap();
         let mut changes = Vec::new();
         for change in &report.changes {

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use swarm_protocol::workspace::{JobLogTarget, OutputGrouping, OutputOptions};
 
 use crate::halt::{HaltOption, HaltPolicy};
 use crate::values::{BlockSize, JobLimit, TrimSides, parse_count, parse_timeout};
@@ -154,42 +154,6 @@ pub struct ParallelArgs {
     /// Ignore GNU parallel's default options in $PARALLEL and its configuration files
     #[arg(long, overrides_with = "plain", help_heading = RUNNING)]
     pub(crate) plain: bool,
-}
-
-/// How the output of the commands is printed.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OutputOptions {
-    /// Print in the order of the commands instead of the order in which they finish: `-k`.
-    pub keep_order: bool,
-    /// Print each command to standard output before its output: `-v`.
-    pub verbose: bool,
-    /// Print each command to standard error: `-t`.
-    pub trace: bool,
-    pub grouping: OutputGrouping,
-    pub joblog: Option<JobLogTarget>,
-    /// Show progress: `--bar`, `--eta` or `--progress`.
-    pub progress: bool,
-}
-
-/// How far the output of different commands may mix.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OutputGrouping {
-    /// Not at all.
-    #[default]
-    Grouped,
-    /// Line by line: `--line-buffer`.
-    Lines,
-    /// Anywhere: `-u`.
-    Ungrouped,
-}
-
-/// The file that `--joblog` names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobLogTarget {
-    /// The path as it was given, without a leading `+`.
-    pub path: PathBuf,
-    /// Whether existing lines are kept.
-    pub append: bool,
 }
 
 impl ParallelArgs {

@@ -2,26 +2,16 @@
 
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
-use swarm_protocol::workspace::HaltCondition;
+use swarm_protocol::workspace::{HaltCondition, HaltTiming};
 
 use crate::values::parse_decimal;
 
 /// When a job stops early.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HaltPolicy {
     pub when: HaltTiming,
     event: HaltEvent,
     threshold: HaltThreshold,
-}
-
-/// What happens to running commands when a job halts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HaltTiming {
-    /// They are killed.
-    Now,
-    /// They finish, but no others start.
-    Soon,
 }
 
 /// The text is not a value of `--halt`.
@@ -36,14 +26,14 @@ pub struct InvalidHaltPolicy;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HaltOption(pub(crate) Option<HaltPolicy>);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HaltEvent {
     Fail,
     Success,
     Done,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum HaltThreshold {
     Count(u32),
     /// Millionths of all commands.

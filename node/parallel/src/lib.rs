@@ -22,11 +22,11 @@ mod template;
 mod unsupported;
 mod values;
 
-pub use args::{JobLogTarget, OutputGrouping, OutputOptions, ParallelArgs};
+pub use args::ParallelArgs;
 pub use defaults::{DefaultOptionError, reject_default_options};
 pub use error::ExpandError;
 pub use expand::{ExpandContext, ExpandedCommand, ItemReplacer, expand};
-pub use halt::{HaltPolicy, HaltTiming, InvalidHaltPolicy};
+pub use halt::{HaltPolicy, InvalidHaltPolicy};
 pub use limits::{
     COMMAND_BYTES_MAX, COMMANDS_MAX, EXPANDED_BYTES_MAX, INPUT_BYTES_MAX, PACKED_BYTES_DEFAULT,
 };

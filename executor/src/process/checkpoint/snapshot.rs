@@ -14,11 +14,7 @@ use std::io::{self, BufReader, Cursor, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use swarm_protocol::codec;
-use swarm_protocol::workspace::{
-    FileChange, FileChangeKind, REPORT_BYTES_MAX, REPORT_LENGTH_BYTES, WorkspacePath,
-    WorkspaceReport,
-};
+use swarm_protocol::workspace::{FileChange, FileChangeKind, WorkspacePath, WorkspaceReport};
 
 use crate::CaptureFileRegion;
 use crate::process::ChangeArchive;
@@ -165,14 +161,8 @@ impl SnapshotReader {
     }
 
     fn read_changes(&mut self) -> io::Result<Vec<FileChange>> {
-        let len = u32::from_be_bytes(self.read_array::<REPORT_LENGTH_BYTES>()?);
-        if len as usize > REPORT_BYTES_MAX {
-            return Err(invalid_snapshot());
-        }
-        let mut encoded = Vec::new();
-        self.copy_to(&mut encoded, len.into())?;
-        let report: WorkspaceReport =
-            codec::decode(&encoded, REPORT_BYTES_MAX).map_err(|_| invalid_snapshot())?;
+        let report =
+            WorkspaceReport::read_header(&mut self.content).map_err(|_| invalid_snapshot())?;
         Ok(report.changes)
     }
 

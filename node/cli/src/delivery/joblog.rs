@@ -5,8 +5,8 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use swarm_api::{ApiError, ErrorCode};
-use swarm_parallel::JobLogTarget;
 use swarm_protocol::AttemptStatus;
+use swarm_protocol::workspace::JobLogTarget;
 use swarm_protocol::workspace::{
     CommandReport, FileTime, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
 };

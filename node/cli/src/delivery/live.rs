@@ -13,9 +13,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use swarm_api::RemoteNodeClient;
 use swarm_api::view::LogChunkResponse;
-use swarm_parallel::OutputGrouping;
 use swarm_protocol::CapturedOutputContent;
 use swarm_protocol::workspace::CommandPart;
+use swarm_protocol::workspace::OutputGrouping;
 use tokio::sync::mpsc;
 
 use super::WorkspaceJob;

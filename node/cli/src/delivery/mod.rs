@@ -33,7 +33,8 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use swarm_api::ApiError;
 use swarm_api::view::SubmitResponse;
-use swarm_parallel::{HaltPolicy, OutputOptions};
+use swarm_protocol::workspace::OutputOptions;
+use swarm_protocol::workspace::{HaltCondition, HaltTiming};
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspaceManifest, WorkspaceTask};
 use swarm_workspace::apply::Destination;
 
@@ -51,7 +52,7 @@ pub(crate) struct DeliveryPlan {
     /// A random number that distinguishes runs of the same command line. `swarm retry` keeps it.
     pub run_id: u64,
     pub output: OutputOptions,
-    pub halt: Option<HaltPolicy>,
+    pub halt: Option<HaltRule>,
     /// One label for each command, by its sequence number minus one.
     pub labels: Vec<CommandLabel>,
     /// With `--on-all`, the subdirectory for the results of each stage. Otherwise empty.
@@ -59,6 +60,13 @@ pub(crate) struct DeliveryPlan {
     /// Absent for a job that runs in an image.
     #[serde(default)]
     pub environment: Option<EnvironmentSummary>,
+}
+
+/// When a job stops before all of its commands have run.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct HaltRule {
+    pub when: HaltTiming,
+    pub condition: HaltCondition,
 }
 
 /// How a command is named in messages and in its output.

@@ -11,7 +11,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use swarm_api::display::sanitize;
-use swarm_parallel::OutputGrouping;
+use swarm_protocol::workspace::OutputGrouping;
 use swarm_protocol::workspace::{CommandReport, WorkspaceCommand};
 
 use super::WorkspaceJob;

@@ -17,8 +17,8 @@ use futures::future::FusedFuture;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_api::view::JobDetail;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
-use swarm_parallel::HaltTiming;
 use swarm_protocol::workspace::HaltCondition;
+use swarm_protocol::workspace::HaltTiming;
 use swarm_workspace::apply::{ChangeApplier, Destination};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -558,7 +558,7 @@ impl RunningSession<'_> {
             .plan
             .halt
             .filter(|_| tally.is_halted)
-            .map(|policy| policy.condition(command_count));
+            .map(|policy| policy.condition);
         let are_failures_accepted = matches!(condition, Some(HaltCondition::Succeeded(_)));
         let mut phrases = tally.problems.summarize(command_count);
         if are_failures_accepted && tally.problems.problem_count == 0 {

@@ -13,12 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use swarm_api::display::short_hex;
 use swarm_api::view::TaskEndState;
 use swarm_api::{ApiError, format_error_chain};
-use swarm_parallel::HaltTiming;
+use swarm_protocol::workspace::HaltTiming;
 use swarm_protocol::workspace::{HaltCondition, WorkspaceReport, WorkspaceViolation};
 use swarm_protocol::{AttemptStatus, Hash};
-use swarm_workspace::apply::{
-    ApplySummary, ChangeApplier, TaskChanges, needs_task_order, read_report,
-};
+use swarm_workspace::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
 use tokio::sync::{Notify, mpsc};
 
 use super::WorkspaceJob;
@@ -145,10 +143,7 @@ impl DeliveryWorker {
             joblog,
             signals,
             hints,
-            halt: job
-                .plan
-                .halt
-                .map(|policy| (policy.when, policy.condition(job.command_count()))),
+            halt: job.plan.halt.map(|policy| (policy.when, policy.condition)),
             succeeded: 0,
             failed: 0,
             to_apply: ApplyQueue::new(job.position_count()),
@@ -534,7 +529,8 @@ impl ReceivedTask {
 
 /// Reads the report at the start of an archive. If no content follows, also verifies the archive.
 fn read_header(archive: &mut TaskResultReader) -> Result<WorkspaceReport, String> {
-    let report = read_report(archive).map_err(|error| format_error_chain(&error))?;
+    let report =
+        WorkspaceReport::read_header(archive).map_err(|error| format_error_chain(&error))?;
     if report.changes.is_empty() {
         io::copy(archive, &mut io::sink()).map_err(|error| error.to_string())?;
     }

@@ -14,7 +14,8 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_jobfile::{
     BlobContentSource, JobFileTable, JobReadyToSign, LocalBlobToUpload, WorkspaceAttachment,
 };
-use swarm_parallel::{ExpandedCommand, HaltTiming};
+use swarm_parallel::ExpandedCommand;
+use swarm_protocol::workspace::HaltTiming;
 use swarm_protocol::workspace::{
     HaltCondition, WorkspaceManifest, WorkspacePath, WorkspaceReuseOptions,
 };
@@ -27,7 +28,7 @@ use super::software::{CommandSoftware, SHELL};
 use super::target::RunTarget;
 use super::{PreparedCommandJob, dry_run};
 use crate::args::RunArgs;
-use crate::delivery::{CommandLabel, DeliveryPlan, WorkspaceJob};
+use crate::delivery::{CommandLabel, DeliveryPlan, HaltRule, WorkspaceJob};
 use crate::environment::{EnvironmentSummary, record_images};
 use crate::job_options::{STAGE_NAME, invalid_job};
 use crate::submit::{PublishedModuleResolver, parse_value};
@@ -80,7 +81,7 @@ impl<'a> CommandJobBuilder<'a> {
         plan.spec.description = Some(command_line).filter(|text| !text.is_empty());
         record_images(&mut plan.spec, [&environment]);
         let delivery = self.delivery_plan(environment.summary());
-        let halt = self.halt_condition();
+        let halt = self.halt_rule().map(|rule| rule.condition);
         let reuse = self.args.job.reuse.then(|| self.reuse_options());
         let CapturedCommands {
             commands,
@@ -207,16 +208,19 @@ impl<'a> CommandJobBuilder<'a> {
     /// How many tasks may fail before the swarm stops the job. The client carries out `--halt`, but
     /// the swarm can do so for the most common policy, which then also stops a detached job.
     fn failures_max(&self) -> u32 {
-        let timing = self.args.parallel.halt().map(|policy| policy.when);
-        match (timing, self.halt_condition()) {
-            (Some(HaltTiming::Now), Some(HaltCondition::Failed(count))) => count.saturating_sub(1),
+        match self.halt_rule().map(|rule| (rule.when, rule.condition)) {
+            Some((HaltTiming::Now, HaltCondition::Failed(count))) => count.saturating_sub(1),
             _ => u32::MAX,
         }
     }
 
-    fn halt_condition(&self) -> Option<HaltCondition> {
+    fn halt_rule(&self) -> Option<HaltRule> {
+        let policy = self.args.parallel.halt()?;
         let commands = self.captured.commands.expanded.len() * self.machines.len().max(1);
-        Some(self.args.parallel.halt()?.condition(commands))
+        Some(HaltRule {
+            when: policy.when,
+            condition: policy.condition(commands),
+        })
     }
 
     fn delivery_plan(&self, environment: Option<EnvironmentSummary>) -> DeliveryPlan {
@@ -230,7 +234,7 @@ impl<'a> CommandJobBuilder<'a> {
             // The standard library seeds each hasher from the operating system's random source.
             run_id: RandomState::new().hash_one(std::process::id()),
             output: self.args.parallel.output(),
-            halt: self.args.parallel.halt(),
+            halt: self.halt_rule(),
             labels: commands.map(command_label).collect(),
             stage_directories: machines.map(|it| it.directory.clone()).collect(),
             environment,

@@ -19,7 +19,7 @@ use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask, WorkspaceViolation,
 };
-use swarm_workspace::apply::{ApplyProblem, ChangeApplier, Destination, TaskChanges, read_report};
+use swarm_workspace::apply::{ApplyProblem, ChangeApplier, Destination, TaskChanges};
 use swarm_workspace::capture::CallWorkspace;
 
 use super::{BlockingNodeClient, ByteString, send_message};
@@ -207,7 +207,7 @@ impl OpenJob {
             let message = format!("the workspace of {} has no task {task_index}", self.id);
             ApiError::new(ErrorCode::Invalid, message)
         })?;
-        let report = read_report(&mut archive).map_err(|error| failed(&error))?;
+        let report = WorkspaceReport::read_header(&mut archive).map_err(|error| failed(&error))?;
         let directory = &self.manifest.working_directory;
         let violations = report.violations.iter();
         let mut problems =

@@ -3,8 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use swarm_protocol::codec::DecodeError;
-use swarm_protocol::workspace::{REPORT_BYTES_MAX, WorkspacePath};
+use swarm_protocol::workspace::WorkspacePath;
 
 /// Why a result was not applied. It can be applied later.
 #[derive(Debug, thiserror::Error)]
@@ -26,17 +25,6 @@ pub enum ApplyError {
     },
     #[error("cannot write the task's files to disk")]
     Sync(#[source] io::Error),
-}
-
-/// Why the header of a change archive could not be read.
-#[derive(Debug, thiserror::Error)]
-pub enum ReadReportError {
-    #[error("cannot read the task's report")]
-    Read(#[from] io::Error),
-    #[error("the task's report of {len} bytes exceeds the limit of {REPORT_BYTES_MAX} bytes")]
-    TooLong { len: usize },
-    #[error("cannot decode the task's report")]
-    Decode(#[from] DecodeError),
 }
 
 impl ApplyError {

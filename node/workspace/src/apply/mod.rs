@@ -27,18 +27,18 @@ mod validate;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
-    EntryKind, FileChange, FileChangeKind, FileContent, REPORT_BYTES_MAX, REPORT_LENGTH_BYTES,
-    WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
+    EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest, WorkspacePath,
+    WorkspaceReport, WorkspaceTask,
 };
-use swarm_protocol::{Hash, codec};
 
 use self::commit::TaskPlan;
-pub use self::error::{ApplyError, ReadReportError};
+pub use self::error::ApplyError;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
 pub use self::problem::ApplyProblem;
@@ -75,7 +75,7 @@ pub struct TaskChanges<'a> {
     /// The hash of the change archive.
     pub archive: Hash,
     pub report: &'a WorkspaceReport,
-    /// The rest of the archive after [`read_report`]. It is read to its end before anything is
+    /// The rest of the archive after [`WorkspaceReport::read_header`]. It is read to its end before anything is
     /// changed, so it may verify the hash there.
     pub content: Box<dyn Read + Send + 'a>,
     /// A directory in the working directory that receives all of the task's files (`--on-all`).
@@ -304,23 +304,6 @@ impl CommitGroup {
         (including_children && next.is_some_and(|next| next.starts_with(path)))
             || path.ancestors().any(|it| self.paths.contains(&it))
     }
-}
-
-/// Reads the header of a change archive, and leaves `archive` at the first change's content.
-pub fn read_report(archive: &mut dyn Read) -> Result<WorkspaceReport, ReadReportError> {
-    let mut length = [0; REPORT_LENGTH_BYTES];
-    archive.read_exact(&mut length)?;
-    let len = u32::from_be_bytes(length) as usize;
-    if len > REPORT_BYTES_MAX {
-        return Err(ReadReportError::TooLong { len });
-    }
-    // The buffer grows with the data, since the length comes from the worker.
-    let mut encoded = Vec::new();
-    archive.take(len as u64).read_to_end(&mut encoded)?;
-    if encoded.len() < len {
-        return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-    }
-    Ok(codec::decode(&encoded, REPORT_BYTES_MAX)?)
 }
 
 /// Whether a result appends to a file, so that it must be applied after those of all earlier tasks.

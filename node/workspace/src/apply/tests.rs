@@ -510,10 +510,10 @@ fn report_is_read_up_to_the_content() {
     let report = WorkspaceReport::default();
     let archive = [report.encode_header().unwrap(), b"rest".to_vec()].concat();
     let mut reader = &archive[..];
-    assert_eq!(read_report(&mut reader).unwrap(), report);
+    assert_eq!(WorkspaceReport::read_header(&mut reader).unwrap(), report);
     assert_eq!(reader, b"rest");
-    assert!(read_report(&mut &archive[..6]).is_err());
-    assert!(read_report(&mut &[0xff; 8][..]).is_err());
+    assert!(WorkspaceReport::read_header(&mut &archive[..6]).is_err());
+    assert!(WorkspaceReport::read_header(&mut &[0xff; 8][..]).is_err());
 }
 
 const NO_PROBLEMS: [&str; 0] = [];

@@ -1,7 +1,7 @@
 //! What a node returns for a task that ran in a workspace: the change archive.
 //!
 //! An archive consists of:
-//! 1. the length of the next part, as [`REPORT_LENGTH_BYTES`] bytes in big-endian order;
+//! 1. the length of the next part, as four bytes in big-endian order;
 //! 2. an encoded [`WorkspaceReport`];
 //! 3. the [content](FileChange::content_len) of each change, in order and without padding.
 //!
@@ -9,16 +9,18 @@
 //! replicate does not depend on them.
 
 use std::collections::BTreeSet;
+use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::{FileTime, WorkspacePath};
+use crate::codec::DecodeError;
 use crate::types::is_default;
 use crate::{AttemptStatus, codec, format_size};
 
 /// Size of the length that starts a change archive.
-pub const REPORT_LENGTH_BYTES: usize = 4;
+const REPORT_LENGTH_BYTES: usize = 4;
 /// Maximum size of an encoded [`WorkspaceReport`], which lists about two million files.
 pub const REPORT_BYTES_MAX: usize = 256 << 20;
 
@@ -130,7 +132,35 @@ pub enum WorkspaceViolation {
     BackgroundProcesses,
 }
 
+/// Why the header of a change archive could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadReportError {
+    #[error("cannot read the task's report")]
+    Read(#[from] io::Error),
+    #[error("the task's report of {len} bytes exceeds the limit of {REPORT_BYTES_MAX} bytes")]
+    TooLong { len: usize },
+    #[error("cannot decode the task's report")]
+    Decode(#[from] DecodeError),
+}
+
 impl WorkspaceReport {
+    /// Reads the header of a change archive, and leaves `archive` at the first change's content.
+    pub fn read_header(archive: &mut dyn Read) -> Result<Self, ReadReportError> {
+        let mut length = [0; REPORT_LENGTH_BYTES];
+        archive.read_exact(&mut length)?;
+        let len = u32::from_be_bytes(length) as usize;
+        if len > REPORT_BYTES_MAX {
+            return Err(ReadReportError::TooLong { len });
+        }
+        // The buffer grows with the data, since the length comes from the worker.
+        let mut encoded = Vec::new();
+        archive.take(len as u64).read_to_end(&mut encoded)?;
+        if encoded.len() < len {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        Ok(codec::decode(&encoded, REPORT_BYTES_MAX)?)
+    }
+
     /// Encodes the start of a change archive, up to the content of the first change. Returns `None`
     /// if the report exceeds [`REPORT_BYTES_MAX`].
     pub fn encode_header(&self) -> Option<Vec<u8>> {

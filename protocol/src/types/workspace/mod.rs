@@ -13,14 +13,16 @@
 //! tasks.
 
 mod changes;
+mod delivery;
 mod manifest;
 mod pack;
 mod path;
 
 pub use self::changes::{
-    CommandReport, FileChange, FileChangeKind, REPORT_BYTES_MAX, REPORT_LENGTH_BYTES,
-    WorkspaceReport, WorkspaceUsage, WorkspaceViolation,
+    CommandReport, FileChange, FileChangeKind, REPORT_BYTES_MAX, ReadReportError, WorkspaceReport,
+    WorkspaceUsage, WorkspaceViolation,
 };
+pub use self::delivery::{HaltTiming, JobLogTarget, OutputGrouping, OutputOptions};
 pub use self::manifest::{
     CommandPart, DirectoryListing, EntryKind, FileContent, FileTime, HaltCondition,
     InvalidWorkspace, LOCALE_DIRECTORY, SYSTEM_FILES_MAX, SharedPathCheck, SystemFile,

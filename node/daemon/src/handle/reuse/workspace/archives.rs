@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor, Read};
 
 use swarm_protocol::lattice::RecordedOutcomes;
-use swarm_protocol::workspace::{
-    FileChangeKind, REPORT_BYTES_MAX, REPORT_LENGTH_BYTES, WorkspacePath, WorkspaceReport,
-};
-use swarm_protocol::{BlobRef, CapturedOutputContent, Hash, codec};
+use swarm_protocol::workspace::{FileChangeKind, WorkspacePath, WorkspaceReport};
+use swarm_protocol::{BlobRef, CapturedOutputContent, Hash};
 use swarm_store::{BlobStore, VerifiedBlobReader};
 
 use super::comparison::TaskFootprint;
@@ -29,7 +27,7 @@ pub(super) fn read_footprints(
 ) -> BTreeMap<u32, TaskFootprint> {
     let mut read = |recorded| {
         let mut archive = open_archive(blobs, recorded)?;
-        let report = read_report(&mut archive)?;
+        let report = WorkspaceReport::read_header(&mut archive).ok()?;
         outputs.extend(report.changes.iter().map(|change| change.path.clone()));
         Some((report, archive))
     };
@@ -61,15 +59,6 @@ fn open_archive<'a>(
             group: Cursor::default(),
         }),
     })
-}
-
-fn read_report(archive: &mut impl Read) -> Option<WorkspaceReport> {
-    let mut len = [0; REPORT_LENGTH_BYTES];
-    archive.read_exact(&mut len).ok()?;
-    let len = u64::from(u32::from_be_bytes(len)).min(REPORT_BYTES_MAX as u64);
-    let mut encoded = Vec::new();
-    archive.take(len).read_to_end(&mut encoded).ok()?;
-    codec::decode(&encoded, REPORT_BYTES_MAX).ok()
 }
 
 /// `contents` is the rest of the archive.
