@@ -10,7 +10,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The workspace crates that each crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
     ("swarm-protocol", &[]),
     ("swarm-store", &["swarm-protocol"]),
     ("swarm-layers", &["swarm-protocol"]),
@@ -36,8 +36,20 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
         ],
     ),
     (
+        "swarm-client",
+        &[
+            "swarm-protocol",
+            "swarm-api",
+            "swarm-jobfile",
+            "swarm-workspace",
+            "swarm-environment",
+            "swarm-remote",
+        ],
+    ),
+    (
         "swarm-cli",
         &[
+            "swarm-client",
             "swarm-protocol",
             "swarm-executor",
             "swarm-api",

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use swarm_api::view::{JobDetail, WorkspaceBlobHashes, parse_hash};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::files::apply::Destination;
 use swarm_protocol::codec;
 use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest};
-use swarm_workspace::apply::Destination;
 
 use crate::args::AttachArgs;
 use crate::delivery::{

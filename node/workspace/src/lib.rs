@@ -1,5 +1,5 @@
-//! The submitter's side of a [workspace](swarm_protocol::workspace): `capture` describes the user's
-//! files and environment for the tasks, and `apply` makes the tasks' changes to those files.
+//! Describes the user's files and environment as a [workspace](swarm_protocol::workspace) for tasks.
+//!
+//! See also: `swarm-client` applies the tasks' changes to those files.
 
-pub mod apply;
 pub mod capture;

@@ -11,7 +11,7 @@
 //! - A job's blobs come from the swarm, so only a local record (`state`) lets a job write to its
 //!   original paths.
 //!
-//! See also: `swarm_workspace::apply` decides which changes are safe, and applies each once.
+//! See also: `swarm_client::files::apply` decides which changes are safe, and applies each once.
 
 mod console;
 mod interrupts;
@@ -33,10 +33,10 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use swarm_api::ApiError;
 use swarm_api::view::SubmitResponse;
+use swarm_client::files::apply::Destination;
 use swarm_protocol::workspace::OutputOptions;
 use swarm_protocol::workspace::{HaltCondition, HaltTiming};
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspaceManifest, WorkspaceTask};
-use swarm_workspace::apply::Destination;
 
 pub(crate) use self::interrupts::restore_terminal;
 pub(crate) use self::problems::{abbreviate_item, shell_word};

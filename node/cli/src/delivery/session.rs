@@ -17,9 +17,9 @@ use futures::future::FusedFuture;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_api::view::JobDetail;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::files::apply::{ChangeApplier, Destination};
 use swarm_protocol::workspace::HaltCondition;
 use swarm_protocol::workspace::HaltTiming;
-use swarm_workspace::apply::{ChangeApplier, Destination};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 use etcetera::BaseStrategy;
 use rustix::process::geteuid;
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::files::apply::{ApplyOptions, Destination};
 use swarm_protocol::{Hash, codec};
-use swarm_workspace::apply::{ApplyOptions, Destination};
 
 use super::WorkspaceJob;
 

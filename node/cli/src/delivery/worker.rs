@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use swarm_api::display::short_hex;
 use swarm_api::view::TaskEndState;
 use swarm_api::{ApiError, format_error_chain};
+use swarm_client::files::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
 use swarm_protocol::workspace::HaltTiming;
 use swarm_protocol::workspace::{HaltCondition, WorkspaceReport, WorkspaceViolation};
 use swarm_protocol::{AttemptStatus, Hash};
-use swarm_workspace::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
 use tokio::sync::{Notify, mpsc};
 
 use super::WorkspaceJob;

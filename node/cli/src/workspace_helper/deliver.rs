@@ -14,12 +14,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use swarm_api::view::{InlineOrBlobOutput, JobDetail, parse_hash};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::files::apply::{ApplyProblem, ChangeApplier, Destination, TaskChanges};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask, WorkspaceViolation,
 };
-use swarm_workspace::apply::{ApplyProblem, ChangeApplier, Destination, TaskChanges};
 use swarm_workspace::capture::CallWorkspace;
 
 use super::{BlockingNodeClient, ByteString, send_message};

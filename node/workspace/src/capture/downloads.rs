@@ -131,6 +131,6 @@ impl CapturedWorkspace {
 }
 
 /// Whether an entry is a directory that the user's machine is not expected to have.
-pub(crate) fn is_download_directory(entry: &WorkspaceEntry) -> bool {
+pub fn is_download_directory(entry: &WorkspaceEntry) -> bool {
     *entry == DOWNLOAD_DIRECTORY
 }

@@ -48,8 +48,7 @@ use swarm_protocol::workspace::{
 };
 
 pub use self::blob::{CapturedBlob, CapturedBlobSource};
-pub(crate) use self::downloads::is_download_directory;
-pub use self::downloads::{DownloadPlacementError, DownloadedFile};
+pub use self::downloads::{DownloadPlacementError, DownloadedFile, is_download_directory};
 pub use self::environment::{
     CapturedEnvironment, EnvironmentError, EnvironmentRequest, WithheldReason,
     is_credential_variable,

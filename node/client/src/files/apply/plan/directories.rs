@@ -8,14 +8,14 @@ use std::io;
 use swarm_protocol::workspace::{WorkspaceEntry, WorkspacePath};
 
 use super::{PathVerdict, TaskPlanner, permitted_mode};
-use crate::apply::ApplyError;
-use crate::apply::commit::{MetadataStep, PreparationStep, RemovalStep};
-use crate::apply::layout::conflict_suffix;
-use crate::apply::problem::{ConflictCause, ConflictResolution};
-use crate::apply::tree::FileStatus;
-use crate::apply::validate::AcceptedChange;
-use crate::apply::version::{ClaimedEffect, FileVersion};
-use crate::capture::is_download_directory;
+use crate::files::apply::ApplyError;
+use crate::files::apply::commit::{MetadataStep, PreparationStep, RemovalStep};
+use crate::files::apply::layout::conflict_suffix;
+use crate::files::apply::problem::{ConflictCause, ConflictResolution};
+use crate::files::apply::tree::FileStatus;
+use crate::files::apply::validate::AcceptedChange;
+use crate::files::apply::version::{ClaimedEffect, FileVersion};
+use swarm_workspace::capture::is_download_directory;
 
 /// Where the children of a directory go.
 #[derive(Clone)]

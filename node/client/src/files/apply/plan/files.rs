@@ -15,15 +15,15 @@ use swarm_protocol::workspace::{
 
 use super::directories::FilePlace;
 use super::{PathVerdict, TaskPlanner, permitted_mode};
-use crate::apply::ApplyError;
-use crate::apply::commit::{AppendStep, MetadataStep, PlacementStep, RemovalStep};
-use crate::apply::layout::{appended_suffix, conflict_suffix};
-use crate::apply::overwrite::{OverwriteStep, is_shared};
-use crate::apply::problem::{ConflictCause, ConflictResolution, ProblemKind};
-use crate::apply::staging::CopyError;
-use crate::apply::tree::{FileStatus, LocalFileKind};
-use crate::apply::validate::AcceptedChange;
-use crate::apply::version::{ClaimedEffect, FileVersion, starts_with};
+use crate::files::apply::ApplyError;
+use crate::files::apply::commit::{AppendStep, MetadataStep, PlacementStep, RemovalStep};
+use crate::files::apply::layout::{appended_suffix, conflict_suffix};
+use crate::files::apply::overwrite::{OverwriteStep, is_shared};
+use crate::files::apply::problem::{ConflictCause, ConflictResolution, ProblemKind};
+use crate::files::apply::staging::CopyError;
+use crate::files::apply::tree::{FileStatus, LocalFileKind};
+use crate::files::apply::validate::AcceptedChange;
+use crate::files::apply::version::{ClaimedEffect, FileVersion, starts_with};
 
 /// A temporary file, hard link or symbolic link.
 struct StagedFile {

@@ -25,7 +25,7 @@ use super::tree::{FileStatus, LocalFileKind};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
-use crate::capture::is_download_directory;
+use swarm_workspace::capture::is_download_directory;
 
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 

@@ -1,0 +1,3 @@
+//! Writes to the user's files.
+
+pub mod apply;
