@@ -74,6 +74,40 @@ pub fn format_bytes(bytes: u64) -> String {
     ByteSize(bytes).to_string().replace(' ', "")
 }
 
+/// Formats a job's task counts, such as `3 done, 1 failed of 10`.
+pub fn format_task_counts(item: &crate::view::JobListEntry) -> String {
+    let mut parts = vec![format!("{} done", item.done)];
+    let others = [(item.failed, "failed"), (item.cancelled, "cancelled")];
+    parts.extend(
+        others
+            .iter()
+            .filter(|(number, _)| *number > 0)
+            .map(|(number, what)| format!("{number} {what}")),
+    );
+    format!("{} of {}", parts.join(", "), item.tasks)
+}
+
+/// Formats a duration in its largest unit only: `3s`, `5m`, `2h` or `4d`.
+pub fn format_short_duration(time: std::time::Duration) -> String {
+    let seconds = time.as_secs();
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m", seconds / 60),
+        3_600..86_400 => format!("{}h", seconds / 3_600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// Quotes text if a shell would not read it as one word.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |character: char| character.is_alphanumeric() || "/._-+,:@=".contains(character);
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 /// Formats a duration, rounded for readability: `0.4 s`, `20 s`, `59 m`, `3 h`.
 pub fn format_duration(ms: u64) -> String {
     match ms {

@@ -7,13 +7,14 @@ use swarm_api::view::{
     NodeRemovalResponse, NodeRole, REMOVED_SCHEMA, REVOKED_SCHEMA,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display};
+use swarm_client::SwarmClient;
 
 use super::args::{self, GlobalArgs};
 use super::output::{CliOutputFormat, print_object, sanitize};
 
 /// Runs `swarm invite`.
 pub(super) async fn invite(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::InviteArgs,
 ) -> Result<(), ApiError> {
@@ -47,7 +48,7 @@ pub(super) async fn invite(
 }
 
 /// Runs `swarm invite --revoke`.
-async fn revoke(client: &RemoteNodeClient, global: &GlobalArgs) -> Result<(), ApiError> {
+async fn revoke(client: &SwarmClient, global: &GlobalArgs) -> Result<(), ApiError> {
     let revoked = client.revoke_invitations().await?;
     stderr_line!(
         "revoked all invitations on {}",
@@ -91,7 +92,7 @@ pub(super) fn join_instructions(uses: u32, lifetime: Duration) -> String {
 
 /// Runs `swarm remove`.
 pub(super) async fn remove(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::RemoveNodeArgs,
 ) -> Result<(), ApiError> {
@@ -139,7 +140,7 @@ pub(super) async fn remove(
 }
 
 /// Runs `swarm close`.
-pub(super) async fn close(client: &RemoteNodeClient, global: &GlobalArgs) -> Result<(), ApiError> {
+pub(super) async fn close(client: &SwarmClient, global: &GlobalArgs) -> Result<(), ApiError> {
     let closed = client.close().await?;
     let MakeSwarmInviteOnlyResponse {
         node_count,

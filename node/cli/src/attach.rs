@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use swarm_api::view::{JobDetail, WorkspaceBlobHashes, parse_hash};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
 use swarm_client::files::apply::Destination;
 use swarm_protocol::codec;
 use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest};
@@ -19,7 +20,7 @@ use crate::delivery::{
 };
 
 /// Runs `swarm attach`.
-pub(super) async fn attach(client: &RemoteNodeClient, args: &AttachArgs) -> Result<(), ApiError> {
+pub(super) async fn attach(client: &SwarmClient, args: &AttachArgs) -> Result<(), ApiError> {
     let detail = client.job(&args.id).await?;
     let id = &detail.item.id;
     let Some(blobs) = detail.workspace() else {
@@ -77,7 +78,7 @@ pub(crate) fn below(directory: &Path) -> Result<Destination, ApiError> {
 }
 
 async fn fetch_workspace(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     detail: &JobDetail,
     blobs: &WorkspaceBlobHashes,
 ) -> Result<WorkspaceJob, ApiError> {
@@ -119,7 +120,7 @@ async fn fetch_workspace(
 
 /// Downloads and decodes one of the blobs that describe a job's workspace.
 pub(crate) async fn fetch_decoded<T: DeserializeOwned>(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     detail: &JobDetail,
     hash: &str,
 ) -> Result<T, ApiError> {

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use swarm_api::display::short_hex;
 use swarm_api::view::{self, BlobInfo, BlobListEntry, COLLECTED_SCHEMA, GcReport, ListResponse};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
 use swarm_protocol::Hash;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
@@ -39,7 +40,7 @@ const DEFAULT_FILE_MODE: u32 = 0o666;
 
 /// Runs `swarm blob`.
 pub(super) async fn blob(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::BlobSubcommand,
 ) -> Result<(), ApiError> {
@@ -77,7 +78,7 @@ pub(super) async fn blob(
 }
 
 async fn put_all(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     files: &[std::path::PathBuf],
 ) -> Result<(), ApiError> {
@@ -117,7 +118,7 @@ fn list_succeeded<T: TableRow>(
     result
 }
 
-async fn put_file(client: &RemoteNodeClient, file: &Path) -> Result<BlobInfo, ApiError> {
+async fn put_file(client: &SwarmClient, file: &Path) -> Result<BlobInfo, ApiError> {
     if file.as_os_str() == "-" {
         return put_stream(client, tokio::io::stdin()).await;
     }
@@ -141,7 +142,7 @@ async fn put_file(client: &RemoteNodeClient, file: &Path) -> Result<BlobInfo, Ap
 
 /// Streams a blob to the node and checks the node's hash against a locally computed one.
 async fn put_stream(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     reader: impl AsyncRead + Send + 'static,
 ) -> Result<BlobInfo, ApiError> {
     let hasher = Arc::new(Mutex::new(blake3::Hasher::new()));
@@ -163,12 +164,7 @@ async fn put_stream(
     Err(ApiError::new(ErrorCode::Integrity, message).hint("try again"))
 }
 
-async fn get(
-    client: &RemoteNodeClient,
-    hash: Hash,
-    dest: &Path,
-    force: bool,
-) -> Result<(), ApiError> {
+async fn get(client: &SwarmClient, hash: Hash, dest: &Path, force: bool) -> Result<(), ApiError> {
     if !force && fs::symlink_metadata(dest).is_ok() {
         let message = format!("`{}` already exists", dest.display());
         return Err(
@@ -206,7 +202,7 @@ async fn get(
 
 /// Writes a blob to standard output, replacing control characters on a terminal.
 pub(super) async fn print_blob(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     hash: Hash,
     holders: &[String],
 ) -> Result<(), ApiError> {
@@ -237,7 +233,7 @@ fn parse_blob_argument(text: &str) -> Result<Hash, ApiError> {
 }
 
 async fn stat(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     hashes: &[String],
 ) -> Result<(), ApiError> {
@@ -251,7 +247,7 @@ async fn stat(
 }
 
 async fn verify(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     hashes: &[String],
 ) -> Result<(), ApiError> {
@@ -293,7 +289,7 @@ fn file_error(action: &str, file: &Path, error: &std::io::Error) -> ApiError {
 }
 
 async fn collect_garbage(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     grace: Option<Duration>,
 ) -> Result<(), ApiError> {

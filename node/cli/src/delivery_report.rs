@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use swarm_api::view::{JobDetail, JobStageSummary};
 use swarm_api::{ApiError, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::selector::JobOrTaskSelector;
 use swarm_protocol::JobState;
 use tokio::time::timeout;
 
 use crate::generations::fetch_generations;
-use crate::target::JobOrTaskSelector;
 
 /// How long a command waits for the swarm to record a delivery.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,10 +26,7 @@ pub(crate) struct PendingDeliveryReport {
 
 impl PendingDeliveryReport {
     /// Call this before reading the job's results, unless all generations had finished by then.
-    pub(crate) async fn prepare(
-        client: &RemoteNodeClient,
-        job: &JobDetail,
-    ) -> Result<Self, ApiError> {
+    pub(crate) async fn prepare(client: &SwarmClient, job: &JobDetail) -> Result<Self, ApiError> {
         let whole_job = JobOrTaskSelector::parse(&job.item.job)?;
         let generations = fetch_generations(client, job, &whole_job).await?;
         if generations.iter().any(|it| it.item.state != JobState::Done) {
@@ -39,7 +37,7 @@ impl PendingDeliveryReport {
     }
 
     /// Call this once every result is written.
-    pub(crate) async fn send(self, client: &RemoteNodeClient) {
+    pub(crate) async fn send(self, client: &SwarmClient) {
         for job in &self.jobs {
             report_delivered(client, job).await;
         }
@@ -54,7 +52,7 @@ pub(crate) fn has_only_file_results(job: &JobDetail) -> bool {
 }
 
 /// Reports one job. A failure is only a warning, because the user has the results.
-pub(crate) async fn report_delivered(client: &RemoteNodeClient, job: &str) {
+pub(crate) async fn report_delivered(client: &SwarmClient, job: &str) {
     let cause = match timeout(REPORT_TIMEOUT, client.report_delivered(job)).await {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.message,

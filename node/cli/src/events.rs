@@ -3,13 +3,14 @@
 use swarm_api::display::short_hex;
 use swarm_api::view::{EVENTS_SCHEMA, ListResponse, StateChangeEventView};
 use swarm_api::{ApiError, JsonLinesReader, RemoteNodeClient};
+use swarm_client::SwarmClient;
 
 use super::args::{self, GlobalArgs};
 use super::output::{CliOutputFormat, TableRow, json_line, print, print_list, sanitize};
 
 /// Runs `swarm events`.
 pub(super) async fn events(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::EventsArgs,
 ) -> Result<(), ApiError> {

@@ -3,17 +3,18 @@
 use swarm_api::display::variant_name;
 use swarm_api::view::{EXPLANATION_SCHEMA, JobStatusExplanation};
 use swarm_api::{ApiError, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::selector::JobOrTaskSelector;
 use swarm_protocol::JobState;
 
 use super::args::{self, GlobalArgs};
 use super::excluded_nodes::describe_excluded_nodes;
 use super::generations::fetch_generations;
 use super::output::{CliOutputFormat, SchemaTaggedJson, json_line, print, sanitize};
-use super::target::JobOrTaskSelector;
 
 /// Runs `swarm explain`.
 pub(super) async fn explain(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::ExplainArgs,
 ) -> Result<(), ApiError> {

@@ -3,13 +3,13 @@
 
 use swarm_api::view::JobDetail;
 use swarm_api::{ApiError, RemoteNodeClient};
-
-use super::target::JobOrTaskSelector;
+use swarm_client::SwarmClient;
+use swarm_client::selector::JobOrTaskSelector;
 
 /// Fetches a job and the follow-up jobs (generations) that run the tasks it added at run time. If
 /// `target` names a stage or task, returns only the generation that contains it.
 pub(super) async fn fetch_generations(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     target: &JobOrTaskSelector,
 ) -> Result<Vec<JobDetail>, ApiError> {

@@ -10,6 +10,8 @@ use swarm_api::view::{
     TaskListEntry, TaskRangeListEntry, parse_hash,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, UNKNOWN_JOB_PREFIX, resolve_node};
+use swarm_client::SwarmClient;
+use swarm_client::selector::{JobOrTaskSelector, stage_at, task_name};
 use swarm_protocol::{JobState, TaskArrayParameter, codec};
 
 use super::args::{self, GlobalArgs};
@@ -17,7 +19,6 @@ use super::delivery::{abbreviate_item, read_bounded};
 use super::for_each_argument;
 use super::generations::fetch_generations;
 use super::output::{self, CliOutputFormat, print_bytes, sanitize};
-use super::target::{JobOrTaskSelector, stage_at, task_name};
 use super::wait::{
     WaitDeadline, WaitDisplayMode, detach_on_interrupt, interruptible, report_job_result,
     wait_until_finished,
@@ -30,7 +31,7 @@ const ITEM_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `swarm ls`.
 pub(super) async fn ls(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::LsArgs,
 ) -> Result<(), ApiError> {
@@ -52,7 +53,7 @@ pub(super) async fn ls(
 
 /// Runs `swarm show`.
 pub(super) async fn show(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::ShowArgs,
 ) -> Result<(), ApiError> {
@@ -94,7 +95,7 @@ fn is_job_not_found(failure: &ApiError) -> bool {
 }
 
 async fn fetch_task_items(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     target: &JobOrTaskSelector,
 ) -> Result<Vec<TaskListEntry>, ApiError> {
@@ -141,7 +142,7 @@ async fn fetch_task_items(
 /// Returns the items of a stage's tasks. The list is empty if the stage has none, or with a warning
 /// if they are unavailable.
 async fn fetch_parameters(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     stage: &JobStageSummary,
 ) -> Vec<TaskArrayParameter> {
@@ -197,7 +198,7 @@ fn task_item(stage: &JobStageSummary, run: &TaskRangeListEntry, task: u32) -> Ta
 
 /// Runs `swarm wait`.
 pub(super) async fn wait(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::WaitArgs,
 ) -> Result<(), ApiError> {
@@ -223,7 +224,7 @@ pub(super) async fn wait(
 
 /// Runs `swarm cancel`.
 pub(super) async fn cancel(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::CancelArgs,
 ) -> Result<(), ApiError> {
@@ -248,7 +249,7 @@ pub(super) async fn cancel(
 }
 
 /// Runs `swarm status`.
-pub(super) async fn status(client: &RemoteNodeClient, global: &GlobalArgs) -> Result<(), ApiError> {
+pub(super) async fn status(client: &SwarmClient, global: &GlobalArgs) -> Result<(), ApiError> {
     let status = client.status().await?;
     output::print_object(global.output, STATUS_SCHEMA, &status, &status.node, || {
         output::format_status(&status)
@@ -256,13 +257,13 @@ pub(super) async fn status(client: &RemoteNodeClient, global: &GlobalArgs) -> Re
 }
 
 /// Runs `swarm nodes`.
-pub(super) async fn nodes(client: &RemoteNodeClient, global: &GlobalArgs) -> Result<(), ApiError> {
+pub(super) async fn nodes(client: &SwarmClient, global: &GlobalArgs) -> Result<(), ApiError> {
     output::print_list(global.output, &client.nodes().await?)
 }
 
 /// Runs `swarm drain`.
 pub(super) async fn drain(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::DrainArgs,
 ) -> Result<(), ApiError> {

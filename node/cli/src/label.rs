@@ -3,6 +3,7 @@
 use swarm_api::display::sanitize;
 use swarm_api::view::{ChangeLabelsRequest, NODE_SCHEMA};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
 use swarm_protocol::{NodeLabelChanges, check_unreserved_label};
 
 use crate::args::{GlobalArgs, LabelArgs};
@@ -10,7 +11,7 @@ use crate::output;
 
 /// Runs `swarm label`, which prints the user's labels after any change.
 pub(super) async fn label(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &LabelArgs,
 ) -> Result<(), ApiError> {

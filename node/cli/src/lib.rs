@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Data goes to standard output, and messages go to standard error.
 //! - Every failure is reported by `print_error` and exits with the code of its [`ErrorCode`].
-//! - Commands talk to a node only through [`RemoteNodeClient`].
+//! - Commands talk to a node only through [`SwarmClient`].
 //!
 //! See also: `swarm-api` defines a node's responses; `swarm-jobfile` parses job files.
 
@@ -14,15 +14,12 @@ mod admission;
 mod args;
 mod attach;
 mod blob;
-mod blocking;
-mod cache;
 mod complete;
 mod config;
 mod delivery;
 mod delivery_report;
 mod doctor;
 mod download_dir;
-mod environment;
 mod events;
 mod excluded_nodes;
 mod exit;
@@ -41,11 +38,10 @@ mod module_run;
 mod modules;
 mod node;
 mod output;
+mod pack;
 mod pause;
 mod plan;
 mod progress;
-mod remote;
-mod replication;
 mod restart;
 mod retry;
 mod run;
@@ -59,11 +55,10 @@ mod stop;
 mod storage;
 mod submit;
 mod table;
-mod target;
+mod terminal;
 mod terminal_filter;
 mod token;
 mod ui;
-mod upload;
 mod value_parsers;
 mod verify;
 mod wait;
@@ -76,6 +71,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use schemars::JsonSchema;
 use serde::Serialize;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
 
 use self::args::{Cli, CliSubcommand, GlobalArgs, ModuleSubcommand};
 use self::exit::exit_process;
@@ -204,7 +200,7 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Submit(args) => submit::submit(&global, &args).await,
         CliSubcommand::Run(args) => run::run(&global, &args).await,
         CliSubcommand::Validate(args) => submit::validate(&global, &args).await,
-        CliSubcommand::Pack => environment::pack(&client(&global)?).await,
+        CliSubcommand::Pack => pack::pack(&client(&global)?).await,
         CliSubcommand::WorkspaceHelper => workspace_helper::serve(client(&global)?).await,
         CliSubcommand::Version => version(&global),
         CliSubcommand::Plan(args) => plan::plan(&global, &args).await,
@@ -245,8 +241,8 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
     }
 }
 
-fn client(global: &GlobalArgs) -> Result<RemoteNodeClient, ApiError> {
-    Ok(RemoteNodeClient::new(&node_dir(global)?))
+fn client(global: &GlobalArgs) -> Result<SwarmClient, ApiError> {
+    Ok(SwarmClient::new(&node_dir(global)?, terminal::frontend()))
 }
 
 /// The version of the `swarm` program.

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::view::{JobFailureRemedy, JobStatusExplanation, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::submit::SubmissionMode;
+use swarm_client::submit::upload_and_submit;
 use swarm_executor::WasmModuleInfo;
 use swarm_jobfile::{JobFileTable, MODULE_BYTES_MAX, ModuleReference, text};
 
@@ -19,10 +21,7 @@ use crate::missing_outputs::UnretrievedTaskOutputs;
 use crate::modules::read_limited;
 use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
 use crate::stdin;
-use crate::submit::{
-    PublishedModuleResolver, SubmissionMode, parse_value, upload_and_submit,
-    warn_about_skipped_files,
-};
+use crate::submit::{PublishedModuleResolver, parse_value, warn_about_skipped_files};
 use crate::wait::{
     WaitDisplayMode, abort_on_interrupt, replicate_on_interrupt, report_job_result_with_hint,
     wait_attached,

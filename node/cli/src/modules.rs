@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use swarm_api::display::short_hex;
 use swarm_api::view::{PublishModuleRequest, PublishedModuleInfo};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, format_error_chain};
+use swarm_client::SwarmClient;
 use swarm_executor::{InvalidWasmModuleError, WasmEngine, WasmImport, WasmModuleInfo};
 use swarm_jobfile::{MODULE_BYTES_MAX, check_extensions, text};
 use swarm_protocol::Hash;
@@ -41,7 +42,7 @@ struct ModuleManifest {
 
 /// Runs `swarm module`.
 pub(super) async fn module(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     command: &args::ModuleSubcommand,
 ) -> Result<(), ApiError> {
@@ -62,11 +63,7 @@ pub(super) async fn module(
     }
 }
 
-async fn publish(
-    client: &RemoteNodeClient,
-    global: &GlobalArgs,
-    path: &Path,
-) -> Result<(), ApiError> {
+async fn publish(client: &SwarmClient, global: &GlobalArgs, path: &Path) -> Result<(), ApiError> {
     let hint = "see `swarm module publish --help` for the manifest format";
     let manifest = read_manifest(path).map_err(|failure| failure.hint(hint))?;
     let binary = path
@@ -108,7 +105,7 @@ fn complete_version(version: String) -> String {
 
 /// Uploads a module to the node if it is missing there, and publishes it.
 pub(super) async fn upload_and_publish(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     module: Vec<u8>,
     request: &PublishModuleRequest,
 ) -> Result<PublishedModuleInfo, ApiError> {

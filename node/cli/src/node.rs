@@ -9,14 +9,16 @@ use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, connect_socket, default_node_dir};
+use swarm_client::SwarmClient;
+use swarm_client::cache::persistent_cache_directory;
 use swarm_daemon::{AllowCommandsFlag, NodeRuntime, NodeRuntimeOptions};
 use swarm_protocol::{JobSpec, SecretName};
 use tempfile::TempDir;
 
 use super::args::GlobalArgs;
-use super::cache::persistent_cache_directory;
 use super::exit::make_temporary;
 use super::secrets::{self, SecretSource};
+use crate::terminal;
 
 /// The message of a command that starts an embedded node because no other is running.
 pub(super) const NO_NODE_NOTICE: &str =
@@ -72,7 +74,7 @@ pub(super) fn working_directory() -> Result<PathBuf, ApiError> {
 
 /// A connection to a node, which is either running separately or embedded in this process.
 pub(super) struct CliNodeConnection {
-    client: RemoteNodeClient,
+    client: SwarmClient,
     embedded: Option<EmbeddedNode>,
 }
 
@@ -92,18 +94,20 @@ impl CliNodeConnection {
     ) -> Result<Self, ApiError> {
         if !local {
             return Ok(Self {
-                client: RemoteNodeClient::new(&node_dir(global)?),
+                client: SwarmClient::new(&node_dir(global)?, terminal::frontend()),
                 embedded: None,
             });
         }
         let embedded = EmbeddedNode::start(job).await?;
+        let mut client = SwarmClient::new(embedded.dir.path(), terminal::frontend());
+        client.is_embedded = true;
         Ok(Self {
-            client: RemoteNodeClient::new(embedded.dir.path()),
+            client,
             embedded: Some(embedded),
         })
     }
 
-    pub(super) fn client(&self) -> &RemoteNodeClient {
+    pub(super) fn client(&self) -> &SwarmClient {
         &self.client
     }
 

@@ -8,12 +8,14 @@ use std::time::Duration;
 use clap::ValueEnum;
 use schemars::JsonSchema;
 use serde::Serialize;
+use swarm_client::replication::{describe_missing_space, describe_progress};
 
 use super::excluded_nodes::describe_excluded_nodes;
-use super::replication::{describe_missing_space, describe_progress};
 pub(super) use super::stdio::{print, print_bytes};
 use super::table::{TableColumns, render_table};
-pub(super) use swarm_api::display::{format_bytes, sanitize};
+pub(super) use swarm_api::display::{
+    format_bytes, format_short_duration, format_task_counts, sanitize,
+};
 use swarm_api::display::{format_duration, short_hex, variant_name};
 use swarm_api::view::{
     BlobAvailability, BlobInfo, BlobTransferTotals, JOB_SCHEMA, JobDataStatus, JobDetail,
@@ -513,19 +515,6 @@ fn describe_results(job: &JobDetail, data: &JobDataStatus) -> String {
     }
 }
 
-/// Formats a job's task counts, such as `3 done, 1 failed of 10`.
-pub(super) fn format_task_counts(item: &JobListEntry) -> String {
-    let mut parts = vec![format!("{} done", item.done)];
-    let others = [(item.failed, "failed"), (item.cancelled, "cancelled")];
-    parts.extend(
-        others
-            .iter()
-            .filter(|(number, _)| *number > 0)
-            .map(|(number, what)| format!("{number} {what}")),
-    );
-    format!("{} of {}", parts.join(", "), item.tasks)
-}
-
 /// Serializes a value as one line of JSON, including the newline.
 pub(super) fn json_line<T: Serialize>(value: &T) -> Result<String, ApiError> {
     let text = serde_json::to_string(value)
@@ -560,31 +549,11 @@ fn terminal_width() -> Option<u16> {
     (size.ws_col > 0).then_some(size.ws_col)
 }
 
-/// Formats a duration in its largest unit only: `3s`, `5m`, `2h` or `4d`.
-pub(super) fn format_short_duration(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m", seconds / 60),
-        3_600..86_400 => format!("{}h", seconds / 3_600),
-        _ => format!("{}d", seconds / 86_400),
-    }
-}
-
 /// Returns the time elapsed since an RFC 3339 timestamp.
 pub(super) fn elapsed_since(submitted: &str) -> Option<Duration> {
     let submitted: jiff::Timestamp = submitted.parse().ok()?;
     // Clamp to zero, because the submitter's clock may be ahead of the local one.
     Some(Duration::try_from(jiff::Timestamp::now().duration_since(submitted)).unwrap_or_default())
-}
-
-/// Converts the error of a library, with the hint that it offers.
-pub(super) fn library_error(
-    code: ErrorCode,
-    error: &(dyn std::error::Error + 'static),
-    hint: Option<String>,
-) -> ApiError {
-    ApiError::new(code, format_error_chain(error)).hint(hint.unwrap_or_default())
 }
 
 #[cfg(test)]

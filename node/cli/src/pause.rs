@@ -3,13 +3,14 @@
 use swarm_api::display::sanitize;
 use swarm_api::view::{NODE_SCHEMA, NodeListEntry};
 use swarm_api::{ApiError, RemoteNodeClient};
+use swarm_client::SwarmClient;
 
 use crate::args::{GlobalArgs, PauseArgs, ResumeArgs};
 use crate::output;
 
 /// Runs `swarm pause`.
 pub(super) async fn pause(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &PauseArgs,
 ) -> Result<(), ApiError> {
@@ -23,7 +24,7 @@ pub(super) async fn pause(
 
 /// Runs `swarm resume`.
 pub(super) async fn resume(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &ResumeArgs,
 ) -> Result<(), ApiError> {
@@ -32,7 +33,7 @@ pub(super) async fn resume(
 }
 
 /// The named node, or else the connected one.
-async fn selector(client: &RemoteNodeClient, target: Option<&str>) -> Result<String, ApiError> {
+async fn selector(client: &SwarmClient, target: Option<&str>) -> Result<String, ApiError> {
     match target {
         Some(node) => Ok(node.to_owned()),
         None => Ok(client.status().await?.node),

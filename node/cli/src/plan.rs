@@ -7,17 +7,19 @@ use swarm_api::view::{
     SCANNED_FILE_BYTES_MAX, StageReuse, scanned_files,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display};
+use swarm_client::SwarmClient;
+use swarm_client::environment::upload_job_blobs;
+use swarm_client::environment::{JobFileSubmitter, command_version, was_built_for};
+use swarm_client::upload::FileGrowthPolicy;
 use swarm_jobfile::{JobReadyToSign, LocalBlobToUpload};
 use swarm_protocol::{EnvironmentTarget, JobSpec, TaskArray};
 
 use super::args::{self, GlobalArgs};
-use super::environment::{JobFileSubmitter, command_version, was_built_for};
 use super::excluded_nodes::describe_excluded_nodes;
 use super::node::node_dir;
 use super::output::{CliOutputFormat, SchemaTaggedJson, format_bytes, json_line, print, sanitize};
 use super::submit::{PublishedModuleResolver, load_job_file};
-use crate::environment::upload_job_blobs;
-use crate::upload::FileGrowthPolicy;
+use crate::terminal;
 
 /// Maximum number of nodes listed per stage. The rest are only counted.
 const NODES_LISTED_MAX: usize = 4;
@@ -28,11 +30,14 @@ pub(super) async fn plan(global: &GlobalArgs, args: &args::PlanArgs) -> Result<(
         true => PublishedModuleResolver::BestEffort(RemoteNodeClient::new(&node_dir(global)?)),
         false => PublishedModuleResolver::new(global, false)?,
     };
-    let client = RemoteNodeClient::new(&node_dir(global)?);
+    let client = SwarmClient::new(&node_dir(global)?, terminal::frontend());
     // The keys of tasks cover their environments, so those must be built and not just estimated.
     let submitter = match args.reuse {
-        true => JobFileSubmitter::new(Some(RemoteNodeClient::new(&node_dir(global)?))),
-        false => JobFileSubmitter::preview(),
+        true => JobFileSubmitter::new(
+            terminal::frontend(),
+            Some(RemoteNodeClient::new(&node_dir(global)?)),
+        ),
+        false => JobFileSubmitter::preview(terminal::frontend()),
     };
     let (mut plan, _) = load_job_file(&args.file, None, args.set.clone(), resolver, &submitter)?;
     let nodes = if args.offline {
@@ -83,7 +88,7 @@ pub(super) async fn plan(global: &GlobalArgs, args: &args::PlanArgs) -> Result<(
 
 /// Uploads only the blobs that the node reads to compute keys, and asks what it would reuse.
 async fn plan_reuse(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     plan: &JobReadyToSign,
 ) -> Result<Vec<StageReuse>, ApiError> {
     let stages = &plan.spec.stages;

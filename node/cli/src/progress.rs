@@ -5,15 +5,13 @@ use std::io::IsTerminal;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, WeakProgressBar};
 use swarm_api::view::{JobDetail, JobListEntry};
+use swarm_client::frontend::TransferProgress;
+use swarm_client::replication::REDRAW_INTERVAL;
 
 use super::output::{format_bytes, format_short_duration, format_task_counts};
 
-/// How often the progress of a job is redrawn on a terminal.
-pub(super) const REDRAW_INTERVAL: Duration = Duration::from_millis(400);
-/// The size of files above which a line announces that they are read, also without a terminal.
-pub(super) const ANNOUNCED_BYTES_MIN: u64 = 100_000_000;
 /// Interval between progress lines without a terminal: short enough to show activity, long enough
 /// to keep logs small.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -145,52 +143,37 @@ impl TransferProgressBar {
         }
     }
 
-    /// Creates a progress bar for reading and hashing `total` bytes.
-    pub(super) fn for_hashing(total: u64) -> Self {
-        let progress = Self::new(1, total);
-        progress.bar.set_message("reading files");
-        progress
+    /// A handle with which to print above the bar while it exists.
+    pub(super) fn downgrade(&self) -> WeakProgressBar {
+        self.bar.downgrade()
+    }
+}
+
+impl TransferProgress for TransferProgressBar {
+    fn describe(&self, activity: &str) {
+        self.bar.set_message(activity.to_owned());
     }
 
-    /// Creates a progress bar for replicating `total` bytes to other nodes.
-    pub(super) fn for_replication(total: u64) -> Self {
-        let progress = Self::new(1, total);
-        progress.bar.set_message("replicating the inputs");
-        progress
-    }
-
-    /// Sets the number of bytes transferred so far.
-    pub(super) fn set_position(&self, len: u64) {
-        self.bar.set_position(len);
-    }
-
-    /// Adds `len` bytes to the total, and describes them with `message`.
-    pub(super) fn add_work(&self, len: u64, message: String) {
+    fn add_work(&self, len: u64) {
         self.bar.inc_length(len);
-        self.bar.set_message(message);
     }
 
-    /// Prints a line above the bar.
-    pub(super) fn print_message(&self, text: &str) {
-        self.bar.suspend(|| stderr_line!("{text}"));
+    fn advance(&self, len: u64) {
+        self.bar.inc(len);
     }
 
-    /// Counts bytes that are already present and need no transfer.
-    pub(super) fn skip(&self, len: u64) {
+    fn skip(&self, len: u64) {
         self.bar.inc(len);
         self.bar.reset_eta();
     }
 
-    /// Counts transferred bytes.
-    pub(super) fn advance(&self, len: u64) {
-        self.bar.inc(len);
+    fn set_position(&self, len: u64) {
+        self.bar.set_position(len);
     }
 
-    /// Counts a completed file.
-    pub(super) fn file_done(&self) {
+    fn file_done(&self) {
         let done = self.done.fetch_add(1, Ordering::Relaxed) + 1;
-        self.bar
-            .set_message(format!("{done} of {} files", self.files));
+        self.describe(&format!("{done} of {} files", self.files));
     }
 }
 

@@ -2,25 +2,27 @@
 
 use swarm_api::view::JobRetryScope;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, resolve_node};
+use swarm_client::SwarmClient;
+use swarm_client::environment::{JobFileSubmitter, upload_job_blobs};
+use swarm_client::replication::warn_if_alone;
+use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::upload::FileGrowthPolicy;
 use swarm_protocol::NodeId;
 
 use super::args::{self, GlobalArgs};
 use super::delivery::attach_hint;
-use super::environment::{JobFileSubmitter, upload_job_blobs};
 use super::generations::fetch_generations;
 use super::node::node_dir;
-use super::replication::warn_if_alone;
 use super::submit::{PublishedModuleResolver, load_job_file, print_submitted};
-use super::target::JobOrTaskSelector;
-use super::upload::FileGrowthPolicy;
 use super::wait::{
     WaitDisplayMode, abort_on_interrupt, detach_on_interrupt, report_job_result,
     wait_until_finished,
 };
+use crate::terminal;
 
 /// Runs `swarm retry`.
 pub(super) async fn retry(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::RetryJobArgs,
 ) -> Result<(), ApiError> {
@@ -63,7 +65,10 @@ pub(super) async fn retry(
             None,
             args.set.clone(),
             PublishedModuleResolver::new(global, false)?,
-            &JobFileSubmitter::new(Some(RemoteNodeClient::new(&node_dir(global)?))),
+            &JobFileSubmitter::new(
+                terminal::frontend(),
+                Some(RemoteNodeClient::new(&node_dir(global)?)),
+            ),
         )?),
         None => None,
     };
@@ -118,7 +123,7 @@ pub(super) async fn retry(
 }
 
 /// Resolves the name or id of a node, which may have been removed.
-async fn resolve_producer(client: &RemoteNodeClient, selector: &str) -> Result<NodeId, ApiError> {
+async fn resolve_producer(client: &SwarmClient, selector: &str) -> Result<NodeId, ApiError> {
     let nodes = client.nodes().await?.items;
     let id = resolve_node(selector, &nodes)?.map_or(selector, |node| &node.id);
     NodeId::from_hex(id).ok().ok_or_else(|| {
@@ -132,7 +137,7 @@ async fn resolve_producer(client: &RemoteNodeClient, selector: &str) -> Result<N
 /// dynamic tasks) in which `node` produced a result, or the given job if there is none. Retrying
 /// that generation recreates the later ones.
 async fn first_generation_with_results_of(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     target: &JobOrTaskSelector,
     node: NodeId,
 ) -> Result<String, ApiError> {

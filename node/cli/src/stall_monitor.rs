@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use swarm_api::RemoteNodeClient;
 use swarm_api::view::{JobListEntry, JobStatusExplanation, UnfinishedJobReason};
+use swarm_client::SwarmClient;
 use tokio::time::Instant;
 
 use super::output::sanitize;
@@ -74,7 +75,7 @@ impl StalledJobMonitor {
     /// hint.
     pub(super) async fn poll(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobListEntry,
         force: bool,
     ) -> Option<String> {

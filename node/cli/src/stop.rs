@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
 use swarm_daemon::is_data_dir_locked;
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +16,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `swarm stop`. It is not an error if no node is running.
-pub(super) async fn stop(client: &RemoteNodeClient, args: &StopNodeArgs) -> Result<(), ApiError> {
+pub(super) async fn stop(client: &SwarmClient, args: &StopNodeArgs) -> Result<(), ApiError> {
     let data = match client.status().await {
         Ok(status) => status.data,
         Err(failure)

@@ -10,10 +10,11 @@ use swarm_api::view::{
     NodeDiskUsageEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::blocking::blocking;
 use swarm_protocol::JobState;
 
 use crate::args::{DiskUsageArgs, GlobalArgs, PruneJobsArgs, RemoveJobsArgs};
-use crate::blocking::blocking;
 use crate::for_each_argument;
 use crate::output::{
     self, CliOutputFormat, SchemaTaggedJson, TableRow, elapsed_since, format_bytes,
@@ -23,7 +24,7 @@ use crate::stdio::write_stderr;
 
 /// Runs `swarm df`.
 pub(super) async fn df(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &DiskUsageArgs,
 ) -> Result<(), ApiError> {
@@ -45,7 +46,7 @@ pub(super) async fn df(
 
 /// Runs `swarm rm`.
 pub(super) async fn rm(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &RemoveJobsArgs,
 ) -> Result<(), ApiError> {
@@ -63,7 +64,7 @@ pub(super) async fn rm(
 
 /// Runs `swarm prune`.
 pub(super) async fn prune(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &PruneJobsArgs,
 ) -> Result<(), ApiError> {

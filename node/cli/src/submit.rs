@@ -11,6 +11,16 @@ use swarm_api::{
     ApiError, Diagnostic, ErrorCode, JobFileDiagnosticCode, RemoteNodeClient, display,
     format_error_chain,
 };
+use swarm_client::SwarmClient;
+use swarm_client::blocking::block_on_thread;
+use swarm_client::environment::{
+    BuiltEnvironment, JobFileSubmitter, record_images, upload_job_blobs,
+};
+use swarm_client::replication::{complete_submission, warn_if_alone};
+use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::submit::SubmissionMode;
+use swarm_client::submit::upload_and_submit;
+use swarm_client::upload::FileGrowthPolicy;
 use swarm_jobfile as jobfile;
 use swarm_jobfile::{
     JOB_FILE_BYTES_MAX, JobFileError, JobFileLoadOptions, JobFileTable, JobReadyToSign,
@@ -19,25 +29,19 @@ use swarm_jobfile::{
 use swarm_protocol::{Hash, LABELS_MAX};
 
 use super::args::{self, GlobalArgs};
-use super::blocking::block_on_thread;
 use super::delivery_report::{PendingDeliveryReport, has_only_file_results};
-use super::environment::{BuiltEnvironment, JobFileSubmitter, record_images, upload_job_blobs};
 use super::get::{self, OutputDownloader};
 use super::logs::{TaskLogPrinter, TaskOutputPrintOptions};
 use super::missing_outputs::UnretrievedTaskOutputs;
 use super::modules::validate_module;
 use super::node::{CliNodeConnection, node_dir};
 use super::output::{self, CliOutputFormat, sanitize};
-use super::replication::{complete_submission, warn_if_alone};
-use super::target::JobOrTaskSelector;
-use super::upload::FileGrowthPolicy;
 use super::wait::{
     WaitDisplayMode, abort_on_interrupt, detach_on_interrupt, replicate_on_interrupt,
     report_job_result, wait_attached, wait_until_finished,
 };
+use crate::terminal;
 
-/// If replication takes longer than this, the command shows its progress.
-const REPLICATION_PROGRESS_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of skipped files to list. The rest are only counted.
 const SKIPPED_LISTED_MAX: usize = 8;
 /// The file argument that means standard input.
@@ -47,19 +51,13 @@ pub(super) const SUBMITTED_SCHEMA: &str = "swarm.submitted/1";
 /// Schema name for a list of [`JobFileValidationResult`].
 pub(super) const VALIDATION_SCHEMA: &str = "swarm.validate/1";
 
-/// When a submission returns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SubmissionMode {
-    /// Once the job can run. This process follows it and writes its results.
-    Attached,
-    /// Once the job is acknowledged, and so no longer depends on this machine.
-    Detached,
-}
-
 /// Runs `swarm submit`.
 pub(super) async fn submit(global: &GlobalArgs, args: &args::SubmitArgs) -> Result<(), ApiError> {
     let client = (!args.local).then(|| node_dir(global)).transpose()?;
-    let submitter = JobFileSubmitter::new(client.map(|dir| RemoteNodeClient::new(&dir)));
+    let submitter = JobFileSubmitter::new(
+        terminal::frontend(),
+        client.map(|dir| RemoteNodeClient::new(&dir)),
+    );
     let (mut plan, environments) = load_job_file(
         &args.file,
         args.name.clone(),
@@ -181,7 +179,7 @@ pub(super) fn load_job_file(
     })?;
     warn_about_skipped_files(&plan);
     let environments = submitter.take_environments();
-    record_images(&mut plan.spec, &environments);
+    record_images(&*terminal::frontend(), &mut plan.spec, &environments);
     Ok((plan, environments))
 }
 
@@ -358,31 +356,6 @@ fn read_stdin() -> Result<String, ApiError> {
     })
 }
 
-/// Uploads the blobs that the node is missing, then submits the job.
-pub(super) async fn upload_and_submit(
-    client: &RemoteNodeClient,
-    plan: &JobReadyToSign,
-    environments: &[BuiltEnvironment],
-    mode: SubmissionMode,
-) -> Result<SubmitResponse, ApiError> {
-    let mut stages = plan.spec.stages.iter();
-    let growth = if stages.any(|stage| stage.program.workspace().is_some()) {
-        FileGrowthPolicy::UploadPrefix
-    } else {
-        FileGrowthPolicy::Fail
-    };
-    upload_job_blobs(client, &plan.blobs, growth, environments).await?;
-    match mode {
-        SubmissionMode::Attached => client.submit_attached(&plan.spec).await,
-        SubmissionMode::Detached => {
-            let submitted = client
-                .submit_within(&plan.spec, REPLICATION_PROGRESS_DELAY)
-                .await?;
-            complete_submission(client, submitted).await
-        }
-    }
-}
-
 /// The result of validating one job file.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct JobFileValidationResult {
@@ -436,7 +409,7 @@ pub(super) async fn validate(
             None,
             args.set.clone(),
             resolver,
-            &JobFileSubmitter::preview(),
+            &JobFileSubmitter::preview(terminal::frontend()),
         )?;
         let spec = loaded.as_ref().map(|plan| &plan.spec).ok();
         let errors = loaded

@@ -2,6 +2,7 @@
 
 use swarm_api::view::{ApiTokenListEntry, CreateApiTokenRequest, TOKEN_SCHEMA};
 use swarm_api::{ApiError, RemoteNodeClient};
+use swarm_client::SwarmClient;
 
 use super::args::{self, GlobalArgs};
 use super::for_each_argument;
@@ -9,7 +10,7 @@ use super::output::{self, sanitize};
 
 /// Runs `swarm token`.
 pub(super) async fn token(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     command: &args::TokenSubcommand,
 ) -> Result<(), ApiError> {

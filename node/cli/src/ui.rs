@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::process::getuid;
 use swarm_api::view::CreateApiTokenRequest;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
 use tokio::process::Command;
 
 use super::args;
@@ -21,7 +22,7 @@ const OPEN_COMMAND: &str = if cfg!(target_os = "macos") {
 const SESSION_LIFETIME: Duration = Duration::from_hours(7 * 24);
 
 /// Runs `swarm ui`.
-pub(super) async fn ui(client: &RemoteNodeClient, args: &args::UiArgs) -> Result<(), ApiError> {
+pub(super) async fn ui(client: &SwarmClient, args: &args::UiArgs) -> Result<(), ApiError> {
     let http_disabled = || {
         ApiError::new(ErrorCode::NotFound, "the node's HTTP server is disabled")
             .hint("restart the node without `--http off`")

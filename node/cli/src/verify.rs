@@ -14,11 +14,12 @@ use swarm_api::view::{
     TaskRangeListEntry,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::selector::JobOrTaskSelector;
 
 use crate::args::{GlobalArgs, VerifyArgs};
 use crate::generations::fetch_generations;
 use crate::output;
-use crate::target::JobOrTaskSelector;
 use crate::wait::{WaitDisplayMode, detach_on_interrupt, wait_until_finished};
 
 /// Schema name of a [`VerificationReport`].
@@ -64,7 +65,7 @@ type Sample = BTreeMap<u32, (String, TaskResult)>;
 
 /// Runs `swarm verify`.
 pub(super) async fn verify(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &VerifyArgs,
 ) -> Result<(), ApiError> {
@@ -125,7 +126,7 @@ pub(super) async fn verify(
 /// Chooses `fraction` of each volunteer's successful tasks in a stage, and at least one. Also counts
 /// their reused results, which are left out because they may have had other seeds or settings.
 async fn draw_sample(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     position: u16,
     fraction: f64,
@@ -161,7 +162,7 @@ async fn draw_sample(
 /// Runs the sample on trusted nodes, twice if it differs. The inner error says why its results prove
 /// nothing.
 async fn trusted_results(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     position: u16,
     sample: &Sample,
@@ -185,7 +186,7 @@ async fn trusted_results(
 }
 
 async fn repeat(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     position: u16,
     sample: &Sample,

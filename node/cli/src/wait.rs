@@ -5,6 +5,10 @@ use std::time::Duration;
 use swarm_api::display::{self, variant_name};
 use swarm_api::view::{JobDetail, JobListEntry, JobStatusExplanation, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::replication::REDRAW_INTERVAL;
+use swarm_client::replication::{ReplicationMonitor, replicate_before_leaving};
+use swarm_client::selector::JobOrTaskSelector;
 use swarm_protocol::JobState;
 use tokio::time::{Instant, timeout};
 
@@ -13,10 +17,8 @@ use super::excluded_nodes::PlacementNoteTracker;
 use super::generations::fetch_generations;
 use super::logs::TaskLogPrinter;
 use super::output::{format_short_duration, format_task_counts, sanitize};
-use super::progress::{JobProgressDisplay, REDRAW_INTERVAL};
-use super::replication::{ReplicationMonitor, replicate_before_leaving};
+use super::progress::JobProgressDisplay;
 use super::stall_monitor::StalledJobMonitor;
-use super::target::JobOrTaskSelector;
 
 /// Maximum number of failure reasons to list.
 const REASONS_MAX: usize = 5;
@@ -55,7 +57,7 @@ impl WaitDeadline {
 /// Waits until a job finishes, reporting why if it stalls. `embedded` means that the job runs on an
 /// embedded node, which other commands cannot reach.
 pub(super) async fn wait_until_finished(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     id: &str,
     embedded: bool,
     deadline: Option<WaitDeadline>,
@@ -66,7 +68,7 @@ pub(super) async fn wait_until_finished(
 
 /// Like [`wait_until_finished`], for a job that this process submitted as attached.
 pub(super) async fn wait_attached(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     submitted: &SubmitResponse,
     embedded: bool,
     display: WaitDisplayMode<'_>,
@@ -84,7 +86,7 @@ pub(super) async fn wait_attached(
 }
 
 async fn poll_until_finished(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     id: &str,
     embedded: bool,
     deadline: Option<WaitDeadline>,
@@ -107,9 +109,7 @@ async fn poll_until_finished(
         let wait = left.min(poll_interval).min(stall_monitor.time_until_poll());
         let job = match &mut replication {
             Some(monitor) => {
-                if let Some(warning) = monitor.poll(client).await {
-                    progress_bar.print_message(&warning);
-                }
+                monitor.poll(client).await;
                 progress_bar.set_replication(monitor.summary());
                 client.wait_attached(&id, wait.as_millis()).await?
             }
@@ -229,7 +229,7 @@ pub(super) async fn detach_on_interrupt<T>(
 /// Like [`detach_on_interrupt`], for a job that this process submitted as attached. After Ctrl-C,
 /// waits until the job is replicated, or until another Ctrl-C.
 pub(super) async fn replicate_on_interrupt<T>(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     submitted: &SubmitResponse,
     embedded: bool,
     work: impl Future<Output = Result<T, ApiError>>,
@@ -272,7 +272,7 @@ fn sum_generations(job: &JobListEntry, all: &[JobDetail]) -> JobListEntry {
 
 /// Prints a summary of a finished job, across all generations. Fails unless every task succeeded.
 pub(super) async fn report_job_result(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     embedded: bool,
 ) -> Result<(), ApiError> {
@@ -293,7 +293,7 @@ pub(super) async fn report_job_result(
 
 /// Like [`report_job_result`], with the caller's own hint for a failed job.
 pub(super) async fn report_job_result_with_hint(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     hint: impl FnOnce(&JobStatusExplanation) -> String,
 ) -> Result<(), ApiError> {

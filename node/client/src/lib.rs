@@ -1,3 +1,21 @@
-//! The client library.
+//! The client library, below the command line and the SDKs: builds environments, submits jobs,
+//! follows them, prints their output and writes their files.
+//!
+//! Invariant: the library knows neither arguments nor terminals. It reaches the user only through
+//! [`frontend::Frontend`].
 
+pub mod blocking;
+pub mod cache;
+mod client;
+pub mod environment;
+mod error;
 pub mod files;
+pub mod frontend;
+pub mod remote;
+pub mod replication;
+pub mod selector;
+pub mod submit;
+pub mod upload;
+
+pub use self::client::SwarmClient;
+pub use self::error::library_error;

@@ -33,17 +33,17 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use swarm_api::ApiError;
 use swarm_api::view::SubmitResponse;
+use swarm_client::environment::EnvironmentSummary;
 use swarm_client::files::apply::Destination;
 use swarm_protocol::workspace::OutputOptions;
 use swarm_protocol::workspace::{HaltCondition, HaltTiming};
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspaceManifest, WorkspaceTask};
 
 pub(crate) use self::interrupts::restore_terminal;
-pub(crate) use self::problems::{abbreviate_item, shell_word};
+pub(crate) use self::problems::abbreviate_item;
 pub(crate) use self::reader::{ResultDownloader, TaskResultReader, read_bounded};
 pub(crate) use self::session::{DeliveryRole, DeliverySession};
 pub(crate) use self::state::{LocalRunState, record_submission, was_submitted_here};
-use crate::environment::EnvironmentSummary;
 use crate::node::CliNodeConnection;
 
 /// How a client prints and delivers the results of a job. Stored in the job's `delivery` blob.

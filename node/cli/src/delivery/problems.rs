@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use swarm_api::display::shell_word;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_protocol::AttemptStatus;
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspacePath, WorkspaceViolation};
@@ -253,16 +254,6 @@ pub(super) fn missing_program_hint(status: &str) -> Option<String> {
     let name = status.split('`').nth(1)?;
     let expected = AttemptStatus::MissingProgram(name.to_owned()).to_string();
     (status.contains(&expected)).then(|| format!("add `--with {}`", shell_word(name)))
-}
-
-/// Quotes text if a shell would not read it as one word.
-pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = |character: char| character.is_alphanumeric() || "/._-+,:@=".contains(character);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }
 
 #[cfg(test)]

@@ -14,10 +14,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::FusedFuture;
+use swarm_api::display::shell_word;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_api::view::JobDetail;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::blocking::blocking;
 use swarm_client::files::apply::{ChangeApplier, Destination};
+use swarm_client::replication::REDRAW_INTERVAL;
+use swarm_client::replication::{ReplicationMonitor, replicate_before_leaving};
 use swarm_protocol::workspace::HaltCondition;
 use swarm_protocol::workspace::HaltTiming;
 use tokio::sync::{mpsc, oneshot};
@@ -29,7 +34,6 @@ use super::interrupts::{InterruptListener, UserInterrupt};
 use super::joblog::JobLogWriter;
 use super::live::{LiveOutputFeed, is_streamed};
 use super::originals::OriginalFileCache;
-use super::problems::shell_word;
 use super::reader::ResultDownloader;
 use super::results::FinishedTaskFeed;
 use super::state::{LocalRunState, working_directory};
@@ -37,12 +41,9 @@ use super::worker::{
     BATCH_TASKS_MAX, DeliveryEvent, DeliveryWorker, NodeNames, RecoveryHints, WorkerError,
     WorkerOutcome, WorkerSignals,
 };
-use crate::blocking::blocking;
 use crate::delivery_report::report_delivered;
 use crate::excluded_nodes::PlacementNoteTracker;
 use crate::exit::exit_process;
-use crate::progress::REDRAW_INTERVAL;
-use crate::replication::{ReplicationMonitor, replicate_before_leaving};
 use crate::stall_monitor::StalledJobMonitor;
 use crate::stdio::check_stdout_write;
 
@@ -74,7 +75,7 @@ pub(crate) enum DeliveryRole {
 
 /// One delivery of a job.
 pub(crate) struct DeliverySession<'a> {
-    pub client: &'a RemoteNodeClient,
+    pub client: &'a SwarmClient,
     /// The job's short id, for messages.
     pub id: &'a str,
     pub full_id: &'a str,
@@ -329,9 +330,7 @@ impl RunningSession<'_> {
         let mut replication = ReplicationMonitor::new(full_id, self.session.is_acknowledged);
         let mut was_unrunnable = false;
         loop {
-            if let Some(warning) = replication.poll(client).await {
-                self.progress.print_message(&warning);
-            }
+            replication.poll(client).await;
             self.progress.set_replication(replication.summary());
             let pause = if self.progress.is_enabled() {
                 REDRAW_INTERVAL

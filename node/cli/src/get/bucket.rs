@@ -13,6 +13,11 @@ use std::pin::pin;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use swarm_api::view::JobDetail;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::frontend::TransferProgress;
+use swarm_client::library_error;
+use swarm_client::remote::remote_client;
+use swarm_client::selector::JobOrTaskSelector;
 use swarm_protocol::BlobRef;
 use swarm_remote::{ExistingObject, RemoteClient, TransferFailure, UploadError};
 use tokio_util::io::StreamReader;
@@ -23,16 +28,13 @@ use super::{
 };
 use crate::args::GetArgs;
 use crate::missing_outputs::UnretrievedTaskOutputs;
-use crate::output::library_error;
-use crate::progress::TransferProgressBar;
-use crate::remote::remote_client;
-use crate::target::JobOrTaskSelector;
+use crate::terminal;
 
 /// Maximum number of concurrent uploads, each of which keeps a few parts in memory.
 const CONCURRENT_UPLOADS_MAX: usize = 4;
 
 struct OutputUploader<'a> {
-    node: &'a RemoteNodeClient,
+    node: &'a SwarmClient,
     remote: RemoteClient,
     /// The destination, without a final `/`.
     prefix: &'a str,
@@ -41,7 +43,7 @@ struct OutputUploader<'a> {
 
 /// Uploads the selected outputs below `prefix`.
 pub(super) async fn upload_outputs(
-    node: &RemoteNodeClient,
+    node: &SwarmClient,
     args: &GetArgs,
     job: &JobDetail,
     target: &JobOrTaskSelector,
@@ -49,7 +51,7 @@ pub(super) async fn upload_outputs(
 ) -> Result<OutputDownloadSummary, ApiError> {
     let uploader = OutputUploader {
         node,
-        remote: remote_client()?,
+        remote: remote_client(&terminal::frontend())?,
         prefix,
         replace: args.force,
     };
@@ -121,7 +123,7 @@ impl OutputUploader<'_> {
         lost: &mut UnretrievedTaskOutputs,
     ) -> Result<Vec<DownloadedOutputFile>, ApiError> {
         let total_bytes = planned.iter().map(|(file, _)| file.len).sum();
-        let transfer = &TransferProgressBar::new(planned.len(), total_bytes);
+        let transfer = &*terminal::frontend().start_transfer(planned.len(), total_bytes);
         let uploads = planned.iter().map(|&(file, existing)| async move {
             (file, self.upload_file(file, existing, transfer).await)
         });
@@ -141,7 +143,7 @@ impl OutputUploader<'_> {
         &self,
         file: &OutputFileToDownload,
         existing: ExistingObject,
-        transfer: &TransferProgressBar,
+        transfer: &dyn TransferProgress,
     ) -> Result<bool, ApiError> {
         if existing == ExistingObject::Identical {
             transfer.skip(file.len);

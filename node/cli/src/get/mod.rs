@@ -28,6 +28,10 @@ use serde::Serialize;
 use swarm_api::display::{self, variant_name};
 use swarm_api::view::{JobDetail, OutputFileListEntry, TaskRangeListEntry, parse_hash};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::blocking::blocking;
+use swarm_client::frontend::TransferProgress;
+use swarm_client::selector::{JobOrTaskSelector, TaskSelection, stage_at, task_name};
 use swarm_jobfile::output_dir;
 use swarm_jobfile::text::to_nfc;
 use swarm_protocol::{Hash, TaskOutputFilePath};
@@ -42,9 +46,7 @@ use super::missing_outputs::UnretrievedTaskOutputs;
 use super::output::{
     CliOutputFormat, SchemaTaggedJson, format_bytes, format_task_counts, json_line, print,
 };
-use super::progress::TransferProgressBar;
-use super::target::{JobOrTaskSelector, TaskSelection, stage_at, task_name};
-use crate::blocking::blocking;
+use crate::terminal;
 
 /// Schema name for [`DownloadReport`].
 pub(super) const DOWNLOAD_SCHEMA: &str = "swarm.got/1";
@@ -58,7 +60,7 @@ const SUMMARY_PATHS_MAX: usize = 3;
 
 /// Runs `swarm get`.
 pub(super) async fn get(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::GetArgs,
 ) -> Result<(), ApiError> {
@@ -178,7 +180,7 @@ fn no_match_error(args: &args::GetArgs) -> ApiError {
 
 /// Writes the selected output to standard output. Fails unless exactly one is selected.
 async fn print_single_output(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     args: &args::GetArgs,
     job: &JobDetail,
     target: &JobOrTaskSelector,
@@ -229,7 +231,7 @@ struct DownloadedOutputFile {
 
 /// Downloads all outputs of a job, and returns those that were lost or rejected.
 pub(super) async fn fetch_all(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     destination: &OutputDownloader,
 ) -> Result<UnretrievedTaskOutputs, ApiError> {
@@ -244,7 +246,7 @@ pub(super) async fn fetch_all(
 /// directory named after the job, and returns the error with a hint. With a temporary in-process
 /// node, the outputs would otherwise be deleted on exit.
 pub(super) async fn fall_back_to_job_dir<T>(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     fetched: Result<T, ApiError>,
 ) -> Result<T, ApiError> {
@@ -403,7 +405,7 @@ impl OutputFileToDownload {
 
 /// Lists the outputs of the targeted tasks, filtered by `include` unless that is empty.
 async fn list_outputs(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     target: &JobOrTaskSelector,
     include: &[glob::Pattern],
@@ -434,7 +436,7 @@ async fn list_outputs(
 /// Adds the outputs of the selected tasks to `files`. Returns whether any were left out because
 /// the swarm has released them.
 async fn collect_outputs(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     job: &JobDetail,
     selection: &TaskSelection,
     include: &[glob::Pattern],
@@ -513,7 +515,7 @@ impl OutputDownloader {
 
     async fn download_target(
         &self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         target: &JobOrTaskSelector,
     ) -> Result<OutputDownloadSummary, ApiError> {
@@ -527,7 +529,7 @@ impl OutputDownloader {
     /// or length.
     async fn download_files(
         &self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         files: Vec<OutputFileToDownload>,
         lost: &mut UnretrievedTaskOutputs,
     ) -> Result<Vec<DownloadedOutputFile>, ApiError> {
@@ -537,8 +539,8 @@ impl OutputDownloader {
                 .iter()
                 .try_for_each(|file| self.target_for(file).check_no_conflict())?;
         }
-        let transfer =
-            &TransferProgressBar::new(files.len(), files.iter().map(|file| file.len).sum());
+        let transfer = &*terminal::frontend()
+            .start_transfer(files.len(), files.iter().map(|file| file.len).sum());
         let fetches = files
             .iter()
             .map(|file| async move { (file, self.download_file(client, file, transfer).await) });
@@ -604,9 +606,9 @@ impl OutputDownloader {
     /// Downloads one file. Returns `false` if it was already up to date.
     async fn download_file(
         &self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         file: &OutputFileToDownload,
-        transfer: &TransferProgressBar,
+        transfer: &dyn TransferProgress,
     ) -> Result<bool, ApiError> {
         let target = self.target_for(file);
         let is_executable = file.is_executable;
@@ -653,10 +655,10 @@ fn conflicting_paths(files: &[OutputFileToDownload]) -> HashSet<String> {
 
 /// Downloads the missing part of a file and verifies the whole file.
 async fn resume_download(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     file: &OutputFileToDownload,
     target: &DownloadTarget,
-    transfer: &TransferProgressBar,
+    transfer: &dyn TransferProgress,
 ) -> Result<File, ApiError> {
     let owned_target = target.clone();
     let (part, hasher) = blocking(move || owned_target.open_partial()).await?;

@@ -12,11 +12,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskEndState, TaskRangeListEntry};
 use swarm_api::{ApiError, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::selector::{stage_at, task_name};
 use swarm_protocol::CapturedOutputContent;
 
 use super::{TaskLogPrinter, is_released};
 use crate::output::{CliOutputFormat, json_line};
-use crate::target::{stage_at, task_name};
 
 /// Schema name for a list of [`TaskStdoutAndStderr`].
 pub(crate) const LOGS_SCHEMA: &str = "swarm.logs/1";
@@ -68,7 +69,7 @@ impl TaskLogPrinter {
 
     pub(super) async fn print_items(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         run: &TaskRangeListEntry,
         tasks: Range<u32>,
@@ -132,7 +133,7 @@ impl TaskLogPrinter {
     /// Inlines a task's captured output, unless it is too large, released or lost.
     async fn inline_output(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         task: &str,
         bytes: &InlineOrBlobOutput,
         run: &TaskRangeListEntry,

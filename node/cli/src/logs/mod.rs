@@ -22,6 +22,8 @@ use swarm_api::view::{
     TaskRangeListEntry,
 };
 use swarm_api::{ApiError, ErrorCode, JsonLinesReader, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::selector::{JobOrTaskSelector, TaskSelection, stage_at, task_name};
 use swarm_protocol::{CapturedOutputContent, InputSource, JobSpec, UpstreamOutputSelector};
 
 use crate::args::{self, GlobalArgs};
@@ -29,7 +31,6 @@ use crate::generations::fetch_generations;
 use crate::missing_outputs::UnretrievedTaskOutputs;
 use crate::output::{CliOutputFormat, sanitize};
 use crate::stdio::{StdoutWriter, check_stdout_write, write_stderr};
-use crate::target::{JobOrTaskSelector, TaskSelection, stage_at, task_name};
 use crate::terminal_filter::ControlCharFilter;
 use crate::wait::{WaitDisplayMode, detached_error, interruptible, wait_until_finished};
 use items::INLINE_LOG_BYTES_MAX;
@@ -48,7 +49,7 @@ const PREFETCH_MAX: usize = 32;
 
 /// Runs `swarm logs`.
 pub(super) async fn logs(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     global: &GlobalArgs,
     args: &args::LogsArgs,
 ) -> Result<(), ApiError> {
@@ -252,7 +253,7 @@ impl TaskLogPrinter {
     /// Prints the finished tasks of a selection, in task order.
     pub(super) async fn print(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         selection: &TaskSelection,
     ) -> Result<(), ApiError> {
@@ -297,7 +298,7 @@ impl TaskLogPrinter {
 
     async fn print_target(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         target: &JobOrTaskSelector,
     ) -> Result<(), ApiError> {
@@ -312,7 +313,7 @@ impl TaskLogPrinter {
     /// Prints all finished tasks of a job that have not been printed yet, in task order.
     pub(super) async fn print_all(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
     ) -> Result<(), ApiError> {
         self.print_target(client, job, &JobOrTaskSelector::parse(&job.item.job)?)
@@ -323,7 +324,7 @@ impl TaskLogPrinter {
     /// Prints the tasks that finished since the last call, stage by stage.
     pub(super) async fn print_newly_finished(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         selections: &[TaskSelection],
     ) -> Result<(), ApiError> {
@@ -343,7 +344,7 @@ impl TaskLogPrinter {
 
     async fn print_run(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         run: &TaskRangeListEntry,
         tasks: Range<u32>,
@@ -396,7 +397,7 @@ impl TaskLogPrinter {
     /// Prints new output from running tasks. Returns whether there was any.
     pub(super) async fn print_live(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         selections: &[TaskSelection],
     ) -> Result<bool, ApiError> {
@@ -415,7 +416,7 @@ impl TaskLogPrinter {
 
     async fn print_log_chunks(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         job: &JobDetail,
         selection: &TaskSelection,
         is_single_task: bool,
@@ -499,7 +500,7 @@ impl TaskLogPrinter {
 
     async fn running_tasks(
         &self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         id: &str,
         selection: &TaskSelection,
     ) -> Result<Vec<u32>, ApiError> {
@@ -538,7 +539,7 @@ impl TaskLogPrinter {
     /// Prints the part of a finished task's output that was not already streamed.
     async fn print_remainder(
         &mut self,
-        client: &RemoteNodeClient,
+        client: &SwarmClient,
         task: &str,
         run: &TaskRangeListEntry,
         output: usize,
@@ -634,7 +635,7 @@ async fn next_runs(
 /// Asks the node to fetch the blobs that hold a task range's standard output and standard error, as
 /// selected by `wanted`, skipping any longer than `len_max`.
 async fn prefetch_output(
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     wanted: [bool; 2],
     len_max: u64,
     run: TaskRangeListEntry,

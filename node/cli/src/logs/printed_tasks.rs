@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use rangemap::RangeSet;
-
-use crate::target::TaskSelection;
+use swarm_client::selector::TaskSelection;
 
 /// The indexes of the tasks already printed, by stage.
 #[derive(Debug, Default)]

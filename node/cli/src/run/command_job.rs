@@ -11,6 +11,8 @@ use std::time::Duration;
 use serde_bytes::ByteBuf;
 use swarm_api::display::{sanitize, short_hex};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::environment::{EnvironmentSummary, record_images};
+use swarm_client::submit::blob_to_upload;
 use swarm_jobfile::{
     BlobContentSource, JobFileTable, JobReadyToSign, LocalBlobToUpload, WorkspaceAttachment,
 };
@@ -29,9 +31,9 @@ use super::target::RunTarget;
 use super::{PreparedCommandJob, dry_run};
 use crate::args::RunArgs;
 use crate::delivery::{CommandLabel, DeliveryPlan, HaltRule, WorkspaceJob};
-use crate::environment::{EnvironmentSummary, record_images};
 use crate::job_options::{STAGE_NAME, invalid_job};
 use crate::submit::{PublishedModuleResolver, parse_value};
+use crate::terminal;
 
 /// Maximum length of the text that stands for a command or a task in messages and listings.
 const LABEL_BYTES_MAX: usize = 200;
@@ -79,7 +81,7 @@ impl<'a> CommandJobBuilder<'a> {
         let words = self.args.words.iter().map(|word| word.to_string_lossy());
         let command_line = abbreviate(words, DESCRIPTION_BYTES_MAX);
         plan.spec.description = Some(command_line).filter(|text| !text.is_empty());
-        record_images(&mut plan.spec, [&environment]);
+        record_images(&*terminal::frontend(), &mut plan.spec, [&environment]);
         let delivery = self.delivery_plan(environment.summary());
         let halt = self.halt_rule().map(|rule| rule.condition);
         let reuse = self.args.job.reuse.then(|| self.reuse_options());
@@ -321,15 +323,4 @@ fn abbreviate(words: impl Iterator<Item = impl AsRef<str>>, bytes_max: usize) ->
         }
     }
     text
-}
-
-pub(crate) fn blob_to_upload(blob: CapturedBlob) -> LocalBlobToUpload {
-    LocalBlobToUpload {
-        hash: blob.hash,
-        len: blob.len,
-        location: match blob.source {
-            CapturedBlobSource::File(path) => BlobContentSource::File(path),
-            CapturedBlobSource::Memory(bytes) => BlobContentSource::Memory(bytes),
-        },
-    }
 }

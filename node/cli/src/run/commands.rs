@@ -13,6 +13,10 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::environment::is_in_installation;
+use swarm_client::frontend::ANNOUNCED_BYTES_MIN;
+use swarm_client::frontend::TransferProgress;
+use swarm_client::library_error;
 use swarm_parallel::{ExpandContext, ExpandError, ExpandedCommand};
 use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
@@ -26,11 +30,9 @@ use super::software::SubmitterShell;
 use super::target::RunTarget;
 use super::url_items::{UrlItems, add_downloads};
 use crate::args::RunArgs;
-use crate::environment::is_in_installation;
 use crate::exit::make_temporary;
-use crate::output::library_error;
-use crate::progress::{ANNOUNCED_BYTES_MIN, TransferProgressBar};
 use crate::stdin;
+use crate::terminal;
 
 /// The name of the file in the spool directory that holds the input of `--stdin`.
 const STDIN_SPOOL_NAME: &str = "shared-stdin";
@@ -272,12 +274,13 @@ pub(crate) fn node_dir_pattern(node_dir: &Path, working_directory: &Path) -> Opt
     (!relative.is_empty()).then(|| format!("/{}", glob::Pattern::escape(relative)))
 }
 
-fn show_progress(bar: &OnceCell<TransferProgressBar>, progress: CaptureProgress) {
+fn show_progress(bar: &OnceCell<Box<dyn TransferProgress>>, progress: CaptureProgress) {
     match progress {
         CaptureProgress::Planned { files, bytes } if bytes > ANNOUNCED_BYTES_MIN => {
             let files = pluralize(files, "file");
             stderr_line!("sending {files} of {}", format_bytes(bytes));
-            bar.get_or_init(|| TransferProgressBar::for_hashing(bytes));
+            let bar = bar.get_or_init(|| terminal::frontend().start_transfer(1, bytes));
+            bar.describe("reading files");
         }
         CaptureProgress::Planned { .. } => {}
         CaptureProgress::Hashed { bytes } => bar.get().into_iter().for_each(|it| it.advance(bytes)),

@@ -5,12 +5,13 @@ use std::time::Duration;
 use swarm_api::display::abbreviate_list;
 use swarm_api::view::{NodeListEntry, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::environment::command_version;
 use tokio::time::{sleep, timeout};
 
 use super::PreparedCommandJob;
 use super::target::{RunTarget, unschedulable_reason};
 use crate::args::GlobalArgs;
-use crate::environment::command_version;
 use crate::stall_monitor::StalledJobMonitor;
 use crate::submit::print_submitted;
 
@@ -25,7 +26,7 @@ const PROGRAM_SEARCH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Cancels the job and fails if no node turns out to have a program that it needs.
 pub(super) async fn detach(
     global: &GlobalArgs,
-    client: &RemoteNodeClient,
+    client: &SwarmClient,
     target: &RunTarget,
     job: &PreparedCommandJob,
     submitted: &SubmitResponse,
@@ -50,10 +51,7 @@ pub(super) async fn detach(
 }
 
 /// Waits until a task has finished, or cancels the job if no node can run it.
-async fn wait_for_start(
-    client: &RemoteNodeClient,
-    submitted: &SubmitResponse,
-) -> Result<(), ApiError> {
+async fn wait_for_start(client: &SwarmClient, submitted: &SubmitResponse) -> Result<(), ApiError> {
     let mut monitor = StalledJobMonitor::new(false);
     loop {
         sleep(PROGRAM_SEARCH_POLL_INTERVAL).await;

@@ -3,6 +3,7 @@
 
 use swarm_api::ApiError;
 use swarm_api::display::{format_bytes, pluralize, sanitize};
+use swarm_client::environment::find_on_search_path;
 use swarm_environment::ShipPolicy;
 use swarm_parallel::ExpandedCommand;
 use swarm_protocol::workspace::WorkspaceCommand;
@@ -11,7 +12,6 @@ use super::commands::{CapturedCommands, CommandList};
 use super::software::preview_programs;
 use super::target::RunTarget;
 use crate::args::RunArgs;
-use crate::environment::find_on_search_path;
 use crate::output::print_bytes;
 
 /// Prints each command line. The commands take the slot numbers for `{%}` in turn.

@@ -22,10 +22,12 @@ mod url_items;
 
 use swarm_api::ApiError;
 use swarm_api::view::{StageReuse, SubmitResponse};
+use swarm_client::environment::BuiltEnvironment;
+use swarm_client::submit::SubmissionMode;
+use swarm_client::submit::upload_and_submit;
 use swarm_jobfile::JobReadyToSign;
 
 use self::command_job::CommandJobBuilder;
-pub(crate) use self::command_job::blob_to_upload;
 pub(crate) use self::command_line::parse_command_line;
 pub(crate) use self::commands::node_dir_pattern;
 use self::commands::{CapturedCommands, CommandList};
@@ -33,9 +35,7 @@ use self::software::SubmitterShell;
 use self::target::RunTarget;
 use crate::args::{GlobalArgs, RunArgs};
 use crate::delivery::{WorkspaceJob, deliver_submitted, record_submission};
-use crate::environment::BuiltEnvironment;
 use crate::node::CliNodeConnection;
-use crate::submit::{SubmissionMode, upload_and_submit};
 use crate::wait::abort_on_interrupt;
 
 /// A job of commands that is ready to be submitted.

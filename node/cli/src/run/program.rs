@@ -9,14 +9,15 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use swarm_api::display::sanitize;
+use swarm_api::display::shell_word;
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::cache::cache_directory;
+use swarm_client::library_error;
 use swarm_environment::script_interpreter;
 
 use super::software::SubmitterShell;
 use crate::args::RunArgs;
-use crate::cache::cache_directory;
-use crate::delivery::shell_word;
-use crate::output::library_error;
+use crate::terminal;
 
 /// The argument that introduces a list of items.
 pub(super) const ITEMS_SEPARATOR: &str = ":::";
@@ -56,7 +57,7 @@ fn python_for(script: &str, args: &RunArgs, shell: &SubmitterShell) -> Result<St
         script.as_ref(),
         &shell.user_shell(),
         may_install,
-        cache_directory()?,
+        cache_directory(&*terminal::frontend())?,
         &on_start,
     )
     .map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))?;

@@ -9,6 +9,9 @@ use std::path::PathBuf;
 
 use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::environment::{
+    BuiltEnvironment, ImageRequest, ImageShell, LocalSoftwareRequest, activate_conda,
+};
 use swarm_environment::{CondaActivation, EnvironmentPreview, ExtraFiles, ShipPolicy, UserShell};
 use swarm_jobfile::ImageSelection;
 use swarm_protocol::{PlacementConstraint, StageSpec};
@@ -16,10 +19,8 @@ use swarm_protocol::{PlacementConstraint, StageSpec};
 use super::commands::CapturedCommands;
 use super::target::RunTarget;
 use crate::args::RunArgs;
-use crate::environment::{
-    BuiltEnvironment, ImageRequest, ImageShell, LocalSoftwareRequest, activate_conda,
-};
 use crate::node::working_directory;
+use crate::terminal;
 
 /// The program that runs each command line.
 pub(super) const SHELL: &str = "bash";
@@ -51,7 +52,14 @@ impl SubmitterShell {
         let working_directory = working_directory()?;
         let mut variables = args.inherited_variables.clone();
         let conda = args.conda.as_deref().filter(|_| !args.parallel.dry_run);
-        let conda = conda.map(|path| activate_conda(path, &working_directory, &mut variables));
+        let conda = conda.map(|path| {
+            activate_conda(
+                &*terminal::frontend(),
+                path,
+                &working_directory,
+                &mut variables,
+            )
+        });
         Ok(Self {
             conda: conda.transpose()?,
             working_directory,
@@ -88,6 +96,7 @@ impl CommandSoftware {
         shell: &SubmitterShell,
     ) -> Result<Self, ApiError> {
         let request = ImageRequest {
+            frontend: &terminal::frontend(),
             selection: &ImageSelection::Single(image.to_owned()),
             base_directory: &shell.working_directory,
             overridden_variables: &explicit_variable_names(args),
@@ -156,6 +165,7 @@ fn with_request<T>(
     let system_files = system_files.map(|file| file.path.to_string());
     let system_files = system_files.filter(|path| path.starts_with("/usr/"));
     let software = LocalSoftwareRequest {
+        frontend: &*terminal::frontend(),
         programs: &captured.workspace.programs,
         installed_programs,
         with: &Vec::from_iter(args.with.iter().cloned().chain(system_files)),

@@ -8,12 +8,12 @@ use semver::Version;
 use swarm_api::display::pluralize;
 use swarm_api::view::{NodeListEntry, NodeStatus};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::environment::{node_platforms, was_built_for};
 use swarm_environment::NodePlatform;
 use swarm_jobfile::JobReadyToSign;
 use swarm_protocol::{DIRECTORY_LABEL_PREFIX, JobSpec};
 
 use crate::args::{GlobalArgs, RunArgs};
-use crate::environment::{node_platforms, was_built_for};
 use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
 
 /// Where a job of `swarm run` goes, and what is known about the nodes there.

@@ -13,14 +13,15 @@ use std::ffi::OsStr;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use swarm_api::display::{format_bytes, pluralize, sanitize};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::library_error;
+use swarm_client::remote::remote_client;
 use swarm_remote::{DownloadError, RemoteClient, is_url, mirror_path, redact_url};
 use swarm_workspace::capture::{CapturedWorkspace, DownloadedFile};
 use tokio::runtime::Handle;
 
 use super::commands::CommandList;
 use crate::args::RunArgs;
-use crate::output::library_error;
-use crate::remote::remote_client;
+use crate::terminal;
 
 const S3_SCHEME: &str = "s3://";
 /// Enough to hide the latency of many small files.
@@ -48,7 +49,7 @@ impl UrlItems {
         };
         let client = match &mut self.client {
             Some(client) => client,
-            none => none.insert(remote_client()?),
+            none => none.insert(remote_client(&terminal::frontend())?),
         };
         let urls = block_on(client.expand(pattern)).map_err(download_error)?;
         let paths = urls.into_iter().map(|url| self.add(url));

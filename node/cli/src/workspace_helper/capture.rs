@@ -7,6 +7,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::environment::blob_reference;
+use swarm_client::frontend::ANNOUNCED_BYTES_MIN;
+use swarm_client::library_error;
+use swarm_client::submit::blob_to_upload;
+use swarm_client::upload::{FileGrowthPolicy, find_missing, upload};
 use swarm_jobfile::{BlobContentSource, LocalBlobToUpload};
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::capture::{
@@ -15,11 +20,7 @@ use swarm_workspace::capture::{
 };
 
 use super::{BlockingNodeClient, ByteString, send_message};
-use crate::environment::blob_reference;
-use crate::output::library_error;
-use crate::progress::ANNOUNCED_BYTES_MIN;
-use crate::run::{blob_to_upload, node_dir_pattern};
-use crate::upload::{FileGrowthPolicy, find_missing, upload};
+use crate::run::node_dir_pattern;
 
 /// How often a workspace is captured if its files change before they have been uploaded.
 const CAPTURE_ATTEMPTS_MAX: u32 = 3;

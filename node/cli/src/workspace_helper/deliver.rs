@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use swarm_api::view::{InlineOrBlobOutput, JobDetail, parse_hash};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::files::apply::{ApplyProblem, ChangeApplier, Destination, TaskChanges};
+use swarm_client::library_error;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
@@ -25,7 +26,6 @@ use swarm_workspace::capture::CallWorkspace;
 use super::{BlockingNodeClient, ByteString, send_message};
 use crate::attach::{below, fetch_decoded, invalid_workspace};
 use crate::delivery::{LocalRunState, ResultDownloader, TaskResultReader};
-use crate::output::library_error;
 
 /// Maximum number of jobs whose journals are open, and of manifests that are remembered.
 const RECENT_JOBS_MAX: usize = 16;

@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_client::SwarmClient;
+use swarm_client::blocking::blocking;
 use tokio::runtime::Handle;
 
 use self::capture::{CaptureCallsRequest, CaptureCallsResponse, WorkspaceUploader};
 use self::deliver::{ChangeDeliverer, DeliverRequest, DeliverResponse};
-use crate::blocking::blocking;
 
 /// How long an idle helper keeps journals locked, which another process may need for the same job.
 const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -58,12 +59,12 @@ struct ByteString(OsString);
 
 /// The local node, for a thread outside the async runtime.
 struct BlockingNodeClient {
-    client: RemoteNodeClient,
+    client: SwarmClient,
     runtime: Handle,
 }
 
 /// Runs `swarm workspace-helper`.
-pub(crate) async fn serve(client: RemoteNodeClient) -> Result<(), ApiError> {
+pub(crate) async fn serve(client: SwarmClient) -> Result<(), ApiError> {
     let node = BlockingNodeClient {
         client,
         runtime: Handle::current(),

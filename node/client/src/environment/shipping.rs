@@ -10,6 +10,7 @@ use swarm_jobfile::LocalBlobToUpload;
 use swarm_protocol::{EnvironmentTarget, Hash};
 
 use super::{BuiltEnvironment, command_version, runs_commands, was_built_for};
+use crate::SwarmClient;
 use crate::upload::{FileGrowthPolicy, find_missing, upload};
 
 /// The size of new layers below which shipping them is not worth a message.
@@ -17,7 +18,7 @@ const REPORTED_LAYER_BYTES_MIN: u64 = 1_000_000;
 
 /// What a client needs to know about an inferred environment in order to interpret results.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct EnvironmentSummary {
+pub struct EnvironmentSummary {
     /// The targets of the variants, in order.
     targets: Vec<EnvironmentTarget>,
     /// The submitter's versions of system programs.
@@ -26,8 +27,8 @@ pub(crate) struct EnvironmentSummary {
 
 /// Uploads those of a job's `blobs` that the node lacks, and announces the new layers of its
 /// `environments`.
-pub(crate) async fn upload_job_blobs(
-    client: &RemoteNodeClient,
+pub async fn upload_job_blobs(
+    client: &SwarmClient,
     blobs: &[LocalBlobToUpload],
     growth: FileGrowthPolicy,
     environments: &[BuiltEnvironment],
@@ -44,7 +45,7 @@ pub(crate) async fn upload_job_blobs(
         let mut nodes = client.nodes().await?.items;
         nodes.retain(|it| it.id != local_node && it.state == "alive" && runs_commands(it, false));
         if let Some(message) = environment.describe_shipment(&nodes, &new_blobs) {
-            stderr_line!("{message}");
+            client.frontend.info(message);
         }
     }
     upload(client, &missing, growth).await
@@ -52,7 +53,7 @@ pub(crate) async fn upload_job_blobs(
 
 impl BuiltEnvironment {
     /// Returns `None` for an image, which is the same everywhere.
-    pub(crate) fn summary(&self) -> Option<EnvironmentSummary> {
+    pub fn summary(&self) -> Option<EnvironmentSummary> {
         let variants = self.packed.environment.variants.iter();
         self.images.is_empty().then(|| EnvironmentSummary {
             targets: variants.map(|variant| variant.target.clone()).collect(),
@@ -91,7 +92,7 @@ impl BuiltEnvironment {
 
 impl EnvironmentSummary {
     /// The programs that a node needs if nothing was built for it.
-    pub(crate) fn installed_programs(&self) -> impl Iterator<Item = &str> {
+    pub fn installed_programs(&self) -> impl Iterator<Item = &str> {
         let programs = self.targets.iter().filter_map(|target| match target {
             EnvironmentTarget::Installed(programs) => Some(programs),
             _ => None,
@@ -100,19 +101,19 @@ impl EnvironmentSummary {
     }
 
     /// Whether some nodes get the submitter's software.
-    pub(crate) fn has_shipped_variant(&self) -> bool {
+    pub fn has_shipped_variant(&self) -> bool {
         let mut targets = self.targets.iter();
         targets.any(|target| !matches!(target, EnvironmentTarget::Installed(_)))
     }
 
     /// Whether a node runs the submitter's software, as opposed to its own copies.
-    pub(crate) fn is_shipped_to(&self, node: &NodeListEntry) -> bool {
+    pub fn is_shipped_to(&self, node: &NodeListEntry) -> bool {
         self.targets.iter().any(|it| was_built_for(it, node))
     }
 
     /// Names those of `nodes` that ran tasks with their own programs, one sentence for each set of
     /// versions.
-    pub(crate) fn describe_own_copies(&self, nodes: &[NodeListEntry]) -> Vec<String> {
+    pub fn describe_own_copies(&self, nodes: &[NodeListEntry]) -> Vec<String> {
         let mut nodes_by_programs = BTreeMap::<String, Vec<String>>::new();
         for node in nodes.iter().filter(|node| !self.is_shipped_to(node)) {
             let programs = self.installed_programs();

@@ -5,7 +5,7 @@ use std::{panic, thread};
 use swarm_api::{ApiError, ErrorCode};
 
 /// Runs a closure on tokio's blocking thread pool, and propagates its panic.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => panic::resume_unwind(error.into_panic()),
@@ -14,7 +14,7 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 
 /// Waits for async work from synchronous code, such as the job file reader. The caller may be on a
 /// runtime's only thread, so the work gets a thread and a runtime of its own.
-pub(crate) fn block_on_thread<T: Send>(
+pub fn block_on_thread<T: Send>(
     work: impl AsyncFnOnce() -> Result<T, ApiError> + Send,
 ) -> Result<T, ApiError> {
     let run = || {

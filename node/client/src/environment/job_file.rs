@@ -10,6 +10,7 @@ use std::env::{self, consts::ARCH};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use swarm_api::view::NodeListEntry;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
@@ -26,15 +27,16 @@ use super::{
     node_platforms,
 };
 use crate::blocking::block_on_thread;
-use crate::output::library_error;
+use crate::error::library_error;
+use crate::frontend::Frontend;
 use crate::remote::remote_client;
 
 /// How much of an input script is searched for programs.
 const SCRIPT_BYTES_MAX: u64 = 1 << 20;
 
 /// The [`SubmitterResolver`] of this machine.
-#[derive(Default)]
-pub(crate) struct JobFileSubmitter {
+pub struct JobFileSubmitter {
+    frontend: Arc<dyn Frontend>,
     is_preview: bool,
     /// The node that knows the swarm, unless it is an embedded one.
     client: Option<RemoteNodeClient>,
@@ -58,28 +60,32 @@ enum SoftwareKey {
 
 impl JobFileSubmitter {
     /// Builds environments for the swarm of `client`, or without one for an embedded node.
-    pub(crate) fn new(client: Option<RemoteNodeClient>) -> Self {
+    pub fn new(frontend: Arc<dyn Frontend>, client: Option<RemoteNodeClient>) -> Self {
         Self {
+            frontend,
+            is_preview: false,
             client,
-            ..Self::default()
+            nodes: OnceCell::new(),
+            built: RefCell::default(),
+            first_failure: RefCell::default(),
         }
     }
 
     /// Only estimates which nodes an environment would suit. The job must not be submitted, because
     /// its blobs do not exist.
-    pub(crate) fn preview() -> Self {
+    pub fn preview(frontend: Arc<dyn Frontend>) -> Self {
         Self {
             is_preview: true,
-            ..Self::default()
+            ..Self::new(frontend, None)
         }
     }
 
     /// The first error, with the code and the hint that a diagnostic lacks.
-    pub(crate) fn take_failure(&self) -> Option<ApiError> {
+    pub fn take_failure(&self) -> Option<ApiError> {
         self.first_failure.take()
     }
 
-    pub(crate) fn take_environments(&self) -> Vec<BuiltEnvironment> {
+    pub fn take_environments(&self) -> Vec<BuiltEnvironment> {
         self.built.take().into_values().collect()
     }
 
@@ -90,6 +96,7 @@ impl JobFileSubmitter {
     ) -> Result<BuiltEnvironment, ApiError> {
         if let Some(selection) = &request.image {
             let image = ImageRequest {
+                frontend: &self.frontend,
                 selection,
                 base_directory: request.base_directory,
                 overridden_variables: &BTreeSet::new(),
@@ -106,10 +113,17 @@ impl JobFileSubmitter {
             Some(path) if self.is_preview => {
                 check_exists(request.base_directory, path).map(|()| None)
             }
-            Some(path) => activate_conda(path, request.base_directory, &mut variables).map(Some),
+            Some(path) => activate_conda(
+                &*self.frontend,
+                path,
+                request.base_directory,
+                &mut variables,
+            )
+            .map(Some),
             None => Ok(None),
         };
         let software = LocalSoftwareRequest {
+            frontend: &*self.frontend,
             programs,
             installed_programs: &request.installed_programs,
             with: &request.with,
@@ -184,8 +198,9 @@ impl SubmitterResolver for JobFileSubmitter {
                 location: BlobContentSource::Memory(Vec::new()),
             });
         }
+        let frontend = &self.frontend;
         let downloaded = block_on_thread(async || {
-            let downloaded = remote_client()?.download(url, sha256).await;
+            let downloaded = remote_client(frontend)?.download(url, sha256).await;
             downloaded.map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))
         });
         let downloaded = downloaded.map_err(|failure| self.fail(failure))?;

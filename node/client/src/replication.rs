@@ -4,7 +4,6 @@
 //! appears in the progress bar, so that standard error stays that of the tasks.
 
 use std::convert::Infallible;
-use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use swarm_api::display::format_bytes;
@@ -12,8 +11,11 @@ use swarm_api::view::{JobDataStatus, NodeListEntry, SubmitResponse};
 use swarm_api::{ApiError, RemoteNodeClient};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::progress::{REDRAW_INTERVAL, TransferProgressBar};
+use crate::SwarmClient;
+use crate::frontend::{Notice, NoticeLevel, OutputStream};
 
+/// How often progress is requested while a person watches.
+pub const REDRAW_INTERVAL: Duration = Duration::from_millis(400);
 /// Timeout for one request for a job's replication status. The next poll retries.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Without a terminal, how long a wait for replication lasts before it is first mentioned.
@@ -25,7 +27,7 @@ const FREE_SPACE_HINT: &str =
 
 /// Polls the replication of an attached job until it is acknowledged and has a replica.
 #[derive(Debug)]
-pub(crate) struct ReplicationMonitor {
+pub struct ReplicationMonitor {
     /// The job's full id, until the job is replicated.
     pending_job: Option<String>,
     status: Option<JobDataStatus>,
@@ -33,7 +35,7 @@ pub(crate) struct ReplicationMonitor {
 }
 
 impl ReplicationMonitor {
-    pub(crate) fn new(job: &str, is_acknowledged: bool) -> Self {
+    pub fn new(job: &str, is_acknowledged: bool) -> Self {
         Self {
             pending_job: (!is_acknowledged).then(|| job.to_owned()),
             status: None,
@@ -41,25 +43,25 @@ impl ReplicationMonitor {
         }
     }
 
-    /// Updates the status. Returns a warning the first time that disk space is missing.
-    pub(crate) async fn poll(&mut self, client: &RemoteNodeClient) -> Option<String> {
-        let status = fetch_status(client, self.pending_job.as_ref()?).await?;
+    /// Updates the status. Warns the first time that disk space is missing.
+    pub async fn poll(&mut self, client: &SwarmClient) {
+        let Some(job) = &self.pending_job else { return };
+        let Some(status) = fetch_status(client, job).await else {
+            return;
+        };
         self.status = Some(status);
         if status.acknowledged && status.has_replica {
             self.pending_job = None;
-            return None;
+        } else if status.missing_bytes > 0 && !std::mem::replace(&mut self.has_warned, true) {
+            let cause = describe_missing_space(&status);
+            let text = format!("{cause}; keep this machine on until the job finishes");
+            let warning = Notice::new(NoticeLevel::Warning, text).hint(FREE_SPACE_HINT);
+            client.frontend.notify(warning);
         }
-        if status.missing_bytes == 0 || std::mem::replace(&mut self.has_warned, true) {
-            return None;
-        }
-        Some(format!(
-            "warning: {}; keep this machine on until the job finishes\nhint: {FREE_SPACE_HINT}",
-            describe_missing_space(&status)
-        ))
     }
 
     /// The text for the progress bar. A job that was acknowledged at once has none.
-    pub(crate) fn summary(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<String> {
         self.status.map(|status| match status.acknowledged {
             true if status.has_replica => "replicated".to_owned(),
             true => "not replicated".to_owned(),
@@ -74,7 +76,7 @@ impl ReplicationMonitor {
 /// # Errors
 ///
 /// Fails if the other nodes are unreachable, or lack the disk space. The job keeps running.
-async fn wait_for_acknowledgement(client: &RemoteNodeClient, job: &str) -> Result<(), ApiError> {
+async fn wait_for_acknowledgement(client: &SwarmClient, job: &str) -> Result<(), ApiError> {
     tokio::select! {
         acknowledged = client.detach(job) => acknowledged,
         never = show_progress(client, job) => match never {},
@@ -83,8 +85,8 @@ async fn wait_for_acknowledgement(client: &RemoteNodeClient, job: &str) -> Resul
 
 /// Waits for the acknowledgement of a job that the user has detached from, until `interrupt`
 /// completes. Warns if the job still depends on this machine.
-pub(crate) async fn replicate_before_leaving(
-    client: &RemoteNodeClient,
+pub async fn replicate_before_leaving(
+    client: &SwarmClient,
     id: &str,
     job: &str,
     interrupt: impl Future,
@@ -96,11 +98,13 @@ pub(crate) async fn replicate_before_leaving(
         },
         _ = interrupt => format!("`swarm show {id}` shows when it is"),
     };
-    stderr_line!("warning: keep this machine on, because the job is not replicated: {cause}");
+    client.frontend.warn(format!(
+        "keep this machine on, because the job is not replicated: {cause}"
+    ));
 }
 
 /// Warns if a job was acknowledged although none of the swarm's other trusted nodes has it.
-pub(crate) async fn warn_if_alone(client: &RemoteNodeClient, job: &str) {
+pub async fn warn_if_alone(client: &SwarmClient, job: &str) {
     let Ok(nodes) = client.nodes().await else {
         return;
     };
@@ -123,12 +127,14 @@ pub(crate) async fn warn_if_alone(client: &RemoteNodeClient, job: &str) {
         Ok(status) if status.removed => "this machine was removed from the swarm".to_owned(),
         _ => format!("no other node is reachable ({others} known)"),
     };
-    stderr_line!("warning: {reason}, so the job is stored only on this machine");
+    client.frontend.warn(format!(
+        "{reason}, so the job is stored only on this machine"
+    ));
 }
 
 /// Completes a submission that the node answered before the job was acknowledged.
-pub(crate) async fn complete_submission(
-    client: &RemoteNodeClient,
+pub async fn complete_submission(
+    client: &SwarmClient,
     mut submitted: SubmitResponse,
 ) -> Result<SubmitResponse, ApiError> {
     if !submitted.acknowledged {
@@ -142,7 +148,7 @@ pub(crate) async fn complete_submission(
     Ok(submitted)
 }
 
-async fn show_progress(client: &RemoteNodeClient, job: &str) -> Infallible {
+async fn show_progress(client: &SwarmClient, job: &str) -> Infallible {
     let mut bar = None;
     let mut next_line = Instant::now() + FIRST_LINE_DELAY;
     loop {
@@ -155,26 +161,33 @@ async fn show_progress(client: &RemoteNodeClient, job: &str) -> Infallible {
             bar = None;
             if Instant::now() >= next_line {
                 next_line = Instant::now() + LINE_INTERVAL;
-                stderr_line!("replicating results; keep this machine on");
+                client
+                    .frontend
+                    .info("replicating results; keep this machine on");
             }
-        } else if io::stderr().is_terminal() {
-            bar.get_or_insert_with(|| TransferProgressBar::for_replication(status.input_bytes))
-                .set_position(status.replicated_bytes);
+        } else if client.frontend.is_interactive(OutputStream::Stderr) {
+            let bar =
+                bar.get_or_insert_with(|| client.frontend.start_transfer(1, status.input_bytes));
+            bar.describe("replicating the inputs");
+            bar.set_position(status.replicated_bytes);
         } else if Instant::now() >= next_line {
             next_line = Instant::now() + LINE_INTERVAL;
-            stderr_line!("{}; keep this machine on", describe_progress(&status));
+            client.frontend.info(format!(
+                "{}; keep this machine on",
+                describe_progress(&status)
+            ));
         }
     }
 }
 
 /// Returns `None` on any error, because the status is only advisory.
-async fn fetch_status(client: &RemoteNodeClient, job: &str) -> Option<JobDataStatus> {
+async fn fetch_status(client: &SwarmClient, job: &str) -> Option<JobDataStatus> {
     let response = timeout(STATUS_TIMEOUT, client.job_data(job)).await;
     response.ok()?.ok()
 }
 
 /// Describes unfinished replication, as in `replicating inputs: 1.0MiB of 4.0MiB`.
-pub(crate) fn describe_progress(status: &JobDataStatus) -> String {
+pub fn describe_progress(status: &JobDataStatus) -> String {
     format!(
         "replicating inputs: {} of {}",
         format_bytes(status.replicated_bytes),
@@ -182,7 +195,7 @@ pub(crate) fn describe_progress(status: &JobDataStatus) -> String {
     )
 }
 
-pub(crate) fn describe_missing_space(status: &JobDataStatus) -> String {
+pub fn describe_missing_space(status: &JobDataStatus) -> String {
     format!(
         "the other nodes lack {} of disk space to replicate the job's {} of inputs",
         format_bytes(status.missing_bytes),

@@ -1,9 +1,10 @@
-//! `swarm pack`: builds and uploads an environment for a client that submits jobs over the HTTP API.
+//! Builds and uploads an environment for a client that submits jobs over the HTTP API.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env;
+use std::ffi::OsString;
 use std::io::{self, Read as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde::Deserialize;
 use swarm_api::display::sanitize;
@@ -19,17 +20,22 @@ use super::{
     BuiltEnvironment, ImageRequest, LocalSoftwareRequest, activate_conda, blob_reference,
     node_platforms, upload_job_blobs,
 };
-use crate::node::working_directory;
-use crate::output::{json_line, print};
+use crate::SwarmClient;
+use crate::frontend::Frontend;
 use crate::upload::FileGrowthPolicy;
 
-/// Maximum size of a request, which is enough for the paths of about a million files.
-const PACK_REQUEST_BYTES_MAX: u64 = 256 << 20;
+/// The process on whose behalf an environment is built.
+#[derive(Debug)]
+pub struct PackContext {
+    pub working_directory: PathBuf,
+    /// Its environment variables.
+    pub variables: Vec<(OsString, OsString)>,
+}
 
-/// What `swarm pack` reads from standard input.
+/// The software to ship. `swarm pack --help` describes the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct PackRequest {
+pub struct PackRequest {
     programs: Vec<String>,
     with: Vec<String>,
     conda: Option<PathBuf>,
@@ -73,55 +79,47 @@ struct PackPortableFiles {
     variables: BTreeMap<String, String>,
 }
 
-/// Runs `swarm pack`.
-pub(crate) async fn pack(client: &RemoteNodeClient) -> Result<(), ApiError> {
-    let request = read_request()?;
-    let nodes = node_platforms(&client.nodes().await?.items, request.volunteers);
-    let built = request.build(&nodes)?;
-    let environments = std::slice::from_ref(&built);
-    upload_job_blobs(client, &built.blobs(), FileGrowthPolicy::Fail, environments).await?;
-    for image in &built.images {
-        stderr_line!("using the image {image}");
-    }
-    let layers = built.packed.layers.keys().copied().map(blob_reference);
-    let environment = built
-        .variants_table()
-        .with("layers", Vec::from_iter(layers));
-    print(&json_line(
-        &JobFileTable::new().with("environment", environment),
-    )?)
-}
-
-fn read_request() -> Result<PackRequest, ApiError> {
-    let invalid = |error: &(dyn std::error::Error + 'static)| {
-        let context = "cannot read the request from standard input";
-        ApiError::with_cause(ErrorCode::Usage, context, error)
-            .hint("run `swarm pack --help` to see the fields of the JSON object")
-    };
-    let mut bytes = Vec::new();
-    let mut input = io::stdin().lock().take(PACK_REQUEST_BYTES_MAX + 1);
-    input.read_to_end(&mut bytes).map_err(|it| invalid(&it))?;
-    if bytes.len() as u64 > PACK_REQUEST_BYTES_MAX {
-        let message = format!("the request exceeds the limit of {PACK_REQUEST_BYTES_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::Usage, message));
-    }
-    serde_json::from_slice(&bytes).map_err(|error| invalid(&error))
-}
-
 impl PackRequest {
-    fn build(mut self, nodes: &[NodePlatform]) -> Result<BuiltEnvironment, ApiError> {
+    /// Builds the environment, uploads what the node lacks, and returns the value of the job file
+    /// key `environment`. Blocks while it builds.
+    pub async fn pack(
+        self,
+        client: &SwarmClient,
+        context: PackContext,
+    ) -> Result<JobFileTable, ApiError> {
+        let nodes = node_platforms(&client.nodes().await?.items, self.volunteers);
+        let built = self.build(&client.frontend, context, &nodes)?;
+        let environments = std::slice::from_ref(&built);
+        upload_job_blobs(client, &built.blobs(), FileGrowthPolicy::Fail, environments).await?;
+        for image in &built.images {
+            client.frontend.info(format!("using the image {image}"));
+        }
+        let layers = built.packed.layers.keys().copied().map(blob_reference);
+        Ok(built
+            .variants_table()
+            .with("layers", Vec::from_iter(layers)))
+    }
+
+    fn build(
+        mut self,
+        frontend: &Arc<dyn Frontend>,
+        context: PackContext,
+        nodes: &[NodePlatform],
+    ) -> Result<BuiltEnvironment, ApiError> {
         let ship = self.ship.as_deref().map(str::parse).transpose();
         let ship: Option<ShipPolicy> = ship
             .map_err(|error| ApiError::new(ErrorCode::Usage, format!("invalid `ship`: {error}")))?;
         let ship = ship.unwrap_or_default();
         match self.image.take() {
-            Some(image) => self.pull_image(image, ship, nodes),
-            None => self.infer(ship, nodes),
+            Some(image) => self.pull_image(frontend, &context, image, ship, nodes),
+            None => self.infer(&**frontend, context, ship, nodes),
         }
     }
 
     fn pull_image(
         self,
+        frontend: &Arc<dyn Frontend>,
+        context: &PackContext,
         image: PackImage,
         ship: ShipPolicy,
         nodes: &[NodePlatform],
@@ -148,19 +146,29 @@ impl PackRequest {
             PackImage::ByArchitecture(images) => ImageSelection::ByArchitecture(images),
         };
         let request = ImageRequest {
+            frontend,
             selection: &selection,
-            base_directory: &working_directory()?,
+            base_directory: &context.working_directory,
             overridden_variables: &BTreeSet::new(),
             variables: &Vec::from_iter(self.variables),
         };
         request.pull(nodes).map(|(built, _shell)| built)
     }
 
-    fn infer(self, ship: ShipPolicy, nodes: &[NodePlatform]) -> Result<BuiltEnvironment, ApiError> {
-        let working_directory = working_directory()?;
-        let mut variables = Vec::from_iter(env::vars_os());
+    fn infer(
+        self,
+        frontend: &dyn Frontend,
+        context: PackContext,
+        ship: ShipPolicy,
+        nodes: &[NodePlatform],
+    ) -> Result<BuiltEnvironment, ApiError> {
+        let PackContext {
+            working_directory,
+            mut variables,
+        } = context;
         let conda = self.conda.as_deref();
-        let conda = conda.map(|path| activate_conda(path, &working_directory, &mut variables));
+        let conda =
+            conda.map(|path| activate_conda(frontend, path, &working_directory, &mut variables));
         let mut programs = InvokedPrograms::default();
         for name in &self.programs {
             programs.insert(name, true);
@@ -175,9 +183,12 @@ impl PackRequest {
         });
         for path in withheld {
             let path = sanitize(&path.to_string_lossy());
-            stderr_line!("warning: `{path}` is not shipped, because it may hold credentials");
+            frontend.warn(format!(
+                "`{path}` is not shipped, because it may hold credentials"
+            ));
         }
         let software = LocalSoftwareRequest {
+            frontend,
             programs: &programs,
             installed_programs: &BTreeSet::new(),
             with: &self.with,

@@ -5,9 +5,9 @@ use swarm_api::{ApiError, ErrorCode};
 
 /// A parsed `JOB[/TASK]` argument, which selects a whole job, a stage or a single task.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct JobOrTaskSelector {
+pub struct JobOrTaskSelector {
     /// A job reference in any form that the node accepts, such as an id or `@last`.
-    pub(super) job: String,
+    pub job: String,
     task: Option<StageSelector>,
 }
 
@@ -19,16 +19,16 @@ struct StageSelector {
 
 /// A range of tasks within one stage.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TaskSelection {
+pub struct TaskSelection {
     /// The index of the stage within the job.
-    pub(super) stage: u16,
+    pub stage: u16,
     /// The indexes of the selected tasks within the stage.
-    pub(super) tasks: std::ops::Range<u32>,
+    pub tasks: std::ops::Range<u32>,
 }
 
 impl JobOrTaskSelector {
     /// Parses `JOB`, `JOB/STAGE` or `JOB/STAGE[INDEX]`.
-    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+    pub fn parse(text: &str) -> Result<Self, ApiError> {
         let Some((job, task)) = text.split_once('/') else {
             return Ok(Self {
                 job: text.into(),
@@ -67,7 +67,7 @@ impl JobOrTaskSelector {
     }
 
     /// Returns the stage name if the selector names an entire stage.
-    pub(super) fn whole_stage(&self) -> Option<&str> {
+    pub fn whole_stage(&self) -> Option<&str> {
         self.task
             .as_ref()
             .filter(|task| task.index.is_none())
@@ -75,12 +75,12 @@ impl JobOrTaskSelector {
     }
 
     /// Returns whether the selector names an entire job.
-    pub(super) const fn is_whole_job(&self) -> bool {
+    pub const fn is_whole_job(&self) -> bool {
         self.task.is_none()
     }
 
     /// Resolves the selector against a job, returning one task range per selected stage.
-    pub(super) fn select(&self, job: &JobDetail) -> Result<Vec<TaskSelection>, ApiError> {
+    pub fn select(&self, job: &JobDetail) -> Result<Vec<TaskSelection>, ApiError> {
         let stages = || (0..).zip(&job.stages);
         let whole = |(stage, item): (u16, &JobStageSummary)| TaskSelection {
             stage,
@@ -134,14 +134,14 @@ fn unknown_stage_error(job: &JobDetail, wanted: &str) -> ApiError {
 impl TaskSelection {
     /// Returns the indexes of the selected tasks that also lie in `run`, a range of consecutive
     /// tasks reported by the node.
-    pub(super) fn intersect(&self, run: &TaskRangeListEntry) -> std::ops::Range<u32> {
+    pub fn intersect(&self, run: &TaskRangeListEntry) -> std::ops::Range<u32> {
         let tasks = run.indexes();
         tasks.start.max(self.tasks.start)..tasks.end.min(self.tasks.end)
     }
 }
 
 /// Formats a task's name: `stage`, or `stage[3]` in an array.
-pub(super) fn task_name(stage: &JobStageSummary, index: u32) -> String {
+pub fn task_name(stage: &JobStageSummary, index: u32) -> String {
     if stage.array {
         format!(
             "{}[{}]",
@@ -154,7 +154,7 @@ pub(super) fn task_name(stage: &JobStageSummary, index: u32) -> String {
 }
 
 /// Looks up a stage by an index that the node returned.
-pub(super) fn stage_at(job: &JobDetail, position: u16) -> Result<&JobStageSummary, ApiError> {
+pub fn stage_at(job: &JobDetail, position: u16) -> Result<&JobStageSummary, ApiError> {
     let unknown = || {
         ApiError::new(
             ErrorCode::Bug,

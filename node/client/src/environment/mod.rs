@@ -25,29 +25,31 @@ use swarm_protocol::{
     EnvironmentTarget, EnvironmentVariant, Hash, JobSpec, SYSTEM_LABEL, codec,
 };
 
-pub(crate) use self::image::{ImageRequest, ImageShell};
-pub(crate) use self::inferred::{
+pub use self::image::{ImageRequest, ImageShell};
+pub use self::inferred::{
     LocalSoftwareRequest, activate_conda, find_on_search_path, is_in_installation,
 };
-pub(crate) use self::job_file::JobFileSubmitter;
-pub(crate) use self::pack::pack;
-pub(crate) use self::shipping::{EnvironmentSummary, upload_job_blobs};
+pub use self::job_file::JobFileSubmitter;
+pub use self::pack::{PackContext, PackRequest};
+pub use self::shipping::{EnvironmentSummary, upload_job_blobs};
+
+use crate::frontend::Frontend;
 
 /// An environment that is ready to be uploaded.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BuiltEnvironment {
-    pub(crate) packed: PackedEnvironment,
+pub struct BuiltEnvironment {
+    pub packed: PackedEnvironment,
     /// The programs or images in it, for messages.
-    pub(crate) contents: Vec<String>,
+    pub contents: Vec<String>,
     /// The submitter's versions of system programs.
-    pub(crate) versions: BTreeMap<String, String>,
+    pub versions: BTreeMap<String, String>,
     /// Each image with its digest.
-    pub(crate) images: Vec<String>,
+    pub images: Vec<String>,
 }
 
 impl BuiltEnvironment {
     /// The manifests and the layers.
-    pub(crate) fn blobs(&self) -> Vec<LocalBlobToUpload> {
+    pub fn blobs(&self) -> Vec<LocalBlobToUpload> {
         let manifests = self.packed.manifests.iter();
         let manifests = manifests.map(|(hash, bytes)| LocalBlobToUpload {
             hash: *hash,
@@ -63,13 +65,13 @@ impl BuiltEnvironment {
     }
 
     /// The value of the job file key `environment`, without `layers`.
-    pub(crate) fn variants_table(&self) -> JobFileTable {
+    pub fn variants_table(&self) -> JobFileTable {
         let variants = self.packed.environment.variants.iter().map(variant_table);
         JobFileTable::new().with("variants", Vec::from_iter(variants))
     }
 
     /// The paths that the environment provides on every node.
-    pub(crate) fn common_mounts(&self) -> BTreeSet<WorkspacePath> {
+    pub fn common_mounts(&self) -> BTreeSet<WorkspacePath> {
         let variants = self.packed.environment.variants.iter();
         let mounts = variants.map(|variant| self.manifest(variant).mounts);
         mounts.reduce(|a, b| &a & &b).unwrap_or_default()
@@ -84,7 +86,7 @@ impl BuiltEnvironment {
 
 /// The nodes for which to build an environment. Includes those that are down, which may return while
 /// the job runs.
-pub(crate) fn node_platforms(nodes: &[NodeListEntry], with_volunteers: bool) -> Vec<NodePlatform> {
+pub fn node_platforms(nodes: &[NodeListEntry], with_volunteers: bool) -> Vec<NodePlatform> {
     let platform = |node: &NodeListEntry| NodePlatform {
         name: node.name.clone(),
         arch: node.arch.clone(),
@@ -95,7 +97,7 @@ pub(crate) fn node_platforms(nodes: &[NodeListEntry], with_volunteers: bool) -> 
 }
 
 /// Whether a node gets the files that were built for `target`, instead of using its own programs.
-pub(crate) fn was_built_for(target: &EnvironmentTarget, node: &NodeListEntry) -> bool {
+pub fn was_built_for(target: &EnvironmentTarget, node: &NodeListEntry) -> bool {
     match target {
         EnvironmentTarget::System(system) => node_label(node, SYSTEM_LABEL) == Some(system),
         EnvironmentTarget::Arch(arch) => node.arch == *arch,
@@ -104,7 +106,8 @@ pub(crate) fn was_built_for(target: &EnvironmentTarget, node: &NodeListEntry) ->
 }
 
 /// Appends the digests of the job's images to its description, as far as they fit.
-pub(crate) fn record_images<'a>(
+pub fn record_images<'a>(
+    frontend: &dyn Frontend,
     spec: &mut JobSpec,
     environments: impl IntoIterator<Item = &'a BuiltEnvironment>,
 ) {
@@ -116,7 +119,9 @@ pub(crate) fn record_images<'a>(
         };
         match description.len() <= DESCRIPTION_BYTES_MAX {
             true => spec.description = Some(description),
-            false => stderr_line!("warning: the job's description is too long to record {image}"),
+            false => frontend.warn(format!(
+                "the job's description is too long to record {image}"
+            )),
         }
     }
 }
@@ -129,7 +134,7 @@ fn runs_commands(node: &NodeListEntry, with_volunteers: bool) -> bool {
 }
 
 /// The version of a program that a node has found, which is empty if it is unknown.
-pub(crate) fn command_version<'a>(node: &'a NodeListEntry, program: &str) -> Option<&'a str> {
+pub fn command_version<'a>(node: &'a NodeListEntry, program: &str) -> Option<&'a str> {
     node_label(node, &format!("{COMMAND_LABEL_PREFIX}{program}"))
 }
 
@@ -152,6 +157,6 @@ fn variant_table(variant: &EnvironmentVariant) -> JobFileTable {
         .with("manifest", blob_reference(variant.manifest))
 }
 
-pub(crate) fn blob_reference(hash: Hash) -> String {
+pub fn blob_reference(hash: Hash) -> String {
     format!("blake3:{}", hash.to_hex())
 }

@@ -18,8 +18,9 @@ use swarm_jobfile::{BlobContentSource, LocalBlobToUpload};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
 
-use super::progress::TransferProgressBar;
+use crate::SwarmClient;
 use crate::blocking::blocking;
+use crate::frontend::TransferProgress;
 
 /// Maximum number of concurrent upload requests, so that one batch transfers while the node syncs
 /// another.
@@ -32,7 +33,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// What happens if a file was appended to after it was hashed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum FileGrowthPolicy {
+pub enum FileGrowthPolicy {
     /// The upload fails, because the job may have been submitted with an incomplete input.
     Fail,
     /// The bytes that were hashed are uploaded. A workspace has files that the user did not choose,
@@ -51,7 +52,7 @@ impl FileGrowthPolicy {
 }
 
 /// Returns those of `blobs` that the node lacks.
-pub(super) async fn find_missing<'a>(
+pub async fn find_missing<'a>(
     client: &RemoteNodeClient,
     blobs: &'a [LocalBlobToUpload],
 ) -> Result<Vec<&'a LocalBlobToUpload>, ApiError> {
@@ -71,15 +72,16 @@ pub(super) async fn find_missing<'a>(
 }
 
 /// Uploads the blobs that [`find_missing`] returned.
-pub(super) async fn upload(
-    client: &RemoteNodeClient,
+pub async fn upload(
+    client: &SwarmClient,
     to_upload: &[&LocalBlobToUpload],
     growth: FileGrowthPolicy,
 ) -> Result<(), ApiError> {
-    let progress = Arc::new(TransferProgressBar::new(
-        to_upload.len(),
-        to_upload.iter().map(|blob| blob.len).sum(),
-    ));
+    let progress = Arc::from(
+        client
+            .frontend
+            .start_transfer(to_upload.len(), to_upload.iter().map(|blob| blob.len).sum()),
+    );
     let requests = split_into_batches(to_upload, BATCH_CONTENT_BYTES_MAX as u64).into_iter();
     let requests =
         stream::iter(requests.map(|batch| upload_batch(client, batch, growth, &progress)));
@@ -111,7 +113,7 @@ async fn upload_batch(
     client: &RemoteNodeClient,
     blobs: &[&LocalBlobToUpload],
     growth: FileGrowthPolicy,
-    progress: &Arc<TransferProgressBar>,
+    progress: &Arc<dyn TransferProgress>,
 ) -> Result<(), ApiError> {
     match blobs {
         [blob] => upload_single(client, blob, growth, progress).await?,
@@ -125,7 +127,7 @@ async fn upload_single(
     client: &RemoteNodeClient,
     blob: &LocalBlobToUpload,
     growth: FileGrowthPolicy,
-    progress: &Arc<TransferProgressBar>,
+    progress: &Arc<dyn TransferProgress>,
 ) -> Result<(), ApiError> {
     match &blob.location {
         BlobContentSource::Memory(bytes) => {
@@ -159,7 +161,7 @@ async fn upload_multiple(
     client: &RemoteNodeClient,
     blobs: &[&LocalBlobToUpload],
     growth: FileGrowthPolicy,
-    progress: &Arc<TransferProgressBar>,
+    progress: &Arc<dyn TransferProgress>,
 ) -> Result<(), ApiError> {
     let sources: Vec<LocalBlobToUpload> = blobs.iter().copied().cloned().collect();
     let bytes = blocking(move || {

@@ -7,8 +7,8 @@ use std::env;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
-use parking_lot::Mutex;
 use swarm_api::display::{format_bytes, sanitize};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_environment::{
@@ -21,32 +21,34 @@ use swarm_workspace::capture::{InvokedPrograms, is_credential_variable};
 
 use super::BuiltEnvironment;
 use crate::cache::cache_directory;
-use crate::output::library_error;
-use crate::progress::{ANNOUNCED_BYTES_MIN, TransferProgressBar};
+use crate::error::library_error;
+use crate::frontend::{ANNOUNCED_BYTES_MIN, Frontend, TransferProgress};
 
 /// What to ship of this machine's software.
-pub(crate) struct LocalSoftwareRequest<'a> {
-    pub(crate) programs: &'a InvokedPrograms,
+pub struct LocalSoftwareRequest<'a> {
+    pub frontend: &'a dyn Frontend,
+    pub programs: &'a InvokedPrograms,
     /// The programs on which the job has a placement condition, and which nodes therefore have.
-    pub(crate) installed_programs: &'a BTreeSet<&'a str>,
+    pub installed_programs: &'a BTreeSet<&'a str>,
     /// Further programs and paths.
-    pub(crate) with: &'a [String],
-    pub(crate) conda: Option<CondaActivation>,
-    pub(crate) extra: ExtraFiles,
+    pub with: &'a [String],
+    pub conda: Option<CondaActivation>,
+    pub extra: ExtraFiles,
     /// The variables with which the user would run the programs.
-    pub(crate) variables: &'a [(OsString, OsString)],
-    pub(crate) shell: &'a UserShell,
-    pub(crate) working_directory: &'a Path,
-    pub(crate) for_volunteers: bool,
-    pub(crate) has_workspace: bool,
-    pub(crate) ship: ShipPolicy,
+    pub variables: &'a [(OsString, OsString)],
+    pub shell: &'a UserShell,
+    pub working_directory: &'a Path,
+    pub for_volunteers: bool,
+    pub has_workspace: bool,
+    pub ship: ShipPolicy,
 }
 
 impl LocalSoftwareRequest<'_> {
     /// Packs what `nodes` need, and prints the warnings. Blocks.
-    pub(crate) fn build(self, nodes: &[NodePlatform]) -> Result<BuiltEnvironment, ApiError> {
+    pub fn build(self, nodes: &[NodePlatform]) -> Result<BuiltEnvironment, ApiError> {
+        let frontend = self.frontend;
         let inferred = self.infer_with(nodes, infer_environment)?;
-        print_warnings(&inferred.warnings);
+        print_warnings(frontend, &inferred.warnings);
         Ok(BuiltEnvironment {
             packed: inferred.packed,
             contents: inferred.shipped_programs,
@@ -56,9 +58,10 @@ impl LocalSoftwareRequest<'_> {
     }
 
     /// Finds what would be shipped, and prints the warnings. Blocks.
-    pub(crate) fn preview(self) -> Result<EnvironmentPreview, ApiError> {
+    pub fn preview(self) -> Result<EnvironmentPreview, ApiError> {
+        let frontend = self.frontend;
         let preview = self.infer_with(&[], preview_environment)?;
-        print_warnings(&preview.warnings);
+        print_warnings(frontend, &preview.warnings);
         Ok(preview)
     }
 
@@ -73,12 +76,12 @@ impl LocalSoftwareRequest<'_> {
         let mut prefixes = Vec::new();
         if let Some(mut conda) = self.conda {
             if self.for_volunteers {
-                withhold_credentials(&mut conda);
+                withhold_credentials(self.frontend, &mut conda);
             }
             prefixes.push(conda.prefix);
             self.extra.variables.splice(0..0, conda.variables);
         }
-        let bar = Mutex::new(None);
+        let bar = OnceLock::new();
         let inferred = infer(InferenceRequest {
             programs,
             with: &with,
@@ -91,8 +94,8 @@ impl LocalSoftwareRequest<'_> {
             has_workspace: self.has_workspace,
             ship,
             nodes,
-            cache_directory: cache_directory()?,
-            on_progress: &|progress| show_progress(&mut bar.lock(), progress),
+            cache_directory: cache_directory(self.frontend)?,
+            on_progress: &|progress| show_progress(self.frontend, &bar, progress),
         });
         drop(bar);
         inferred.map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))
@@ -116,16 +119,22 @@ impl LocalSoftwareRequest<'_> {
 }
 
 /// Creates a conda environment unless it is cached, and activates it in `variables`. Blocks.
-pub(crate) fn activate_conda(
+pub fn activate_conda(
+    frontend: &dyn Frontend,
     specification: &Path,
     base_directory: &Path,
     variables: &mut Vec<(OsString, OsString)>,
 ) -> Result<CondaActivation, ApiError> {
     let specification = base_directory.join(text::expand_tilde(specification.into()));
-    let on_start = |message: &str| stderr_line!("{}", sanitize(message));
+    let on_start = |message: &str| frontend.info(sanitize(message));
     let shell = UserShell::new(base_directory, variables);
-    let activation = create_conda_prefix(&specification, &shell, cache_directory()?, &on_start)
-        .map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))?;
+    let activation = create_conda_prefix(
+        &specification,
+        &shell,
+        cache_directory(frontend)?,
+        &on_start,
+    )
+    .map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))?;
     let mut search_path = activation.prefix.join("bin").into_os_string();
     if let Some(inherited) = variable(variables, "PATH") {
         search_path.extend([OsStr::new(":"), inherited]);
@@ -140,7 +149,7 @@ pub(crate) fn activate_conda(
 }
 
 /// Whether a program is part of an installation prefix, or a shim for a program in one.
-pub(crate) fn is_in_installation(program: &Path, shell: &UserShell) -> bool {
+pub fn is_in_installation(program: &Path, shell: &UserShell) -> bool {
     InstallationPrefix::of_program(program).is_some() || is_shim(program, shell)
 }
 
@@ -150,10 +159,7 @@ fn variable<'a>(variables: &'a [(OsString, OsString)], name: &str) -> Option<&'a
 }
 
 /// The executable that a shell with these `variables` would start for `name`.
-pub(crate) fn find_on_search_path(
-    name: &str,
-    variables: &[(OsString, OsString)],
-) -> Option<PathBuf> {
+pub fn find_on_search_path(name: &str, variables: &[(OsString, OsString)]) -> Option<PathBuf> {
     let is_executable = |path: &PathBuf| {
         let metadata = path.metadata();
         metadata.is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0)
@@ -163,32 +169,39 @@ pub(crate) fn find_on_search_path(
 }
 
 /// Removes the credentials from the variables that activation has set.
-fn withhold_credentials(conda: &mut CondaActivation) {
+fn withhold_credentials(frontend: &dyn Frontend, conda: &mut CondaActivation) {
     let credentials = conda
         .variables
         .extract_if(.., |(name, value)| is_credential_variable(name, value));
     for (name, _) in credentials {
         let name = sanitize(&name);
-        stderr_line!("warning: volunteers do not get conda's {name}, which may be a credential");
+        frontend.warn(format!(
+            "volunteers do not get conda's {name}, which may be a credential"
+        ));
     }
 }
 
-fn print_warnings(warnings: &[String]) {
+fn print_warnings(frontend: &dyn Frontend, warnings: &[String]) {
     for warning in warnings {
-        stderr_line!("warning: {}", sanitize(warning));
+        frontend.warn(sanitize(warning));
     }
 }
 
-fn show_progress(bar: &mut Option<TransferProgressBar>, progress: PackProgress) {
-    let bar = bar.get_or_insert_with(|| TransferProgressBar::new(1, 0));
+fn show_progress(
+    frontend: &dyn Frontend,
+    transfer: &OnceLock<Box<dyn TransferProgress>>,
+    progress: PackProgress,
+) {
+    let transfer = transfer.get_or_init(|| frontend.start_transfer(1, 0));
     match progress {
         PackProgress::Planned { bytes, .. } => {
             if bytes > ANNOUNCED_BYTES_MIN {
                 let size = format_bytes(bytes);
-                bar.print_message(&format!("packing {size} of installed software"));
+                frontend.info(format!("packing {size} of installed software"));
             }
-            bar.add_work(bytes, "packing programs".to_owned());
+            transfer.add_work(bytes);
+            transfer.describe("packing programs");
         }
-        PackProgress::Packed { bytes } => bar.advance(bytes),
+        PackProgress::Packed { bytes } => transfer.advance(bytes),
     }
 }

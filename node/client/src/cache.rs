@@ -16,7 +16,7 @@ use rustix::process::geteuid;
 use swarm_api::{ApiError, ErrorCode};
 use tempfile::TempDir;
 
-use crate::exit::make_temporary;
+use crate::frontend::Frontend;
 
 /// Name of the cache, under the user's XDG cache directory.
 const CACHE_DIRECTORY_NAME: &str = "swarm";
@@ -26,11 +26,12 @@ const CACHE_TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n";
 static CACHE_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
 /// Returns the user's cache, or else a temporary directory that is removed when the process exits.
-pub(crate) fn cache_directory() -> Result<&'static Path, ApiError> {
+pub fn cache_directory(frontend: &dyn Frontend) -> Result<&'static Path, ApiError> {
     if let Some(directory) = CACHE_DIRECTORY.get() {
         return Ok(directory);
     }
-    let directory = persistent_cache_directory().map_or_else(create_temporary_cache, Ok);
+    let directory =
+        persistent_cache_directory().map_or_else(|| create_temporary_cache(frontend), Ok);
     let directory = directory.map_err(|error| {
         ApiError::with_cause(ErrorCode::Failed, "cannot create a cache directory", &error)
             .hint("set `XDG_CACHE_HOME` to a writable directory")
@@ -40,7 +41,7 @@ pub(crate) fn cache_directory() -> Result<&'static Path, ApiError> {
 
 /// Creates the user's cache. Returns `None` if it is not writable, or if another user owns it, as
 /// under `sudo`.
-pub(crate) fn persistent_cache_directory() -> Option<PathBuf> {
+pub fn persistent_cache_directory() -> Option<PathBuf> {
     let caches = etcetera::choose_base_strategy().ok()?.cache_dir();
     let directory = caches.join(CACHE_DIRECTORY_NAME);
     let mut builder = fs::DirBuilder::new();
@@ -57,12 +58,10 @@ pub(crate) fn persistent_cache_directory() -> Option<PathBuf> {
     is_usable.then_some(directory)
 }
 
-fn create_temporary_cache() -> io::Result<PathBuf> {
-    let mut builder = tempfile::Builder::new();
-    builder
-        .prefix("swarm-cache-")
-        .permissions(Permissions::from_mode(0o700));
-    let directory = make_temporary(|| builder.tempdir().map(TempDir::keep))?;
+fn create_temporary_cache(frontend: &dyn Frontend) -> io::Result<PathBuf> {
+    let directory = frontend
+        .create_temporary_directory("swarm-cache-", None)?
+        .keep();
     tag_as_cache(&directory)?;
     Ok(directory)
 }

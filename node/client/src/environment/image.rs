@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::env::consts::ARCH;
 use std::path::Path;
+use std::sync::Arc;
 
 use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
@@ -13,27 +14,29 @@ use swarm_remote::{ImagePlatform, ImageSource};
 
 use super::BuiltEnvironment;
 use crate::blocking::block_on_thread;
-use crate::output::library_error;
+use crate::error::library_error;
+use crate::frontend::Frontend;
 use crate::remote::remote_client;
 
 /// The `PATH` of an image that sets none, as in Docker.
 const DEFAULT_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The images of a job.
-pub(crate) struct ImageRequest<'a> {
-    pub(crate) selection: &'a ImageSelection,
+pub struct ImageRequest<'a> {
+    pub frontend: &'a Arc<dyn Frontend>,
+    pub selection: &'a ImageSelection,
     /// The directory to which the paths of image files are relative.
-    pub(crate) base_directory: &'a Path,
+    pub base_directory: &'a Path,
     /// Variables that the user sets explicitly, and whose values in the image therefore do not
     /// apply.
-    pub(crate) overridden_variables: &'a BTreeSet<&'a str>,
+    pub overridden_variables: &'a BTreeSet<&'a str>,
     /// Variables to set on top of the image's.
-    pub(crate) variables: &'a [(String, String)],
+    pub variables: &'a [(String, String)],
 }
 
 /// The best shell that all architectures of an image have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ImageShell {
+pub enum ImageShell {
     None,
     Posix,
     Bash,
@@ -41,7 +44,7 @@ pub(crate) enum ImageShell {
 
 impl ImageRequest<'_> {
     /// Checks the names of the images, without contacting a registry.
-    pub(crate) fn check(&self) -> Result<(), ApiError> {
+    pub fn check(&self) -> Result<(), ApiError> {
         let images = self.images(&BTreeSet::new());
         images
             .iter()
@@ -50,10 +53,7 @@ impl ImageRequest<'_> {
 
     /// Pulls the images for the architectures of `nodes`, or for this machine's if there are none.
     /// Blocks.
-    pub(crate) fn pull(
-        &self,
-        nodes: &[NodePlatform],
-    ) -> Result<(BuiltEnvironment, ImageShell), ApiError> {
+    pub fn pull(&self, nodes: &[NodePlatform]) -> Result<(BuiltEnvironment, ImageShell), ApiError> {
         let mut architectures = BTreeSet::from_iter(nodes.iter().map(|node| node.arch.clone()));
         if architectures.is_empty() {
             architectures.insert(ARCH.to_owned());
@@ -68,7 +68,9 @@ impl ImageRequest<'_> {
         for (name, architectures) in images {
             let source = self.source(name)?;
             let pulled = block_on_thread(async || {
-                let pulled = remote_client()?.pull_image(&source, &architectures).await;
+                let pulled = remote_client(self.frontend)?
+                    .pull_image(&source, &architectures)
+                    .await;
                 pulled.map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))
             })?;
             for (arch, platform) in pulled.platforms {
