@@ -266,6 +266,30 @@ fn client_crates_do_not_depend_on_libp2p_wasmtime_or_rocksdb() {
 }
 
 #[test]
+fn client_library_knows_neither_arguments_nor_terminals() {
+    let forbidden = ["clap", "indicatif", "console", "comfy-table"];
+    assert_no_dependency_on("swarm-client", &[], &forbidden);
+    assert_no_dependency_on("swarm-client", &[], &FORBIDDEN_IN_CLIENTS);
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/client/src");
+    for file in rust_files(&root)
+        .iter()
+        .filter(|it| !it.ends_with("tests.rs"))
+    {
+        let code = read_code(file);
+        for call in [
+            "stdin()",
+            "stdout()",
+            "stderr()",
+            "IsTerminal",
+            "println!",
+            "process::exit",
+        ] {
+            assert!(!code.contains(call), "{} uses {call}", file.display());
+        }
+    }
+}
+
+#[test]
 fn sdk_for_webassembly_does_not_depend_on_the_api_client() {
     assert_no_dependency_on(
         "swarm-sdk",

@@ -32,15 +32,15 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def pack_requests(monkeypatch: pytest.MonkeyPatch) -> list[Mapping[str, Any]]:
-    """The requests that `swarm pack` receives during the test."""
+    """The requests to pack an environment during the test."""
     requests: list[Mapping[str, Any]] = []
-    pack = _command.pack
+    pack = _environment.pack
 
-    def record(node: Path, request: Mapping[str, Any]) -> dict[str, Any]:
+    def record(connection: _node.Connection, request: dict[str, Any]) -> dict[str, Any]:
         requests.append(request)
-        return pack(node, request)
+        return pack(connection, request)
 
-    monkeypatch.setattr(_command, "pack", record)
+    monkeypatch.setattr(_environment, "pack", record)
     return requests
 
 
@@ -213,7 +213,9 @@ def test_environment_is_packed_again_for_a_new_node_or_a_lost_layer(
     client = _node.connect().client
     nodes = client.list_nodes()
     monkeypatch.setattr(client, "list_nodes", lambda: nodes)
-    prepare = functools.partial(_environment.prepare, client, frozenset(), JobOptions())
+    prepare = functools.partial(
+        _environment.prepare, _node.connect(), frozenset(), JobOptions()
+    )
     prepare()
     pack_requests.clear()
 

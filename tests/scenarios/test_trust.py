@@ -1,7 +1,6 @@
 """The submitter decides what a result may change, whatever a task or a worker does."""
 
 import contextlib
-import os
 import pathlib
 import secrets
 import select

@@ -98,14 +98,26 @@ pub fn format_short_duration(time: std::time::Duration) -> String {
     }
 }
 
-/// Quotes text if a shell would not read it as one word.
+/// Quotes text if a shell would not read it as one word. Control characters are escaped, so the
+/// result is one line that is safe to show and to paste.
 pub fn shell_word(text: &str) -> String {
     let is_plain = |character: char| character.is_alphanumeric() || "/._-+,:@=".contains(character);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
+    let is_printable = |text: &str| sanitize(text) == text && !text.contains(char::is_control);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
     }
+    if is_printable(text) {
+        return format!("'{}'", text.replace('\'', r"'\''"));
+    }
+    let mut escaped = String::new();
+    for character in text.chars().map(String::from) {
+        if is_printable(&character) && character != "'" && character != "\\" {
+            escaped.push_str(&character);
+        } else {
+            escaped.extend(character.bytes().map(|byte| format!("\\x{byte:02x}")));
+        }
+    }
+    format!("$'{escaped}'")
 }
 
 /// Formats a duration, rounded for readability: `0.4 s`, `20 s`, `59 m`, `3 h`.

@@ -12,6 +12,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::UserRequestRejection;
 
+use crate::Remedy;
+
 /// The category of an error. Its numeric value is the CLI's exit code and is stable; 130 is the
 /// shell convention for Ctrl-C.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -77,6 +79,9 @@ pub struct ApiError {
     /// prefix. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hint: String,
+    /// A change to the job's settings that fixes the error. It precedes `hint`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
     /// The diagnostics for a rejected job file.
     #[serde(rename = "errors", default, skip_serializing_if = "Vec::is_empty")]
     pub diagnostics: Vec<Diagnostic>,
@@ -155,6 +160,7 @@ impl ApiError {
             code,
             message: message.into(),
             hint: String::new(),
+            remedy: None,
             diagnostics: Vec::new(),
         }
     }
@@ -173,6 +179,13 @@ impl ApiError {
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = hint.into();
+        self
+    }
+
+    /// Sets the change to the job's settings that fixes the error.
+    #[must_use]
+    pub fn remedy(mut self, remedy: Option<Remedy>) -> Self {
+        self.remedy = remedy.map(Box::new);
         self
     }
 

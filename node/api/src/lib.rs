@@ -9,6 +9,7 @@ mod client;
 pub mod display;
 mod error;
 mod ids;
+mod remedy;
 mod remote;
 pub mod view;
 
@@ -20,4 +21,5 @@ pub use error::{
     ApiError, Diagnostic, ErrorCode, JobFileDiagnosticCode, ProblemDetails, format_error_chain,
 };
 pub use ids::{LAST_JOB_ALIAS, UNKNOWN_JOB_PREFIX, is_id_of, resolve_job, resolve_node};
+pub use remedy::Remedy;
 pub use remote::{RemoteNodeClient, hash_mismatch_error};

@@ -271,10 +271,14 @@ impl RemoteNodeClient {
     pub async fn follow_tasks(
         &self,
         id: &str,
+        stage: Option<u16>,
         attached: bool,
     ) -> Result<JsonLinesReader<TaskRangeListEntry>, ApiError> {
+        let stage = stage
+            .map(|stage| format!("&stage={stage}"))
+            .unwrap_or_default();
         let path = format!(
-            "/v1/jobs/{}/tasks?follow=true&attached={attached}",
+            "/v1/jobs/{}/tasks?follow=true&attached={attached}{stage}",
             percent_encode(id)
         );
         self.0.stream_items(&path).await

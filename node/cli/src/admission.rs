@@ -6,7 +6,7 @@ use swarm_api::view::{
     CLOSED_SCHEMA, INVITATION_SCHEMA, InviteRequest, MakeSwarmInviteOnlyResponse,
     NodeRemovalResponse, NodeRole, REMOVED_SCHEMA, REVOKED_SCHEMA,
 };
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display};
+use swarm_api::{ApiError, ErrorCode, display};
 use swarm_client::SwarmClient;
 
 use super::args::{self, GlobalArgs};

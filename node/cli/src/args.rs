@@ -141,7 +141,7 @@ pub(super) enum CliSubcommand {
     /// Wait for jobs to finish
     #[command(after_help = examples!("swarm wait @last", "swarm wait @last --timeout 5m"))]
     Wait(WaitArgs),
-    /// Follow a job of `swarm run`, and receive its output and files
+    /// Follow a job, and receive its output and files
     #[command(after_help = examples!("swarm attach @last", "swarm attach @last --to results"))]
     Attach(AttachArgs),
     /// Print the output of tasks, in task order
@@ -151,7 +151,7 @@ pub(super) enum CliSubcommand {
         "swarm logs @last --failed",
     ))]
     Logs(LogsArgs),
-    /// Download and verify a job's output files
+    /// Download and verify a job's files
     #[command(after_help = examples!("swarm get @last got", "swarm get @last/make -", "swarm get @last --force got --include 'make/*'"))]
     Get(GetArgs),
     /// Run, publish, list and inspect WebAssembly modules
@@ -925,8 +925,8 @@ pub(super) struct AttachArgs {
     /// The job to follow
     #[arg(value_name = "JOB", value_parser = job_reference_parser(), add = complete_jobs())]
     pub(super) id: String,
-    /// Write the files below DIR [default: their original paths on the submitting machine, and the
-    /// current directory elsewhere]
+    /// Write the files below DIR [default: for a job file, ./NAME-xxxxxxxxxxxx; for `swarm run`,
+    /// their original paths on the submitting machine; otherwise the current directory]
     #[arg(long, value_name = "DIR")]
     pub(super) to: Option<PathBuf>,
 }

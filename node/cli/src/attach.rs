@@ -1,140 +1,46 @@
-//! `swarm attach`: follows a job of `swarm run` and delivers its output and files.
-//!
-//! Invariant: the job's description is untrusted. Results go to its original paths only if a local
-//! record shows that this user submitted it from this machine.
+//! `swarm attach`: follows a job of any kind, prints its output and writes its files.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::path::PathBuf;
 
-use serde::de::DeserializeOwned;
-use swarm_api::view::{JobDetail, WorkspaceBlobHashes, parse_hash};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::ApiError;
 use swarm_client::SwarmClient;
-use swarm_client::files::apply::Destination;
-use swarm_protocol::codec;
-use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest};
+use swarm_client::delivery::attach_to_commands;
+use swarm_client::follow::WaitOptions;
+use swarm_client::printing::LogOptions;
+use swarm_client::receive::{OutputDestination, ReceiveOptions, receive_results};
 
 use crate::args::AttachArgs;
-use crate::delivery::{
-    DeliveryRole, DeliverySession, WorkspaceJob, read_bounded, was_submitted_here,
-};
+use crate::interrupts::InterruptListener;
+use crate::wait::{detach_on_interrupt, report_job_result};
 
 /// Runs `swarm attach`.
 pub(super) async fn attach(client: &SwarmClient, args: &AttachArgs) -> Result<(), ApiError> {
-    let detail = client.job(&args.id).await?;
-    let id = &detail.item.id;
-    let Some(blobs) = detail.workspace() else {
-        let message = format!("{id} is not a command line of `swarm run`");
-        return Err(ApiError::new(ErrorCode::Usage, message).hint(format!(
-            "for Python calls, use `swarm.job(\"{id}\")` in Python; for a job file, run \
-             `swarm logs {id} --follow` and `swarm get {id}`"
-        )));
-    };
-    let data = client.job_data(&detail.item.job).await?;
-    if data.results_released {
-        return Err(ApiError::results_released(id));
+    let job = client.job(&args.id).await?;
+    if let Some(blobs) = job.workspace() {
+        let mut listener = InterruptListener::start()?;
+        let directory = args.to.as_deref();
+        return attach_to_commands(client, &job, blobs, directory, &mut listener.interrupts).await;
     }
-    let job = fetch_workspace(client, &detail, blobs).await?;
-    let is_local_node_submitter = client.status().await?.node == detail.item.submitter;
-    let is_owner = was_submitted_here(&job, is_local_node_submitter)?;
-    let destination = match &args.to {
-        Some(directory) => below(directory)?,
-        None if is_owner => Destination::InPlace,
-        None => {
-            stderr_line!(
-                "{id} was submitted elsewhere, so its files go below the current directory"
-            );
-            below(Path::new("."))?
-        }
+    // The paths in a workspace are relative to a working directory, unlike declared outputs.
+    let default_directory = if job.has_workspace() {
+        "."
+    } else {
+        &job.item.id
     };
-    let session = DeliverySession {
-        client,
-        id,
-        full_id: &detail.item.job,
-        // Whether the submitter must stay on is its own client's concern.
-        is_acknowledged: true,
-        are_inputs_released: data.inputs_released,
-        role: if is_owner {
-            DeliveryRole::Owner
-        } else {
-            DeliveryRole::Observer
-        },
+    let options = ReceiveOptions {
+        wait: WaitOptions::default(),
+        logs: Some(LogOptions::PASSTHROUGH),
+        streams_logs: true,
+        destination: Some(OutputDestination {
+            directory: args
+                .to
+                .clone()
+                .unwrap_or_else(|| PathBuf::from(default_directory)),
+            replace: false,
+        }),
     };
-    session.deliver(job, destination).await
-}
-
-/// Creates a destination directory. Its path is canonical, because it names the journal.
-pub(crate) fn below(directory: &Path) -> Result<Destination, ApiError> {
-    if directory.to_str().is_some_and(swarm_remote::is_url) {
-        let message = "the files of `swarm run` can be delivered only to a directory, not to a URL";
-        return Err(ApiError::new(ErrorCode::Usage, message)
-            .hint("name a directory, and upload it with a tool such as `aws s3 sync`"));
-    }
-    let created = std::fs::create_dir_all(directory).and_then(|()| directory.canonicalize());
-    created.map(Destination::Below).map_err(|error| {
-        let context = format!("cannot create the directory `{}`", directory.display());
-        ApiError::with_cause(ErrorCode::Failed, &context, &error)
-    })
-}
-
-async fn fetch_workspace(
-    client: &SwarmClient,
-    detail: &JobDetail,
-    blobs: &WorkspaceBlobHashes,
-) -> Result<WorkspaceJob, ApiError> {
-    let (manifest, tasks, plan) = tokio::try_join!(
-        fetch_decoded::<WorkspaceManifest>(client, detail, &blobs.manifest),
-        fetch_decoded(client, detail, &blobs.tasks),
-        fetch_decoded(
-            client,
-            detail,
-            blobs.delivery.as_deref().unwrap_or_default()
-        ),
-    )?;
-    let job = WorkspaceJob {
-        manifest: Arc::new(manifest),
-        tasks,
-        plan,
-    };
-    let manifest = &job.manifest;
-    let checked = manifest.check().and_then(|()| {
-        job.tasks
-            .iter()
-            .try_for_each(|task| manifest.check_task(task))
-    });
-    checked.map_err(|error| invalid_workspace(detail, &error))?;
-    let mut stages = detail.stages.iter();
-    let has_matching_stages = stages.len() == job.stage_count()
-        && stages.all(|stage| {
-            stage.tasks as usize == job.tasks.len() && stage.workspace.as_ref() == Some(blobs)
-        });
-    if job.tasks.is_empty() || !has_matching_stages {
-        let message = format!(
-            "the workspace of {} does not match its tasks",
-            detail.item.id
-        );
-        return Err(ApiError::new(ErrorCode::Invalid, message));
-    }
-    Ok(job)
-}
-
-/// Downloads and decodes one of the blobs that describe a job's workspace.
-pub(crate) async fn fetch_decoded<T: DeserializeOwned>(
-    client: &SwarmClient,
-    detail: &JobDetail,
-    hash: &str,
-) -> Result<T, ApiError> {
-    let holders = std::slice::from_ref(&detail.item.submitter);
-    let bytes = read_bounded(client, parse_hash(hash)?, holders, WORKSPACE_BLOB_BYTES_MAX).await?;
-    codec::decode(&bytes, WORKSPACE_BLOB_BYTES_MAX)
-        .map_err(|error| invalid_workspace(detail, &error))
-}
-
-pub(crate) fn invalid_workspace(
-    detail: &JobDetail,
-    error: &(dyn std::error::Error + 'static),
-) -> ApiError {
-    let context = format!("the workspace of {} is invalid", detail.item.id);
-    ApiError::with_cause(ErrorCode::Invalid, &context, error)
-        .hint("run `swarm version` to check that this client is as new as the submitter's")
+    let received = receive_results(client, &job.item.job, options);
+    let received = detach_on_interrupt(&job.item.id, false, received).await?;
+    report_job_result(client, &received.tree).await?;
+    received.completeness
 }

@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::io::IsTerminal;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +16,15 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use swarm_api::display::short_hex;
 use swarm_api::view::{self, BlobInfo, BlobListEntry, COLLECTED_SCHEMA, GcReport, ListResponse};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
+use swarm_client::outputs::download_blob;
+use swarm_protocol::BlobRef;
 use swarm_protocol::Hash;
-use tokio::io::{AsyncRead, AsyncWriteExt};
+use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 
 use super::args::{self, GlobalArgs};
-use super::exit::make_temporary;
 use super::for_each_argument;
 use super::output::{
     CliOutputFormat, TableRow, elapsed_since, format_bytes, format_short_duration, print,
@@ -35,8 +35,6 @@ use super::value_parsers;
 
 /// Read buffer size for uploads: large enough for few system calls, small enough for little memory.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The default mode of a new file, before the umask is applied.
-const DEFAULT_FILE_MODE: u32 = 0o666;
 
 /// Runs `swarm blob`.
 pub(super) async fn blob(
@@ -171,33 +169,15 @@ async fn get(client: &SwarmClient, hash: Hash, dest: &Path, force: bool) -> Resu
             ApiError::new(ErrorCode::Usage, message).hint("choose another name, or add `--force`")
         );
     }
-    let unwritable = |error: &std::io::Error| file_error("cannot write", dest, error);
-    // Download to a temporary file and rename it once complete.
-    let parent = dest
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    let permissions = fs::Permissions::from_mode(DEFAULT_FILE_MODE);
-    let temp = make_temporary(|| {
-        tempfile::Builder::new()
-            .prefix(".swarm-")
-            .permissions(permissions)
-            .tempfile_in(parent)
-    });
-    // Report only the error kind: the full error names the temporary file, which means nothing to
-    // the user.
-    let temp = temp.map_err(|error| unwritable(&error.kind().into()))?;
-    let mut file = tokio::fs::File::from_std(temp.reopen().map_err(|error| unwritable(&error))?);
-    client.blob(hash, &[]).await?.write_to(&mut file).await?;
-    file.flush().await.map_err(|error| unwritable(&error))?;
-    let persisted = if force {
-        temp.persist(dest)
-    } else {
-        temp.persist_noclobber(dest)
-    };
-    persisted
-        .map(drop)
-        .map_err(|error| unwritable(&error.error))
+    client.fetch_blob(hash, &[]).await?;
+    let len = client.stat_blob(hash).await?.len_bytes.ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::NotFound,
+            format!("the node has just evicted {hash}"),
+        )
+        .hint("try again")
+    })?;
+    download_blob(client, BlobRef { hash, len }, dest, force).await
 }
 
 /// Writes a blob to standard output, replacing control characters on a terminal.

@@ -2,7 +2,7 @@
 
 use swarm_api::display::short_hex;
 use swarm_api::view::{EVENTS_SCHEMA, ListResponse, StateChangeEventView};
-use swarm_api::{ApiError, JsonLinesReader, RemoteNodeClient};
+use swarm_api::{ApiError, JsonLinesReader};
 use swarm_client::SwarmClient;
 
 use super::args::{self, GlobalArgs};

@@ -1,6 +1,6 @@
 //! Tells the user which nodes are left out of a job, and why.
 //!
-//! See also: `stall_monitor` reports jobs that no node runs.
+//! See also: `swarm_client::follow` reports jobs that no node runs.
 
 use swarm_api::view::{ExcludedNode, ExcludedNodesReport};
 
@@ -10,21 +10,6 @@ use super::output::sanitize;
 const NODES_LISTED_MAX: usize = 16;
 /// Maximum number of stages named for one node. The rest are only counted.
 const STAGES_LISTED_MAX: usize = 3;
-
-/// Yields a job's placement note when it first appears and whenever it changes.
-#[derive(Debug, Default)]
-pub(super) struct PlacementNoteTracker {
-    last_note: Option<String>,
-}
-
-impl PlacementNoteTracker {
-    /// Returns the line to print on standard error, if the note is new.
-    pub(super) fn update(&mut self, report: &ExcludedNodesReport) -> Option<String> {
-        let note = report.placement_note.as_ref()?;
-        let previous = self.last_note.replace(note.clone());
-        (previous.as_ref() != Some(note)).then(|| format!("note: {}", sanitize(note)))
-    }
-}
 
 /// Formats one sentence for each node that is left out, beginning with the unrequested exclusions.
 pub(super) fn describe_excluded_nodes(report: &ExcludedNodesReport) -> Vec<String> {
@@ -44,22 +29,4 @@ fn describe_node(node: &ExcludedNode) -> String {
         count => format!(" (for {count} stages)"),
     };
     sanitize(&format!("{} {}{stages}", node.name, node.reason))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn note_is_printed_once_until_it_changes() {
-        let mut tracker = PlacementNoteTracker::default();
-        let notes = [None, Some("a"), Some("a"), None, Some("a"), Some("b\x1b")];
-        let printed = notes.into_iter().filter_map(|note| {
-            tracker.update(&ExcludedNodesReport {
-                excluded_nodes: Vec::new(),
-                placement_note: note.map(str::to_owned),
-            })
-        });
-        assert_eq!(Vec::from_iter(printed), ["note: a", "note: b\u{fffd}"]);
-    }
 }

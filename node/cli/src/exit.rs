@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::delivery::restore_terminal;
+use super::interrupts::restore_terminal;
 use super::stdio;
 use swarm_executor::remove_tree;
 

@@ -1,15 +1,15 @@
 //! `swarm explain`: reports why a job or task is pending or failed, and suggests a next step.
 
+use swarm_api::ApiError;
 use swarm_api::display::variant_name;
 use swarm_api::view::{EXPLANATION_SCHEMA, JobStatusExplanation};
-use swarm_api::{ApiError, RemoteNodeClient};
 use swarm_client::SwarmClient;
 use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::tree::JobTree;
 use swarm_protocol::JobState;
 
 use super::args::{self, GlobalArgs};
 use super::excluded_nodes::describe_excluded_nodes;
-use super::generations::fetch_generations;
 use super::output::{CliOutputFormat, SchemaTaggedJson, json_line, print, sanitize};
 
 /// Runs `swarm explain`.
@@ -19,29 +19,17 @@ pub(super) async fn explain(
     args: &args::ExplainArgs,
 ) -> Result<(), ApiError> {
     let target = JobOrTaskSelector::parse(&args.target)?;
-    let (id, tasks) = match target.is_whole_job() {
-        true => {
-            let all = fetch_generations(client, &client.job(&target.job).await?, &target).await?;
-            let failed = all
-                .iter()
-                .find(|job| matches!(job.item.state, JobState::Failed | JobState::Cancelled));
-            (
-                failed
-                    .or(all.last())
-                    .map_or_else(|| target.job.clone(), |job| job.item.job.clone()),
-                None,
-            )
-        }
-        false => {
-            let job = client.job(&target.job).await?;
-            let selected = target.select(&job)?.into_iter().next();
-            (
-                job.item.job,
-                selected.map(|selected| (selected.stage, selected.tasks)),
-            )
-        }
+    let tree = JobTree::fetch(client, &target.job).await?;
+    let selected = tree.select(&target)?;
+    // A stage may span generations, of which the first that has not succeeded says the most.
+    let unsuccessful = selected
+        .iter()
+        .find(|(job, _)| job.item.state != JobState::Done);
+    let (job, tasks) = match unsuccessful.or(selected.first()) {
+        Some((job, it)) if !target.is_whole_job() => (*job, Some((it.stage, it.tasks.clone()))),
+        _ => (tree.decisive(), None),
     };
-    let explanation = client.explain(&id, tasks).await?;
+    let explanation = client.explain(&job.item.job, tasks).await?;
     print(&match global.output {
         CliOutputFormat::Table => format_explanation(&explanation),
         CliOutputFormat::Json => json_line(&SchemaTaggedJson {

@@ -9,20 +9,18 @@ use swarm_api::view::{
     DRAINED_SCHEMA, JobDetail, JobStageSummary, NODE_SCHEMA, NodeRole, STATUS_SCHEMA,
     TaskListEntry, TaskRangeListEntry, parse_hash,
 };
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, UNKNOWN_JOB_PREFIX, resolve_node};
+use swarm_api::{ApiError, ErrorCode, UNKNOWN_JOB_PREFIX, resolve_node};
 use swarm_client::SwarmClient;
+use swarm_client::delivery::abbreviate_item;
+use swarm_client::follow::{WaitDeadline, WaitOptions, read_bounded, wait_until_finished};
 use swarm_client::selector::{JobOrTaskSelector, stage_at, task_name};
+use swarm_client::tree::JobTree;
 use swarm_protocol::{JobState, TaskArrayParameter, codec};
 
 use super::args::{self, GlobalArgs};
-use super::delivery::{abbreviate_item, read_bounded};
 use super::for_each_argument;
-use super::generations::fetch_generations;
 use super::output::{self, CliOutputFormat, print_bytes, sanitize};
-use super::wait::{
-    WaitDeadline, WaitDisplayMode, detach_on_interrupt, interruptible, report_job_result,
-    wait_until_finished,
-};
+use super::wait::{detach_on_interrupt, interruptible, report_job_result};
 
 /// Maximum size of a list of items that `swarm show --tasks` downloads.
 const ITEM_LIST_BYTES_MAX: usize = 64 << 20;
@@ -78,9 +76,10 @@ pub(super) async fn show(
         }
         job => job?,
     };
-    let job = fetch_generations(client, &job, &target).await?.remove(0);
+    let tree = JobTree::starting_at(client, job).await?;
+    let job = tree.combined();
     let outcomes = if args.tasks || args.id.contains('/') {
-        Some(fetch_task_items(client, &job, &target).await?)
+        Some(fetch_task_items(client, &tree, &target).await?)
     } else {
         None
     };
@@ -96,12 +95,12 @@ fn is_job_not_found(failure: &ApiError) -> bool {
 
 async fn fetch_task_items(
     client: &SwarmClient,
-    job: &JobDetail,
+    tree: &JobTree,
     target: &JobOrTaskSelector,
 ) -> Result<Vec<TaskListEntry>, ApiError> {
     let mut items = Vec::new();
     let nodes = client.nodes().await?.items;
-    for selection in target.select(job)? {
+    for (job, selection) in tree.select(target)? {
         let stage_start = items.len();
         let stage = stage_at(job, selection.stage)?;
         let without_record = |task| TaskListEntry {
@@ -211,13 +210,19 @@ pub(super) async fn wait(
     });
     let resolved = resolved.await;
     let finished = for_each_argument(&jobs, async |job| {
-        let finished =
-            wait_until_finished(client, &job.job, false, deadline, WaitDisplayMode::Progress);
+        let finished = wait_until_finished(
+            client,
+            &job.job,
+            WaitOptions {
+                deadline,
+                ..WaitOptions::default()
+            },
+        );
         let finished = detach_on_interrupt(&job.id, false, finished).await?;
         if global.output != CliOutputFormat::Table {
-            output::print_job(global.output, &finished, None, None)?;
+            output::print_job(global.output, &finished.combined(), None, None)?;
         }
-        report_job_result(client, &finished, false).await
+        report_job_result(client, &finished).await
     });
     finished.await.and(resolved)
 }
@@ -229,7 +234,9 @@ pub(super) async fn cancel(
     args: &args::CancelArgs,
 ) -> Result<(), ApiError> {
     let cancelled = for_each_argument(&args.ids, async |id| {
-        let job = client.cancel(id).await?;
+        let job = JobTree::starting_at(client, client.cancel(id).await?)
+            .await?
+            .combined();
         match job.item.state {
             JobState::Done | JobState::Failed => {
                 stderr_line!(

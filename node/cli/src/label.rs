@@ -2,7 +2,7 @@
 
 use swarm_api::display::sanitize;
 use swarm_api::view::{ChangeLabelsRequest, NODE_SCHEMA};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_protocol::{NodeLabelChanges, check_unreserved_label};
 

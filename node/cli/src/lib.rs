@@ -16,24 +16,21 @@ mod attach;
 mod blob;
 mod complete;
 mod config;
-mod delivery;
-mod delivery_report;
 mod doctor;
-mod download_dir;
 mod events;
 mod excluded_nodes;
 mod exit;
 mod explain;
-mod generations;
 mod get;
 mod help;
+mod hints;
+mod interrupts;
 mod invitation_flag;
 mod job_options;
 mod jobs;
 mod label;
 mod logging;
 mod logs;
-mod missing_outputs;
 mod module_run;
 mod modules;
 mod node;
@@ -48,7 +45,6 @@ mod run;
 mod schemas;
 mod secrets;
 mod service;
-mod stall_monitor;
 mod start;
 mod stdin;
 mod stop;
@@ -70,7 +66,7 @@ use std::panic::AssertUnwindSafe;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 
 use self::args::{Cli, CliSubcommand, GlobalArgs, ModuleSubcommand};
@@ -88,6 +84,8 @@ const WORKER_THREADS_MAX: usize = 8;
 pub fn main() -> ! {
     swarm_daemon::run_wasm_host_if_requested();
     exit_process(match parse_and_run() {
+        // Like a process that SIGPIPE kills.
+        _ if stdio::is_stdout_closed() => stdio::BROKEN_PIPE_EXIT_CODE,
         Ok(()) => 0,
         Err(failure) => {
             print_error(&failure);
@@ -104,6 +102,7 @@ fn parse_and_run() -> Result<(), ApiError> {
         }
         invitation_flag::hide_invitation(start);
     }
+    hints::choose_syntax(&cli.command);
     let _log = logging::init(&cli);
     std::panic::set_hook(Box::new(|panic| report_panic(&panic.to_string())));
     // The panic hook has already printed the message, so only the exit code remains. Unwind safety
@@ -201,7 +200,7 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Run(args) => run::run(&global, &args).await,
         CliSubcommand::Validate(args) => submit::validate(&global, &args).await,
         CliSubcommand::Pack => pack::pack(&client(&global)?).await,
-        CliSubcommand::WorkspaceHelper => workspace_helper::serve(client(&global)?).await,
+        CliSubcommand::WorkspaceHelper => workspace_helper::serve(&node_dir(&global)?).await,
         CliSubcommand::Version => version(&global),
         CliSubcommand::Plan(args) => plan::plan(&global, &args).await,
         CliSubcommand::Service(command) => service::service(&command),
@@ -275,7 +274,9 @@ async fn for_each_argument<T>(
             result = Err(ApiError::new(failure.code, ""));
             // The remaining arguments would fail the same way: the node is unreachable, or the user
             // pressed Ctrl-C.
-            if matches!(failure.code, ErrorCode::Unreachable | ErrorCode::Detached) {
+            if matches!(failure.code, ErrorCode::Unreachable | ErrorCode::Detached)
+                || stdio::is_stdout_closed()
+            {
                 break;
             }
         }
@@ -286,9 +287,10 @@ async fn for_each_argument<T>(
 /// Prints an `error:` line, followed by a `hint:` line if there is a hint. An empty message means
 /// that the error was already printed.
 fn print_error(failure: &ApiError) {
-    let text = failure.to_string();
+    let hint = hints::render(failure.remedy.as_deref(), &failure.hint);
+    let text = format!("{}{hint}", failure.message);
     match failure.code {
-        _ if text.is_empty() => {}
+        _ if text.is_empty() || stdio::is_stdout_closed() => {}
         // The user asked for this with Ctrl-C, so it is not reported as an error.
         ErrorCode::Detached => stderr_line!("{text}"),
         _ => stderr_line!("error: {text}"),

@@ -7,25 +7,23 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::view::{JobFailureRemedy, JobStatusExplanation, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::follow::WaitOptions;
+use swarm_client::outputs::check_new_directory;
+use swarm_client::printing::LogOptions;
+use swarm_client::receive::{OutputDestination, ReceiveOptions, receive_results};
 use swarm_client::submit::SubmissionMode;
 use swarm_client::submit::upload_and_submit;
 use swarm_executor::WasmModuleInfo;
 use swarm_jobfile::{JobFileTable, MODULE_BYTES_MAX, ModuleReference, text};
+use swarm_protocol::JobState;
 
 use crate::args::{GlobalArgs, ModuleRunArgs};
-use crate::delivery_report::report_delivered;
-use crate::get::{self, OutputDownloader};
 use crate::job_options::{STAGE_NAME, invalid_job};
-use crate::logs::{TaskLogPrinter, TaskOutputPrintOptions};
-use crate::missing_outputs::UnretrievedTaskOutputs;
 use crate::modules::read_limited;
 use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
 use crate::stdin;
 use crate::submit::{PublishedModuleResolver, parse_value, warn_about_skipped_files};
-use crate::wait::{
-    WaitDisplayMode, abort_on_interrupt, replicate_on_interrupt, report_job_result_with_hint,
-    wait_attached,
-};
+use crate::wait::{abort_on_interrupt, replicate_on_interrupt, report_job_result_with_hint};
 
 /// The WASI import that a module needs in order to read files, including standard input.
 const READ_IMPORT: &str = "fd_read";
@@ -52,6 +50,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: &ModuleRunArgs) -> Result<(),
             false => "pass a `.wasm` file, or one of the published modules that `swarm module ls` lists",
         })
     })?;
+    if let Some(directory) = args.get.as_ref().filter(|_| args.volunteers) {
+        check_new_directory(directory)?;
+    }
     warn_about_skipped_files(&plan);
     if lacks_node {
         stderr_line!("{NO_NODE_NOTICE}");
@@ -62,7 +63,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: &ModuleRunArgs) -> Result<(),
         let submitted = abort_on_interrupt(is_embedded, submission).await?;
         crate::run::print_reuse(&submitted);
         let results = receive(args, &node, &submitted);
-        replicate_on_interrupt(node.client(), &submitted, is_embedded, results).await
+        replicate_on_interrupt(node.client(), &submitted, results).await
     }
     .await;
     node.close().await;
@@ -76,26 +77,28 @@ async fn receive(
     submitted: &SubmitResponse,
 ) -> Result<(), ApiError> {
     let client = node.client();
-    let display = WaitDisplayMode::Progress;
-    let job = wait_attached(client, submitted, node.is_embedded(), display).await?;
-    let mut printer = TaskLogPrinter::new(TaskOutputPrintOptions::passthrough());
-    printer.print_all(client, &job).await?;
-    let mut lost = UnretrievedTaskOutputs::default();
-    if !args.outputs.is_empty() {
-        let directory = args.get.as_deref().unwrap_or(job.item.id.as_ref());
-        let destination = OutputDownloader::open(directory, args.force)?;
-        let fetched = get::fetch_all(client, &job, &destination).await;
-        lost = get::fall_back_to_job_dir(client, &job, fetched).await?;
+    let options = ReceiveOptions {
+        wait: WaitOptions {
+            is_attached: true,
+            is_acknowledged: submitted.acknowledged,
+            ..WaitOptions::default()
+        },
+        logs: Some(LogOptions::PASSTHROUGH),
+        streams_logs: false,
+        destination: Some(OutputDestination {
+            directory: args
+                .get
+                .clone()
+                .unwrap_or_else(|| PathBuf::from(&submitted.id)),
+            replace: args.force,
+        }),
+    };
+    let received = receive_results(client, &submitted.job, options).await?;
+    if received.tree.summary().state != JobState::Done {
+        let hint = |explanation: &_| hint_after_failure(explanation, client.is_embedded);
+        report_job_result_with_hint(client, &received.tree, hint).await?;
     }
-    if job.item.done < job.item.tasks {
-        let hint = |explanation: &_| hint_after_failure(explanation, node.is_embedded());
-        return report_job_result_with_hint(client, &job, hint).await;
-    }
-    printer.ensure_complete().and(lost.ensure_none())?;
-    if !node.is_embedded() {
-        report_delivered(client, &job.item.job).await;
-    }
-    Ok(())
+    received.completeness
 }
 
 /// Returns the hint to print after a job has failed. Empty if there is none: other commands cannot

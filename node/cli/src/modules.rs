@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use swarm_api::display::short_hex;
 use swarm_api::view::{PublishModuleRequest, PublishedModuleInfo};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, format_error_chain};
+use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_client::SwarmClient;
 use swarm_executor::{InvalidWasmModuleError, WasmEngine, WasmImport, WasmModuleInfo};
 use swarm_jobfile::{MODULE_BYTES_MAX, check_extensions, text};

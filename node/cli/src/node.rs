@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use etcetera::BaseStrategy;
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, connect_socket, default_node_dir};
+use swarm_api::{ApiError, ErrorCode, connect_socket, default_node_dir};
 use swarm_client::SwarmClient;
 use swarm_client::cache::persistent_cache_directory;
 use swarm_daemon::{AllowCommandsFlag, NodeRuntime, NodeRuntimeOptions};

@@ -22,7 +22,7 @@ use swarm_api::view::{
     JobListEntry, JobStageSummary, ListResponse, NodeListEntry, NodeRole, NodeStatus,
     TaskListEntry,
 };
-use swarm_api::{ApiError, ErrorCode, format_error_chain};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::SYSTEM_LABEL;
 
 /// The security warning shown for an open swarm.

@@ -1,8 +1,8 @@
 //! `swarm pause` and `swarm resume`.
 
+use swarm_api::ApiError;
 use swarm_api::display::sanitize;
 use swarm_api::view::{NODE_SCHEMA, NodeListEntry};
-use swarm_api::{ApiError, RemoteNodeClient};
 use swarm_client::SwarmClient;
 
 use crate::args::{GlobalArgs, PauseArgs, ResumeArgs};

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, WeakProgressBar};
 use swarm_api::view::{JobDetail, JobListEntry};
 use swarm_client::frontend::TransferProgress;
-use swarm_client::replication::REDRAW_INTERVAL;
 
 use super::output::{format_bytes, format_short_duration, format_task_counts};
 
@@ -25,8 +24,6 @@ pub(super) struct JobProgressDisplay {
     started: Instant,
     initially_finished: Option<u64>,
     last_line: (Instant, String),
-    /// The state of the job's replication, which only the bar shows.
-    replication: Option<String>,
 }
 
 impl JobProgressDisplay {
@@ -38,32 +35,6 @@ impl JobProgressDisplay {
             started,
             initially_finished: None,
             last_line: (started, String::new()),
-            replication: None,
-        }
-    }
-
-    /// Sets the text about the job's replication for the next update.
-    pub(super) fn set_replication(&mut self, text: Option<String>) {
-        self.replication = text;
-    }
-
-    /// Returns how often `update` should be called.
-    pub(super) fn update_interval(&self) -> Duration {
-        if self.bar.is_some() {
-            REDRAW_INTERVAL
-        } else {
-            LINE_INTERVAL
-        }
-    }
-
-    /// Prints a message above the progress bar.
-    pub(super) fn print_message(&self, text: &str) {
-        let print = || stderr_line!("{text}");
-        match &self.bar {
-            // Call `suspend` only after the first update, because it would draw the bar
-            // prematurely.
-            Some(bar) if self.initially_finished.is_some() => bar.suspend(print),
-            _ => print(),
         }
     }
 
@@ -76,8 +47,12 @@ impl JobProgressDisplay {
         }
     }
 
-    /// Displays the job's current progress.
-    pub(super) fn update(&mut self, JobDetail { item, stages, .. }: &JobDetail) {
+    /// Displays the job's current progress. Only a bar shows its `replication`.
+    pub(super) fn update(
+        &mut self,
+        JobDetail { item, stages, .. }: &JobDetail,
+        replication: Option<&str>,
+    ) {
         let initially_finished = *self.initially_finished.get_or_insert(item.finished());
         let mut text = format_progress_line(
             item,
@@ -88,7 +63,7 @@ impl JobProgressDisplay {
             text.push_str(&format!(", compiling a module of {}", format_bytes(len)));
         }
         if let Some(bar) = &self.bar {
-            text.extend(self.replication.iter().flat_map(|it| [", ", it]));
+            text.extend(replication.into_iter().flat_map(|it| [", ", it]));
             bar.set_length(item.tasks);
             bar.set_position(item.finished());
             bar.set_message(text);

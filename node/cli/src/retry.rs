@@ -4,20 +4,18 @@ use swarm_api::view::JobRetryScope;
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, resolve_node};
 use swarm_client::SwarmClient;
 use swarm_client::environment::{JobFileSubmitter, upload_job_blobs};
+use swarm_client::follow::{WaitOptions, wait_until_finished};
 use swarm_client::replication::warn_if_alone;
 use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::tree::JobTree;
 use swarm_client::upload::FileGrowthPolicy;
 use swarm_protocol::NodeId;
 
 use super::args::{self, GlobalArgs};
-use super::delivery::attach_hint;
-use super::generations::fetch_generations;
 use super::node::node_dir;
 use super::submit::{PublishedModuleResolver, load_job_file, print_submitted};
-use super::wait::{
-    WaitDisplayMode, abort_on_interrupt, detach_on_interrupt, report_job_result,
-    wait_until_finished,
-};
+use super::wait::attach_hint;
+use super::wait::{abort_on_interrupt, detach_on_interrupt, report_job_result};
 use crate::terminal;
 
 /// Runs `swarm retry`.
@@ -107,19 +105,9 @@ pub(super) async fn retry(
         }
         return Ok(());
     }
-    let finished = wait_until_finished(
-        client,
-        &resubmitted.job,
-        false,
-        None,
-        WaitDisplayMode::Progress,
-    );
-    report_job_result(
-        client,
-        &detach_on_interrupt(&resubmitted.id, false, finished).await?,
-        false,
-    )
-    .await
+    let finished = wait_until_finished(client, &resubmitted.job, WaitOptions::default());
+    let tree = detach_on_interrupt(&resubmitted.id, false, finished).await?;
+    report_job_result(client, &tree).await
 }
 
 /// Resolves the name or id of a node, which may have been removed.
@@ -142,11 +130,11 @@ async fn first_generation_with_results_of(
     node: NodeId,
 ) -> Result<String, ApiError> {
     let node = node.to_hex();
-    for generation in fetch_generations(client, &client.job(&target.job).await?, target).await? {
+    for generation in JobTree::fetch(client, &target.job).await?.generations() {
         let mut runs = client.tasks(&generation.item.job, None, 0).await?;
         while let Some(run) = runs.next().await? {
             if run.producer.as_ref() == Some(&node) {
-                return Ok(generation.item.job);
+                return Ok(generation.item.job.clone());
             }
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - No write panics.
-//! - A failed write to standard output is an error, and a closed pipe exits the process.
+//! - A failed write to standard output is an error. For a closed pipe, no message is printed.
 //! - A failed write to standard error is ignored.
 
 use std::fmt;
@@ -20,12 +20,11 @@ use rustix::io::Errno;
 use swarm_api::display::sanitize_multiline;
 use swarm_api::{ApiError, ErrorCode};
 
-use super::exit::exit_process;
 use super::logging::json;
 
 /// The exit code when standard output is a closed pipe. Matches what a shell reports for a process
 /// killed by SIGPIPE.
-const BROKEN_PIPE_EXIT_CODE: u8 = 128 + 13;
+pub(super) const BROKEN_PIPE_EXIT_CODE: u8 = 128 + 13;
 /// Capacity of a node's log queue. Further lines are dropped and counted.
 const QUEUED_LINES_MAX: usize = 4096;
 /// How long to wait for queued log lines to be written when the node exits.
@@ -35,6 +34,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 static LOG_QUEUE: OnceLock<LossyLogLineQueue> = OnceLock::new();
 /// Set when the process is exiting, after which writes to standard error are dropped.
 static STDERR_CLOSED: AtomicBool = AtomicBool::new(false);
+/// Set when the reader of standard output has gone.
+static STDOUT_CLOSED: AtomicBool = AtomicBool::new(false);
 /// Set when every line on standard error has to be a JSON object.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
@@ -112,7 +113,14 @@ pub(super) struct StdoutWriter;
 
 impl Write for StdoutWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        write_all(io::stdout(), bytes).map(|()| bytes.len())
+        let written = write_all(io::stdout(), bytes);
+        if written
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+        {
+            STDOUT_CLOSED.store(true, Ordering::Relaxed);
+        }
+        written.map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -136,19 +144,16 @@ pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), ApiError> {
     })
 }
 
-/// Converts the result of a write to standard output. Exits the process on a broken pipe.
+/// Converts the result of a write to standard output.
 pub(super) fn check_stdout_write(result: io::Result<()>) -> Result<(), ApiError> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            exit_process(BROKEN_PIPE_EXIT_CODE)
-        }
-        Err(error) => Err(ApiError::with_cause(
-            ErrorCode::Failed,
-            "cannot write to standard output",
-            &error,
-        )),
-        Ok(()) => Ok(()),
-    }
+    result.map_err(|error| {
+        ApiError::with_cause(ErrorCode::Failed, "cannot write to standard output", &error)
+    })
+}
+
+/// Whether a write has found that standard output is a closed pipe.
+pub(super) fn is_stdout_closed() -> bool {
+    STDOUT_CLOSED.load(Ordering::Relaxed)
 }
 
 fn write_all(fd: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {

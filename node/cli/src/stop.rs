@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_daemon::is_data_dir_locked;
 use tokio::time::{Instant, sleep};

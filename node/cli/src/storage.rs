@@ -9,7 +9,7 @@ use swarm_api::view::{
     JOB_DISK_USAGE_SCHEMA, JOB_REMOVAL_SCHEMA, JobDiskUsageEntry, JobRemovalReport, ListResponse,
     NodeDiskUsageEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::blocking::blocking;
 use swarm_protocol::JobState;

@@ -2,7 +2,6 @@
 
 use std::io::Read;
 use std::path::Path;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -11,16 +10,16 @@ use swarm_api::{
     ApiError, Diagnostic, ErrorCode, JobFileDiagnosticCode, RemoteNodeClient, display,
     format_error_chain,
 };
-use swarm_client::SwarmClient;
 use swarm_client::blocking::block_on_thread;
-use swarm_client::environment::{
-    BuiltEnvironment, JobFileSubmitter, record_images, upload_job_blobs,
-};
-use swarm_client::replication::{complete_submission, warn_if_alone};
-use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::environment::{BuiltEnvironment, JobFileSubmitter, record_images};
+use swarm_client::follow::WaitOptions;
+use swarm_client::follow::WantedResults;
+use swarm_client::outputs::check_new_directory;
+use swarm_client::printing::LogOptions;
+use swarm_client::receive::{OutputDestination, ReceiveOptions, receive_results};
+use swarm_client::replication::warn_if_alone;
 use swarm_client::submit::SubmissionMode;
 use swarm_client::submit::upload_and_submit;
-use swarm_client::upload::FileGrowthPolicy;
 use swarm_jobfile as jobfile;
 use swarm_jobfile::{
     JOB_FILE_BYTES_MAX, JobFileError, JobFileLoadOptions, JobFileTable, JobReadyToSign,
@@ -29,16 +28,11 @@ use swarm_jobfile::{
 use swarm_protocol::{Hash, LABELS_MAX};
 
 use super::args::{self, GlobalArgs};
-use super::delivery_report::{PendingDeliveryReport, has_only_file_results};
-use super::get::{self, OutputDownloader};
-use super::logs::{TaskLogPrinter, TaskOutputPrintOptions};
-use super::missing_outputs::UnretrievedTaskOutputs;
 use super::modules::validate_module;
 use super::node::{CliNodeConnection, node_dir};
 use super::output::{self, CliOutputFormat, sanitize};
 use super::wait::{
-    WaitDisplayMode, abort_on_interrupt, detach_on_interrupt, replicate_on_interrupt,
-    report_job_result, wait_attached, wait_until_finished,
+    abort_on_interrupt, detach_on_interrupt, replicate_on_interrupt, report_job_result,
 };
 use crate::terminal;
 
@@ -75,6 +69,9 @@ pub(super) async fn submit(global: &GlobalArgs, args: &args::SubmitArgs) -> Resu
             format!("a job can have at most {LABELS_MAX} labels"),
         ));
     }
+    if let Some(directory) = args.get.as_ref().filter(|_| options.volunteers) {
+        check_new_directory(directory)?;
+    }
     let node = CliNodeConnection::open(global, args.local, &plan.spec).await?;
     let result = submit_plan(global, args, &node, &plan, &environments).await;
     node.close().await;
@@ -110,45 +107,36 @@ async fn submit_plan(
     if !(args.wait || args.follow || local || args.get.is_some()) {
         return Ok(());
     }
+    let stdout_only = LogOptions {
+        wanted: WantedResults {
+            streams: [true, false],
+            ..WantedResults::OUTPUT
+        },
+        ..LogOptions::PASSTHROUGH
+    };
+    let options = ReceiveOptions {
+        wait: WaitOptions {
+            is_attached: mode == SubmissionMode::Attached,
+            is_acknowledged: submitted.acknowledged,
+            ..WaitOptions::default()
+        },
+        logs: match local {
+            true => Some(LogOptions::PASSTHROUGH.without_piped_stdout(&plan.spec)),
+            false => args.follow.then_some(stdout_only),
+        },
+        streams_logs: args.follow,
+        destination: args.get.clone().map(|directory| OutputDestination {
+            directory,
+            replace: args.force,
+        }),
+    };
     let finish = async {
-        let mut printer = TaskLogPrinter::new(if local {
-            TaskOutputPrintOptions::passthrough().without_piped_stdout(&plan.spec)
-        } else {
-            TaskOutputPrintOptions::stdout_only()
-        });
-        let all = JobOrTaskSelector::parse(&submitted.job)?;
-        let display = if args.follow {
-            WaitDisplayMode::Follow(&mut printer, &all)
-        } else {
-            WaitDisplayMode::Progress
-        };
-        let job = match mode {
-            SubmissionMode::Attached => wait_attached(client, &submitted, local, display).await?,
-            SubmissionMode::Detached => {
-                wait_until_finished(client, &submitted.job, local, None, display).await?
-            }
-        };
-        if args.follow || local {
-            printer.print_all(client, &job).await?;
-        }
-        let lost = match &args.get {
-            Some(dest) => {
-                let fetched =
-                    get::fetch_all(client, &job, &OutputDownloader::open(dest, args.force)?).await;
-                get::fall_back_to_job_dir(client, &job, fetched).await?
-            }
-            None => UnretrievedTaskOutputs::default(),
-        };
-        report_job_result(client, &job, local).await?;
-        printer.ensure_complete().and(lost.ensure_none())?;
-        if args.get.is_some() && !local && (args.follow || has_only_file_results(&job)) {
-            let report = PendingDeliveryReport::prepare(client, &job).await?;
-            report.send(client).await;
-        }
-        Ok(())
+        let received = receive_results(client, &submitted.job, options).await?;
+        report_job_result(client, &received.tree).await?;
+        received.completeness
     };
     match mode {
-        SubmissionMode::Attached => replicate_on_interrupt(client, &submitted, local, finish).await,
+        SubmissionMode::Attached => replicate_on_interrupt(client, &submitted, finish).await,
         SubmissionMode::Detached => detach_on_interrupt(&submitted.id, local, finish).await,
     }
 }
@@ -174,7 +162,9 @@ pub(super) fn load_job_file(
     let loaded = try_load(path, name, set, resolver, submitter)?;
     let mut plan = loaded.map_err(|error| match submitter.take_failure() {
         Some(failure) if failure.code == ErrorCode::Unreachable => failure,
-        Some(failure) => ApiError::new(failure.code, format_error_chain(&error)).hint(failure.hint),
+        Some(failure) => ApiError::new(failure.code, format_error_chain(&error))
+            .hint(failure.hint)
+            .remedy(failure.remedy.map(|it| *it)),
         None => job_file_error(&error, path),
     })?;
     warn_about_skipped_files(&plan);

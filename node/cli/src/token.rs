@@ -1,7 +1,7 @@
 //! `swarm token`: manages access tokens for the node's HTTP API.
 
+use swarm_api::ApiError;
 use swarm_api::view::{ApiTokenListEntry, CreateApiTokenRequest, TOKEN_SCHEMA};
-use swarm_api::{ApiError, RemoteNodeClient};
 use swarm_client::SwarmClient;
 
 use super::args::{self, GlobalArgs};

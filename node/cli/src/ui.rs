@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::process::getuid;
 use swarm_api::view::CreateApiTokenRequest;
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use tokio::process::Command;
 

@@ -13,14 +13,15 @@ use swarm_api::view::{
     InlineOrBlobOutput, JobDetail, JobStageSummary, RepeatTasksRequest, TaskEndState,
     TaskRangeListEntry,
 };
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
+use swarm_client::follow::{WaitOptions, wait_until_finished};
 use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::tree::JobTree;
 
 use crate::args::{GlobalArgs, VerifyArgs};
-use crate::generations::fetch_generations;
 use crate::output;
-use crate::wait::{WaitDisplayMode, detach_on_interrupt, wait_until_finished};
+use crate::wait::detach_on_interrupt;
 
 /// Schema name of a [`VerificationReport`].
 pub(super) const VERIFICATION_SCHEMA: &str = "swarm.verification/1";
@@ -76,9 +77,10 @@ pub(super) async fn verify(
                 .hint(format!("run `swarm verify {}`", target.job)),
         );
     }
-    let first = client.job(&target.job).await?;
+    let tree = JobTree::fetch(client, &target.job).await?;
+    let first = tree.first();
     let mut report = VerificationReport::default();
-    for job in fetch_generations(client, &first, &target).await? {
+    for job in tree.generations() {
         if !job.item.state.is_terminal() {
             return Err(ApiError::new(
                 ErrorCode::Usage,
@@ -90,7 +92,7 @@ pub(super) async fn verify(
             )));
         }
         for (position, stage) in (0..).zip(&job.stages) {
-            let (sample, reused) = draw_sample(client, &job, position, args.sample).await?;
+            let (sample, reused) = draw_sample(client, job, position, args.sample).await?;
             if reused > 0 {
                 let results = pluralize(reused, "result");
                 report.unverified.push(format!(
@@ -101,7 +103,7 @@ pub(super) async fn verify(
             if sample.is_empty() {
                 continue;
             }
-            match trusted_results(client, &job, position, &sample).await? {
+            match trusted_results(client, job, position, &sample).await? {
                 Ok(trusted) => report.compare(stage, &sample, &trusted),
                 Err(reason) => report.unverified.push(format!("{}: {reason}", stage.name)),
             }
@@ -207,13 +209,7 @@ async fn repeat(
         pluralize(sample.len() as u64, "task"),
         submitted.id
     );
-    let finished = wait_until_finished(
-        client,
-        &submitted.job,
-        false,
-        None,
-        WaitDisplayMode::Progress,
-    );
+    let finished = wait_until_finished(client, &submitted.job, WaitOptions::default());
     detach_on_interrupt(&submitted.id, false, finished).await?;
 
     let mut results = BTreeMap::new();

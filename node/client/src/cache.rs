@@ -4,9 +4,9 @@
 //! - The directory belongs to the user, because what is in it is executed.
 //! - It has a `CACHEDIR.TAG`, so no workspace lists it or sends its files unasked.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -14,7 +14,6 @@ use etcetera::BaseStrategy as _;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use swarm_api::{ApiError, ErrorCode};
-use tempfile::TempDir;
 
 use crate::frontend::Frontend;
 

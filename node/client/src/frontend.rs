@@ -3,6 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use serde::Serialize;
+use swarm_api::Remedy;
 use swarm_api::view::JobDetail;
 use tempfile::TempDir;
 
@@ -28,6 +30,9 @@ pub trait Frontend: Send + Sync {
     /// Removes what [`Self::show_job_progress`] has shown.
     fn clear_job_progress(&self);
 
+    /// Opens the destination of the tasks' output.
+    fn open_output(&self) -> Box<dyn OutputSink>;
+
     /// Creates a private directory in `parent`, or else among the system's temporary files. It must
     /// be removed when the process exits, even if the value is never dropped.
     fn create_temporary_directory(
@@ -37,17 +42,30 @@ pub trait Frontend: Send + Sync {
     ) -> io::Result<TempDir>;
 }
 
+/// Receives the output of tasks. Its methods may block for as long as the reader takes.
+pub trait OutputSink: Send {
+    /// Writes bytes, possibly to a buffer.
+    fn write(&mut self, stream: OutputStream, bytes: &[u8]) -> io::Result<()>;
+    /// Writes what is buffered.
+    fn flush(&mut self) -> io::Result<()>;
+    /// Flushes, and ends an unfinished line so that a [`Notice`] can follow.
+    fn end_line(&mut self) -> io::Result<()>;
+}
+
 /// A message for the user.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Notice {
     pub level: NoticeLevel,
     pub text: String,
+    /// A change to the job's settings that would help.
+    pub remedy: Option<Remedy>,
     /// The suggested next step. May be empty.
     pub hint: String,
 }
 
 /// How serious a [`Notice`] is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub enum NoticeLevel {
     Info,
     Warning,
@@ -96,6 +114,7 @@ impl Notice {
         Self {
             level,
             text: text.into(),
+            remedy: None,
             hint: String::new(),
         }
     }
@@ -110,4 +129,40 @@ impl Notice {
 
 impl OutputStream {
     pub const BOTH: [Self; 2] = [Self::Stdout, Self::Stderr];
+}
+
+/// A front end for tests that show nothing but messages.
+#[cfg(test)]
+pub(crate) struct SilentFrontend;
+
+#[cfg(test)]
+impl SilentFrontend {
+    pub(crate) fn shared() -> std::sync::Arc<dyn Frontend> {
+        std::sync::Arc::new(Self)
+    }
+}
+
+#[cfg(test)]
+impl Frontend for SilentFrontend {
+    fn notify(&self, _: Notice) {}
+
+    fn is_interactive(&self, _: OutputStream) -> bool {
+        false
+    }
+
+    fn start_transfer(&self, _: usize, _: u64) -> Box<dyn TransferProgress> {
+        unreachable!("the test transfers nothing")
+    }
+
+    fn show_job_progress(&self, _: &JobDetail, _: Option<&str>) {}
+
+    fn clear_job_progress(&self) {}
+
+    fn open_output(&self) -> Box<dyn OutputSink> {
+        unreachable!("the test prints nothing")
+    }
+
+    fn create_temporary_directory(&self, _: &str, _: Option<&Path>) -> io::Result<TempDir> {
+        TempDir::new()
+    }
 }

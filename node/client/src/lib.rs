@@ -7,15 +7,23 @@
 pub mod blocking;
 pub mod cache;
 mod client;
+pub mod delivery;
+pub mod delivery_report;
 pub mod environment;
 mod error;
 pub mod files;
+pub mod follow;
 pub mod frontend;
+pub mod outputs;
+pub mod printing;
+pub mod receive;
 pub mod remote;
 pub mod replication;
 pub mod selector;
 pub mod submit;
+pub mod tree;
+pub mod unretrieved;
 pub mod upload;
 
 pub use self::client::SwarmClient;
-pub use self::error::library_error;
+pub use self::error::{capture_error, detached_error, library_error};

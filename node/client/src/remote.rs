@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use swarm_api::ApiError;
 use swarm_api::display::sanitize;
 use swarm_remote::{DownloadProgress, RemoteClient};

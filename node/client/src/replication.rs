@@ -6,9 +6,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use swarm_api::ApiError;
 use swarm_api::display::format_bytes;
 use swarm_api::view::{JobDataStatus, NodeListEntry, SubmitResponse};
-use swarm_api::{ApiError, RemoteNodeClient};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::SwarmClient;

@@ -27,13 +27,23 @@ pub struct TaskSelection {
 }
 
 impl JobOrTaskSelector {
+    /// Selects all tasks of a job.
+    pub fn whole_job(job: &str) -> Self {
+        Self {
+            job: job.into(),
+            task: None,
+        }
+    }
+
+    /// Returns whether the selector names one task of an array.
+    pub fn is_single_task(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| task.index.is_some())
+    }
+
     /// Parses `JOB`, `JOB/STAGE` or `JOB/STAGE[INDEX]`.
     pub fn parse(text: &str) -> Result<Self, ApiError> {
         let Some((job, task)) = text.split_once('/') else {
-            return Ok(Self {
-                job: text.into(),
-                task: None,
-            });
+            return Ok(Self::whole_job(text));
         };
         let invalid = || {
             let message = format!("invalid job or task `{text}`; expected JOB or JOB/STAGE[INDEX]");

@@ -35,6 +35,7 @@ mod template;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod volunteer_outputs;
 mod walk;
 mod workspace;
 
@@ -60,6 +61,7 @@ pub use preview::preview;
 pub use template::{
     JobParams, RenderError, STRING_BYTES_MAX, TemplateVariables, render, task_variables,
 };
+pub use volunteer_outputs::VolunteerOutputRules;
 pub use walk::GLOB_FILES_MAX;
 pub use workspace::{AttachWorkspaceError, WorkspaceAttachment};
 

@@ -164,13 +164,14 @@ pub fn selects_output(selector: &str, file: &str) -> bool {
 }
 
 /// Compiles a declared output into a predicate, to apply [`output_matches`] to many files.
-pub fn output_matcher(output: &str) -> impl Fn(&str) -> bool {
+pub fn output_matcher(output: impl AsRef<str>) -> impl Fn(&str) -> bool {
     let components: Option<Vec<Pattern>> = output
+        .as_ref()
         .split('/')
         .map(|component| Pattern::new(component).ok())
         .collect();
     move |file| {
-        output == file
+        output.as_ref() == file
             || components
                 .as_ref()
                 .is_some_and(|components| matches_prefix(components, file))

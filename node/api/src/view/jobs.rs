@@ -57,6 +57,19 @@ impl JobListEntry {
         self.state.is_terminal()
     }
 
+    /// Includes the next generation of the job's dynamic tasks in the counts and the state. The whole
+    /// is unfinished while any generation is, and has succeeded only if all have.
+    pub fn add_generation(&mut self, next: &Self) {
+        self.tasks += next.tasks;
+        self.done += next.done;
+        self.failed += next.failed;
+        self.cancelled += next.cancelled;
+        self.size_bytes = self.size_bytes.map(|it| it + next.size_bytes.unwrap_or(0));
+        if self.state == JobState::Done || (self.is_finished() && !next.is_finished()) {
+            self.state = next.state;
+        }
+    }
+
     /// Returns the number of tasks that succeeded, failed or were cancelled.
     pub const fn finished(&self) -> u64 {
         self.done + self.failed + self.cancelled
@@ -148,6 +161,11 @@ pub struct WorkspaceBlobHashes {
 }
 
 impl JobDetail {
+    /// Whether the job's files are changes to a workspace: those of `swarm run` or of Python calls.
+    pub fn has_workspace(&self) -> bool {
+        self.stages.iter().any(|stage| stage.workspace.is_some())
+    }
+
     /// Returns the workspace of a job that `swarm run` submitted. All of its stages share one.
     pub fn workspace(&self) -> Option<&WorkspaceBlobHashes> {
         let workspace = self.stages.first()?.workspace.as_ref();

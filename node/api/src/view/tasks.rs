@@ -22,6 +22,9 @@ pub struct TaskRangeListEntry {
     /// The human-readable status of the recorded outcome, or of the last failed attempt if there is
     /// no outcome.
     pub status: String,
+    /// A change to the job's settings that would fix the recorded failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<crate::Remedy>,
     /// Describes which output was truncated. Absent if all output was kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub truncation: Option<String>,

@@ -11,17 +11,15 @@ use std::time::Duration;
 use serde_bytes::ByteBuf;
 use swarm_api::display::{sanitize, short_hex};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::delivery::{CommandLabel, DeliveryPlan, HaltRule, WorkspaceJob};
 use swarm_client::environment::{EnvironmentSummary, record_images};
 use swarm_client::submit::blob_to_upload;
-use swarm_jobfile::{
-    BlobContentSource, JobFileTable, JobReadyToSign, LocalBlobToUpload, WorkspaceAttachment,
-};
+use swarm_jobfile::{JobFileTable, JobReadyToSign, WorkspaceAttachment};
 use swarm_parallel::ExpandedCommand;
 use swarm_protocol::workspace::HaltTiming;
 use swarm_protocol::workspace::{
     HaltCondition, WorkspaceManifest, WorkspacePath, WorkspaceReuseOptions,
 };
-use swarm_workspace::capture::{CapturedBlob, CapturedBlobSource};
 
 use super::commands::CapturedCommands;
 use super::machines::RunOnAllTarget;
@@ -30,7 +28,6 @@ use super::software::{CommandSoftware, SHELL};
 use super::target::RunTarget;
 use super::{PreparedCommandJob, dry_run};
 use crate::args::RunArgs;
-use crate::delivery::{CommandLabel, DeliveryPlan, HaltRule, WorkspaceJob};
 use crate::job_options::{STAGE_NAME, invalid_job};
 use crate::submit::{PublishedModuleResolver, parse_value};
 use crate::terminal;

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::capture_error;
 use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::ANNOUNCED_BYTES_MIN;
 use swarm_client::frontend::TransferProgress;
@@ -172,8 +173,7 @@ impl CapturedCommands {
             on_progress: &|progress| show_progress(&progress_bar, progress),
         });
         drop(progress_bar);
-        let mut workspace =
-            captured.map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))?;
+        let mut workspace = captured.map_err(|error| capture_error(&error))?;
         workspace.warnings.iter().for_each(|it| warn(it));
         add_downloads(args, &mut commands, &mut workspace)?;
         Ok(Self {

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use swarm_api::display::abbreviate_list;
 use swarm_api::view::{NodeListEntry, SubmitResponse};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::environment::command_version;
+use swarm_client::follow::StalledJobMonitor;
 use tokio::time::{sleep, timeout};
 
 use super::PreparedCommandJob;
 use super::target::{RunTarget, unschedulable_reason};
 use crate::args::GlobalArgs;
-use crate::stall_monitor::StalledJobMonitor;
 use crate::submit::print_submitted;
 
 /// How long to wait for the nodes to look for a program that this machine lacks.

@@ -1,7 +1,7 @@
 //! `swarm run`: runs command lines as GNU parallel does, without a job file.
 //!
 //! `commands` expands the command line and captures the workspace, `software` builds the
-//! environment, `command_job` builds the job, and [`crate::delivery`] prints the output and applies
+//! environment, `command_job` builds the job, and [`swarm_client::delivery`] prints the output and applies
 //! the changes.
 //!
 //! Invariant: a job is not submitted if the nodes' labels show that no node can run it.
@@ -22,7 +22,9 @@ mod url_items;
 
 use swarm_api::ApiError;
 use swarm_api::view::{StageReuse, SubmitResponse};
+use swarm_client::delivery::{DeliveryRole, DeliverySession, WorkspaceJob, record_submission};
 use swarm_client::environment::BuiltEnvironment;
+use swarm_client::files::apply::Destination;
 use swarm_client::submit::SubmissionMode;
 use swarm_client::submit::upload_and_submit;
 use swarm_jobfile::JobReadyToSign;
@@ -34,7 +36,7 @@ use self::commands::{CapturedCommands, CommandList};
 use self::software::SubmitterShell;
 use self::target::RunTarget;
 use crate::args::{GlobalArgs, RunArgs};
-use crate::delivery::{WorkspaceJob, deliver_submitted, record_submission};
+use crate::interrupts::InterruptListener;
 use crate::node::CliNodeConnection;
 use crate::wait::abort_on_interrupt;
 
@@ -67,7 +69,25 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
             return detach::detach(global, node.client(), &target, &job, &submitted).await;
         }
         drop((job.plan, job.environment));
-        deliver_submitted(&node, &submitted, job.workspace).await
+        let session = DeliverySession {
+            client: node.client(),
+            id: &submitted.id,
+            full_id: &submitted.job,
+            is_acknowledged: submitted.acknowledged,
+            are_inputs_released: false,
+            role: match node.is_embedded() {
+                true => DeliveryRole::EmbeddedSubmitter,
+                false => DeliveryRole::Submitter,
+            },
+        };
+        let mut listener = InterruptListener::start()?;
+        session
+            .deliver(
+                job.workspace,
+                Destination::InPlace,
+                &mut listener.interrupts,
+            )
+            .await
     }
     .await;
     node.close().await;

@@ -9,6 +9,7 @@ use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::environment::blob_reference;
 use swarm_client::frontend::ANNOUNCED_BYTES_MIN;
+use swarm_client::frontend::Frontend;
 use swarm_client::library_error;
 use swarm_client::submit::blob_to_upload;
 use swarm_client::upload::{FileGrowthPolicy, find_missing, upload};
@@ -19,7 +20,7 @@ use swarm_workspace::capture::{
     CapturedBlob, PathValue,
 };
 
-use super::{BlockingNodeClient, ByteString, send_message};
+use super::{BlockingNodeClient, ByteString};
 use crate::run::node_dir_pattern;
 
 /// How often a workspace is captured if its files change before they have been uploaded.
@@ -96,7 +97,7 @@ impl<'a> WorkspaceUploader<'a> {
             match self.capture_once(context.clone(), tasks.clone()) {
                 Err(error) if error.code == ErrorCode::Integrity => {
                     if attempts == CAPTURE_ATTEMPTS_MAX {
-                        return Err(error.hint("if calls do not need it, add it to `--exclude`"));
+                        return Err(error.hint("if calls do not need it, add it to `exclude`"));
                     }
                     attempts += 1;
                 }
@@ -110,7 +111,9 @@ impl<'a> WorkspaceUploader<'a> {
         context: CallerContext,
         tasks: Vec<BTreeSet<PathValue>>,
     ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
-        let captured = self.session.capture(context, tasks, &announce_large_files);
+        let frontend = &*self.node.client.frontend;
+        let on_progress = |progress| announce_large_files(frontend, progress);
+        let captured = self.session.capture(context, tasks, &on_progress);
         let (workspace, tasks) = captured.map_err(|error| capture_error(&error))?;
         let tasks = CapturedBlob::in_memory(codec::encode(&tasks));
         let blobs = workspace.blobs.iter().map(Arc::as_ref);
@@ -191,25 +194,28 @@ impl CallStrings {
     }
 }
 
-fn announce_large_files(progress: CaptureProgress) {
+fn announce_large_files(frontend: &dyn Frontend, progress: CaptureProgress) {
     if let CaptureProgress::Planned { files, bytes } = progress
         && bytes > ANNOUNCED_BYTES_MIN
     {
         let (files, bytes) = (pluralize(files, "file"), format_bytes(bytes));
-        send_message(format!("sending {files} of {bytes}"));
+        frontend.info(format!("sending {files} of {bytes}"));
     }
 }
 
 fn capture_error(error: &CallCaptureError) -> ApiError {
-    let hint = match error {
-        CallCaptureError::Files(CaptureError::Pipe(_)) => Some("use a regular file".to_owned()),
-        CallCaptureError::Files(error) => error.hint(),
-        CallCaptureError::Environment(error) => error.hint(),
-    };
-    // A file that shrinks while it is hashed may be intact at the next attempt.
-    let code = match error {
-        CallCaptureError::Files(CaptureError::Read { .. }) => ErrorCode::Integrity,
-        _ => ErrorCode::Invalid,
-    };
-    library_error(code, error, hint)
+    match error {
+        CallCaptureError::Files(error @ CaptureError::Pipe(_)) => {
+            swarm_client::capture_error(error).hint("use a regular file")
+        }
+        // A file that shrinks while it is hashed may be intact at the next attempt.
+        CallCaptureError::Files(error @ CaptureError::Read { .. }) => ApiError {
+            code: ErrorCode::Integrity,
+            ..swarm_client::capture_error(error)
+        },
+        CallCaptureError::Files(error) => swarm_client::capture_error(error),
+        CallCaptureError::Environment(error) => {
+            library_error(ErrorCode::Invalid, error, error.hint())
+        }
+    }
 }

@@ -1,8 +1,9 @@
-//! `swarm workspace-helper`: captures workspaces and applies their changes for an SDK.
+//! `swarm workspace-helper`: packs environments, captures workspaces and applies their changes for
+//! an SDK.
 //!
 //! An SDK starts one helper per process, since what the helper remembers between submissions makes
 //! them cheap. Each line of standard input is a JSON request. It is answered with any number of
-//! `message` lines, and then a `result` or an `error`. The helper exits at the end of its input.
+//! `notice` lines, and then a `result` or an `error`. The helper exits at the end of its input.
 //!
 //! Invariant: requests are handled one at a time, so a capture sees all of a task's changes or none.
 //!
@@ -10,22 +11,29 @@
 
 mod capture;
 mod deliver;
+mod frontend;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::blocking::blocking;
+use swarm_client::environment::{PackContext, PackRequest};
+use swarm_client::frontend::Notice;
+use swarm_jobfile::JobFileTable;
 use tokio::runtime::Handle;
 
 use self::capture::{CaptureCallsRequest, CaptureCallsResponse, WorkspaceUploader};
 use self::deliver::{ChangeDeliverer, DeliverRequest, DeliverResponse};
+use self::frontend::HelperFrontend;
 
 /// How long an idle helper keeps journals locked, which another process may need for the same job.
 const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -35,12 +43,21 @@ const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 enum HelperRequest {
     Capture(Box<CaptureCallsRequest>),
     Deliver(Box<DeliverRequest>),
+    Pack(Box<PackSoftwareRequest>),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PackSoftwareRequest {
+    working_directory: ByteString,
+    variables: Vec<(ByteString, ByteString)>,
+    software: PackRequest,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 enum HelperReply {
-    Message(String),
+    Notice(Notice),
     Result(HelperResult),
     Error(ApiError),
 }
@@ -50,6 +67,8 @@ enum HelperReply {
 enum HelperResult {
     Captured(CaptureCallsResponse),
     Delivered(DeliverResponse),
+    /// The value of the job file key `environment`.
+    Packed(JobFileTable),
 }
 
 /// Bytes in JSON, each as the character with its value, since paths need not be UTF-8.
@@ -64,9 +83,9 @@ struct BlockingNodeClient {
 }
 
 /// Runs `swarm workspace-helper`.
-pub(crate) async fn serve(client: SwarmClient) -> Result<(), ApiError> {
+pub(crate) async fn serve(node_dir: &Path) -> Result<(), ApiError> {
     let node = BlockingNodeClient {
-        client,
+        client: SwarmClient::new(node_dir, Arc::new(HelperFrontend)),
         runtime: Handle::current(),
     };
     let served = blocking(move || handle_requests(&node)).await;
@@ -78,7 +97,12 @@ pub(crate) async fn serve(client: SwarmClient) -> Result<(), ApiError> {
 
 fn handle_requests(node: &BlockingNodeClient) -> io::Result<()> {
     let (sender, lines) = mpsc::sync_channel(0);
-    let read_lines = move || (io::stdin().lock().lines()).try_for_each(|line| sender.send(line));
+    let read_lines = move || {
+        io::stdin()
+            .lock()
+            .lines()
+            .try_for_each(|line| sender.send(line))
+    };
     thread::Builder::new().spawn(read_lines)?;
     let mut uploader = WorkspaceUploader::new(node);
     let mut deliverer = ChangeDeliverer::new(node);
@@ -102,12 +126,23 @@ fn handle_requests(node: &BlockingNodeClient) -> io::Result<()> {
             HelperRequest::Deliver(request) => {
                 deliverer.deliver(&request).map(HelperResult::Delivered)
             }
+            HelperRequest::Pack(request) => pack(node, *request).map(HelperResult::Packed),
         });
         match reply(&result.map_or_else(HelperReply::Error, HelperReply::Result)) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             written => written?,
         }
     }
+}
+
+fn pack(node: &BlockingNodeClient, request: PackSoftwareRequest) -> Result<JobFileTable, ApiError> {
+    let variables = request.variables.into_iter();
+    let context = PackContext {
+        working_directory: request.working_directory.0.into(),
+        variables: variables.map(|(name, value)| (name.0, value.0)).collect(),
+    };
+    node.runtime
+        .block_on(request.software.pack(&node.client, context))
 }
 
 fn parse_request(line: &str) -> Result<HelperRequest, ApiError> {
@@ -123,11 +158,6 @@ fn reply(reply: &HelperReply) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(&line)?;
     stdout.flush()
-}
-
-/// Sends a message for the user.
-fn send_message(text: String) {
-    let _reported_with_the_result = reply(&HelperReply::Message(text));
 }
 
 impl TryFrom<String> for ByteString {

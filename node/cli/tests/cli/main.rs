@@ -22,6 +22,7 @@ mod modules;
 #[cfg(target_os = "linux")]
 mod owners;
 mod persistent_workers;
+mod receiving;
 mod restarts;
 mod result_correctness;
 mod reuse;

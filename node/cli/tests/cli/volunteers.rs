@@ -265,7 +265,7 @@ fn volunteer_prints_its_policy_and_runs_commands_only_if_allowed() {
     });
     let module = by_default
         .owner
-        .swarm(&["run", "--volunteers", "echo.wasm", "--", "hi"])
+        .swarm(&["module", "run", "--volunteers", "echo.wasm", "--", "hi"])
         .finish();
     assert_eq!((module.code, module.stdout.trim()), (0, "hi"), "{module:?}");
 
@@ -379,6 +379,89 @@ fn executable_or_hidden_volunteer_outputs_are_not_downloaded() {
         .unwrap()
         .map(|entry| entry.unwrap().file_name());
     assert_eq!(names.collect::<Vec<_>>(), ["plain"]);
+}
+
+/// What a volunteer that controls its sandbox leaves in `/out`. The name with newlines would become
+/// the item `.env` of a later `find`, and the links would lead to the user's files.
+const HOSTILE_JOB: &str = r#"
+name = "hostile"
+volunteers = true
+[task.t]
+inputs.items = { dir = "items" }
+outputs = ["*", ".*"]
+command = ["bash", "-c", '''
+    grep -rh CANARY /in
+    cd /out
+    echo 1 > count.txt
+    touch $'x\n.env\ny.txt'
+    ln -s ../../.env link.txt
+    ln count.txt second.txt
+    echo 'touch ran' > .envrc
+    mkdir .git && echo '[core]' > .git/config
+    echo 'touch ran' > ls && chmod +x ls
+    printf 'all:\n\ttouch ran\n' > GNUmakefile
+''']
+"#;
+
+#[test]
+fn hostile_volunteer_reaches_nothing_of_the_user_over_two_runs() {
+    let pair = OwnerAndVolunteerFixture::start("0", &["--allow-commands"]);
+    let dir = &pair.owner;
+    if !dir.has_command_sandbox() {
+        return;
+    }
+    let prepare = "mkdir -p project/items; cd project; echo CANARY > .env; echo one > items/a.txt";
+    assert_eq!(dir.shell(prepare).finish().code, 0);
+    dir.write("project/job.toml", HOSTILE_JOB);
+    let run = |line: &str| dir.shell(&format!("cd project; {line}")).finish();
+
+    for destination in [".", "items"] {
+        let refused = run(&format!(
+            "swarm submit job.toml --get {destination} --force"
+        ));
+        assert!(
+            refused.code == 2 && refused.stderr.contains("their own"),
+            "{refused:?}"
+        );
+    }
+    for directory in ["first", "second"] {
+        let received = run(&format!("swarm submit job.toml --follow --get {directory}"));
+        assert!(
+            received.code != 0 && !received.stdout.contains("CANARY"),
+            "{received:?}"
+        );
+        assert_eq!(run(&format!("swarm get @last {directory}")).code, 4);
+    }
+    assert_eq!(
+        run("swarm get @last first").code,
+        2,
+        "it belongs to the first job"
+    );
+    let attached = run("swarm attach @last --to .");
+    assert!(
+        attached.code != 0 && attached.stderr.contains("their own"),
+        "{attached:?}"
+    );
+
+    let listing =
+        run("rm -r hostile-*; find . ! -type d -printf '%y %m %p\\n' | LC_ALL=C sort -k3");
+    let received = ["t/GNUmakefile", "t/count.txt", "t/second.txt"];
+    let mut expected = vec![".env".to_owned(), "items/a.txt".into(), "job.toml".into()];
+    for directory in ["first", "second"] {
+        let names = [".swarm-job"].iter().chain(&received);
+        expected.extend(names.map(|name| format!("{directory}/{name}")));
+    }
+    expected.sort();
+    let expected = expected.iter().map(|path| format!("f 644 ./{path}\n"));
+    assert_eq!(listing.stdout, String::from_iter(expected));
+
+    let next = run("find . -name '*.txt' | swarm run --local cat");
+    assert!(
+        next.code == 0 && !next.stdout.contains("CANARY"),
+        "{next:?}"
+    );
+    assert_eq!(dir.read("project/.env"), "CANARY\n");
+    assert!(!pair.volunteer_stores("CANARY\n"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use swarm_workspace::capture::{InvokedPrograms, is_credential_variable};
 
 use super::BuiltEnvironment;
 use crate::cache::cache_directory;
-use crate::error::library_error;
+use crate::error::{inference_error, library_error};
 use crate::frontend::{ANNOUNCED_BYTES_MIN, Frontend, TransferProgress};
 
 /// What to ship of this machine's software.
@@ -98,7 +98,7 @@ impl LocalSoftwareRequest<'_> {
             on_progress: &|progress| show_progress(self.frontend, &bar, progress),
         });
         drop(bar);
-        inferred.map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))
+        inferred.map_err(|error| inference_error(&error))
     }
 
     /// Leaves out the programs that nodes must have. Shipped system directories would hide them.

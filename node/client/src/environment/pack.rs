@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::Deserialize;
 use swarm_api::display::sanitize;
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_environment::{
     ExtraFiles, LayerContents, LayerEntry, NodePlatform, PortableFiles, ShipPolicy, UserShell,
     withhold_credentials,

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use swarm_api::ApiError;
 use swarm_api::display::{abbreviate_list, format_bytes, sanitize};
 use swarm_api::view::NodeListEntry;
-use swarm_api::{ApiError, RemoteNodeClient};
 use swarm_jobfile::LocalBlobToUpload;
 use swarm_protocol::{EnvironmentTarget, Hash};
 

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use swarm_api::display::short_id;
 use swarm_api::{ApiError, ErrorCode};
-use swarm_jobfile::output_dir;
+use swarm_jobfile::{VolunteerOutputRules, output_dir};
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
     JobId, JobSpec, JobStatus, NodeId, OutputFile, ShardId, StageSpec, TaskArray, TaskIndexRange,
@@ -179,6 +179,9 @@ fn span_outputs<'a>(stage: &StageSpec, span: &'a Span) -> (Vec<&'a OutputFile>, 
 async fn archive(State(api): State<ApiState>, Path(id): Path<String>) -> ApiResult<Response> {
     let (job, spec, status) = find_job(&api.handle, &id).await?;
     check_not_released(&api.handle, job, &spec, &status, &spec.stages).await?;
+    if spec.options.volunteers {
+        check_volunteer_outputs(&api.handle, job, &spec, &status).await?;
+    }
     let name = format!("attachment; filename=\"{}.tar\"", short_id(&spec.name, job));
     let body = StreamingResponseSender::body(|sender| async move {
         write_archive(&api.handle, &sender, job, &spec, &status).await
@@ -188,6 +191,37 @@ async fn archive(State(api): State<ApiState>, Path(id): Path<String>) -> ApiResu
         (header::CONTENT_DISPOSITION, name),
     ];
     Ok((headers, body).into_response())
+}
+
+/// Fails if the archive would have a file that `swarm get` refuses to write.
+async fn check_volunteer_outputs(
+    handle: &NodeHandle,
+    job: JobId,
+    spec: &JobSpec,
+    status: &JobStatus,
+) -> ApiResult<()> {
+    for shard in spec.shards(job) {
+        let stage = &spec.stages[usize::from(shard.stage)];
+        let rules = VolunteerOutputRules::new(stage.outputs.iter().map(|output| &output.path));
+        let spans = handle
+            .shard_spans(spec, status, shard)
+            .await
+            .map_err(to_api_error)?;
+        for file in spans.iter().flat_map(|span| span_outputs(stage, span).0) {
+            if let Some(reason) = rules.violation(&file.path, file.is_executable) {
+                let message = format!(
+                    "the job allows volunteers, and its output `{}` is {reason}",
+                    &*file.path
+                );
+                let hint = format!(
+                    "run `swarm get {}` to download the other outputs",
+                    short_id(&spec.name, job)
+                );
+                return Err(ApiError::new(ErrorCode::NotAllowed, message).hint(hint));
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn write_archive(

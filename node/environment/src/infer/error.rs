@@ -58,8 +58,7 @@ impl InferenceError {
             }
             Self::PrivateDirectory(_) => "name only the directories that the program needs",
             Self::ContainsWorkingDirectory(_) => {
-                "shipped files are read-only; use `--include` to send data, or run the command \
-                 from another directory"
+                "shipped files are read-only; send data as inputs instead, or work from another directory"
             }
             Self::MachOProgram(_) | Self::NotLinux => {
                 "submit from a Linux machine, or run a Linux build with `--image`"
@@ -67,9 +66,8 @@ impl InferenceError {
             Self::NotFound(_) | Self::MissingProgram(_) => {
                 "check the spelling, or install it on this machine"
             }
-            Self::TooLarge { .. } => "add `--ship always` to ship it anyway",
             Self::Manifest(InvalidEnvironmentManifest::TooManyMounts(_)) => {
-                "name a directory that contains most of them with `--with`"
+                "name a directory that contains most of them in the `with` option"
             }
             Self::Prefix(error) => return error.hint(),
             Self::Pack(error) => return error.hint(),

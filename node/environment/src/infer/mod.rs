@@ -286,7 +286,7 @@ impl<'a> VariantPacker<'a> {
                 return Err(error);
             }
             self.result.warnings.push(format!(
-                "{error}, so nodes need their own programs; add `--ship always` to ship it anyway"
+                "{error}, so nodes need their own programs; set the `ship` option to `always` to ship it anyway"
             ));
             return Ok(None);
         };

@@ -415,11 +415,11 @@ fn large_root_is_shipped_only_on_request() {
     user.nodes = vec![platform((ARCH, "other"))];
     let inferred = user.pack(ExtraFiles::default(), 1).unwrap();
     assert_eq!(targets(&inferred), "system installed");
-    assert!(inferred.warnings[0].contains("`--ship always`"));
+    assert!(inferred.warnings[0].contains("`ship` option to `always`"));
 
     user.with = vec!["/usr/bin".into()];
     let error = user.pack(ExtraFiles::default(), 1).unwrap_err();
-    assert!(error.hint().unwrap().contains("`--ship always`"));
+    assert!(matches!(error, InferenceError::TooLarge { .. }));
 
     user.ship = ShipPolicy::Always;
     let inferred = user.pack(ExtraFiles::default(), 1).unwrap();

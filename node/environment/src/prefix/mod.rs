@@ -260,7 +260,7 @@ impl PrefixError {
                 "create the virtual environment with the system's Python, uv, pyenv or conda"
             }
             Self::Unconfirmed { .. } => {
-                "if you created it, activate it or name it with `--with`; otherwise delete its \
+                "if you created it, activate it or name it in the `with` option; otherwise delete its \
                  `pyvenv.cfg` or `conda-meta`"
             }
             Self::Shim { .. } => "select a version that has the program, or give its full path",

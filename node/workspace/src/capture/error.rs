@@ -32,7 +32,7 @@ pub enum CaptureError {
     TooManySystemFiles,
     #[error("the command prints the disk usage of `{0}`, which has files that are not sent")]
     UnsentDiskUsage(String),
-    #[error("`--include` names `{}`, which does not exist", .0.display())]
+    #[error("cannot include `{}`, which does not exist", .0.display())]
     MissingInclude(PathBuf),
     #[error("cannot send all of `{0}`")]
     ProtectedInclude(WorkspacePath),
@@ -52,19 +52,12 @@ pub enum CaptureError {
 }
 
 impl CaptureError {
-    /// The remedy, without the `hint:` prefix.
+    /// What the user can do, apart from changing an option.
     pub fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::Withheld { name, reason } => return Some(reason.hint(name)),
-            Self::UnsentDiskUsage(directory) => {
-                return Some(format!(
-                    "add `--include {directory}`, or print only sizes, with `du --apparent-size` \
-                     or `ls -ld {directory}/*`"
-                ));
-            }
-            Self::LinkToCredential { target, .. } => {
-                return Some(format!("to send it, add `--include {target}`"));
-            }
+            Self::Withheld { reason, .. } if reason.can_be_passed() => return None,
+            Self::Withheld { .. } => "put the value in a file, and read that in the command",
+            Self::UnsentDiskUsage(_) => "print only sizes, with `du --apparent-size` or `ls -l`",
             Self::InheritedDescriptor(number) => {
                 return Some(format!(
                     "open it in the command, for example by starting it with `exec {number}>>FILE;`"
@@ -81,7 +74,9 @@ impl CaptureError {
             }
             Self::ProtectedInclude(_) => "name the files or subdirectories that the tasks need",
             Self::IgnorePattern { .. } => "patterns have the syntax of `.gitignore`",
-            Self::MissingInclude(_) | Self::Read { .. } => return None,
+            Self::LinkToCredential { .. } | Self::MissingInclude(_) | Self::Read { .. } => {
+                return None;
+            }
         };
         Some(hint.to_owned())
     }

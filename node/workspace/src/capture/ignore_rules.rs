@@ -31,7 +31,7 @@ impl IgnoreRules {
         excludes: &[String],
     ) -> Result<Self, CaptureError> {
         let invalid = |source: ignore::Error| CaptureError::IgnorePattern {
-            origin: "`--exclude`".to_owned(),
+            origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
         let mut builder = GitignoreBuilder::new(local_path(working_directory));

@@ -225,10 +225,7 @@ fn what_cannot_be_sent_is_an_error() {
         .insert("API_TOKEN".to_owned(), reason);
     let error = |line, item| submitter.capture(line, &[item]).unwrap_err();
     assert!(
-        error("x $API_TOKEN", "1")
-            .hint()
-            .unwrap()
-            .contains("--env API_TOKEN")
+        matches!(error("x $API_TOKEN", "1"), CaptureError::Withheld { name, .. } if name == "API_TOKEN")
     );
     assert!(matches!(error("x {}", "/dev/fd/63"), CaptureError::Pipe(_)));
     assert!(matches!(

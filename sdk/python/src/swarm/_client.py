@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ._errors import Error, NodeUnavailableError, with_keyword_arguments
+from ._errors import Error, NodeUnavailableError, with_hint
 
 T = TypeVar("T")
 # The API's description of a node.
@@ -175,9 +175,6 @@ def data_dir() -> Path:
 
 def parse_error(problem: dict[str, Any]) -> RequestRejectedError:
     """Convert an error response to an exception."""
-    message = problem["detail"]
-    if hint := problem.get("hint"):
-        message += f"\nhint: {hint}"
-    error = RequestRejectedError(with_keyword_arguments(message))
+    error = RequestRejectedError(with_hint(problem["detail"], problem))
     error.diagnostics = problem.get("errors", ())
     return error

@@ -5,7 +5,7 @@ Invariants:
 - Installed packages keep their paths, except over a node's own Python.
 - While nothing changes, jobs get the same environment, and so share persistent workers.
 
-See also: `_packages` selects the files, and `swarm pack` adds the interpreter and libraries.
+See also: `_packages` selects the files, and the helper adds the interpreter and libraries.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _command, _managers, _models, _packages, _wire
+from . import _managers, _models, _packages, _wire, _workspace
 from ._client import NodeClient, NodeRecord
 from ._errors import Error
 from ._installation import (
@@ -36,11 +36,12 @@ from ._installation import (
     follow_link,
     tree_files,
 )
+from ._node import Connection
 from ._options import JobOptions, as_strings
 from ._packages import Selection
 from ._wire import OWN_MODULES_DIRECTORY, RELOCATED_DIRECTORY
 
-# A layer in a request to `swarm pack`.
+# A layer in a request to the helper, as `swarm pack --help` describes it.
 Layer = dict[str, Any]
 
 # Functions are sent as bytecode, so tasks must run the same minor version of Python.
@@ -108,7 +109,7 @@ class CachedEnvironment:
 
 
 class EnvironmentCache:
-    """Results of `swarm pack`, which takes far longer than submitting a job."""
+    """Packed environments. Packing takes far longer than submitting a job."""
 
     def __init__(self) -> None:
         self.entries: dict[Hashable, CachedEnvironment] = {}
@@ -140,13 +141,14 @@ cache = EnvironmentCache()
 
 
 def prepare(
-    client: NodeClient, modules: frozenset[str], job_options: JobOptions
+    connection: Connection, modules: frozenset[str], job_options: JobOptions
 ) -> Environment:
     """Return the environment for calls that import some top-level modules.
 
     Raises:
         Error: If the environment cannot be packed or uploaded.
     """
+    client = connection.client
     models = _models.directories(as_strings(job_options.models))
     extra = (*as_strings(job_options.with_), *models)
     options = SoftwareOptions(extra, job_options.ship)
@@ -163,7 +165,7 @@ def prepare(
             tuple(map(extra_stamp, options.extra)),
         )
         if not (value := cache.get(key, client)):
-            value = _command.pack(client.directory, pack_request(selection, options))
+            value = pack(connection, pack_request(selection, options))
             cache.put(key, value)
     working_directory = os.path.join(os.getcwd(), "")
     module_files = {
@@ -172,6 +174,17 @@ def prepare(
         if location.startswith(working_directory)
     }
     return Environment(value, bool(selection.own_modules), module_files)
+
+
+def pack(connection: Connection, request: dict[str, Any]) -> dict[str, Any]:
+    """Have the helper build and upload an environment, and return its `environment` key."""
+    inherited = _workspace.InheritedState.current()
+    fields = {
+        "working_directory": inherited.working_directory,
+        "variables": inherited.variables,
+        "software": request,
+    }
+    return connection.helper.request("pack", fields, Error)
 
 
 @functools.cache
@@ -217,7 +230,7 @@ def extra_stamp(name: str) -> Hashable:
 
 
 def pack_request(selection: Selection, options: SoftwareOptions) -> dict[str, Any]:
-    """Build the input of `swarm pack`."""
+    """Describe the software to ship."""
     request: dict[str, Any] = {
         "with": options.extra,
         "ship": options.ship,
@@ -310,7 +323,7 @@ def own_layers(selection: Selection) -> Iterator[Layer]:
             parts.setdefault(part, {})[f"{OWN_MODULES_DIRECTORY}/{path}"] = source
         for part in sorted(parts):
             layer: Layer = {"name": part, "files": parts[part]}
-            # This makes `swarm pack` leave out the files that may hold credentials.
+            # This makes the helper leave out the files that may hold credentials.
             if location := selection.own_locations.get(name):
                 layer["source_root"] = os.path.realpath(location)
             yield layer
@@ -327,7 +340,7 @@ def relocate(layer: Layer, site_directory: str) -> Layer:
 
 
 def package_mounts(package: Package) -> set[str]:
-    """Return the paths to mount. `swarm pack` ignores those in system directories."""
+    """Return the paths to mount. The helper ignores those in system directories."""
     if not package.site:
         return set()
     if package.site.endswith(SITE_DIRECTORY_NAMES):

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 import re
 import sys
 import types
 import warnings
+from collections.abc import Mapping
 from concurrent.futures.process import BrokenProcessPool
+from typing import Any
 
 # Control characters other than tab and newline.
 CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-# Options of the `swarm` command in a message, and the keyword arguments that replace them.
-KEYWORD_ARGUMENTS = {
-    r"`--with ([^`]+)`": r'`with_=["\1"]`',
-    r"`--(include|exclude)`": r"`\1`",
-    r"`--ship (\w+)`": r'`ship="\1"`',
-    r'`resources\.memory`|`--memory SIZE`|resources\.memory(?= = ")': "`memory`",
+# How to apply each kind of remedy that the node and the helper report.
+REMEDIES = {
+    "include": "pass the path as an argument, or add `include=[{value}]`",
+    "name_path": "pass the path, or its directory, as an argument of the call",
+    "ship_program": "pass `with_=[{value}]`",
+    "ship_always": 'pass `ship="always"` to ship it anyway',
+    "pass_variable": "pass `env={{{value}: ...}}`",
+    "raise_memory": 'allow each call more memory, as in `memory="8GiB"`',
+    "raise_timeout": "allow each call more time with `timeout`",
 }
 
 
@@ -85,10 +91,9 @@ class MissingProgramError(Error):
         self.program = program
 
     def __str__(self) -> str:
-        return sanitize(
-            f"a call started `{self.program}`, which was not shipped\n"
-            f'hint: pass `with_=["{self.program}"]`'
-        )
+        remedy = {"kind": "ship_program", "value": self.program}
+        text = f"a call started `{self.program}`, which was not shipped"
+        return sanitize(with_hint(text, {"remedy": remedy}))
 
 
 class WorkspaceError(Error):
@@ -118,16 +123,25 @@ def sanitize(text: str) -> str:
     return CONTROL_CHARACTERS.sub("\ufffd", text.replace("\r\n", "\n"))
 
 
-def with_keyword_arguments(text: str) -> str:
-    """Replace the command's options in a message with the arguments of `swarm.map`."""
-    for pattern, replacement in KEYWORD_ARGUMENTS.items():
-        text = re.sub(pattern, replacement, text)
-    return text
+def describe_remedy(remedy: Mapping[str, str] | None) -> str | None:
+    """Say how to apply a remedy with the arguments of `swarm.map`."""
+    template = remedy and REMEDIES.get(remedy["kind"])
+    if not (remedy and template):
+        return None
+    # The value may come from a task.
+    return template.format(value=json.dumps(remedy.get("value"), ensure_ascii=False))
+
+
+def with_hint(text: str, details: Mapping[str, Any]) -> str:
+    """Append the `remedy` and the `hint` of an error or a notice to its text."""
+    advice = [describe_remedy(details.get("remedy")), details.get("hint")]
+    hint = "; or ".join(filter(None, advice))
+    return f"{text}\nhint: {hint}" if hint else text
 
 
 def print_message(text: str) -> None:
     """Print a message of this package, the `swarm` command or the node on standard error."""
-    print(f"swarm: {sanitize(with_keyword_arguments(text))}", file=sys.stderr)
+    print(f"swarm: {sanitize(text)}", file=sys.stderr)
 
 
 def warn(message: str) -> None:

@@ -1,4 +1,4 @@
-"""Talks to `swarm workspace-helper`, which captures files and applies the changes of calls.
+"""Talks to `swarm workspace-helper`, which ships software, captures files and applies changes.
 
 The helper is a child process that remembers what it has hashed and uploaded. It holds no
 state that a new one could not rebuild, so it is simply replaced after any interruption.
@@ -22,7 +22,7 @@ from ._errors import (
     NodeUnavailableError,
     WorkspaceError,
     print_message,
-    with_keyword_arguments,
+    with_hint,
 )
 
 
@@ -34,12 +34,17 @@ class WorkspaceHelper:
         self._lock = threading.Lock()
         self._process: HelperProcess | None = None
 
-    def request(self, name: str, fields: Mapping[str, Any]) -> dict[str, Any]:
+    def request(
+        self,
+        name: str,
+        fields: Mapping[str, Any],
+        error_type: type[Error] = WorkspaceError,
+    ) -> dict[str, Any]:
         """Send a request, print the helper's messages, and return its result.
 
         Raises:
-            WorkspaceError: If the request fails.
-            Error: If the node is unavailable, or the helper cannot start or dies.
+            Error: Of `error_type` if the request fails. Also if the node is unavailable, or
+                the helper cannot start or dies.
         """
         line = json.dumps({name: fields}).encode() + b"\n"
         if self._process and self._process.parent_pid != os.getpid():
@@ -54,10 +59,9 @@ class WorkspaceHelper:
                 self._process.kill()
                 raise
         if error := reply.get("error"):
-            hint = f"\nhint: {error['hint']}" if "hint" in error else ""
             is_unavailable = error["code"] == "unreachable"
-            kind = NodeUnavailableError if is_unavailable else WorkspaceError
-            raise kind(with_keyword_arguments(error["detail"] + hint))
+            kind = NodeUnavailableError if is_unavailable else error_type
+            raise kind(with_hint(error["detail"], error))
         result: dict[str, Any] = reply["result"]
         return result
 
@@ -101,9 +105,10 @@ class HelperProcess:
             self._child.stdin.flush()
         for line in self._child.stdout:
             reply: dict[str, Any] = json.loads(line)
-            if "message" not in reply:
+            if not (notice := reply.get("notice")):
                 return reply
-            print_message(reply["message"])
+            prefix = "" if notice["level"] == "info" else f"{notice['level']}: "
+            print_message(with_hint(prefix + notice["text"], notice))
         raise Error(
             f"`{self._command[0]} workspace-helper` exited with status {self._child.wait()}\n"
             "hint: check that the `swarm` command and this package have the same version"

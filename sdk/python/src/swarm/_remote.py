@@ -10,7 +10,6 @@ import dataclasses
 import json
 import math
 import pickle
-import re
 import sys
 import threading
 import time
@@ -28,7 +27,7 @@ from ._errors import (
     NodeUnavailableError,
     WorkerCrashError,
     print_message,
-    with_keyword_arguments,
+    with_hint,
 )
 from ._receipts import Receipt
 from ._results import RemoteValue, TaskOutputs, interpret, replay_event
@@ -36,7 +35,6 @@ from ._results import RemoteValue, TaskOutputs, interpret, replay_event
 # The API's description of consecutive tasks that have the same state.
 TaskRecord = dict[str, Any]
 
-MISSING_PROGRAM_STATUS = re.compile(r"started `(.*)`, which was not shipped")
 # The interval at which a waiting process asks which nodes can run its job.
 PLACEMENT_CHECK_SECONDS = 2
 # How long one request waits for a generation of a dynamic job to finish.
@@ -213,8 +211,8 @@ class RemoteJob:
             self.client, blobs, record["holders"], self.modules, receipt
         )
         stdout, stderr = (self._read_stream(record, it) for it in ("stdout", "stderr"))
-        missing_program = MISSING_PROGRAM_STATUS.search(record["status"])
-        if missing_program or _wire.RESULTS_FILE not in blobs:
+        lacks_program = record.get("remedy", {}).get("kind") == "ship_program"
+        if lacks_program or _wire.RESULTS_FILE not in blobs:
             failure = TaskResult(error=self._task_error(record, stderr))
             if not failure.needs_isolation(call_count):
                 write_output(sys.stdout, stdout)
@@ -290,7 +288,7 @@ class RemoteJob:
         for reason in self.client.get(f"/v1/jobs/{self.id}/explain")["reasons"]:
             if reason["cause"] == "no_node":
                 self.unschedulable = Error(
-                    f"no node can run the calls: {with_keyword_arguments(reason['text'])}\n"
+                    f"no node can run the calls: {reason['text']}\n"
                     "hint: run `swarm nodes` to see what the nodes offer"
                 )
                 self.cancel()
@@ -312,15 +310,15 @@ class RemoteJob:
 
     def _task_error(self, record: TaskRecord, stderr: bytes) -> Error:
         """Describe a failure that affects all calls of a task."""
-        status = with_keyword_arguments(record["status"])
+        status = record["status"]
+        remedy = record.get("remedy", {})
         if record["state"] == "cancelled":
             return self.unschedulable or CallCancelledError("the call was cancelled")
-        if missing := MISSING_PROGRAM_STATUS.search(status):
-            return MissingProgramError(missing[1])
+        if remedy.get("kind") == "ship_program":
+            return MissingProgramError(remedy["value"])
         last_lines = stderr.decode(errors="replace").splitlines()[-ERROR_OUTPUT_LINES:]
-        if "memory" in status:
-            hint = 'hint: allow each call more memory, as in `memory="8GiB"`'
-            return WorkerCrashError("\n".join([status, *last_lines, hint]))
+        if remedy.get("kind") == "raise_memory":
+            return WorkerCrashError(with_hint("\n".join([status, *last_lines]), record))
         hint = f"hint: run `swarm explain {self.id}` to see why"
         return Error("\n".join([status, *last_lines, hint]))
 

@@ -121,7 +121,6 @@ class JobSubmitter:
             Error: If the environment cannot be packed, or the node rejects the job or is
                 unavailable.
         """
-        client = self.connection.client
         calls = [call for batch in batches for call in batch]
         self._upload([*calls, self.initializer] if self.initializer else calls)
         setup = needed_calls(self.setup or [], self.modules)
@@ -129,7 +128,7 @@ class JobSubmitter:
             warn_about_skipped_statements(self.modules)
         self._upload(setup)
         modules = frozenset(self.modules)
-        environment = _environment.prepare(client, modules, self.options)
+        environment = _environment.prepare(self.connection, modules, self.options)
         task = self._task_definition(environment)
         workspace = self._capture_workspace(batches, setup, environment)
         task["workspace"] = workspace.key

@@ -9,7 +9,6 @@ See also: `_paths` finds the strings of a call, and `_worker.files` observes it 
 from __future__ import annotations
 
 import functools
-import json
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from . import _wire
-from ._errors import Error, WorkspaceError, print_message
+from ._errors import Error, WorkspaceError, describe_remedy, print_message
 from ._node import Connection
 from ._options import JobOptions, as_strings
 from ._paths import CallPaths
@@ -32,11 +31,9 @@ DESCRIBED_PROBLEMS_MAX = 5
 UMASK_LINE = re.compile(rb"^Umask:\s*([0-7]+)$", re.MULTILINE)
 # The files of one result in a `joblib.Memory`. Its metadata has the time of the call.
 JOBLIB_CACHE_ENTRY = re.compile(r"/[0-9a-f]{32}/(metadata\.json|output\.pkl)$")
-# The remedy for each kind of problem that the helper reports.
+# The advice for each kind of problem that has no remedy.
 HINTS = {
-    "not_sent": "pass the path as an argument, or add `include=[{path}]`",
-    "forbidden_write": "pass the path, or its directory, as an argument of the call",
-    "other_violation": "remove the file before the call returns, or create it in `/tmp`",
+    "violation": "remove the file before the call returns, or create it in `/tmp`",
     "conflict": "give each call its own files, or return the data and write it in the caller",
 }
 
@@ -187,9 +184,9 @@ def deliver(
     lines = list(map(describe_problem, problems[:DESCRIBED_PROBLEMS_MAX]))
     if omitted := problems[DESCRIBED_PROBLEMS_MAX:]:
         lines.append(f"and {len(omitted)} more")
-    if hint := HINTS.get(problems[0]["kind"]):
-        path = json.dumps(problems[0]["path"], ensure_ascii=False)
-        lines.append(f"hint: {hint.format(path=path)}")
+    first = problems[0]
+    if hint := describe_remedy(first["remedy"]) or HINTS.get(first["kind"]):
+        lines.append(f"hint: {hint}")
     return WorkspaceError("\n".join(lines))
 
 
@@ -216,8 +213,8 @@ def missing_file_hint(error: BaseException) -> str | None:
     path = error.filename if isinstance(error, FileNotFoundError) else None
     if not (isinstance(path, (str, os.PathLike)) and os.path.exists(path)):
         return None
-    quoted = json.dumps(os.fspath(path), ensure_ascii=False)
-    return f"the file was not sent; {HINTS['not_sent'].format(path=quoted)}"
+    remedy = describe_remedy({"kind": "include", "value": os.fspath(path)})
+    return f"the file was not sent; {remedy}"
 
 
 def working_directory() -> str:
@@ -246,11 +243,8 @@ def describe(parts: Collection[CallPaths]) -> dict[str, list[str]]:
 
 
 def describe_problem(problem: Mapping[str, Any]) -> str:
-    match problem["kind"]:
-        case "forbidden_write":
-            return f"a call changed `{problem['path']}`, outside the working directory"
-        case "not_sent" | "other_violation":
-            return f"a call {problem['message']}"
+    if problem["kind"] == "violation":
+        return f"a call {problem['message']}"
     return f"cannot deliver all files of a call: {problem['message']}"
 
 

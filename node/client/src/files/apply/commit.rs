@@ -22,9 +22,9 @@ use super::layout::{appended_suffix, as_std_path, conflict_suffix};
 use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::staging::COPY_BUFFER_BYTES;
-use super::tree::{FileStatus, LocalFileKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
+use crate::files::tree::{FileStatus, LocalFileKind};
 
 const SETGID: u32 = 0o2000;
 

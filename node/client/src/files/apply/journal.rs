@@ -21,9 +21,9 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_protocol::{Hash, codec};
 
 use super::commit::TaskPlan;
-use super::tree::FileStatus;
 use super::version::PathClaim;
 use super::{ApplyError, ApplyProblem, TaskChanges, interruption_point};
+use crate::files::tree::FileStatus;
 
 const MAGIC: &[u8; 16] = b"swarm journal 1\n";
 /// How long an unused journal is kept. Without it, attaching would repeat the tasks' appends, so

@@ -128,7 +128,10 @@ pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {
 }
 
 /// The sibling of `path` whose name ends with `suffix`, shortened to [`NAME_BYTES_MAX`].
-pub(super) fn with_suffix(path: &WorkspacePath, suffix: &str) -> io::Result<WorkspacePath> {
+pub(in crate::files) fn with_suffix(
+    path: &WorkspacePath,
+    suffix: &str,
+) -> io::Result<WorkspacePath> {
     let name = path.file_name().unwrap_or_default();
     let mut len = name.len().min(NAME_BYTES_MAX - suffix.len());
     // Some file systems refuse a name that ends within a UTF-8 sequence.

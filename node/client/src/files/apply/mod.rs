@@ -22,7 +22,6 @@ mod staging;
 #[cfg(test)]
 mod tests;
 mod trash;
-mod tree;
 mod validate;
 mod version;
 
@@ -41,11 +40,12 @@ use self::commit::TaskPlan;
 pub use self::error::ApplyError;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
+pub(super) use self::layout::with_suffix;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 use self::trash::Trash;
-use self::tree::{FileTree, PendingSyncs};
 use self::version::FileVersion;
+use super::tree::{FileTree, PendingSyncs};
 
 /// Where results are delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -316,7 +316,7 @@ pub fn needs_task_order(task: &WorkspaceTask, report: &WorkspaceReport) -> bool 
 }
 
 /// Marks a state in which the process may be killed. Tests stop at each of them in turn.
-fn interruption_point() {
+pub(super) fn interruption_point() {
     #[cfg(test)]
     tests::interrupt_if_due();
 }

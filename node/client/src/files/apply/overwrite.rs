@@ -17,8 +17,8 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use super::commit::{ObsoleteFile, append_counting, contains_at};
 use super::problem::ConflictCause;
-use super::tree::{FileStatus, FileTree};
 use super::{ChangeApplier, interruption_point};
+use crate::files::tree::{FileStatus, FileTree};
 
 /// Copies a temporary file into the file at its path.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::interruption_point;
 use super::layout::{as_std_path, with_suffix};
-use super::tree::{FileStatus, FileTree, LocalFileKind};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// How long a run's trash directory is kept after its last use.
 const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);

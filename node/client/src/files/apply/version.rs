@@ -8,7 +8,7 @@ use serde_bytes::ByteBuf;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspacePath};
 
-use super::tree::{FileStatus, FileTree, LocalFileKind};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// Enough about a file to recognize it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Builds the API responses about task results.
 
 use crate::core::reused_results::has_reused_result;
+use swarm_api::Remedy;
 use swarm_api::view::{
     AttemptResourceUsageView, InlineOrBlobOutput, OutputFileListEntry, TaskEndState,
     TaskRangeListEntry,
@@ -51,6 +52,7 @@ pub(in crate::api) fn task_range_item(
     TaskRangeListEntry {
         state: Some(state),
         status: stage.describe_status(&outcome.status),
+        remedy: Remedy::for_status(&outcome.status),
         truncation: outcome.describe_truncation(),
         outputs_omitted: outcome.outputs_omitted,
         attempts: (failures + usize::from(state == TaskEndState::Done)).max(1),

@@ -286,7 +286,7 @@ impl ProgramSelection<'_> {
             && *format != ProgramFormat::Elf
             && !self.is_meant_for_tasks(route);
         is_withheld.then(|| format!(
-            "`{file}`, which a script names, is not shipped to volunteers; name it with `--with` \
+            "`{file}`, which a script names, is not shipped to volunteers; name it in the `with` option \
              if it may be public"
         ))
     }

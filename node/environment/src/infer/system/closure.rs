@@ -461,7 +461,7 @@ impl ClosureBuilder<'_> {
         if self.database.packages.is_empty() && has_applications {
             warnings.push(
                 "this machine has no dpkg database, so programs are shipped with their libraries, \
-                 but may lack plug-ins and data; add those with `--with DIRECTORY`"
+                 but may lack plug-ins and data; name their directories in the `with` option"
                     .to_owned(),
             );
         }

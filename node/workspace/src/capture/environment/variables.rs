@@ -171,14 +171,9 @@ impl TaskVariables {
 }
 
 impl WithheldReason {
-    /// What a user who needs the variable or function `name` can do.
-    pub fn hint(self, name: &str) -> String {
-        match self {
-            Self::NotUtf8 | Self::TooLarge => {
-                "put the value in a file, and read that in the command".to_owned()
-            }
-            _ => format!("add `--env {name}` to pass it on"),
-        }
+    /// Whether tasks get the variable if the user names it.
+    pub const fn can_be_passed(self) -> bool {
+        !matches!(self, Self::NotUtf8 | Self::TooLarge)
     }
 }
 

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from .. import _wire
-from .._errors import SerializationError, with_keyword_arguments
+from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
 from .files import WorkspaceObserver
 from .loading import CallLoader, LoadedCall
@@ -170,7 +170,7 @@ class CallRunner:
         """Run one of a task's calls, unless the node has found that it fails its task."""
         scheduled = task.scheduled[index] if task.scheduled else None
         if scheduled and scheduled.aborted:
-            reason = with_keyword_arguments(scheduled.aborted)
+            reason = scheduled.aborted
             details = f"a call of `{scheduled.call.name}` did not return: {reason}"
             return CallFinished(_wire.CallOutcome("crashed", details=details))
         return self.run(task, task.calls[index], scheduled)

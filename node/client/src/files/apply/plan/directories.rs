@@ -12,9 +12,9 @@ use crate::files::apply::ApplyError;
 use crate::files::apply::commit::{MetadataStep, PreparationStep, RemovalStep};
 use crate::files::apply::layout::conflict_suffix;
 use crate::files::apply::problem::{ConflictCause, ConflictResolution};
-use crate::files::apply::tree::FileStatus;
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion};
+use crate::files::tree::FileStatus;
 use swarm_workspace::capture::is_download_directory;
 
 /// Where the children of a directory go.

@@ -21,9 +21,9 @@ use crate::files::apply::layout::{appended_suffix, conflict_suffix};
 use crate::files::apply::overwrite::{OverwriteStep, is_shared};
 use crate::files::apply::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use crate::files::apply::staging::CopyError;
-use crate::files::apply::tree::{FileStatus, LocalFileKind};
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion, starts_with};
+use crate::files::tree::{FileStatus, LocalFileKind};
 
 /// A temporary file, hard link or symbolic link.
 struct StagedFile {

@@ -21,10 +21,10 @@ use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
 use super::layout::as_std_path;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
-use super::tree::{FileStatus, LocalFileKind};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
+use crate::files::tree::{FileStatus, LocalFileKind};
 use swarm_workspace::capture::is_download_directory;
 
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;

@@ -1,0 +1,40 @@
+//! Remedies that each front end offers in its own syntax.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use swarm_protocol::AttemptStatus;
+
+/// A change to a job's settings that fixes an error: an option of `swarm run`, a key of a job file, or
+/// an argument in Python.
+///
+/// Paths and names may come from a task, so a front end must quote them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "kind", content = "value", rename_all = "snake_case")]
+pub enum Remedy {
+    /// Send this file or directory.
+    Include(String),
+    /// Name this path in the command or call, which lets tasks write to it.
+    NamePath(String),
+    /// Ship this program.
+    ShipProgram(String),
+    /// Ship the software although it is very large.
+    ShipAlways,
+    /// Pass this environment variable on.
+    PassVariable(String),
+    /// Allow more memory.
+    RaiseMemory,
+    /// Allow more time.
+    RaiseTimeout,
+}
+
+impl Remedy {
+    /// The remedy for an attempt that ended with this status.
+    pub fn for_status(status: &AttemptStatus) -> Option<Self> {
+        match status {
+            AttemptStatus::MissingProgram(name) => Some(Self::ShipProgram(name.clone())),
+            AttemptStatus::OutOfMemory => Some(Self::RaiseMemory),
+            AttemptStatus::TimedOut => Some(Self::RaiseTimeout),
+            _ => None,
+        }
+    }
+}

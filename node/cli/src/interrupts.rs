@@ -1,0 +1,139 @@
+//! The ways in which a user stops a delivery: signals, and the `d` key.
+//!
+//! Invariant: the terminal's mode is changed and its input read only while this process is in the
+//! foreground, and the mode is restored when the process exits.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::FileType;
+use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex, Termios};
+use swarm_api::{ApiError, ErrorCode};
+use swarm_client::delivery::UserInterrupt;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use crate::exit::{SignalDelegation, is_ignored};
+
+const DETACH_KEY: u8 = b'd';
+/// How often the thread that reads keys checks whether it is still needed.
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The terminal's original mode, while it is changed.
+static ORIGINAL_MODE: Mutex<Option<Termios>> = Mutex::new(None);
+
+/// Receives interrupts in place of the default signal handling, until it is dropped.
+pub(crate) struct InterruptListener {
+    pub(crate) interrupts: mpsc::Receiver<UserInterrupt>,
+    _delegation: SignalDelegation,
+}
+
+/// Restores the terminal's mode, if it was changed.
+pub(crate) fn restore_terminal() {
+    if let Some(mode) = ORIGINAL_MODE.lock().take().filter(|_| is_in_foreground()) {
+        let _terminal_is_gone = termios::tcsetattr(io::stdin(), OptionalActions::Now, &mode);
+    }
+}
+
+impl InterruptListener {
+    pub(crate) fn start() -> Result<Self, ApiError> {
+        Self::listen().map_err(|error| {
+            ApiError::with_cause(ErrorCode::Failed, "cannot listen for signals", &error)
+        })
+    }
+
+    fn listen() -> io::Result<Self> {
+        let (sender, interrupts) = mpsc::channel(1);
+        for (kind, interrupt) in [
+            (SignalKind::interrupt(), UserInterrupt::Terminate),
+            (SignalKind::terminate(), UserInterrupt::Terminate),
+            (SignalKind::hangup(), UserInterrupt::Hangup),
+        ] {
+            if is_ignored(kind) {
+                continue;
+            }
+            let (mut signal, sender) = (signal(kind)?, sender.clone());
+            tokio::spawn(async move {
+                while signal.recv().await.is_some() && sender.send(interrupt).await.is_ok() {}
+            });
+        }
+        let listener = Self {
+            interrupts,
+            _delegation: SignalDelegation::start()?,
+        };
+        // Without the key, a user can still detach by closing the terminal.
+        if owns_keyboard() && enable_single_keys().is_ok() {
+            std::thread::Builder::new()
+                .name("keys".into())
+                .spawn(move || read_keys(&sender))?;
+        }
+        Ok(listener)
+    }
+}
+
+impl Drop for InterruptListener {
+    fn drop(&mut self) {
+        restore_terminal();
+    }
+}
+
+/// Returns whether keys are meant for this process. In a pipeline, they may be for a pager.
+fn owns_keyboard() -> bool {
+    let stdout_type =
+        rustix::fs::fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    let is_piped = matches!(stdout_type, Ok(FileType::Fifo | FileType::Socket));
+    !is_piped && io::stderr().is_terminal() && is_in_foreground()
+}
+
+#[expect(
+    unsafe_code,
+    reason = "rustix assumes that the group is not 0, as it is outside this PID namespace"
+)]
+fn is_in_foreground() -> bool {
+    // SAFETY: the call has no arguments and cannot fail.
+    let own_group = unsafe { libc::getpgrp() };
+    termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group.as_raw_nonzero().get() == own_group)
+}
+
+/// Makes the terminal pass on each key at once, without echoing it.
+fn enable_single_keys() -> io::Result<()> {
+    let mut original = ORIGINAL_MODE.lock();
+    let mut mode = original.insert(termios::tcgetattr(io::stdin())?).clone();
+    mode.local_modes
+        .remove(LocalModes::ICANON | LocalModes::ECHO);
+    mode.special_codes[SpecialCodeIndex::VMIN] = 1;
+    mode.special_codes[SpecialCodeIndex::VTIME] = 0;
+    Ok(termios::tcsetattr(
+        io::stdin(),
+        OptionalActions::Now,
+        &mode,
+    )?)
+}
+
+fn read_keys(sender: &mpsc::Sender<UserInterrupt>) {
+    let stdin = io::stdin();
+    let timeout = Timespec::try_from(KEY_POLL_INTERVAL).ok();
+    while !sender.is_closed() {
+        let polled = poll(&mut [PollFd::new(&stdin, PollFlags::IN)], timeout.as_ref());
+        if !matches!(polled, Ok(1..)) || sender.is_closed() {
+            continue;
+        }
+        // After Ctrl-Z and `bg`, reading would stop the process.
+        if !is_in_foreground() {
+            std::thread::sleep(KEY_POLL_INTERVAL);
+            continue;
+        }
+        // A key arrives alone, unlike the letters of pasted text.
+        let mut input = [0; 64];
+        match rustix::io::read(&stdin, &mut input) {
+            Ok(0) => return,
+            Ok(len) if input[..len].trim_ascii_end() == [DETACH_KEY] => {
+                let _already_interrupted = sender.try_send(UserInterrupt::DetachKey);
+            }
+            Ok(_) | Err(rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {}
+            Err(_) => return,
+        }
+    }
+}

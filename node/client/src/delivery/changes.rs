@@ -1,0 +1,398 @@
+//! Applies the changes of single tasks, for `swarm get` and the SDKs.
+//!
+//! Invariants:
+//! - The node that ran a task is not trusted: its changes are validated like those of `swarm run`.
+//! - A journal for each job and destination ensures that they are applied once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde::Serialize;
+use swarm_api::display::{pluralize, sanitize};
+use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskEndState};
+use swarm_api::{ApiError, ErrorCode, Remedy};
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::{
+    EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
+    WorkspaceReport, WorkspaceTask, WorkspaceViolation,
+};
+
+use super::WorkspaceJob;
+use super::fetch::{below, fetch_decoded, fetch_workspace, invalid_workspace};
+use super::originals::OriginalFileCache;
+use super::problems::violation_remedy;
+use super::state::LocalRunState;
+use crate::SwarmClient;
+use crate::blocking::blocking;
+use crate::error::library_error;
+use crate::files::apply::{ApplyProblem, ApplySummary, ChangeApplier, Destination, TaskChanges};
+use crate::follow::{
+    FinishedTask, FollowMode, FollowOptions, ResultDownloader, TaskConsumer, TaskId,
+    TaskResultReader, WantedResults, consume_tasks,
+};
+use crate::frontend::{Notice, NoticeLevel};
+use crate::selector::{JobOrTaskSelector, stage_at, task_name};
+use crate::tree::JobTree;
+
+static HAS_REMOVED_EXPIRED_STATE: AtomicBool = AtomicBool::new(false);
+
+/// Applies the changes of one job's tasks to one destination, whose journal it keeps locked.
+pub struct TaskChangeWriter {
+    client: SwarmClient,
+    downloader: Arc<ResultDownloader>,
+    workspace: JobWorkspace,
+    applier: ChangeApplier,
+}
+
+enum JobWorkspace {
+    Commands(Box<WorkspaceJob>, OriginalFileCache),
+    /// The files of calls are packed, so their originals cannot be downloaded. A single task
+    /// describes all.
+    Calls(Arc<WorkspaceManifest>, Vec<WorkspaceTask>),
+}
+
+/// The changes of a finished task, as the API describes them.
+pub struct TaskResultChanges<'a> {
+    pub task: TaskId,
+    pub archive: &'a InlineOrBlobOutput,
+    pub holders: &'a [String],
+    /// The files that the task opened only for appending, by its own account.
+    pub appended: &'a [OsString],
+}
+
+/// A way in which the files after a task differ from those after a local run.
+#[derive(Debug, Serialize)]
+pub struct DeliveryProblem {
+    pub kind: DeliveryProblemKind,
+    /// For a problem with a delivered file, its path for the user.
+    pub path: Option<String>,
+    /// For a violation, what the task did, without a subject. Otherwise a sentence.
+    pub message: String,
+    pub remedy: Option<Remedy>,
+}
+
+/// The category of a [`DeliveryProblem`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeliveryProblemKind {
+    /// The task did something that its workspace cannot reproduce.
+    Violation,
+    /// The user or another task has changed the same path.
+    Conflict,
+    NotApplied,
+}
+
+/// Applies the tasks of one generation for [`download_changes`].
+struct ChangeDownloader {
+    writer: TaskChangeWriter,
+    problem_count: u64,
+}
+
+/// Writes the files that the selected tasks have changed so far below `directory`, which stands for
+/// their working directory. Returns the number of files that were written.
+pub(crate) async fn download_changes(
+    client: &SwarmClient,
+    tree: &JobTree,
+    selector: &JobOrTaskSelector,
+    directory: &Path,
+) -> Result<u64, ApiError> {
+    tree.select(selector)?;
+    let options = FollowOptions {
+        mode: FollowMode::Snapshot,
+        live: None,
+        wanted: WantedResults {
+            streams: [false; 2],
+            changes: true,
+            ..WantedResults::OUTPUT
+        },
+    };
+    let (mut files_written, mut problem_count) = (0, 0);
+    for job in tree
+        .generations()
+        .iter()
+        .filter(|job| selector.select(job).is_ok())
+    {
+        if client.job_data(&job.item.job).await?.results_released {
+            return Err(ApiError::results_released(&tree.first().item.id));
+        }
+        let writer = TaskChangeWriter::open(client, job, None, |_| below(directory)).await?;
+        let downloader = ChangeDownloader {
+            writer,
+            problem_count,
+        };
+        let generation = JobTree::new(job.clone());
+        let downloader = consume_tasks(client, &generation, selector, &options, downloader).await?;
+        files_written += downloader.writer.summary().files_written;
+        problem_count = downloader.problem_count;
+    }
+    if problem_count > 0 {
+        let message = format!(
+            "the files are incomplete, because of {}",
+            pluralize(problem_count, "error")
+        );
+        return Err(ApiError::new(ErrorCode::Failed, message));
+    }
+    Ok(files_written)
+}
+
+impl TaskChangeWriter {
+    /// Reads a job's workspace, and opens the journal for the destination that `choose_destination`
+    /// returns. A `known_manifest` of a job of calls spares its download.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the job has no valid workspace, or another process is delivering it there.
+    pub async fn open(
+        client: &SwarmClient,
+        detail: &JobDetail,
+        known_manifest: Option<Arc<WorkspaceManifest>>,
+        choose_destination: impl FnOnce(&WorkspaceManifest) -> Result<Destination, ApiError>,
+    ) -> Result<Self, ApiError> {
+        let downloader = ResultDownloader::new(client);
+        // An SDK opens many jobs, and one of them is enough to remove expired state.
+        let removes_expired_state = !HAS_REMOVED_EXPIRED_STATE.swap(true, Ordering::Relaxed);
+        let (workspace, state) = match detail.workspace() {
+            Some(blobs) => {
+                let job = fetch_workspace(client, detail, blobs).await?;
+                let state = LocalRunState::open(&job)?;
+                let (frontend, parent) = (Arc::clone(&client.frontend), state.directory.clone());
+                let originals =
+                    OriginalFileCache::new(frontend, Arc::clone(&downloader), parent, false);
+                (JobWorkspace::Commands(Box::new(job), originals), state)
+            }
+            None => (
+                JobWorkspace::fetch_calls(client, detail, known_manifest).await?,
+                LocalRunState::with_key(detail.item.job.clone())?,
+            ),
+        };
+        let manifest = Arc::clone(workspace.manifest());
+        let options = state.apply_options(choose_destination(&manifest)?);
+        let applier = blocking(move || match removes_expired_state {
+            true => ChangeApplier::open(manifest, options),
+            false => ChangeApplier::open_without_expiry(manifest, &options),
+        });
+        let applier = applier
+            .await
+            .map_err(|error| library_error(ErrorCode::Failed, &error, None))?;
+        Ok(Self {
+            client: client.clone(),
+            downloader,
+            workspace,
+            applier,
+        })
+    }
+
+    /// Downloads and applies a task's changes, unless that has been done before. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the changes cannot be read or written. They can then be applied again.
+    pub fn apply(
+        &mut self,
+        changes: &TaskResultChanges<'_>,
+    ) -> Result<Vec<DeliveryProblem>, ApiError> {
+        let downloader = Arc::clone(&self.downloader);
+        let archive = TaskResultReader::new(
+            downloader,
+            changes.archive.content()?,
+            changes.holders.into(),
+        );
+        self.apply_archive(changes.task, archive, changes.appended)
+    }
+
+    /// What has been written so far.
+    pub fn summary(&self) -> ApplySummary {
+        self.applier.summary()
+    }
+
+    fn apply_archive(
+        &mut self,
+        id: TaskId,
+        mut archive: TaskResultReader,
+        appended: &[OsString],
+    ) -> Result<Vec<DeliveryProblem>, ApiError> {
+        let failed = |error: &(dyn std::error::Error + 'static)| {
+            library_error(ErrorCode::Failed, error, None)
+        };
+        let (position, task) = self.workspace.task(id).ok_or_else(|| {
+            ApiError::new(
+                ErrorCode::Invalid,
+                format!("the job's workspace has no task {}", id.index),
+            )
+        })?;
+        let mut task = task.clone();
+        let manifest = Arc::clone(self.workspace.manifest());
+        let report = WorkspaceReport::read_header(&mut archive).map_err(|error| failed(&error))?;
+        let violations = report.violations.iter();
+        let mut problems = Vec::from_iter(
+            violations.map(|it| DeliveryProblem::of_violation(it, &manifest.working_directory)),
+        );
+        if report.changes.is_empty() {
+            // The archive's hash is verified at its end.
+            io::copy(&mut archive, &mut io::sink()).map_err(|error| failed(&error))?;
+            return Ok(problems);
+        }
+        allow_appends(&manifest, &mut task, &report, appended);
+        let (mut subdirectory, mut originals) = (None, BTreeMap::new());
+        if let JobWorkspace::Commands(job, cache) = &mut self.workspace {
+            subdirectory = job.machine(position).map(str::to_owned);
+            cache.clear();
+            if !self.applier.is_applied(position as u32, archive.hash()) {
+                let missing = self.applier.missing_originals(&task, &report);
+                originals = cache
+                    .fetch(job, position, missing)
+                    .map_err(|error| failed(&error))?;
+            }
+        }
+        let before = self.applier.summary();
+        let changes = TaskChanges {
+            task_index: position as u32,
+            task: &task,
+            archive: archive.hash(),
+            report: &report,
+            content: Box::new(archive),
+            subdirectory,
+            originals,
+        };
+        for applied in self.applier.apply(vec![changes]) {
+            let applied = applied.map_err(|error| failed(&error))?;
+            problems.extend(applied.problems.iter().map(DeliveryProblem::from));
+        }
+        if let (None, Some(outside)) = (before.outside, self.applier.summary().outside) {
+            let outside = outside.display();
+            let text = format!("files from outside the job's working directory are in `{outside}`");
+            self.client.frontend.info(text);
+        }
+        Ok(problems)
+    }
+}
+
+impl JobWorkspace {
+    async fn fetch_calls(
+        client: &SwarmClient,
+        detail: &JobDetail,
+        known_manifest: Option<Arc<WorkspaceManifest>>,
+    ) -> Result<Self, ApiError> {
+        let blobs = detail.stages.first().and_then(|it| it.workspace.as_ref());
+        let blobs = blobs.ok_or_else(|| {
+            ApiError::new(
+                ErrorCode::Invalid,
+                format!("{} has no workspace", detail.item.id),
+            )
+        })?;
+        let invalid = |error| invalid_workspace(detail, &error);
+        let manifest = match known_manifest {
+            Some(manifest) => manifest,
+            None => {
+                let manifest: WorkspaceManifest =
+                    fetch_decoded(client, detail, &blobs.manifest).await?;
+                manifest.check().map_err(invalid)?;
+                Arc::new(manifest)
+            }
+        };
+        let tasks: Vec<WorkspaceTask> = fetch_decoded(client, detail, &blobs.tasks).await?;
+        let checked = tasks.iter().try_for_each(|task| manifest.check_task(task));
+        checked.map_err(invalid)?;
+        Ok(Self::Calls(manifest, tasks))
+    }
+
+    const fn manifest(&self) -> &Arc<WorkspaceManifest> {
+        match self {
+            Self::Commands(job, _) => &job.manifest,
+            Self::Calls(manifest, _) => manifest,
+        }
+    }
+
+    /// Returns a task with its position in the journal.
+    fn task(&self, id: TaskId) -> Option<(usize, &WorkspaceTask)> {
+        let index = id.index as usize;
+        match self {
+            Self::Commands(job, _) => job.position(id).map(|it| (it, job.task(it))),
+            Self::Calls(_, tasks) if tasks.len() == 1 => Some((index, &tasks[0])),
+            Self::Calls(_, tasks) => Some((index, tasks.get(index)?)),
+        }
+    }
+}
+
+impl TaskConsumer for ChangeDownloader {
+    fn on_finished(&mut self, job: &JobDetail, task: FinishedTask) -> Result<(), ApiError> {
+        let Some(archive) = task
+            .archive
+            .filter(|_| task.state != TaskEndState::Cancelled)
+        else {
+            return Ok(());
+        };
+        let name = task_name(stage_at(job, task.id.stage)?, task.id.index);
+        for problem in self.writer.apply_archive(task.id, archive, &[])? {
+            self.problem_count += 1;
+            let error = Notice::new(
+                NoticeLevel::Error,
+                sanitize(&format!("{name}: {}", problem.message)),
+            );
+            self.writer.client.frontend.notify(Notice {
+                remedy: problem.remedy,
+                ..error
+            });
+        }
+        Ok(())
+    }
+}
+
+impl DeliveryProblem {
+    fn of_violation(violation: &WorkspaceViolation, directory: &WorkspacePath) -> Self {
+        Self {
+            kind: DeliveryProblemKind::Violation,
+            path: None,
+            message: violation.describe(directory),
+            remedy: violation_remedy(violation, directory),
+        }
+    }
+}
+
+impl From<&ApplyProblem> for DeliveryProblem {
+    fn from(problem: &ApplyProblem) -> Self {
+        Self {
+            kind: match problem.is_conflict() {
+                true => DeliveryProblemKind::Conflict,
+                false => DeliveryProblemKind::NotApplied,
+            },
+            path: Some(problem.path().to_owned()),
+            message: problem.to_string(),
+            remedy: None,
+        }
+    }
+}
+
+/// Lets a task add to the new files that it opened for appending, which tasks of other jobs may have
+/// created in the meantime.
+fn allow_appends(
+    manifest: &WorkspaceManifest,
+    task: &mut WorkspaceTask,
+    report: &WorkspaceReport,
+    paths: &[OsString],
+) {
+    let paths = BTreeSet::from_iter(paths.iter().map(|it| it.as_bytes()));
+    for change in &report.changes {
+        let is_write = matches!(change.kind, FileChangeKind::Write { .. });
+        if !is_write || !paths.contains(change.path.as_bytes()) {
+            continue;
+        }
+        task.appended.insert(change.path.clone());
+        let local = Path::new(OsStr::from_bytes(change.path.as_bytes()));
+        // Whatever the file has now is a continuation of an empty one.
+        if manifest.entry(task, &change.path).is_none() && local.is_file() {
+            let content = FileContent::Sent(Hash::of(b""));
+            let empty = WorkspaceEntry {
+                kind: EntryKind::File { len: 0, content },
+                mode: change.mode,
+                modified: change.modified,
+            };
+            task.entries.insert(change.path.clone(), empty);
+        }
+    }
+}

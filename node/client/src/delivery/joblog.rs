@@ -1,0 +1,181 @@
+//! `--joblog`: one line of tab-separated values for each command, in GNU parallel's format.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use swarm_api::{ApiError, ErrorCode};
+use swarm_protocol::AttemptStatus;
+use swarm_protocol::workspace::JobLogTarget;
+use swarm_protocol::workspace::{
+    CommandReport, FileTime, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
+};
+
+use crate::frontend::{OutputSink, OutputStream};
+
+const HEADER: &str = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n";
+/// The path that means standard output.
+const STDOUT_PATH: &str = "-";
+
+/// An open job log.
+pub(super) struct JobLogWriter {
+    path: PathBuf,
+    /// `None` for standard output, where the lines go among the output of the tasks.
+    file: Option<BufWriter<File>>,
+}
+
+impl JobLogWriter {
+    /// Opens the log. A relative path starts at `working_directory`.
+    pub(super) fn open(
+        target: &JobLogTarget,
+        working_directory: &Path,
+        sink: &mut dyn OutputSink,
+    ) -> Result<Self, ApiError> {
+        let file = (target.path != Path::new(STDOUT_PATH)).then(|| {
+            OpenOptions::new()
+                .create(true)
+                .write(true)
+                .append(target.append)
+                .truncate(!target.append)
+                .open(working_directory.join(&target.path))
+        });
+        let file = file
+            .transpose()
+            .map_err(|error| write_error(&target.path, &error))?;
+        let mut log = Self {
+            path: target.path.clone(),
+            file: file.map(BufWriter::new),
+        };
+        if !target.append {
+            log.write(HEADER.as_bytes(), sink)?;
+            log.flush()?;
+        }
+        Ok(log)
+    }
+
+    /// Adds a line for each command that a task ran on `host`. The commands of a task that has no
+    /// report, or whose result is invalid, are logged as failed.
+    pub(super) fn add_task(
+        &mut self,
+        task: &WorkspaceTask,
+        report: Option<&WorkspaceReport>,
+        host: &str,
+        sink: &mut dyn OutputSink,
+    ) -> Result<(), ApiError> {
+        let unreported = CommandReport {
+            status: AttemptStatus::Lost,
+            stdout_len: 0,
+            stderr_len: 0,
+            start_ms: 0,
+            run_ms: 0,
+            slot_number: 1,
+        };
+        let mut commands = report.map_or_else(
+            || vec![unreported; task.commands.len()],
+            |it| it.commands.clone(),
+        );
+        if report.is_some_and(|report| !report.violations.is_empty()) {
+            for command in commands.iter_mut().filter(|it| it.status.is_success()) {
+                command.status = AttemptStatus::WorkspaceViolation(String::new());
+            }
+        }
+        let started = report.map(|report| report.started).unwrap_or_default();
+        for (command, report) in task.commands.iter().zip(&commands) {
+            let line = format_line(command, report, host, started);
+            self.write(&line, sink)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn flush(&mut self) -> Result<(), ApiError> {
+        let flushed = self.file.as_mut().map_or(Ok(()), Write::flush);
+        flushed.map_err(|error| write_error(&self.path, &error))
+    }
+
+    fn write(&mut self, line: &[u8], sink: &mut dyn OutputSink) -> Result<(), ApiError> {
+        let written = match &mut self.file {
+            Some(file) => file.write_all(line),
+            None => sink.write(OutputStream::Stdout, line),
+        };
+        written.map_err(|error| write_error(&self.path, &error))
+    }
+}
+
+fn format_line(
+    command: &WorkspaceCommand,
+    report: &CommandReport,
+    host: &str,
+    task_started: FileTime,
+) -> Vec<u8> {
+    let seconds = |ms: u64| format!("{}.{:03}", ms / 1000, ms % 1000);
+    let start_ms = u64::try_from(task_started.seconds)
+        .unwrap_or_default()
+        .saturating_mul(1000)
+        .saturating_add(u64::from(task_started.nanoseconds / 1_000_000))
+        .saturating_add(report.start_ms);
+    let (exit_value, signal) = match report.status {
+        AttemptStatus::Exited(code) | AttemptStatus::Accepted(code) => (code, 0),
+        AttemptStatus::TimedOut => (-1, libc::SIGTERM),
+        AttemptStatus::OutOfMemory => (-1, libc::SIGKILL),
+        _ => (-1, 0),
+    };
+    let columns = format!(
+        "{}\t{host}\t{}\t{:>10}\t{}\t{}\t{exit_value}\t{signal}\t",
+        command.sequence,
+        seconds(start_ms),
+        seconds(report.run_ms),
+        command.stdin.map_or(0, |stdin| stdin.len),
+        report.stdout_len,
+    );
+    // NUL stands for a newline, so that each command stays on one line.
+    let line = command.render(report.slot_number).into_iter();
+    let line = line.map(|byte| if byte == b'\n' { 0 } else { byte });
+    columns.bytes().chain(line).chain([b'\n']).collect()
+}
+
+fn write_error(path: &Path, error: &io::Error) -> ApiError {
+    let context = format!("cannot write the job log `{}`", path.display());
+    ApiError::with_cause(ErrorCode::Failed, &context, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::delivery::WorkspaceJob;
+
+    fn line_for(item: &str, status: AttemptStatus) -> String {
+        let report = CommandReport {
+            status,
+            stdout_len: 2,
+            stderr_len: 9,
+            start_ms: 900,
+            run_ms: 47,
+            slot_number: 1,
+        };
+        let started = FileTime {
+            seconds: 1_700_000_000,
+            nanoseconds: 105_000_000,
+        };
+        let job = WorkspaceJob::echoing(&[item]);
+        String::from_utf8(format_line(
+            &job.tasks[0].commands[0],
+            &report,
+            "anna",
+            started,
+        ))
+        .unwrap()
+    }
+
+    #[test]
+    fn line_has_the_columns_of_the_header() {
+        assert_eq!(
+            line_for("a", AttemptStatus::Exited(3)),
+            "1\tanna\t1700000001.005\t     0.047\t0\t2\t3\t0\techo a\n"
+        );
+    }
+
+    #[test]
+    fn timed_out_command_with_two_lines_takes_one_line() {
+        assert!(line_for("a\nb", AttemptStatus::TimedOut).ends_with("\t-1\t15\techo a\0b\n"));
+    }
+}

@@ -1,0 +1,181 @@
+//! Delivers the results of a job that runs in a workspace: applies each task's changes to the local
+//! files and prints its output, as the tasks finish.
+//!
+//! `session` runs on the async runtime. It feeds a job of `swarm run` to `worker`, and reacts to
+//! interrupts. The worker has its own thread, because it blocks on the disk and on whatever reads
+//! the output. `changes` applies single tasks of any job with a workspace, for `swarm get` and the
+//! SDKs.
+//!
+//! Invariants:
+//! - A task's output is printed after its files are in place, unless it is streamed live.
+//! - Whatever is not delivered is reported, and makes the exit code non-zero.
+//! - A job's blobs come from the swarm, so only a local record (`state`) lets a job write to its
+//!   original paths.
+//!
+//! See also: [`crate::files::apply`] decides which changes are safe, and applies each once.
+
+mod changes;
+mod commands;
+mod fetch;
+mod joblog;
+mod ordering;
+mod originals;
+mod problems;
+mod session;
+mod state;
+mod worker;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use swarm_protocol::workspace::OutputOptions;
+use swarm_protocol::workspace::{HaltCondition, HaltTiming};
+use swarm_protocol::workspace::{WorkspaceCommand, WorkspaceManifest, WorkspaceTask};
+
+pub(crate) use self::changes::download_changes;
+pub use self::changes::{
+    DeliveryProblem, DeliveryProblemKind, TaskChangeWriter, TaskResultChanges,
+};
+pub use self::fetch::{attach_to_commands, below};
+pub use self::problems::abbreviate_item;
+pub use self::session::{DeliveryRole, DeliverySession, UserInterrupt};
+pub use self::state::record_submission;
+use crate::environment::EnvironmentSummary;
+use crate::follow::TaskId;
+use crate::selector::TaskSelection;
+
+/// How a client prints and delivers the results of a job. Stored in the job's `delivery` blob.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeliveryPlan {
+    /// A random number that distinguishes runs of the same command line. `swarm retry` keeps it.
+    pub run_id: u64,
+    pub output: OutputOptions,
+    pub halt: Option<HaltRule>,
+    /// One label for each command, by its sequence number minus one.
+    pub labels: Vec<CommandLabel>,
+    /// With `--on-all`, the subdirectory for the results of each stage. Otherwise empty.
+    pub stage_directories: Vec<String>,
+    /// Absent for a job that runs in an image.
+    #[serde(default)]
+    pub environment: Option<EnvironmentSummary>,
+}
+
+/// When a job stops before all of its commands have run.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct HaltRule {
+    pub when: HaltTiming,
+    pub condition: HaltCondition,
+}
+
+/// How a command is named in messages and in its output.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CommandLabel {
+    /// The command's items, for messages.
+    pub items: String,
+    /// The prefix of each output line, with `--tag`.
+    pub tag: Option<ByteBuf>,
+}
+
+/// The decoded blobs of a job that runs in a workspace.
+///
+/// Every stage runs the same tasks. A task's *position* numbers the tasks of all stages in order.
+#[derive(Debug)]
+pub struct WorkspaceJob {
+    pub manifest: Arc<WorkspaceManifest>,
+    pub tasks: Vec<WorkspaceTask>,
+    pub plan: DeliveryPlan,
+}
+
+impl WorkspaceJob {
+    pub fn stage_count(&self) -> usize {
+        self.plan.stage_directories.len().max(1)
+    }
+
+    /// The number of tasks in all stages.
+    fn position_count(&self) -> usize {
+        self.stage_count() * self.tasks.len()
+    }
+
+    /// The number of commands in all stages.
+    fn command_count(&self) -> usize {
+        let per_stage: usize = self.tasks.iter().map(|task| task.commands.len()).sum();
+        self.stage_count() * per_stage
+    }
+
+    /// Returns `None` if the job has no such task.
+    fn position(&self, TaskId { stage, index }: TaskId) -> Option<usize> {
+        let (stage, index) = (usize::from(stage), index as usize);
+        (stage < self.stage_count() && index < self.tasks.len())
+            .then(|| stage * self.tasks.len() + index)
+    }
+
+    /// The tasks of all stages.
+    fn selections(&self) -> Vec<TaskSelection> {
+        let tasks = 0..self.tasks.len() as u32;
+        let stages = 0..self.stage_count() as u16;
+        stages
+            .map(|stage| TaskSelection {
+                stage,
+                tasks: tasks.clone(),
+            })
+            .collect()
+    }
+
+    fn task(&self, position: usize) -> &WorkspaceTask {
+        &self.tasks[position % self.tasks.len()]
+    }
+
+    /// With `--on-all`, the name of the machine that runs a task.
+    fn machine(&self, position: usize) -> Option<&str> {
+        let stage = position / self.tasks.len();
+        self.plan.stage_directories.get(stage).map(String::as_str)
+    }
+
+    fn label(&self, command: &WorkspaceCommand) -> Option<&CommandLabel> {
+        let index = usize::try_from(command.sequence.checked_sub(1)?).ok()?;
+        self.plan.labels.get(index)
+    }
+}
+
+#[cfg(test)]
+impl WorkspaceJob {
+    /// A job in `/work` that runs `echo ITEM` for each item.
+    fn echoing(items: &[&str]) -> Self {
+        use swarm_protocol::workspace::{CommandPart, WorkspacePath, WorkspaceUser};
+
+        let user = WorkspaceUser {
+            name: "anna".into(),
+            uid: 1000,
+            group_name: "anna".into(),
+            gid: 1000,
+        };
+        let task = |(sequence, item)| WorkspaceTask {
+            commands: vec![WorkspaceCommand {
+                sequence,
+                line: vec![CommandPart::Text(ByteBuf::from(format!("echo {item}")))],
+                stdin: None,
+            }],
+            ..WorkspaceTask::default()
+        };
+        let label = |item: &&str| CommandLabel {
+            items: (*item).to_owned(),
+            tag: None,
+        };
+        Self {
+            manifest: Arc::new(WorkspaceManifest::new(
+                WorkspacePath::new("/work").unwrap(),
+                user,
+            )),
+            tasks: (1..).zip(items).map(task).collect(),
+            plan: DeliveryPlan {
+                run_id: 1,
+                output: OutputOptions::default(),
+                halt: None,
+                labels: items.iter().map(label).collect(),
+                stage_directories: Vec::new(),
+                environment: None,
+            },
+        }
+    }
+}

@@ -1,0 +1,679 @@
+//! Supervises one delivery: starts the worker, feeds it, cancels the job or detaches from it when
+//! there is a reason to, and turns the outcome into a summary and an exit code.
+//!
+//! Invariant: a session succeeds only if it delivered every task without a problem, or the job was
+//! halted by a `--halt` policy that counts successes.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::FusedFuture;
+use swarm_api::display::shell_word;
+use swarm_api::display::{pluralize, sanitize};
+use swarm_api::{ApiError, ErrorCode};
+use swarm_protocol::workspace::HaltCondition;
+use swarm_protocol::workspace::HaltTiming;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::WorkspaceJob;
+use super::joblog::JobLogWriter;
+use super::originals::OriginalFileCache;
+use super::state::{LocalRunState, working_directory};
+use super::worker::{
+    DeliveryWorker, NodeNames, RecoveryHints, WorkerError, WorkerOutcome, WorkerSignals,
+};
+use crate::SwarmClient;
+use crate::blocking::blocking;
+use crate::delivery_report::report_delivered;
+use crate::error::{detached_error, output_error};
+use crate::files::apply::{ChangeApplier, Destination};
+use crate::follow::{
+    BATCH_EVENTS_MAX, FollowMode, FollowOptions, JobMonitor, ResultDownloader, TaskEvent,
+    TaskFollower, TaskId, WaitOptions, WantedResults, consumer_panicked, spawn_consumer,
+};
+use crate::frontend::{Frontend, Notice, NoticeLevel, OutputStream};
+use crate::printing::TaskOutputPrinter;
+use crate::replication::{REDRAW_INTERVAL, replicate_before_leaving};
+
+/// How long to wait for the swarm to confirm a cancellation.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a second Ctrl-C waits for a cancellation that is not confirmed yet.
+const LAST_CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after a cancellation results that were already finished are still accepted.
+const CANCEL_GRACE: Duration = Duration::from_secs(3);
+/// How long the end of a delivery waits to learn which nodes were left out.
+const PLACEMENT_NOTE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the summary waits for the versions of the nodes' programs.
+const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often `--halt soon` checks whether the running tasks have finished.
+const HALT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The relation between this process and a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeliveryRole {
+    /// `swarm run`.
+    Submitter,
+    /// `swarm run` with a node in this process, which ends with the command.
+    EmbeddedSubmitter,
+    /// `swarm attach` by the user and on the machine that submitted the job.
+    Owner,
+    /// `swarm attach` elsewhere, which cancels the job only as its `--halt` policy says.
+    Observer,
+}
+
+/// What the user asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UserInterrupt {
+    /// SIGINT or SIGTERM.
+    Terminate,
+    /// SIGHUP.
+    Hangup,
+    /// The key that detaches from the job.
+    DetachKey,
+}
+
+/// The user's interrupts, which never end.
+struct InterruptReceiver<'a>(&'a mut mpsc::Receiver<UserInterrupt>);
+
+/// One delivery of a job.
+pub struct DeliverySession<'a> {
+    pub client: &'a SwarmClient,
+    /// The job's short id, for messages.
+    pub id: &'a str,
+    pub full_id: &'a str,
+    pub role: DeliveryRole,
+    /// Whether the job was known to be replicated when the session started.
+    pub is_acknowledged: bool,
+    /// Whether the swarm has deleted the job's inputs to free disk space.
+    pub are_inputs_released: bool,
+}
+
+/// Why a session stops following its job before the end.
+enum StopCause {
+    Cancelled,
+    Detached,
+    Halted(HaltTiming),
+    /// No node can run the remaining tasks, for this reason.
+    Unrunnable(String),
+    Disconnected(ApiError),
+}
+
+/// A session whose worker is running.
+struct RunningSession<'a> {
+    session: &'a DeliverySession<'a>,
+    job: &'a WorkspaceJob,
+    /// The command that resumes this delivery.
+    attach_command: &'a str,
+    downloader: &'a Arc<ResultDownloader>,
+    follower: TaskFollower<'a>,
+    frontend: &'a dyn Frontend,
+    signals: Arc<WorkerSignals>,
+    is_cancel_confirmed: Cell<bool>,
+}
+
+impl InterruptReceiver<'_> {
+    async fn next(&mut self) -> UserInterrupt {
+        match self.0.recv().await {
+            Some(interrupt) => interrupt,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl DeliverySession<'_> {
+    /// Follows the job to its end, delivers its results to `destination`, and prints the summary.
+    /// [`UserInterrupt::Terminate`] cancels the job, and the other `interrupts` detach from it.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless every task succeeded and was delivered, or a `--halt` policy for successes was
+    /// met. After a second interrupt it returns at once, and the process must then exit.
+    pub async fn deliver(
+        &self,
+        job: WorkspaceJob,
+        destination: Destination,
+        interrupts: &mut mpsc::Receiver<UserInterrupt>,
+    ) -> Result<(), ApiError> {
+        let job = Arc::new(job);
+        let mut interrupts = InterruptReceiver(interrupts);
+        let attach_command = match &destination {
+            Destination::InPlace => format!("swarm attach {}", self.id),
+            Destination::Below(path) => format!(
+                "swarm attach {} --to {}",
+                self.id,
+                shell_word(&path.to_string_lossy())
+            ),
+        };
+        let frontend = &*self.client.frontend;
+        let is_watched = frontend.is_interactive(OutputStream::Stderr);
+        let is_attached = matches!(
+            self.role,
+            DeliveryRole::Submitter | DeliveryRole::EmbeddedSubmitter
+        );
+        let follow = FollowOptions {
+            mode: FollowMode::UntilFinished { is_attached },
+            live: job.live_options(frontend),
+            wanted: WantedResults {
+                changes: true,
+                ..WantedResults::OUTPUT
+            },
+        };
+        let wait = WaitOptions {
+            is_attached,
+            is_acknowledged: self.is_acknowledged,
+            // Streamed output has unfinished lines, and shows the progress by itself.
+            shows_progress: job.plan.output.progress || (is_watched && follow.live.is_none()),
+            deadline: None,
+        };
+        let downloader = &ResultDownloader::new(self.client);
+        let running = RunningSession {
+            session: self,
+            job: &job,
+            attach_command: &attach_command,
+            downloader,
+            follower: TaskFollower::new(
+                self.client,
+                self.full_id,
+                job.selections(),
+                &follow,
+                downloader,
+            ),
+            frontend,
+            signals: Arc::default(),
+            is_cancel_confirmed: Cell::new(false),
+        };
+        let (events, receiver) = mpsc::channel(BATCH_EVENTS_MAX);
+        let worker = running.create_worker(Arc::clone(&job), destination).await;
+        let worker = match worker
+            .and_then(|worker| spawn_consumer(move || worker.run(receiver, is_watched)))
+        {
+            Ok(worker) => worker,
+            Err(error) => {
+                // The user will correct the cause and run the command again.
+                if self.role == DeliveryRole::Submitter {
+                    running.cancel().await;
+                }
+                return Err(error);
+            }
+        };
+        let mut monitor = JobMonitor::new(self.client, self.full_id, wait);
+        let (cause, outcome) = running
+            .supervise(&mut interrupts, &mut monitor, events, worker)
+            .await?;
+        // A short job ends before the first poll could report the nodes that are left out.
+        if matches!(cause, None | Some(StopCause::Halted(_)))
+            && let Ok(Ok(job)) =
+                timeout(PLACEMENT_NOTE_TIMEOUT, self.client.job(self.full_id)).await
+        {
+            monitor.print_placement_note(&job);
+        }
+        drop(monitor);
+        if matches!(cause, Some(StopCause::Detached)) && self.role == DeliveryRole::Submitter {
+            let ctrl_c = async { while interrupts.next().await != UserInterrupt::Terminate {} };
+            replicate_before_leaving(self.client, self.id, self.full_id, ctrl_c).await;
+        }
+        let outcome = outcome.ok_or_else(consumer_panicked)?;
+        let is_complete = cause.is_none() && running.has_delivered_everything(&outcome);
+        running.conclude(cause, outcome).await?;
+        if is_complete && self.role != DeliveryRole::EmbeddedSubmitter {
+            report_delivered(self.client, self.full_id).await;
+        }
+        Ok(())
+    }
+}
+
+impl RunningSession<'_> {
+    async fn create_worker(
+        &self,
+        job: Arc<WorkspaceJob>,
+        destination: Destination,
+    ) -> Result<DeliveryWorker, ApiError> {
+        let state = LocalRunState::open(&job)?;
+        if self.session.role == DeliveryRole::Submitter {
+            state.record_submission(&job)?;
+        }
+        let is_in_place = matches!(destination, Destination::InPlace);
+        let (manifest, options) = (Arc::clone(&job.manifest), state.apply_options(destination));
+        let applier = blocking(move || ChangeApplier::open(manifest, options))
+            .await
+            .map_err(|error| {
+                ApiError::with_cause(ErrorCode::Failed, "cannot deliver the results", &error)
+                    .hint(error.hint().unwrap_or_default())
+            })?;
+        let client = self.session.client;
+        let mut printer = TaskOutputPrinter::new(&client.frontend, self.frontend.open_output());
+        let joblog = match &job.plan.output.joblog {
+            Some(target) if is_in_place => Some((
+                JobLogWriter::open(target, working_directory(&job), &mut *printer.sink)?,
+                self.node_names().await,
+            )),
+            Some(target) => {
+                let path = target.path.display();
+                self.frontend.warn(format!(
+                    "the job log `{path}` is written only when the results are delivered in place"
+                ));
+                None
+            }
+            None => None,
+        };
+        let hints = RecoveryHints {
+            rerun: self.rerun_hint(),
+            redeliver: match self.session.role {
+                DeliveryRole::EmbeddedSubmitter => self.rerun_hint(),
+                _ => format!(
+                    "run `{}` to deliver the remaining results",
+                    self.attach_command
+                ),
+            },
+        };
+        let originals = OriginalFileCache::new(
+            Arc::clone(&client.frontend),
+            Arc::clone(self.downloader),
+            state.directory,
+            self.session.are_inputs_released,
+        );
+        let signals = Arc::clone(&self.signals);
+        Ok(DeliveryWorker::new(
+            job, applier, originals, joblog, printer, signals, hints,
+        ))
+    }
+
+    async fn node_names(&self) -> NodeNames {
+        let nodes = self
+            .session
+            .client
+            .nodes()
+            .await
+            .into_iter()
+            .flat_map(|list| list.items);
+        nodes
+            .filter(|node| !node.name.is_empty())
+            .map(|node| (node.id, sanitize(&node.name).replace('\t', " ")))
+            .collect()
+    }
+
+    /// Feeds the worker until it ends. The outcome is `None` if the worker panicked.
+    async fn supervise(
+        &self,
+        interrupts: &mut InterruptReceiver<'_>,
+        monitor: &mut JobMonitor<'_>,
+        events: mpsc::Sender<TaskEvent>,
+        mut worker: oneshot::Receiver<WorkerOutcome>,
+    ) -> Result<(Option<StopCause>, Option<WorkerOutcome>), ApiError> {
+        let mut feed = Box::pin(self.feed(&events).fuse());
+        let cause = tokio::select! {
+            biased;
+            cause = self.wait_for_interrupt(interrupts) => cause,
+            outcome = &mut worker => return Ok((None, outcome.ok())),
+            () = self.signals.halted.notified() => {
+                StopCause::Halted(self.job.plan.halt.map_or(HaltTiming::Now, |policy| policy.when))
+            }
+            Err(error) = &mut feed => StopCause::Disconnected(error),
+            reason = self.watch_job(monitor) => StopCause::Unrunnable(reason),
+        };
+        let wind_down = async {
+            self.stop_job(&cause, feed).await;
+            if matches!(cause, StopCause::Detached | StopCause::Disconnected(_)) {
+                self.downloader.stop_waiting_for_node();
+                self.signals.is_stopped.store(true, Ordering::Relaxed);
+            }
+            let _worker_ended = events.send(TaskEvent::End).await;
+            worker.await.ok()
+        };
+        self.frontend.clear_job_progress();
+        let outcome = tokio::select! {
+            outcome = wind_down => outcome,
+            error = self.abort_on_interrupt(interrupts, &cause) => return Err(error),
+        };
+        Ok((Some(cause), outcome))
+    }
+
+    /// Sends all results and live output to the worker.
+    async fn feed(&self, events: &mpsc::Sender<TaskEvent>) -> Result<(), ApiError> {
+        self.follower
+            .send_to(events, &|task| self.job.can_stream(task))
+            .await?;
+        let _worker_ended = events.send(TaskEvent::End).await;
+        Ok(())
+    }
+
+    async fn wait_for_interrupt(&self, interrupts: &mut InterruptReceiver<'_>) -> StopCause {
+        loop {
+            match (interrupts.next().await, self.session.role) {
+                (UserInterrupt::DetachKey, DeliveryRole::EmbeddedSubmitter) => self.frontend.info(
+                    "cannot detach, because the job runs on a node inside this command\n\
+                     hint: start a node with `swarm start` before `swarm run`",
+                ),
+                (_, DeliveryRole::EmbeddedSubmitter) => return StopCause::Cancelled,
+                (UserInterrupt::Terminate, DeliveryRole::Submitter | DeliveryRole::Owner) => {
+                    return StopCause::Cancelled;
+                }
+                _ => return StopCause::Detached,
+            }
+        }
+    }
+
+    /// Updates the progress display and reports why the job waits. Returns the reason if no node
+    /// can run the rest of the job and this session may cancel it.
+    async fn watch_job(&self, monitor: &mut JobMonitor<'_>) -> String {
+        let DeliverySession {
+            client,
+            full_id,
+            role,
+            ..
+        } = *self.session;
+        let mut was_unrunnable = false;
+        loop {
+            // The follower deals with an unreachable node.
+            let Ok(job) = monitor.refresh(full_id).await else {
+                sleep(REDRAW_INTERVAL).await;
+                continue;
+            };
+            if job.item.is_finished() {
+                return std::future::pending().await;
+            }
+            let stalls = &mut monitor.stalls;
+            if !(was_unrunnable || stalls.time_until_poll().is_zero()) {
+                continue;
+            }
+            let report = stalls.poll(client, &job.item, true).await;
+            let reason = stalls
+                .take_unrunnable_reason()
+                .filter(|_| role != DeliveryRole::Observer);
+            // A single report may predate news about the nodes, so it takes two in a row.
+            match (
+                std::mem::replace(&mut was_unrunnable, reason.is_some()),
+                reason,
+                report,
+            ) {
+                (true, Some(reason), _) => return reason,
+                (_, None, Some(report)) => self.frontend.info(report),
+                _ => {}
+            }
+        }
+    }
+
+    /// Cancels the job if `cause` calls for it, while `feed` passes on the results that still
+    /// count.
+    async fn stop_job(&self, cause: &StopCause, feed: impl FusedFuture) {
+        // A finished feed means that the job has ended.
+        if feed.is_terminated() {
+            self.is_cancel_confirmed.set(true);
+            return;
+        }
+        match cause {
+            StopCause::Detached | StopCause::Disconnected(_) => {}
+            StopCause::Halted(HaltTiming::Now) => self.cancel().await,
+            StopCause::Halted(HaltTiming::Soon) => {
+                let cancel = async {
+                    self.wait_for_running_tasks().await;
+                    self.cancel().await;
+                };
+                tokio::join!(cancel, feed);
+            }
+            StopCause::Unrunnable(_) => _ = tokio::join!(self.cancel(), feed),
+            StopCause::Cancelled => {
+                if self.frontend.is_interactive(OutputStream::Stderr) {
+                    self.frontend
+                        .info("cancelling; press Ctrl-C again to quit at once");
+                }
+                let _ = tokio::join!(self.cancel(), timeout(CANCEL_GRACE, feed));
+            }
+        }
+    }
+
+    /// Waits for the tasks that are leased now. The swarm cannot pause a job, so others may start
+    /// meanwhile.
+    async fn wait_for_running_tasks(&self) {
+        let mut awaited = self.running_tasks().await;
+        while !awaited.is_empty() {
+            sleep(HALT_POLL_INTERVAL).await;
+            awaited = &awaited & &self.running_tasks().await;
+        }
+    }
+
+    async fn running_tasks(&self) -> BTreeSet<TaskId> {
+        BTreeSet::from_iter(self.follower.running_tasks(usize::MAX).await)
+    }
+
+    async fn cancel(&self) {
+        self.cancel_within(CANCEL_TIMEOUT).await;
+    }
+
+    async fn cancel_within(&self, limit: Duration) {
+        let DeliverySession {
+            client,
+            id,
+            full_id,
+            role,
+            ..
+        } = *self.session;
+        let is_confirmed = matches!(timeout(limit, client.cancel(full_id)).await, Ok(Ok(_)));
+        self.is_cancel_confirmed.set(is_confirmed);
+        if !is_confirmed && role != DeliveryRole::EmbeddedSubmitter {
+            let text = "the cancellation is not confirmed, so the job may still be running";
+            let warning = Notice::new(NoticeLevel::Warning, text);
+            self.frontend
+                .notify(warning.hint(format!("run `swarm cancel {id}`")));
+        }
+    }
+
+    /// Returns the error for Ctrl-C, without waiting for the worker. The journal lets the next
+    /// delivery complete or undo what the worker was doing.
+    async fn abort_on_interrupt(
+        &self,
+        interrupts: &mut InterruptReceiver<'_>,
+        cause: &StopCause,
+    ) -> ApiError {
+        while interrupts.next().await != UserInterrupt::Terminate {}
+        match cause {
+            StopCause::Detached | StopCause::Disconnected(_) => self.detached_error(),
+            StopCause::Cancelled | StopCause::Halted(_) | StopCause::Unrunnable(_) => {
+                if !self.is_cancel_confirmed.get() {
+                    self.cancel_within(LAST_CANCEL_TIMEOUT).await;
+                }
+                ApiError::new(ErrorCode::Detached, "interrupted").hint(self.rerun_hint())
+            }
+        }
+    }
+
+    async fn conclude(
+        &self,
+        cause: Option<StopCause>,
+        mut outcome: WorkerOutcome,
+    ) -> Result<(), ApiError> {
+        let is_detached = matches!(cause, Some(StopCause::Detached));
+        let worker_error = outcome.error.take().filter(|_| !is_detached);
+        let is_pipe_closed = matches!(&worker_error, Some(WorkerError::Stdout(error)) if error.kind() == io::ErrorKind::BrokenPipe);
+        if is_pipe_closed && self.session.role != DeliveryRole::Observer {
+            self.cancel().await;
+        }
+        print_summary(
+            self.frontend,
+            &outcome,
+            self.frontend.is_interactive(OutputStream::Stderr) && !is_pipe_closed,
+        );
+        if !is_pipe_closed && matches!(cause, None | Some(StopCause::Halted(_))) {
+            self.print_own_copies(&outcome).await;
+        }
+        let failure = match (worker_error, cause) {
+            (Some(WorkerError::Stdout(error)), _) => Some(output_error(error)),
+            (Some(WorkerError::JobLog(error)), _)
+            | (None, Some(StopCause::Disconnected(error))) => Some(error),
+            (None, Some(StopCause::Detached)) => return Err(self.detached_error()),
+            (None, Some(StopCause::Cancelled)) => {
+                let message = format!("cancelled after {}", self.describe_count(&outcome));
+                return Err(ApiError::new(ErrorCode::Detached, message).hint(self.rerun_hint()));
+            }
+            (None, Some(StopCause::Unrunnable(reason))) => {
+                let message = format!(
+                    "{reason}; the job was cancelled after {}",
+                    self.describe_count(&outcome)
+                );
+                let hint = "check the command for typing errors, and compare what it needs with `swarm nodes`";
+                return Err(ApiError::new(ErrorCode::NeverRunnable, message).hint(hint));
+            }
+            (None, Some(StopCause::Halted(_)) | None) => None,
+        };
+        match failure {
+            Some(error) if self.session.role == DeliveryRole::EmbeddedSubmitter => Err(error),
+            Some(error) => Err(error.hint(format!(
+                "the job continues; run `{}` to receive its results",
+                self.attach_command
+            ))),
+            None => self.judge(&outcome),
+        }
+    }
+
+    /// Whether every task succeeded and all of its changes and output were written.
+    fn has_delivered_everything(&self, WorkerOutcome { tally, .. }: &WorkerOutcome) -> bool {
+        tally.delivered == self.job.position_count()
+            && !tally.is_halted
+            && tally.problems.failure_count == 0
+            && tally.problems.problem_count == 0
+    }
+
+    /// Names the nodes that ran tasks with their own programs instead of the submitter's.
+    async fn print_own_copies(&self, outcome: &WorkerOutcome) {
+        let Some(environment) = &self.job.plan.environment else {
+            return;
+        };
+        let request = timeout(NODE_LIST_TIMEOUT, self.session.client.nodes());
+        let Ok(Ok(mut nodes)) = request.await else {
+            return;
+        };
+        (nodes.items).retain(|node| outcome.tally.nodes.contains(&node.id));
+        for sentence in environment.describe_own_copies(&nodes.items) {
+            self.frontend.info(sentence);
+        }
+    }
+
+    /// Decides whether a delivery that was not interrupted counts as a success.
+    fn judge(&self, outcome: &WorkerOutcome) -> Result<(), ApiError> {
+        let WorkerOutcome { tally, .. } = outcome;
+        let command_count = self.job.command_count();
+        let condition = self
+            .job
+            .plan
+            .halt
+            .filter(|_| tally.is_halted)
+            .map(|policy| policy.condition);
+        let are_failures_accepted = matches!(condition, Some(HaltCondition::Succeeded(_)));
+        let mut phrases = tally.problems.summarize(command_count);
+        if are_failures_accepted && tally.problems.problem_count == 0 {
+            phrases.clear();
+        }
+        if tally.after_halt > 0 {
+            self.frontend.warn(format!(
+                "{} finished after the `--halt` condition was met, and may have started after it",
+                pluralize(tally.after_halt, "task")
+            ));
+        }
+        let mut hint = tally.problems.exit_hint(self.job).unwrap_or_default();
+        let missing = self.job.position_count() - tally.delivered;
+        if tally.is_halted && tally.commands < command_count {
+            let halted = format!(
+                "`--halt` stopped the job after {}",
+                self.describe_count(outcome)
+            );
+            match phrases.is_empty() {
+                true => self.frontend.info(halted),
+                false => phrases.push(halted),
+            }
+        } else if missing > 0 {
+            phrases.push(format!(
+                "the job was stopped after {}",
+                self.describe_count(outcome)
+            ));
+            hint = self.rerun_hint();
+        }
+        if phrases.is_empty() {
+            return Ok(());
+        }
+        let is_job_failure = tally.problems.failure_count > 0 || missing > 0;
+        let code = if is_job_failure {
+            ErrorCode::JobFailed
+        } else {
+            ErrorCode::Failed
+        };
+        Err(ApiError::new(code, phrases.join("; ")).hint(hint))
+    }
+
+    /// Formats the number of delivered commands, as in `3 of 10 tasks`.
+    fn describe_count(&self, outcome: &WorkerOutcome) -> String {
+        format!(
+            "{} of {}",
+            outcome.tally.commands,
+            pluralize(self.job.command_count() as u64, "task")
+        )
+    }
+
+    fn rerun_hint(&self) -> String {
+        match self.session.role {
+            DeliveryRole::EmbeddedSubmitter => {
+                "run the command again for the remaining items".to_owned()
+            }
+            _ => format!(
+                "run `swarm retry {} --failed` to rerun what is left, then `{}`",
+                self.session.id,
+                self.attach_command
+                    .replacen(self.session.id, swarm_api::LAST_JOB_ALIAS, 1)
+            ),
+        }
+    }
+
+    fn detached_error(&self) -> ApiError {
+        detached_error(self.session.id).hint(format!(
+            "run `{}` to receive its results",
+            self.attach_command
+        ))
+    }
+}
+
+/// Prints the summary line. If it is not `is_complete`, omits the counts.
+fn print_summary(
+    frontend: &dyn Frontend,
+    WorkerOutcome { tally, files, .. }: &WorkerOutcome,
+    is_complete: bool,
+) {
+    let counts = is_complete.then(|| {
+        format!(
+            "{} on {}, {} written, {} removed",
+            pluralize(tally.commands as u64, "task"),
+            pluralize(tally.nodes.len() as u64, "machine"),
+            pluralize(files.files_written, "file"),
+            files.files_removed
+        )
+    });
+    let trash = files.trash.as_ref().map(|path| {
+        format!(
+            "replaced and removed files are kept in `{}`",
+            path.display()
+        )
+    });
+    let outside = files.outside.as_ref().map(|path| {
+        format!(
+            "files outside the working directory are in `{}`",
+            path.display()
+        )
+    });
+    let ignored = (files.removals_ignored > 0).then(|| {
+        format!(
+            "{} not applied, because `--on-all` keeps each machine's results apart",
+            pluralize(files.removals_ignored, "removal")
+        )
+    });
+    let parts: Vec<String> = [counts, trash, outside, ignored]
+        .into_iter()
+        .flatten()
+        .collect();
+    if !parts.is_empty() {
+        frontend.info(parts.join("; "));
+    }
+}

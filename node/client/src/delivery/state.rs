@@ -1,0 +1,155 @@
+//! What the client remembers between commands, in the user's state directory: which jobs were
+//! submitted here, the journals of their deliveries, and the trash.
+//!
+//! Invariant: a record of a submission is named after all three blobs of the job, so it does not
+//! vouch for a job in which any of them differs.
+
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use etcetera::BaseStrategy;
+use rustix::process::geteuid;
+use swarm_api::{ApiError, ErrorCode};
+use swarm_protocol::{Hash, codec};
+
+use super::WorkspaceJob;
+use crate::files::apply::{ApplyOptions, Destination};
+
+/// How long a submission is remembered: three times as long as results are kept by default.
+const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+/// The subdirectory with one file for each submission.
+const RECORDS_DIRECTORY: &str = "submitted";
+
+/// The local state of one run, which `swarm retry` continues.
+pub(crate) struct LocalRunState {
+    pub directory: PathBuf,
+    /// The name of the run's files.
+    key: String,
+}
+
+/// Records that this user submitted `job` from this machine, which lets `swarm attach` deliver the
+/// results in place.
+pub fn record_submission(job: &WorkspaceJob) -> Result<(), ApiError> {
+    LocalRunState::open(job)?.record_submission(job)
+}
+
+/// Returns whether this user submitted `job` from this machine. Machines may share home
+/// directories, so the record counts only if the job came through the local node or the working
+/// directory is still the same one.
+pub(crate) fn was_submitted_here(
+    job: &WorkspaceJob,
+    is_local_node_submitter: bool,
+) -> Result<bool, ApiError> {
+    let path = LocalRunState::open(job)?.record_path();
+    match fs::read_to_string(&path) {
+        Ok(recorded) => Ok(is_local_node_submitter
+            || directory_identity(job).is_ok_and(|current| current == recorded)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(state_error(&path, &error)),
+    }
+}
+
+impl LocalRunState {
+    pub(super) fn open(job: &WorkspaceJob) -> Result<Self, ApiError> {
+        let encoded = codec::encode(&(&*job.manifest, &job.tasks, &job.plan));
+        Self::with_key(Hash::of(&encoded).to_hex())
+    }
+
+    /// Opens the state of the run that these hexadecimal digits identify.
+    pub(crate) fn with_key(key: String) -> Result<Self, ApiError> {
+        let directory = state_directory()?;
+        Ok(Self { directory, key })
+    }
+
+    pub(super) fn record_submission(&self, job: &WorkspaceJob) -> Result<(), ApiError> {
+        let records = self.directory.join(RECORDS_DIRECTORY);
+        let write = || {
+            fs::create_dir_all(&records)?;
+            fs::write(self.record_path(), directory_identity(job)?)
+        };
+        write().map_err(|error| state_error(&records, &error))?;
+        remove_expired_records(&records);
+        Ok(())
+    }
+
+    /// Returns the options for delivering the run to `destination`, which has its own journal.
+    pub(crate) fn apply_options(&self, destination: Destination) -> ApplyOptions {
+        let name = match &destination {
+            Destination::InPlace => self.key.clone(),
+            Destination::Below(directory) => {
+                let path = directory.as_os_str().as_bytes();
+                Hash::of(&[self.key.as_bytes(), path].concat()).to_hex()
+            }
+        };
+        ApplyOptions {
+            destination,
+            journal: self.directory.join("journals").join(name),
+            trash: self.directory.join("trash"),
+        }
+    }
+
+    fn record_path(&self) -> PathBuf {
+        self.directory.join(RECORDS_DIRECTORY).join(&self.key)
+    }
+}
+
+/// Returns the job's working directory as a local path.
+pub(super) fn working_directory(job: &WorkspaceJob) -> &Path {
+    Path::new(std::ffi::OsStr::from_bytes(
+        job.manifest.working_directory.as_bytes(),
+    ))
+}
+
+/// Returns the device and inode numbers of the job's working directory.
+fn directory_identity(job: &WorkspaceJob) -> io::Result<String> {
+    let metadata = fs::metadata(working_directory(job))?;
+    Ok(format!("{} {}\n", metadata.dev(), metadata.ino()))
+}
+
+/// Creates the state directory. Falls back to a temporary directory for a user without a writable
+/// home directory.
+fn state_directory() -> Result<PathBuf, ApiError> {
+    let base = etcetera::choose_base_strategy().ok();
+    let preferred = base
+        .and_then(|base| base.state_dir())
+        .map(|directory| directory.join("swarm"));
+    if let Some(directory) = preferred.filter(|it| create_private_directory(it).is_ok()) {
+        return Ok(directory);
+    }
+    let fallback = std::env::temp_dir().join(format!("swarm-state-{}", geteuid().as_raw()));
+    create_private_directory(&fallback).map_err(|error| state_error(&fallback, &error))?;
+    Ok(fallback)
+}
+
+/// Creates a directory if it is missing, and checks that no other user can put records into it.
+fn create_private_directory(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)?;
+    let (entry, target) = (fs::symlink_metadata(path)?, fs::metadata(path)?);
+    let user = geteuid().as_raw();
+    if entry.uid() != user || target.uid() != user || target.mode() & 0o002 != 0 {
+        return Err(io::Error::other("other users can write to it"));
+    }
+    Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
+}
+
+fn remove_expired_records(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > RECORD_LIFETIME)) {
+            let _retried_by_the_next_run = fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn state_error(path: &Path, error: &io::Error) -> ApiError {
+    let context = format!("cannot keep the state of the run in `{}`", path.display());
+    ApiError::with_cause(ErrorCode::Failed, &context, error)
+        .hint("set `XDG_STATE_HOME` to a writable directory")
+}

@@ -1,0 +1,459 @@
+//! Safely writes files downloaded from the swarm into a directory of the user.
+//!
+//! Invariants:
+//! - Nothing outside the directory is created, written or replaced, regardless of file names,
+//!   symbolic links or concurrent changes to the directory.
+//! - Symbolic links in the directory are never followed, even if they point inside it.
+//! - A file gets its final name only when complete. Until then it is `.swarm-….part`, which the
+//!   next attempt resumes.
+//! - An existing file is overwritten only on request.
+//!
+//! The caller verifies the file contents.
+
+use std::fs::{File, Permissions, TryLockError};
+use std::io;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+use swarm_api::{ApiError, ErrorCode};
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::WorkspacePath;
+
+use super::tree::{FileStatus, FileTree, LocalFileKind};
+
+/// An open handle to the directory that receives downloads. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct DownloadDir {
+    /// Has the directory open, so that files follow it if it is renamed.
+    tree: FileTree,
+    root: WorkspacePath,
+    path: PathBuf,
+}
+
+impl DownloadDir {
+    /// Opens the directory, creating it if needed. Symbolic links in `path` itself are followed,
+    /// because the user chose it.
+    pub(crate) fn open(path: &Path) -> Result<Self, ApiError> {
+        std::fs::create_dir_all(path).map_err(|error| write_error(path, &error))?;
+        Self::open_existing(path)
+    }
+
+    /// Like [`Self::open`], but fails if the directory does not exist.
+    pub(crate) fn open_existing(path: &Path) -> Result<Self, ApiError> {
+        let open = || {
+            let canonical = path.canonicalize()?.into_os_string().into_vec();
+            let root = WorkspacePath::new(canonical).map_err(io::Error::other)?;
+            let mut tree = FileTree::default();
+            tree.directory(&root)?;
+            Ok(Self {
+                tree,
+                root,
+                path: path.into(),
+            })
+        };
+        open().map_err(|error| write_error(path, &error))
+    }
+
+    /// The directory's path as the user specified it.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the download target for a file with this relative path, hash and length.
+    pub(crate) fn target(&self, path: impl AsRef<Path>, hash: Hash, len: u64) -> DownloadTarget {
+        let path = path.as_ref();
+        let name = path.file_name().unwrap_or_default();
+        // The partial file's name depends on both name and content, so identical files in one
+        // directory can be downloaded concurrently.
+        let part = Hash::of(&[hash.as_bytes(), name.as_encoded_bytes()].concat()).to_hex();
+        let partial_name = format!(".swarm-{}.part", &part[..16]);
+        DownloadTarget {
+            directory: self.clone(),
+            relative_path: path.into(),
+            partial_name,
+            hash,
+            len,
+        }
+    }
+}
+
+/// The destination of one downloaded file, with its expected hash and length.
+#[derive(Clone, Debug)]
+pub(crate) struct DownloadTarget {
+    directory: DownloadDir,
+    relative_path: PathBuf,
+    /// The name of the partial file, in the same directory as the final one.
+    partial_name: String,
+    hash: Hash,
+    len: u64,
+}
+
+impl DownloadTarget {
+    /// Fails if the path is occupied by something of a different type or length.
+    pub(crate) fn check_no_conflict(&self) -> Result<(), ApiError> {
+        match self.existing() {
+            Some(existing) if !self.has_expected_shape(&existing) => Err(self.conflict_error()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the file already exists with the expected contents. Anything else at its
+    /// path is an error unless `replace` is set.
+    pub(crate) fn is_up_to_date(&self, replace: bool) -> Result<bool, ApiError> {
+        let existing = self.existing();
+        if existing.is_some_and(|existing| self.has_expected_shape(&existing)) {
+            let mut hasher = blake3::Hasher::new();
+            let file = self
+                .paths()
+                .and_then(|(path, _)| self.tree().open(&path, OFlags::RDONLY));
+            let read = file.and_then(|file| hasher.update_reader(file).map(drop));
+            read.map_err(|error| self.write_error(&error))?;
+            if hasher.finalize().as_bytes() == self.hash.as_bytes() {
+                return Ok(true);
+            }
+        }
+        if existing.is_some() && !replace {
+            Err(self.conflict_error())
+        } else {
+            Ok(false)
+        }
+    }
+
+    /// Creates or resumes the partial file. Also returns a hasher that has consumed the bytes
+    /// already in it.
+    pub(crate) fn open_partial(&self) -> Result<(File, blake3::Hasher), ApiError> {
+        let mut hasher = blake3::Hasher::new();
+        let open = || {
+            let (mut tree, (_, partial)) = (self.tree(), self.paths()?);
+            self.create_parents(&mut tree, &partial)?;
+            self.refuse_symlink(&mut tree, &partial)?;
+            tree.open_or_create(&partial)
+        };
+        let mut file = open().map_err(|error| self.write_error(&error))?;
+        // Ignore other lock errors: some network file systems lack locks, and two processes would
+        // then only duplicate work.
+        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            let message = format!(
+                "`{}` is being written by another process",
+                self.path().display()
+            );
+            return Err(ApiError::new(ErrorCode::Failed, message));
+        }
+        let mut read = || {
+            if file.metadata()?.len() > self.len {
+                file.set_len(0)?;
+            }
+            hasher.update_reader(&mut file).map(drop)
+        };
+        read().map_err(|error| self.write_error(&error))?;
+        Ok((file, hasher))
+    }
+
+    /// Renames the completed partial file to its final name, preserving the permissions of a file
+    /// that it replaces.
+    pub(crate) fn finish(
+        &self,
+        part: &File,
+        is_executable: bool,
+        replace: bool,
+    ) -> Result<(), ApiError> {
+        let old = self.existing();
+        if old.is_some() && !replace {
+            return Err(self.conflict_error());
+        }
+        let finish = || {
+            let default_mode = part.metadata()?.permissions().mode();
+            let default_mode = if is_executable {
+                default_mode | (default_mode & 0o444) >> 2
+            } else {
+                default_mode
+            };
+            let mode = old
+                .filter(|old| old.kind == LocalFileKind::Regular)
+                .map_or(default_mode, |old| old.mode);
+            part.set_permissions(Permissions::from_mode(mode & 0o777))?;
+            part.sync_all()?;
+            let (path, partial) = self.paths()?;
+            match replace {
+                true => self.tree().replace(&partial, &path),
+                false => self.tree().rename(&partial, &path),
+            }
+        };
+        finish().map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => self.conflict_error(),
+            _ => self.write_error(&error),
+        })
+    }
+
+    /// Deletes the partial file left by an earlier attempt.
+    pub(crate) fn remove_partial(&self) -> Result<(), ApiError> {
+        let removed = self
+            .paths()
+            .and_then(|(_, partial)| self.tree().remove_file(&partial));
+        removed.map_err(|error| self.write_error(&error))
+    }
+
+    fn tree(&self) -> FileTree {
+        self.directory.tree.clone()
+    }
+
+    /// Returns the paths of the file and of the partial file. Fails unless they are in the directory.
+    fn paths(&self) -> io::Result<(WorkspacePath, WorkspacePath)> {
+        let mut names = self
+            .relative_path
+            .as_os_str()
+            .as_encoded_bytes()
+            .split(|byte| *byte == b'/');
+        let name = names.next_back().unwrap_or_default();
+        let paths = names
+            .try_fold(self.directory.root.clone(), |parent, name| {
+                parent.join(name)
+            })
+            .and_then(|parent| {
+                Ok((
+                    parent.join(name)?,
+                    parent.join(self.partial_name.as_bytes())?,
+                ))
+            });
+        paths.map_err(|_| io::Error::other("the path escapes the destination directory"))
+    }
+
+    /// Returns whatever currently occupies the target path.
+    fn existing(&self) -> Option<FileStatus> {
+        self.tree().status(&self.paths().ok()?.0).ok()?
+    }
+
+    fn has_expected_shape(&self, existing: &FileStatus) -> bool {
+        existing.kind == LocalFileKind::Regular && existing.len == self.len
+    }
+
+    fn create_parents(&self, tree: &mut FileTree, path: &WorkspacePath) -> io::Result<()> {
+        let root = &self.directory.root;
+        let parents = Vec::from_iter(path.ancestors().skip(1).take_while(|it| it != root));
+        for parent in parents.iter().rev() {
+            match tree.create_directory(parent, 0o777) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                created => created?,
+            }
+            self.refuse_symlink(tree, parent)?;
+        }
+        Ok(())
+    }
+
+    /// Only for the message: [`FileTree`] follows no link anyway.
+    fn refuse_symlink(&self, tree: &mut FileTree, path: &WorkspacePath) -> io::Result<()> {
+        if tree
+            .status(path)?
+            .is_some_and(|it| it.kind == LocalFileKind::Symlink)
+        {
+            let name = path.display_from(&self.directory.root);
+            return Err(io::Error::other(format!("`{name}` is a symbolic link")));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write_error(&self, error: &io::Error) -> ApiError {
+        write_error(&self.path(), error)
+    }
+
+    fn conflict_error(&self) -> ApiError {
+        let message = format!(
+            "`{}` already exists with different contents",
+            self.path().display()
+        );
+        ApiError::new(ErrorCode::Usage, message).hint("choose another directory, or add `--force`")
+    }
+
+    fn path(&self) -> PathBuf {
+        self.directory.path.join(&self.relative_path)
+    }
+}
+
+fn write_error(path: &Path, error: &io::Error) -> ApiError {
+    let context = format!("cannot write `{}`", path.display());
+    ApiError::with_cause(ErrorCode::Failed, &context, error).hint("choose another destination")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Write;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    impl DownloadDir {
+        fn put(&self, path: &str, bytes: &[u8], replace: bool) -> Result<(), ApiError> {
+            let target = self.target(path, Hash::of(bytes), bytes.len() as u64);
+            if target.is_up_to_date(replace)? {
+                return Ok(());
+            }
+            let (mut part, hasher) = target.open_partial()?;
+            part.write_all(&bytes[hasher.count() as usize..])
+                .map_err(|error| target.write_error(&error))?;
+            target.finish(&part, false, replace)
+        }
+    }
+
+    #[test]
+    fn paths_cannot_escape_the_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let download_dir = DownloadDir::open(&root.path().join("dest")).unwrap();
+        for name in ["../x", "a/../../x", "/etc/passwd", "", "a/..", ".", "a\0b"] {
+            assert!(download_dir.put(name, b"x", true).is_err(), "{name:?}");
+        }
+        download_dir.put("tile/3/a/b.ppm", b"x", false).unwrap();
+        assert_eq!(
+            fs::read(root.path().join("dest/tile/3/a/b.ppm")).unwrap(),
+            b"x"
+        );
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn symlinks_are_not_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
+        fs::write(elsewhere.path().join("file"), "precious").unwrap();
+        symlink(elsewhere.path(), root.path().join("tile")).unwrap();
+        symlink(elsewhere.path().join("file"), root.path().join("file")).unwrap();
+        symlink(elsewhere.path().join("new"), root.path().join("new")).unwrap();
+        let download_dir = DownloadDir::open(root.path()).unwrap();
+        assert_eq!(
+            download_dir.put("tile/x", b"x", true).unwrap_err().code,
+            ErrorCode::Failed
+        );
+        assert_eq!(
+            download_dir.put("file", b"x", false).unwrap_err().code,
+            ErrorCode::Usage
+        );
+        assert_eq!(
+            download_dir.put("new", b"x", false).unwrap_err().code,
+            ErrorCode::Usage
+        );
+        download_dir.put("file", b"x", true).unwrap();
+        assert_eq!(
+            fs::read(elsewhere.path().join("file")).unwrap(),
+            b"precious"
+        );
+        assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 1);
+        assert!(
+            fs::symlink_metadata(root.path().join("file"))
+                .unwrap()
+                .is_file(),
+            "the link itself was replaced"
+        );
+    }
+
+    #[test]
+    fn symlinks_within_the_directory_are_not_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let hooks = root.path().join(".git/hooks");
+        fs::create_dir_all(&hooks).unwrap();
+        fs::create_dir(root.path().join("task")).unwrap();
+        symlink("../.git/hooks", root.path().join("task/sub")).unwrap();
+        let download_dir = DownloadDir::open(root.path()).unwrap();
+        symlink(
+            ".git/hooks/part",
+            root.path()
+                .join(download_dir.target("x", Hash::of(b"x"), 1).partial_name),
+        )
+        .unwrap();
+        for name in ["task/sub/x", "task/sub/below/x", "x"] {
+            let failure = download_dir.put(name, b"x", true).unwrap_err();
+            assert!(
+                format!("{failure:?}").contains("is a symbolic link"),
+                "{failure:?}"
+            );
+        }
+        assert_eq!(fs::read_dir(hooks).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn writes_follow_a_renamed_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let download_dir = DownloadDir::open(&root.path().join("dest")).unwrap();
+        fs::rename(root.path().join("dest"), root.path().join("moved")).unwrap();
+        symlink("/", root.path().join("dest")).unwrap();
+        download_dir.put("sub/file", b"x", false).unwrap();
+        assert_eq!(fs::read(root.path().join("moved/sub/file")).unwrap(), b"x");
+    }
+
+    #[test]
+    fn interrupted_download_resumes() {
+        let root = tempfile::tempdir().unwrap();
+        let download_dir = DownloadDir::open(root.path()).unwrap();
+        let hash = Hash::of(b"hello world");
+        let target = download_dir.target("a", hash, 11);
+        target
+            .open_partial()
+            .unwrap()
+            .0
+            .write_all(b"hello")
+            .unwrap();
+        let (part, hasher) = target.open_partial().unwrap();
+        assert_eq!(
+            (hasher.count(), hasher.finalize()),
+            (5, blake3::hash(b"hello"))
+        );
+        assert!(
+            target
+                .open_partial()
+                .unwrap_err()
+                .message
+                .contains("another process")
+        );
+        drop(part);
+        // A partial file longer than the expected length is discarded.
+        assert_eq!(
+            download_dir
+                .target("a", hash, 4)
+                .open_partial()
+                .unwrap()
+                .1
+                .count(),
+            0
+        );
+        target.remove_partial().unwrap();
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn replaced_file_keeps_its_permissions() {
+        let root = tempfile::tempdir().unwrap();
+        let download_dir = DownloadDir::open(root.path()).unwrap();
+        fs::write(root.path().join("secret"), "old").unwrap();
+        fs::set_permissions(root.path().join("secret"), PermissionsExt::from_mode(0o600)).unwrap();
+        download_dir.put("secret", b"new", true).unwrap();
+        assert_eq!(
+            fs::metadata(root.path().join("secret"))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777,
+            0o600
+        );
+    }
+
+    #[test]
+    fn existing_file_is_compared_by_content() {
+        let root = tempfile::tempdir().unwrap();
+        let download_dir = DownloadDir::open(root.path()).unwrap();
+        download_dir.put("a", b"x", false).unwrap();
+        let is_there = |bytes: &[u8]| {
+            download_dir
+                .target("a", Hash::of(bytes), bytes.len() as u64)
+                .is_up_to_date(true)
+                .unwrap()
+        };
+        assert!(is_there(b"x") && !is_there(b"y") && !is_there(b"xy"));
+        assert_eq!(
+            download_dir.put("a", b"y", false).unwrap_err().code,
+            ErrorCode::Usage
+        );
+        download_dir.put("a", b"y", true).unwrap();
+        assert!(is_there(b"y"));
+    }
+}

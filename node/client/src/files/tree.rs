@@ -1,0 +1,321 @@
+//! File system calls that never follow a symbolic link, in any component of a path.
+//!
+//! Every path is resolved from `/`, one directory descriptor at a time.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
+
+use super::apply::{interruption_point, with_suffix};
+
+/// Maximum number of cached directory descriptors, well below macOS's default limit of 256.
+const OPEN_DIRECTORIES_MAX: usize = 64;
+/// Maximum number of files that are synced one by one. Beyond that, syncing their whole file system
+/// is cheaper, although it also waits for the writes of other programs.
+const SEPARATE_SYNCS_MAX: usize = 16;
+/// How a directory is opened in order to resolve names. `O_PATH` needs no read permission.
+#[cfg(target_os = "linux")]
+const SEARCH_ACCESS: OFlags = OFlags::PATH;
+#[cfg(not(target_os = "linux"))]
+const SEARCH_ACCESS: OFlags = OFlags::RDONLY;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct FileTree {
+    directories: HashMap<WorkspacePath, Arc<OwnedFd>>,
+}
+
+/// The metadata of a local file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FileStatus {
+    pub(super) kind: LocalFileKind,
+    pub(super) inode: u64,
+    pub(super) len: u64,
+    pub(super) modified: FileTime,
+    pub(super) mode: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LocalFileKind {
+    Regular,
+    Directory,
+    Symlink,
+    Special,
+}
+
+/// Files and directories whose changes are not yet durable.
+#[derive(Default)]
+pub(super) struct PendingSyncs {
+    /// Up to [`SEPARATE_SYNCS_MAX`] files.
+    files: Vec<File>,
+    /// One of the other files for each device.
+    file_systems: BTreeMap<u64, File>,
+}
+
+impl FileTree {
+    /// Returns `None` if nothing is at `path`, or if an ancestor is not a directory.
+    pub(super) fn status(&mut self, path: &WorkspacePath) -> io::Result<Option<FileStatus>> {
+        let stat = self
+            .resolve(path)
+            .and_then(|(parent, name)| fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW));
+        match stat {
+            Ok(stat) => Ok(Some(FileStatus::from_stat(&stat))),
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Opens an existing file or directory. Does not block on a FIFO.
+    pub(super) fn open(&mut self, path: &WorkspacePath, access: OFlags) -> io::Result<File> {
+        let (parent, name) = self.resolve(path)?;
+        let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        Ok(fs::openat(parent, name, flags, Mode::empty())?.into())
+    }
+
+    /// Creates a new file that only the user can read.
+    pub(super) fn create(&mut self, path: &WorkspacePath) -> io::Result<File> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        Ok(fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Opens a file for reading and writing. A new one gets the permissions that the umask allows.
+    pub(super) fn open_or_create(&mut self, path: &WorkspacePath) -> io::Result<File> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(fs::openat(parent, name, flags, Mode::from_raw_mode(0o666))?.into())
+    }
+
+    pub(super) fn create_directory(&mut self, path: &WorkspacePath, mode: u32) -> io::Result<()> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        Ok(fs::mkdirat(parent, name, Mode::from_raw_mode(mode as _))?)
+    }
+
+    pub(super) fn symlink(&mut self, target: &[u8], path: &WorkspacePath) -> io::Result<()> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        Ok(fs::symlinkat(target, parent, name)?)
+    }
+
+    pub(super) fn hard_link(&mut self, from: &WorkspacePath, to: &WorkspacePath) -> io::Result<()> {
+        let (old_parent, old) = self.resolve(from)?;
+        let (new_parent, new) = self.resolve_for_change(to)?;
+        let flags = AtFlags::empty();
+        Ok(fs::linkat(old_parent, old, new_parent, new, flags)?)
+    }
+
+    pub(super) fn read_link(&mut self, path: &WorkspacePath) -> io::Result<Vec<u8>> {
+        let (parent, name) = self.resolve(path)?;
+        Ok(fs::readlinkat(parent, name, Vec::new())?.into_bytes())
+    }
+
+    /// The names in a directory.
+    pub(super) fn list(&mut self, path: &WorkspacePath) -> io::Result<Vec<Vec<u8>>> {
+        let mut names = Vec::new();
+        for entry in fs::Dir::new(self.open(path, OFlags::DIRECTORY)?)? {
+            names.push(entry?.file_name().to_bytes().to_vec());
+        }
+        names.retain(|name| name != b"." && name != b"..");
+        Ok(names)
+    }
+
+    /// Renames a file, replacing whatever is at `to`.
+    pub(super) fn replace(&mut self, from: &WorkspacePath, to: &WorkspacePath) -> io::Result<()> {
+        let (old_parent, old) = self.resolve(from)?;
+        let (new_parent, new) = self.resolve_for_change(to)?;
+        Ok(fs::renameat(old_parent, old, new_parent, new)?)
+    }
+
+    /// Renames a file, unless `to` exists.
+    pub(super) fn rename(&mut self, from: &WorkspacePath, to: &WorkspacePath) -> io::Result<()> {
+        let (old_parent, old) = self.resolve(from)?;
+        let (new_parent, new) = self.resolve_for_change(to)?;
+        match fs::renameat_with(old_parent, old, new_parent, new, RenameFlags::NOREPLACE) {
+            // Network file systems do not support the flag.
+            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => match self.status(to)? {
+                None => self.replace(from, to),
+                Some(_) => Err(Errno::EXIST.into()),
+            },
+            result => Ok(result?),
+        }
+    }
+
+    pub(super) fn remove_file(&mut self, path: &WorkspacePath) -> io::Result<()> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        Ok(fs::unlinkat(parent, name, AtFlags::empty())?)
+    }
+
+    pub(super) fn remove_directory(&mut self, path: &WorkspacePath) -> io::Result<()> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        self.directories.remove(path);
+        Ok(fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?)
+    }
+
+    /// Sets the permission bits. Linux cannot do this without following a symbolic link, so the
+    /// caller must have checked that `path` is not one.
+    pub(super) fn set_mode(&mut self, path: &WorkspacePath, mode: u32) -> io::Result<()> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        let mode = Mode::from_raw_mode(mode as _);
+        Ok(fs::chmodat(parent, name, mode, AtFlags::empty())?)
+    }
+
+    pub(super) fn set_modified(&mut self, path: &WorkspacePath, time: FileTime) -> io::Result<()> {
+        let (parent, name) = self.resolve_for_change(path)?;
+        let times = Timestamps {
+            last_access: Timespec {
+                tv_sec: 0,
+                tv_nsec: fs::UTIME_OMIT,
+            },
+            last_modification: Timespec {
+                tv_sec: time.seconds,
+                tv_nsec: time.nanoseconds.into(),
+            },
+        };
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
+        Ok(fs::utimensat(parent, name, &times, flags)?)
+    }
+
+    /// The first of `PATH{suffix}`, `PATH{suffix}.2`, ... that does not exist.
+    pub(super) fn unused_path(
+        &mut self,
+        path: &WorkspacePath,
+        suffix: &str,
+    ) -> io::Result<WorkspacePath> {
+        let mut candidate = with_suffix(path, suffix)?;
+        let mut number = 1_u64;
+        while self.status(&candidate)?.is_some() {
+            number += 1;
+            candidate = with_suffix(path, &format!("{suffix}.{number}"))?;
+        }
+        Ok(candidate)
+    }
+
+    /// Closes the cached descriptors, which is necessary after a directory was renamed.
+    pub(super) fn forget_directories(&mut self) {
+        self.directories.clear();
+    }
+
+    fn resolve_for_change<'a>(
+        &mut self,
+        path: &'a WorkspacePath,
+    ) -> Result<(Arc<OwnedFd>, &'a [u8]), Errno> {
+        interruption_point();
+        self.resolve(path)
+    }
+
+    /// The directory that contains `path`, and the name within it.
+    pub(super) fn resolve<'a>(
+        &mut self,
+        path: &'a WorkspacePath,
+    ) -> Result<(Arc<OwnedFd>, &'a [u8]), Errno> {
+        let parent = path.parent().unwrap_or_else(WorkspacePath::root);
+        Ok((self.directory(&parent)?, path.file_name().unwrap_or(b".")))
+    }
+
+    /// Opens a directory, and keeps it open.
+    pub(super) fn directory(&mut self, path: &WorkspacePath) -> Result<Arc<OwnedFd>, Errno> {
+        let flags = SEARCH_ACCESS | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let mut unopened = Vec::new();
+        let mut current = None;
+        for ancestor in path.ancestors() {
+            current = self.directories.get(&ancestor).cloned();
+            if current.is_some() {
+                break;
+            }
+            unopened.push(ancestor);
+        }
+        for ancestor in unopened.into_iter().rev() {
+            let opened = Arc::new(match (current, ancestor.file_name()) {
+                (Some(parent), Some(name)) => fs::openat(parent, name, flags, Mode::empty())?,
+                _ => fs::open("/", flags, Mode::empty())?,
+            });
+            if self.directories.len() >= OPEN_DIRECTORIES_MAX {
+                self.directories.clear();
+            }
+            self.directories.insert(ancestor, Arc::clone(&opened));
+            current = Some(opened);
+        }
+        current.ok_or(Errno::NOENT)
+    }
+}
+
+impl FileStatus {
+    pub(super) fn from_stat(stat: &fs::Stat) -> Self {
+        let mode: u32 = stat.st_mode as _;
+        Self {
+            kind: match FileType::from_raw_mode(stat.st_mode) {
+                FileType::RegularFile => LocalFileKind::Regular,
+                FileType::Directory => LocalFileKind::Directory,
+                FileType::Symlink => LocalFileKind::Symlink,
+                _ => LocalFileKind::Special,
+            },
+            inode: stat.st_ino as _,
+            len: stat.st_size as _,
+            modified: FileTime {
+                seconds: stat.st_mtime as _,
+                nanoseconds: stat.st_mtime_nsec as _,
+            },
+            mode: mode & 0o7777,
+        }
+    }
+
+    pub(super) fn is_directory(&self) -> bool {
+        self.kind == LocalFileKind::Directory
+    }
+
+    /// Whether this is the same file as `earlier`, and has not been written to since.
+    pub(super) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        let identity = |it: &Self| (it.kind, it.inode, it.len, it.modified);
+        identity(self) == identity(earlier)
+    }
+}
+
+impl PendingSyncs {
+    pub(super) fn add(&mut self, file: File) -> io::Result<()> {
+        if self.files.len() < SEPARATE_SYNCS_MAX {
+            self.files.push(file);
+        } else if cfg!(target_os = "linux") {
+            let device = file.metadata()?.dev();
+            self.file_systems.entry(device).or_insert(file);
+        } else {
+            sync_file(&file)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the files that have been deleted. Those that stand for a file system are emptied.
+    pub(super) fn close_deleted(&mut self) {
+        let is_deleted = |file: &File| file.metadata().is_ok_and(|it| it.nlink() == 0);
+        self.files.retain(|file| !is_deleted(file));
+        for file in self.file_systems.values().filter(|file| is_deleted(file)) {
+            let _ = file.set_len(0);
+        }
+    }
+
+    /// Waits until everything that was added is on disk.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        let pending = std::mem::take(self);
+        #[cfg(target_os = "linux")]
+        pending.file_systems.values().try_for_each(fs::syncfs)?;
+        for file in &pending.files {
+            if !pending.file_systems.contains_key(&file.metadata()?.dev()) {
+                sync_file(file)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn sync_file(file: &File) -> io::Result<()> {
+    match fs::fsync(file) {
+        // Some network file systems cannot sync a directory.
+        Err(Errno::INVAL | Errno::NOTSUP) => Ok(()),
+        result => Ok(result?),
+    }
+}
