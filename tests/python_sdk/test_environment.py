@@ -293,7 +293,7 @@ def test_placement_note_is_printed_when_it_changes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     job = _remote.RemoteJob(_node.connect(), "job", task_count=1)
-    notes = iter([None, "ben is old", "ben is old", "add `--with cc`"])
+    notes = iter([None, "ben is old", "ben is old", "ben is new"])
     monkeypatch.setattr(job, "details", lambda: {"placement_note": next(notes)})
     monkeypatch.setattr(_remote, "PLACEMENT_CHECK_SECONDS", 0)
     printer = _remote.PlacementNotes()
@@ -302,7 +302,7 @@ def test_placement_note_is_printed_when_it_changes(
 
     assert capsys.readouterr().err.splitlines() == [
         "swarm: note: ben is old",
-        'swarm: note: add `with_=["cc"]`',
+        "swarm: note: ben is new",
     ]
 
 

@@ -49,7 +49,7 @@ fn a_stage_falls_back_to_reference_nodes_and_says_why() {
     let note = note(&mut cluster, job).unwrap();
     assert!(note.starts_with("running on n0 only: n1 "), "{note}");
     let reason = "failed in the shipped environment: \
-                  started `pdflatex`, which was not shipped (add `--with pdflatex`)";
+                  started `pdflatex`, which was not shipped (name it in the `with` option)";
     assert!(note.contains(reason), "{note}");
 }
 

@@ -217,7 +217,7 @@ fn describe_failure(outcome: &Outcome) -> String {
         CapturedOutputContent::Blob { .. } => String::new(),
     };
     shorten_reason(&match status {
-        AttemptStatus::MissingProgram(name) => format!("{status} (add `--with {name}`)"),
+        AttemptStatus::MissingProgram(_) => format!("{status} (name it in the `with` option)"),
         _ if message.is_empty() => status.to_string(),
         _ => format!("{status}: {message}"),
     })
