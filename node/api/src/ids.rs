@@ -149,6 +149,7 @@ fn ambiguity_error(text: &str, kind: &str, lines: Vec<String>) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use crate::view::NodeState;
     use swarm_protocol::{JobStatus, NodeId};
 
     use super::*;
@@ -175,7 +176,7 @@ mod tests {
         NodeListEntry {
             id: id.into(),
             name: name.into(),
-            state: "alive".into(),
+            state: NodeState::Alive,
             slots: 1,
             slots_free: 1,
             ..NodeListEntry::default()

@@ -11,7 +11,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_api::view::{JobListEntry, ListResponse, NodeDiskSpace, NodeListEntry, NodeStatus};
+use swarm_api::view::{
+    JobListEntry, ListResponse, NodeDiskSpace, NodeListEntry, NodeState, NodeStatus,
+};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, format_error_chain};
 use swarm_daemon::{
     AllowCommandsFlag, NodeRuntimeOptions, PORT_DEFAULT, SandboxUnavailable, SavedNodeSettings,
@@ -388,7 +390,7 @@ async fn check_running_node(
         let others = nodes
             .items
             .iter()
-            .filter(|node| node.id != status.node && node.state != "left");
+            .filter(|node| node.id != status.node && node.state != NodeState::Left);
         checks.push(check_peers(&others.collect::<Vec<_>>(), options));
     }
     checks.extend(
@@ -494,7 +496,7 @@ fn check_peers(others: &[&NodeListEntry], options: &NodeRuntimeOptions) -> Docto
     };
     let unreachable = others
         .iter()
-        .filter(|node| matches!(node.state.as_str(), "down" | "suspect"));
+        .filter(|node| matches!(node.state, NodeState::Down | NodeState::Suspect));
     let unreachable: Vec<String> = unreachable
         .map(|it| {
             format!(
@@ -557,11 +559,11 @@ fn check_clock_skew(jobs: &[JobListEntry], local_node: &str) -> DoctorCheckResul
 mod tests {
     use super::*;
 
-    fn node(name: &str, state: &str) -> NodeListEntry {
+    fn node(name: &str, state: NodeState) -> NodeListEntry {
         NodeListEntry {
             id: name.repeat(16),
             name: name.into(),
-            state: state.into(),
+            state,
             last_seen_ago_ms: 90_000,
             ..NodeListEntry::default()
         }
@@ -570,8 +572,8 @@ mod tests {
     #[test]
     fn unreachable_nodes_are_listed() {
         let options = NodeRuntimeOptions::new("/data");
-        let anna = node("anna", "alive");
-        let ben = node("ben", "down");
+        let anna = node("anna", NodeState::Alive);
+        let ben = node("ben", NodeState::Down);
         assert_eq!(check_peers(&[], &options).state, DoctorCheckStatus::Ok);
         assert_eq!(
             check_peers(

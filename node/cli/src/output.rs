@@ -19,7 +19,7 @@ pub(super) use swarm_api::display::{
 use swarm_api::display::{format_duration, short_hex, variant_name};
 use swarm_api::view::{
     BlobAvailability, BlobInfo, BlobTransferTotals, JOB_SCHEMA, JobDataStatus, JobDetail,
-    JobListEntry, JobStageSummary, ListResponse, NodeListEntry, NodeRole, NodeStatus,
+    JobListEntry, JobStageSummary, ListResponse, NodeListEntry, NodeRole, NodeState, NodeStatus,
     TaskListEntry,
 };
 use swarm_api::{ApiError, ErrorCode};
@@ -97,11 +97,13 @@ impl TableRow for NodeListEntry {
             short_hex(&self.id).into(),
             sanitize(&self.name),
             match &self.pause {
-                Some(pause) if self.state == "alive" => format!("paused ({})", pause.reason),
-                _ => self.state.clone(),
+                Some(pause) if self.state == NodeState::Alive => {
+                    format!("paused ({})", pause.reason)
+                }
+                _ => self.state.to_string(),
             },
             self.link.as_deref().map(sanitize).unwrap_or_default(),
-            self.role.clone().unwrap_or_default(),
+            self.role.map(|role| role.to_string()).unwrap_or_default(),
             self.invited_by
                 .as_deref()
                 .map(short_hex)
@@ -171,7 +173,7 @@ impl TableRow for BlobAvailability {
             .len_bytes
             .map(|len| len.to_string())
             .unwrap_or_default();
-        vec![self.hash.clone(), self.state.clone(), len]
+        vec![self.hash.clone(), variant_name(&self.state), len]
     }
 
     fn id(&self) -> String {
@@ -279,7 +281,7 @@ pub(super) fn format_node(node: &NodeListEntry) -> String {
             format!("{used} used of {capacity}, {available} available"),
         )
     }));
-    lines.extend(node.role.iter().map(|role| ("role", role.clone())));
+    lines.extend(node.role.iter().map(|role| ("role", role.to_string())));
     lines.extend(
         node.invited_by
             .iter()
@@ -568,7 +570,7 @@ mod tests {
         NodeListEntry {
             id: "ab".repeat(32),
             name: name.into(),
-            state: "alive".into(),
+            state: NodeState::Alive,
             slots: 4,
             slots_free: 3,
             version: "0.1.0".into(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_api::view::{
-    JobDryRunResponse, NodeListEntry, NodeTaskCountEstimate, PLAN_SCHEMA, PlannedStage,
+    JobDryRunResponse, NodeListEntry, NodeState, NodeTaskCountEstimate, PLAN_SCHEMA, PlannedStage,
     SCANNED_FILE_BYTES_MAX, StageReuse, scanned_files,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display};
@@ -77,8 +77,9 @@ pub(super) async fn plan(global: &GlobalArgs, args: &args::PlanArgs) -> Result<(
     print(&text)?;
     let mut candidates = nodes.unwrap_or_default();
     let excluded = &planned.exclusions.excluded_nodes;
-    candidates
-        .retain(|node| node.state == "alive" && excluded.iter().all(|it| it.name != node.name));
+    candidates.retain(|node| {
+        node.state == NodeState::Alive && excluded.iter().all(|it| it.name != node.name)
+    });
     for (program, names) in unconfirmed_programs(&plan.spec, &candidates) {
         let names = sanitize(&display::abbreviate_list(&Vec::from_iter(names)));
         stderr_line!("note: {names} may lack `{program}`, which is not shipped to them");

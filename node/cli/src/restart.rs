@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use swarm_api::RemoteNodeClient;
+use swarm_api::view::NodeState;
 use swarm_daemon::{DataDirLockHolder, NodeRuntime, NodeRuntimeOptions, NodeStartError};
 use tokio::time::{Instant, sleep};
 
@@ -46,8 +47,7 @@ async fn is_shutting_down(data: &Path) -> bool {
     let Ok((status, nodes)) = tokio::try_join!(client.status(), client.nodes()) else {
         return true;
     };
-    nodes
-        .items
-        .iter()
-        .any(|node| node.id == status.node && matches!(node.state.as_str(), "draining" | "left"))
+    nodes.items.iter().any(|node| {
+        node.id == status.node && matches!(node.state, NodeState::Draining | NodeState::Left)
+    })
 }

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal};
 use swarm_api::display::{abbreviate_list, pluralize, short_hex, variant_name};
 use swarm_api::view::{
     JOB_DISK_USAGE_SCHEMA, JOB_REMOVAL_SCHEMA, JobDiskUsageEntry, JobRemovalReport, ListResponse,
-    NodeDiskUsageEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
+    NodeDiskUsageEntry, NodeState, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
@@ -34,7 +34,9 @@ pub(super) async fn df(
     let (jobs, nodes) = tokio::try_join!(client.job_disk_usage(), client.nodes())?;
     output::print_list(global.output, &jobs)?;
     let unreachable: Vec<String> = (nodes.items.into_iter())
-        .filter(|node| matches!(node.state.as_str(), "suspect" | "down") && !node.is_volunteer())
+        .filter(|node| {
+            matches!(node.state, NodeState::Suspect | NodeState::Down) && !node.is_volunteer()
+        })
         .map(|node| sanitize(&node.name))
         .collect();
     if !unreachable.is_empty() {
@@ -215,7 +217,7 @@ impl TableRow for NodeDiskUsageEntry {
         let node = [
             short_hex(&self.node).into(),
             sanitize(&self.name),
-            self.state.clone(),
+            self.state.to_string(),
         ];
         node.into_iter().chain(sizes).collect()
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use swarm_api::ApiError;
 use swarm_api::display::format_bytes;
-use swarm_api::view::{JobDataStatus, NodeListEntry, SubmitResponse};
+use swarm_api::view::{JobDataStatus, NodeListEntry, NodeState, SubmitResponse};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::SwarmClient;
@@ -108,7 +108,8 @@ pub async fn warn_if_alone(client: &SwarmClient, job: &str) {
     let Ok(nodes) = client.nodes().await else {
         return;
     };
-    let is_trusted_member = |node: &&NodeListEntry| node.state != "left" && !node.is_volunteer();
+    let is_trusted_member =
+        |node: &&NodeListEntry| node.state != NodeState::Left && !node.is_volunteer();
     let others = nodes
         .items
         .iter()

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use swarm_api::display::sanitize;
 use swarm_api::view::{
-    ExcludedNodesReport, JobDryRunResponse, NodeListEntry, NodeTaskCountEstimate, PlannedStage,
+    ExcludedNodesReport, JobDryRunResponse, NodeListEntry, NodeState, NodeTaskCountEstimate,
+    PlannedStage,
 };
 use swarm_protocol::{
     JobSpec, NodeExclusions, NodeId, NodeName, NodeRecord, PlacementConstraintNode, StageSpec,
@@ -40,7 +41,7 @@ fn preview_exclusions(spec: &JobSpec, nodes: &[NodeListEntry]) -> Option<Exclude
     for stage in &mut spec.stages {
         stage.options.placement.resolve_nodes(&known).ok()?;
     }
-    let live = nodes.iter().filter(|node| node.state == "alive");
+    let live = nodes.iter().filter(|node| node.state == NodeState::Alive);
     let records: Vec<_> = live.map(to_node_record).collect();
     let records: Vec<_> = records.iter().collect();
     let volunteers = known.iter().filter(|node| node.is_volunteer);
@@ -106,7 +107,7 @@ fn place_stage(
     let stage = &resolved;
     let nodes: Vec<_> = nodes
         .iter()
-        .filter(|node| matches!(node.state.as_str(), "alive" | "suspect"))
+        .filter(|node| matches!(node.state, NodeState::Alive | NodeState::Suspect))
         .collect();
     let records: Vec<NodeRecord> = nodes.iter().copied().map(to_node_record).collect();
     let mut eligible = Vec::new();
@@ -229,7 +230,7 @@ mod tests {
         NodeListEntry {
             id: hex::encode([name.len() as u8; 32]),
             name: name.into(),
-            state: "alive".into(),
+            state: NodeState::Alive,
             slots,
             slots_free: slots,
             version: "0.1.0".into(),

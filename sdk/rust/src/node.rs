@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskRangeListEntry, parse_hash};
+use swarm_api::view::{InlineOrBlobOutput, JobDetail, NodeState, TaskRangeListEntry, parse_hash};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, default_node_dir};
 
 use crate::multipart::MultipartBody;
@@ -82,7 +82,7 @@ impl NodeClient {
         Ok(nodes
             .items
             .iter()
-            .filter(|node| node.state == "alive")
+            .filter(|node| node.state == NodeState::Alive)
             .map(|node| node.slots as usize)
             .sum::<usize>()
             .max(1))

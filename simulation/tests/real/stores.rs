@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use swarm_api::view::NodeState;
 use swarm_protocol::JobState;
 use swarm_simulation::cluster::{DEADLINE, LocalCluster, NodeProcess, find_swarm, wait_until};
 use swarm_simulation::crash_points::{self, CrashTestOptions};
@@ -115,7 +116,7 @@ fn wait_alive(cluster: &LocalCluster, node: usize, id: &str) {
         let members = cluster.node(node).members()?;
         Ok(members
             .iter()
-            .any(|member| member.id == id && member.state == "alive")
+            .any(|member| member.id == id && member.state == NodeState::Alive)
             .then_some(()))
     })
     .unwrap();

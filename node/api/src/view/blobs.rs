@@ -11,11 +11,23 @@ pub const BLOB_SCHEMA: &str = "swarm.blob/1";
 pub struct BlobAvailability {
     /// The blob's BLAKE3 hash (64 hex digits).
     pub hash: String,
-    /// The blob's local state: `here`, `arriving` or `missing`.
-    pub state: String,
+    /// The blob's local state.
+    pub state: BlobPresence,
     /// The blob's size in bytes, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub len_bytes: Option<u64>,
+}
+
+/// How much of a blob a node has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum BlobPresence {
+    /// The node has the whole blob.
+    Here,
+    /// The node has received a part of it.
+    Arriving,
+    /// The node has none of it.
+    Missing,
 }
 
 /// Schema id of a list of [`BlobInfo`] for uploaded blobs.

@@ -29,7 +29,7 @@ pub use self::admission::{
 };
 pub use self::blobs::{
     BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX, BLOB_SCHEMA, BLOBS_SCHEMA, BlobAvailability,
-    BlobHashes, BlobInfo, BlobListEntry, COLLECTED_SCHEMA, GcReport, STORED_SCHEMA,
+    BlobHashes, BlobInfo, BlobListEntry, BlobPresence, COLLECTED_SCHEMA, GcReport, STORED_SCHEMA,
     VERIFIED_SCHEMA,
 };
 pub use self::events::{EVENTS_SCHEMA, StageTaskRange, StateChangeEventView};
@@ -44,7 +44,8 @@ pub use self::jobs::{
 pub use self::modules::{MODULES_SCHEMA, PublishModuleRequest, PublishedModuleInfo};
 pub use self::nodes::{
     BlobScrubStatus, BlobTransferTotals, ChangeLabelsRequest, DRAINED_SCHEMA, DrainResponse,
-    NODE_SCHEMA, NODES_SCHEMA, NodeListEntry, NodePause, NodeStatus, STATUS_SCHEMA,
+    NODE_SCHEMA, NODES_SCHEMA, NodeListEntry, NodePause, NodeState, NodeStatus, RosterRole,
+    STATUS_SCHEMA,
 };
 pub use self::plan::{JobDryRunResponse, NodeTaskCountEstimate, PLAN_SCHEMA, PlannedStage};
 pub use self::reuse::{

@@ -1,14 +1,15 @@
 //! API response types for node status, the node list and draining.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use swarm_protocol::PauseReason;
 use swarm_protocol::admission::Role;
+use swarm_protocol::{MemberLivenessState, PauseReason};
 
 use super::{NodeDiskSpace, NodeRole};
-use crate::display::describe_pause;
+use crate::display::{describe_pause, variant_name};
 
 /// Schema id of a list of [`NodeListEntry`].
 pub const NODES_SCHEMA: &str = "swarm.nodes/1";
@@ -30,8 +31,8 @@ pub struct NodeListEntry {
     pub id: String,
     /// The node's display name.
     pub name: String,
-    /// The membership state: `alive`, `suspect`, `down`, `draining` or `left`.
-    pub state: String,
+    /// The membership state.
+    pub state: NodeState,
     /// Why the node runs no tasks. Absent unless it is paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<NodePause>,
@@ -58,13 +59,75 @@ pub struct NodeListEntry {
     /// no connection, as between most nodes of a large swarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
-    /// The node's role in a closed swarm: `trusted`, `volunteer`, or `none` after its removal.
-    /// Absent in an open swarm.
+    /// The node's role in a closed swarm. Absent in an open swarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<String>,
+    pub role: Option<RosterRole>,
     /// The id of the node that invited this node (64 hex digits). The founding node lists itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invited_by: Option<String>,
+}
+
+/// A member's state in the failure detector of the responding node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    /// The node responds.
+    Alive,
+    /// Another node lost its link to the node, which has not refuted the suspicion yet.
+    Suspect,
+    /// The node is considered dead.
+    #[default]
+    Down,
+    /// The node accepts no new work and is preparing to leave.
+    Draining,
+    /// The node handed over its data and shut down.
+    Left,
+}
+
+impl From<MemberLivenessState> for NodeState {
+    fn from(state: MemberLivenessState) -> Self {
+        match state {
+            MemberLivenessState::Alive => Self::Alive,
+            MemberLivenessState::Suspect => Self::Suspect,
+            MemberLivenessState::Down => Self::Down,
+            MemberLivenessState::Draining => Self::Draining,
+            MemberLivenessState::Left => Self::Left,
+        }
+    }
+}
+
+impl fmt::Display for NodeState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&variant_name(self))
+    }
+}
+
+/// What the roster of a closed swarm says about a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum RosterRole {
+    /// The node has all permissions.
+    Trusted,
+    /// The node may only run tasks of jobs that opt in to volunteers.
+    Volunteer,
+    /// The node was removed.
+    None,
+}
+
+impl From<Option<Role>> for RosterRole {
+    fn from(role: Option<Role>) -> Self {
+        match role {
+            Some(Role::Trusted) => Self::Trusted,
+            Some(Role::Volunteer) => Self::Volunteer,
+            None => Self::None,
+        }
+    }
+}
+
+impl fmt::Display for RosterRole {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&variant_name(self))
+    }
 }
 
 /// Why a node is paused.
@@ -99,7 +162,7 @@ impl NodePause {
 impl NodeListEntry {
     /// Returns whether the roster lists the node as a volunteer.
     pub fn is_volunteer(&self) -> bool {
-        self.role.as_deref() == Some(Role::Volunteer.name())
+        self.role == Some(RosterRole::Volunteer)
     }
 }
 

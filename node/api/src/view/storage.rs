@@ -51,7 +51,7 @@ pub struct NodeDiskUsageEntry {
     /// The node's display name.
     pub name: String,
     /// The membership state, as in the node list.
-    pub state: String,
+    pub state: super::NodeState,
     /// The node's last report of its space. Absent if it has made none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<NodeDiskSpace>,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use swarm_api::display::abbreviate_list;
-use swarm_api::view::{NodeListEntry, SubmitResponse};
+use swarm_api::view::{NodeListEntry, NodeState, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::environment::command_version;
@@ -39,7 +39,7 @@ pub(super) async fn detach(
     }
     print_submitted(global.output, submitted)?;
     let mut others = client.nodes().await?.items;
-    others.retain(|node| node.state == "alive" && !target.is_local(node));
+    others.retain(|node| node.state == NodeState::Alive && !target.is_local(node));
     // A node that has just failed is still listed as alive.
     let has_replica = client.job_data(&submitted.job).await?.has_replica;
     stderr_line!("{}", describe_dependence(job, has_replica, &others));

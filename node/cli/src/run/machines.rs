@@ -5,7 +5,7 @@
 //! chose.
 
 use swarm_api::display::short_hex;
-use swarm_api::view::NodeListEntry;
+use swarm_api::view::{NodeListEntry, NodeState};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::NodeName;
 
@@ -28,7 +28,7 @@ impl RunOnAllTarget {
     /// Returns a target for each live node. The short node id is appended to names that could
     /// collide.
     pub(super) fn all_alive(nodes: &[NodeListEntry]) -> Result<Vec<Self>, ApiError> {
-        let alive = nodes.iter().filter(|node| node.state == "alive");
+        let alive = nodes.iter().filter(|node| node.state == NodeState::Alive);
         let named = alive
             .map(|node| Ok((node, parse_node_name(node)?)))
             .collect::<Result<Vec<_>, ApiError>>()?;
@@ -88,7 +88,7 @@ mod tests {
         let node = |(number, name): (u8, &&str)| NodeListEntry {
             id: hex::encode([number; 32]),
             name: (*name).into(),
-            state: "alive".into(),
+            state: NodeState::Alive,
             ..NodeListEntry::default()
         };
         RunOnAllTarget::all_alive(&(1..).zip(names).map(node).collect::<Vec<_>>())

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use semver::Version;
 use swarm_api::display::pluralize;
-use swarm_api::view::{NodeListEntry, NodeStatus};
+use swarm_api::view::{NodeListEntry, NodeState, NodeStatus};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 use swarm_client::environment::{node_platforms, was_built_for};
 use swarm_environment::NodePlatform;
@@ -56,7 +56,7 @@ impl RunTarget {
             (RunTargetKind::NoNode, Vec::new())
         };
         let platforms = node_platforms(&nodes, false);
-        nodes.retain(|node| node.state == "alive" && !node.is_volunteer());
+        nodes.retain(|node| node.state == NodeState::Alive && !node.is_volunteer());
         Ok(Self {
             kind,
             node_dir,
@@ -148,7 +148,7 @@ fn unshipped_software_error(plan: &JobReadyToSign, nodes: &[NodeListEntry]) -> O
     stages.iter().enumerate().find_map(|(index, stage)| {
         let node = nodes
             .iter()
-            .find(|it| it.name == stage.name && it.state == "alive")?;
+            .find(|it| it.name == stage.name && it.state == NodeState::Alive)?;
         let environment = &stage.program.as_process()?.environment;
         let mut variants = environment.variants.iter();
         if environment.reference_target().is_none()

@@ -15,7 +15,7 @@ mod shipping;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_api::view::NodeListEntry;
+use swarm_api::view::{NodeListEntry, NodeState};
 use swarm_environment::{NodePlatform, PackedEnvironment};
 use swarm_jobfile::{BlobContentSource, JobFileTable, JobFileValue, LocalBlobToUpload};
 use swarm_protocol::limits::DESCRIPTION_BYTES_MAX;
@@ -129,7 +129,7 @@ pub fn record_images<'a>(
 fn runs_commands(node: &NodeListEntry, with_volunteers: bool) -> bool {
     command_version(node, ANY_COMMAND).is_some()
         && node.slots > 0
-        && node.state != "left"
+        && node.state != NodeState::Left
         && (with_volunteers || !node.is_volunteer())
 }
 

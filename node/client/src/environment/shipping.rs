@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use swarm_api::ApiError;
 use swarm_api::display::{abbreviate_list, format_bytes, sanitize};
-use swarm_api::view::NodeListEntry;
+use swarm_api::view::{NodeListEntry, NodeState};
 use swarm_jobfile::LocalBlobToUpload;
 use swarm_protocol::{EnvironmentTarget, Hash};
 
@@ -43,7 +43,9 @@ pub async fn upload_job_blobs(
         }
         let local_node = client.status().await?.node;
         let mut nodes = client.nodes().await?.items;
-        nodes.retain(|it| it.id != local_node && it.state == "alive" && runs_commands(it, false));
+        nodes.retain(|it| {
+            it.id != local_node && it.state == NodeState::Alive && runs_commands(it, false)
+        });
         if let Some(message) = environment.describe_shipment(&nodes, &new_blobs) {
             client.frontend.info(message);
         }

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_bytes::ByteBuf;
 use swarm_api::view::{
     self, BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX, BlobAvailability, BlobHashes, BlobInfo,
-    ListResponse,
+    BlobPresence, ListResponse,
 };
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, NodeId, codec};
@@ -448,14 +448,14 @@ async fn stat_blob(
     let hash = parse_blob_hash(&hex)?;
     let blobs = api.handle.blobs.clone();
     let (state, len_bytes) = blocking(move || match (blobs.len(hash), blobs.partial_len(hash)) {
-        (Ok(len), _) => ("here", Some(len)),
-        (Err(_), Some(len)) => ("arriving", Some(len)),
-        (Err(_), None) => ("missing", None),
+        (Ok(len), _) => (BlobPresence::Here, Some(len)),
+        (Err(_), Some(len)) => (BlobPresence::Arriving, Some(len)),
+        (Err(_), None) => (BlobPresence::Missing, None),
     })
     .await;
     Ok(Json(BlobAvailability {
         hash: hash.to_hex(),
-        state: state.into(),
+        state,
         len_bytes,
     }))
 }

@@ -73,7 +73,7 @@ async fn collect_metrics(api: &ApiState) -> Registry {
     let nodes = count_by_state(
         member_items(node, |_| true)
             .into_iter()
-            .map(|node| node.state),
+            .map(|node| node.state.to_string()),
     );
     let mut gauges = |name, help, counts| registry.register(name, help, gauges_by_state(counts));
     gauges("nodes", "Known nodes, including this one", nodes);

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use swarm_api::display::{short_hex, short_id, variant_name};
 use swarm_api::view::{
     self, JobDataStatus, JobDiskUsageEntry, JobListEntry, JobRemovalReport, ListResponse,
-    NodeDiskUsageEntry, NodeListEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
+    NodeDiskUsageEntry, NodeListEntry, NodeState, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{DataRelease, JobCompletion, JobId, JobState, JobSummary};
@@ -259,7 +259,7 @@ async fn node_disk_usage(
     let usage = api.handle.disk_usage().await.map_err(to_api_error)?;
     let by_node = HeldBytes::grouped(&usage, |entry| entry.node.to_hex());
     let item = |node: NodeListEntry| {
-        let is_reachable = matches!(node.state.as_str(), "alive" | "draining");
+        let is_reachable = matches!(node.state, NodeState::Alive | NodeState::Draining);
         let held = by_node.get(&node.id).copied();
         let held = held.or_else(|| is_reachable.then(HeldBytes::default));
         NodeDiskUsageEntry {
@@ -273,7 +273,7 @@ async fn node_disk_usage(
     };
     let nodes = all_nodes(&api.handle).into_iter();
     let items = nodes
-        .filter(|node| node.state != "left")
+        .filter(|node| node.state != NodeState::Left)
         .map(item)
         .collect();
     Ok(Json(ListResponse::new(view::NODE_DISK_USAGE_SCHEMA, items)))

@@ -543,6 +543,7 @@ fn parent_pid(pid: i32) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use std::process::Command;
+    use swarm_api::view::NodeState;
 
     use super::*;
 
@@ -634,7 +635,7 @@ mod tests {
     fn command_returns_output_and_exit_code() {
         let members = vec![NodeListEntry {
             id: "ab".into(),
-            state: "alive".into(),
+            state: NodeState::Alive,
             ..NodeListEntry::default()
         }];
         let json = serde_json::to_string(&ListResponse::new(

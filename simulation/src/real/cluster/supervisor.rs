@@ -19,6 +19,8 @@ use super::node::STOP_DEADLINE;
 use super::wait::check_interrupted;
 use super::{ChaosFault, DEADLINE, LocalCluster, NodeProcess, TestClusterError};
 
+use swarm_api::view::NodeState;
+
 /// How often node states are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often progress is printed.
@@ -108,7 +110,11 @@ impl ClusterFaultInjector {
         let sees_all = |node: usize| {
             let members = self.node(node).members_via_socket();
             members.is_ok_and(|members| {
-                members.iter().filter(|it| it.state == "alive").count() == self.states.len()
+                members
+                    .iter()
+                    .filter(|it| it.state == NodeState::Alive)
+                    .count()
+                    == self.states.len()
             })
         };
         self.all_up() && self.up_nodes().into_iter().all(sees_all)

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use swarm_api::view::NodeState;
 use tempfile::TempDir;
 
 use super::namespaces::{NetworkNamespaces, TestNodeNetworkMode};
@@ -240,7 +241,7 @@ impl LocalCluster {
                 let alive = node
                     .members()?
                     .iter()
-                    .filter(|member| member.state == "alive")
+                    .filter(|member| member.state == NodeState::Alive)
                     .count();
                 Ok((alive == count).then_some(()))
             })?;

@@ -1,10 +1,9 @@
 //! Builds the API responses about the members of the swarm.
 
 use crate::core::clock::unix_ms;
-use swarm_api::display::variant_name;
-use swarm_api::view::{NodeDiskSpace, NodeListEntry, NodePause};
-use swarm_protocol::admission::{Role, Roster, RosterEntry};
-use swarm_protocol::{MemberLivenessState, MemberView, Time};
+use swarm_api::view::{NodeDiskSpace, NodeListEntry, NodePause, NodeState};
+use swarm_protocol::admission::{Roster, RosterEntry};
+use swarm_protocol::{MemberView, Time};
 
 pub(in crate::api) fn node_item(member: &MemberView, roster: &Roster, now: Time) -> NodeListEntry {
     let record = &member.record;
@@ -12,7 +11,7 @@ pub(in crate::api) fn node_item(member: &MemberView, roster: &Roster, now: Time)
     NodeListEntry {
         id: record.node.to_hex(),
         name: record.name.to_string(),
-        state: variant_name(&member.state),
+        state: member.state.into(),
         pause: record
             .pause
             .filter(|_| member.state.is_live())
@@ -36,7 +35,7 @@ pub(in crate::api) fn node_item(member: &MemberView, roster: &Roster, now: Time)
             .map(|(key, value)| format!("{key}={value}"))
             .collect(),
         link: None,
-        role: standing.map(|standing| standing.role.map_or("none", Role::name).into()),
+        role: standing.map(|standing| standing.role.into()),
         invited_by: standing.map(|standing| standing.invited_by.to_hex()),
     }
 }
@@ -51,9 +50,9 @@ pub(in crate::api) fn absent_node_item(
     NodeListEntry {
         id,
         name: standing.name.clone(),
-        state: variant_name(&MemberLivenessState::Down),
+        state: NodeState::Down,
         last_seen_ago_ms,
-        role: standing.role.map(|role| role.name().into()),
+        role: standing.role.map(|role| Some(role).into()),
         invited_by: Some(standing.invited_by.to_hex()),
         ..NodeListEntry::default()
     }
