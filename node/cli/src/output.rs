@@ -602,6 +602,7 @@ mod tests {
         };
         let stage = JobStageSummary {
             first_index: 0,
+            fork_join_tasks: 0,
             needs: Vec::new(),
             intermediate: false,
             compiling_bytes: None,

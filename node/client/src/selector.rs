@@ -184,6 +184,7 @@ mod tests {
     fn job() -> JobDetail {
         let stage = |name: &str, array, tasks| JobStageSummary {
             first_index: 0,
+            fork_join_tasks: 0,
             needs: Vec::new(),
             intermediate: false,
             compiling_bytes: None,

@@ -165,6 +165,7 @@ pub(super) struct JobFileTaskDefinition {
     pub(super) persistent: Located<bool>,
     pub(super) checkpoint: Option<CheckpointConfig>,
     pub(super) dynamic: Located<bool>,
+    pub(super) fork_join_tasks: Located<Option<u32>>,
     pub(super) network: Located<bool>,
     pub(super) shared_directories: Vec<Located<String>>,
     pub(super) secrets: Vec<Located<SecretName>>,
@@ -205,6 +206,7 @@ impl Default for JobFileTaskDefinition {
             persistent: Located::default(),
             checkpoint: None,
             dynamic: Located::default(),
+            fork_join_tasks: Located::default(),
             network: Located::default(),
             shared_directories: Vec::new(),
             secrets: Vec::new(),
@@ -546,8 +548,8 @@ fn inheritable_keys() -> JobFileTableSchema<JobFileTaskDefinition> {
     .at_most_one_of(PROGRAM_KEYS)
 }
 
-pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>> =
-    LazyLock::new(|| {
+pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>> = LazyLock::new(
+    || {
         let task_only = keys! { JobFileTaskDefinition, "";
             /// Run one task for each integer in a range, such as "0..1000". The end is exclusive.
             array: fan_out::range().spanned().map_value(TaskFanOutConfig::Array) => it.fan_out,
@@ -558,11 +560,15 @@ pub(super) static TASK_KEYS: LazyLock<JobFileTableSchema<JobFileTaskDefinition>>
             /// Whether tasks can add further tasks: each line that they write to `tasks.jsonl`
             /// becomes an item of the next generation.
             dynamic: boolean().spanned() => it.dynamic,
+            /// With `dynamic`, the number of tasks over which each generation's calls of a fork and
+            /// join are distributed. The SDKs set it.
+            fork_join_tasks: integer(1..=i64::from(swarm_protocol::STAGE_TASKS_MAX)).map_value(Some).spanned() => it.fork_join_tasks,
             /// Tasks that must complete before this one starts.
             needs: list("task names", dependency()) => it.needs,
         };
         inheritable_keys().merge(task_only.at_most_one_of(FAN_OUT_KEYS))
-    });
+    },
+);
 
 fn command() -> JobFileValueSchema<TaskProgram> {
     list("strings, such as [\"ffmpeg\", \"-version\"]", template())

@@ -398,8 +398,14 @@ fn check_memory(
 /// `each`, too.
 fn apply_dynamic_tasks(task: &mut JobFileTaskDefinition) -> Result<(), JobFileErrorWithSpan> {
     task.spec.options.dynamic = task.dynamic.value;
+    task.spec.options.fork_join.tasks_max = task.fork_join_tasks.value;
     if !task.dynamic.value {
-        return Ok(());
+        return match task.fork_join_tasks.value {
+            Some(_) => Err(task
+                .fork_join_tasks
+                .error("`fork_join_tasks` requires `dynamic = true`")),
+            None => Ok(()),
+        };
     }
     if task.keys_are_valid(FAN_OUT_KEYS)
         && !matches!(task.spec.elements, TaskArray::List(_) | TaskArray::Json(_))

@@ -49,7 +49,7 @@ pub(crate) fn job_definition(entry: &TaskEntry, is_module: bool, tasks_max: usiz
         .replace('_', "-");
     let mut job = json!({ "name": name.trim_matches('-'), "task": { "call": task } });
     if is_dynamic {
-        job["labels"] = json!({ "tasks_per_generation": tasks_max.to_string() });
+        job["task"]["call"]["fork_join_tasks"] = json!(tasks_max);
         // A parent may handle the failures of its children, so they must not stop the job. A
         // percentage would be relative to the first generation.
         job["max_failures"] = json!(u32::MAX);

@@ -19,8 +19,6 @@ pub type Error = ApiError;
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The index of the built-in stage that submits the next generation of a dynamic job.
 const EXPANSION_STAGE: u16 = 1;
-/// The job label in which the node says how many tasks run calls that it scheduled.
-const FORK_JOIN_TASKS_LABEL: &str = "fork_join_tasks";
 
 /// A node's API client, and the tokio runtime that drives its requests.
 #[derive(Debug)]
@@ -120,10 +118,11 @@ impl NodeClient {
             tasks.extend(std::iter::repeat_n(result, range.count as usize));
         }
         let number = |label: &str| job.item.labels.get(label)?.parse::<usize>().ok();
-        let first_task = job.stages.first().map_or(0, |stage| stage.first_index);
+        let stage = job.stages.first();
+        let first_task = stage.map_or(0, |stage| stage.first_index);
         Ok(GenerationResults {
             first_task,
-            fork_join_tasks: number(FORK_JOIN_TASKS_LABEL).unwrap_or(0),
+            fork_join_tasks: stage.map_or(0, |stage| stage.fork_join_tasks as usize),
             submitted: number(CALLS_LABEL)
                 .zip(number(CALLS_PER_TASK_LABEL))
                 .filter(|_| first_task == 0)

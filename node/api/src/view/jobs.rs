@@ -122,6 +122,10 @@ pub struct JobStageSummary {
     /// generations.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub first_index: u32,
+    /// How many of the stage's first tasks run calls of a fork and join. Their failures go to the
+    /// parents of those calls.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub fork_join_tasks: u32,
     /// Number of tasks that succeeded.
     pub done: u32,
     /// Number of tasks that failed permanently.

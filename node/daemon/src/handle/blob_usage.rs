@@ -12,8 +12,8 @@ use swarm_jobfile::LIST_BYTES_MAX;
 use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest, WorkspaceTask};
 use swarm_protocol::{
     BundleUsage, ENVIRONMENT_MANIFEST_BYTES_MAX, EnvironmentManifest, Hash, InputSource,
-    InputTreeFile, JobFileText, JobSpec, Program, StageSpec, StdinSource, TaskArray,
-    TaskArrayParameter, TaskIndexRange, codec,
+    InputTreeFile, JobFileText, JobSpec, StageSpec, StdinSource, TaskArray, TaskArrayParameter,
+    TaskIndexRange, codec,
 };
 use swarm_store::BlobStore;
 
@@ -41,9 +41,7 @@ pub(super) fn metadata_blobs(spec: &JobSpec) -> BTreeSet<Hash> {
         blobs.extend(item_list(stage));
         blobs.extend(tree_lists(stage));
         blobs.extend(environment_manifests(stage));
-        if let (Program::Expand, StdinSource::File(call_tree)) = (&stage.program, &stage.stdin) {
-            blobs.insert(*call_tree);
-        }
+        blobs.extend(stage.options.fork_join.call_tree);
         if let Some(workspace) = stage.program.workspace() {
             blobs.extend([workspace.manifest, workspace.tasks, workspace.delivery]);
         }

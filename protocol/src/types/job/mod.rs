@@ -33,7 +33,7 @@ pub use self::expansion::{
 };
 pub(crate) use self::options::is_default;
 pub use self::options::{
-    ApiClientId, ContextVariables, InvalidLabel, JobOptions, LABEL_NAME_CHARS_MAX,
+    ApiClientId, ContextVariables, ForkJoinState, InvalidLabel, JobOptions, LABEL_NAME_CHARS_MAX,
     LABEL_VALUE_CHARS_MAX, LABELS_MAX, PRIORITIES, PerTaskDependencySpec, RETENTION_MS_DEFAULT,
     StageOptions, check_label,
 };

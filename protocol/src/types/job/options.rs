@@ -156,13 +156,31 @@ pub struct StageOptions {
     /// [`DYNAMIC_TASKS_FILE`](crate::DYNAMIC_TASKS_FILE).
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub dynamic: bool,
-    /// For a job created from dynamic tasks, the number of tasks in the jobs that preceded it.
-    /// Added to the task indexes shown to users, so that numbering continues across those jobs.
+    /// The state of the calls that wait for their children. Only a `dynamic` stage has any.
+    #[serde(skip_serializing_if = "is_default")]
+    pub fork_join: ForkJoinState,
+    /// The number by which users know the first task. It is 1 for the commands of `swarm run`, and
+    /// continues the numbering in a job that was created from dynamic tasks.
     #[serde(skip_serializing_if = "is_default")]
     pub first_index: u32,
     /// Set by [`JobSpec::mark_intermediates`](crate::JobSpec::mark_intermediates).
     #[serde(skip_serializing_if = "is_default")]
     pub intermediates: IntermediateOutputs,
+}
+
+/// What one generation of dynamic tasks passes on to the next about calls that fork and join.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ForkJoinState {
+    /// The number of tasks over which a generation's calls are distributed; one task for each call
+    /// if `None`. It is fixed at submission, because the next generation must not depend on the node
+    /// that creates it.
+    pub tasks_max: Option<u32>,
+    /// The blob with the tree of unfinished calls, if there are any.
+    pub call_tree: Option<Hash>,
+    /// How many of the stage's first tasks run calls of the tree. The failure of such a task goes to
+    /// the parents of its calls, and is not a result.
+    pub call_tasks: u32,
 }
 
 /// A selection of the variables that differ between two jobs with the same tasks.

@@ -21,8 +21,6 @@ T = TypeVar("T")
 # The default chunk size aims for this many tasks per slot. A small job then has one call
 # per task, so a slow call delays no other. Each task has about 4 ms of overhead.
 TASKS_PER_SLOT = 32
-# The label that tells the node over how many tasks to distribute gathered calls.
-TASKS_PER_GENERATION_LABEL = "tasks_per_generation"
 
 
 def map(
@@ -181,11 +179,10 @@ def submit_job(
         _job.CALLS_LABEL: str(len(calls)),
         _job.CALLS_PER_TASK_LABEL: str(calls_per_task),
     }
-    if submitter.dynamic:
-        labels[TASKS_PER_GENERATION_LABEL] = str(task_count)
     remote_job = submitter.submit(
         [batch.calls for batch in batches],
         labels=labels,
+        fork_join_tasks=task_count,
         max_parallel=submitter.options.max_workers,
     )
     collector.follow(remote_job, batches)

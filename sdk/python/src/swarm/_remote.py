@@ -41,8 +41,6 @@ PLACEMENT_CHECK_SECONDS = 2
 GENERATION_WAIT_MS = 10_000
 # The index of the built-in stage that submits the next generation. It has one task.
 EXPANSION_STAGE = 1
-# The label in which the node says how many tasks run calls that it scheduled.
-FORK_JOIN_TASKS_LABEL = "fork_join_tasks"
 # The error of a task whose worker died ends with this many lines of its standard error.
 ERROR_OUTPUT_LINES = 20
 
@@ -166,7 +164,7 @@ class RemoteJob:
         details = successor.details()
         successor.task_count = details["stages"][0]["tasks"]
         successor.first_task = details["stages"][0].get("first_index", 0)
-        successor.fork_join_tasks = int(details["labels"].get(FORK_JOIN_TASKS_LABEL, 0))
+        successor.fork_join_tasks = details["stages"][0].get("fork_join_tasks", 0)
         return successor
 
     def finished_tasks(self) -> Iterator[tuple[int, TaskRecord]]:

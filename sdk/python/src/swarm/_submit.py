@@ -112,9 +112,12 @@ class JobSubmitter:
         batches: Sequence[Batch],
         *,
         labels: Mapping[str, str] | None = None,
+        fork_join_tasks: int = 1,
         max_parallel: int | None = None,
     ) -> RemoteJob:
         """Submit one job with a task for each batch. The calls' futures must be done.
+
+        If the calls fork and join, each later generation has at most ``fork_join_tasks`` tasks.
 
         Raises:
             ValueError: If the node finds an option invalid.
@@ -140,7 +143,7 @@ class JobSubmitter:
         files = self._store_calls(list(map(encode, batches)))
         definition = self._job_definition(calls[0].name, task, labels or {})
         if self.dynamic:
-            allow_fork_and_join(definition)
+            allow_fork_and_join(definition, fork_join_tasks)
         if self.reuse:
             definition["reuse"] = True
             for task_files, batch in zip(files, batches, strict=True):
@@ -395,9 +398,10 @@ def describe_reuse(stage: Mapping[str, Any]) -> str:
     return "; ".join(parts)
 
 
-def allow_fork_and_join(definition: dict[str, Any]) -> None:
+def allow_fork_and_join(definition: dict[str, Any], task_count: int) -> None:
     """Add the keys that `swarm.gather` needs to the definition of a dynamic job."""
     task = definition["task"]["call"]
+    task["fork_join_tasks"] = task_count
     task["outputs"][_wire.FORK_JOIN_FILE] = {"required": False}
     # A replay on another worker must iterate over sets in the same order.
     seed = os.environ.get("PYTHONHASHSEED", "")

@@ -71,6 +71,7 @@ fn stage_item(stage: &StageSpec, counts: FinishedTaskCounts) -> JobStageSummary 
         array: stage.elements != TaskArray::One,
         tasks: stage.count,
         first_index: stage.options.first_index,
+        fork_join_tasks: stage.options.fork_join.call_tasks,
         done: counts.done,
         failed: counts.failed,
         cancelled: counts.cancelled,

@@ -5,8 +5,8 @@
 //! the first tasks of the next generation. `docs/design.md` describes the formats.
 //!
 //! Invariants:
-//! - The tree is a blob of the generation, namely the standard input of its expansion stage. It is
-//!   therefore replicated like any input, and no node or client holds state of its own.
+//! - The tree is a blob of the generation. It is therefore replicated like any input, and no node
+//!   or client holds state of its own.
 //! - The tree advances only when the outcome of every task is known.
 //!
 //! See also: `expansion` submits the next generation. The SDKs replay the calls.
@@ -19,8 +19,7 @@ use swarm_jobfile::LIST_BYTES_MAX;
 use swarm_protocol::codec::{self, DecodeError};
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{
-    AttemptStatus, CapturedOutputContent, Hash, JobSpec, Outcome, StageSpec, StdinSource,
-    format_size,
+    AttemptStatus, CapturedOutputContent, Hash, JobSpec, Outcome, StageSpec, format_size,
 };
 use swarm_store::{BlobError, BlobStore};
 
@@ -29,12 +28,6 @@ use super::fetching::RequiredBlobs;
 
 /// The output in which a task reports on its calls, with one JSON object per line.
 const REPORT_FILE: &str = "swarm-calls.jsonl";
-/// The job label with the number of tasks over which a generation's calls are distributed. It is
-/// fixed at submission, because the next generation must not depend on the node that creates it.
-const TASKS_MAX_LABEL: &str = "tasks_per_generation";
-/// The job label that tells clients how many of a generation's first tasks run calls of the tree.
-/// The failure of such a task is handled here, and is not a result.
-const CALL_TASKS_LABEL: &str = "fork_join_tasks";
 /// Limit on the encoded tree, and on all reports of a generation. Runnable calls become items, and
 /// every node that runs a generation holds all its items in memory.
 const CALLS_BYTES_MAX: usize = LIST_BYTES_MAX;
@@ -177,9 +170,8 @@ impl ScheduledCalls {
         spec: &JobSpec,
         blobs: &BlobStore,
     ) -> Result<Self, ForkJoinError> {
-        let label = spec.options.labels.get(TASKS_MAX_LABEL);
-        let tasks_max = label.and_then(|text| text.parse().ok());
-        let items = tree.schedule(tasks_max.unwrap_or(usize::MAX));
+        let tasks_max = spec.stages[0].options.fork_join.tasks_max;
+        let items = tree.schedule(tasks_max.map_or(usize::MAX, |count| count as usize));
         if items.is_empty() {
             return Ok(Self::default());
         }
@@ -197,22 +189,15 @@ impl ScheduledCalls {
         let old_tree = tree_blob(spec);
         job_blobs.retain(|hash| Some(*hash) != old_tree);
         job_blobs.extend(self.tree);
-        if let Some(expansion) = spec.stages.last_mut() {
-            expansion.stdin = self.tree.map_or(StdinSource::Empty, StdinSource::File);
-        }
-        let labels = &mut spec.options.labels;
-        match self.items.len() {
-            0 => labels.remove(CALL_TASKS_LABEL),
-            count => labels.insert(CALL_TASKS_LABEL.into(), count.to_string()),
-        };
+        let state = &mut spec.stages[0].options.fork_join;
+        state.call_tree = self.tree;
+        // Too many tasks are rejected when the generation is created.
+        state.call_tasks = u32::try_from(self.items.len()).unwrap_or(u32::MAX);
     }
 }
 
 fn tree_blob(spec: &JobSpec) -> Option<Hash> {
-    match spec.stages.last()?.stdin {
-        StdinSource::File(hash) => Some(hash),
-        _ => None,
-    }
+    spec.stages[0].options.fork_join.call_tree
 }
 
 /// The status of a failed task, followed by its standard error if that is short.
