@@ -641,6 +641,9 @@ pub struct JobSummary {
     /// Jobs with a higher priority are granted first.
     #[serde(default)]
     pub priority: i8,
+    /// The job whose dynamic tasks this job runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<JobId>,
     pub status: JobStatus,
 }
 
@@ -653,6 +656,7 @@ impl JobSummary {
             submitter: spec.submitter,
             labels: spec.options.labels.clone(),
             priority: spec.options.priority,
+            parent: spec.options.origin.as_ref().map(|origin| origin.parent),
             status,
         }
     }

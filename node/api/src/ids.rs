@@ -158,6 +158,7 @@ mod tests {
         let mut bytes = [7; 32];
         bytes[0] = first;
         JobSummary {
+            parent: None,
             job: JobId::from_bytes(bytes),
             name: name.into(),
             submitted_unix_ms: 0,

@@ -1,6 +1,6 @@
 //! `swarm retry`: reruns all or part of a finished job.
 
-use swarm_api::view::JobRetryScope;
+use swarm_api::view::{JobListEntry, JobRetryScope, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, resolve_node};
 use swarm_client::SwarmClient;
 use swarm_client::environment::{JobFileSubmitter, upload_job_blobs};
@@ -9,7 +9,7 @@ use swarm_client::replication::warn_if_alone;
 use swarm_client::selector::JobOrTaskSelector;
 use swarm_client::tree::JobTree;
 use swarm_client::upload::FileGrowthPolicy;
-use swarm_protocol::NodeId;
+use swarm_protocol::{JobState, NodeId};
 
 use super::args::{self, GlobalArgs};
 use super::node::node_dir;
@@ -70,22 +70,44 @@ pub(super) async fn retry(
         )?),
         None => None,
     };
-    let job = match producer {
-        Some(node) => first_generation_with_results_of(client, &target, node).await?,
-        None => target.job.clone(),
-    };
-    let work = async {
-        if let Some((plan, environments)) = &plan {
-            upload_job_blobs(client, &plan.blobs, FileGrowthPolicy::Fail, environments).await?;
+    let jobs = match scope {
+        JobRetryScope::ProducedBy(node) => {
+            vec![first_generation_with_results_of(client, &target, node).await?]
         }
-        client
-            .retry(&job, plan.as_ref().map(|(plan, _)| &plan.spec), &scope)
-            .await
+        JobRetryScope::FailedOrChanged if plan.is_none() => {
+            unsuccessful_generations(client, &target).await?
+        }
+        _ => vec![target.job.clone()],
     };
-    let resubmitted = abort_on_interrupt(false, work).await?;
-    print_submitted(global.output, &resubmitted)?;
+    if let Some((plan, environments)) = &plan {
+        let upload = upload_job_blobs(client, &plan.blobs, FileGrowthPolicy::Fail, environments);
+        abort_on_interrupt(false, upload).await?;
+    }
+    let spec = plan.as_ref().map(|(plan, _)| &plan.spec);
+    let mut retries = Vec::new();
+    for job in jobs {
+        let resubmitted = abort_on_interrupt(false, client.retry(&job, spec, &scope)).await?;
+        print_submitted(global.output, &resubmitted)?;
+        report_resubmission(client, &resubmitted, &scope, args.wait).await;
+        retries.push(resubmitted);
+    }
+    let mut result = Ok(());
+    for resubmitted in retries.iter().filter(|_| args.wait) {
+        let finished = wait_until_finished(client, &resubmitted.job, WaitOptions::default());
+        let tree = detach_on_interrupt(&resubmitted.id, false, finished).await?;
+        result = result.and(report_job_result(client, &tree).await);
+    }
+    result
+}
+
+async fn report_resubmission(
+    client: &SwarmClient,
+    resubmitted: &SubmitResponse,
+    scope: &JobRetryScope,
+    waits: bool,
+) {
     warn_if_alone(client, &resubmitted.job).await;
-    if scope != JobRetryScope::All && resubmitted.reused_tasks > 0 {
+    if *scope != JobRetryScope::All && resubmitted.reused_tasks > 0 {
         stderr_line!(
             "reusing the results of {}; only failed or new tasks will run",
             display::pluralize(resubmitted.reused_tasks, "task")
@@ -97,17 +119,34 @@ pub(super) async fn retry(
     if !resubmitted.outdated.is_empty() {
         stderr_line!("hint: `swarm submit --reuse` reruns every task that a change affects");
     }
-    if !args.wait {
+    if !waits {
         // The job is submitted, so failing to look it up only costs the hint.
         let job = client.job(&resubmitted.job).await;
         if job.is_ok_and(|job| job.workspace().is_some()) {
             stderr_line!("hint: {}", attach_hint(&resubmitted.id));
         }
-        return Ok(());
     }
-    let finished = wait_until_finished(client, &resubmitted.job, WaitOptions::default());
-    let tree = detach_on_interrupt(&resubmitted.id, false, finished).await?;
-    report_job_result(client, &tree).await
+}
+
+/// Returns the ids of a job's generations that have not succeeded, or the given job if there are
+/// none. Each is retried as a job of its own.
+async fn unsuccessful_generations(
+    client: &SwarmClient,
+    target: &JobOrTaskSelector,
+) -> Result<Vec<String>, ApiError> {
+    let tree = JobTree::fetch(client, &target.job).await?;
+    let mut unsuccessful: Vec<&JobListEntry> = tree
+        .generations()
+        .iter()
+        .map(|generation| &generation.item)
+        .filter(|generation| generation.state != JobState::Done)
+        .collect();
+    // The node refuses a running one, and should do so before anything is retried.
+    unsuccessful.sort_by_key(|generation| generation.is_finished());
+    if unsuccessful.is_empty() {
+        return Ok(vec![target.job.clone()]);
+    }
+    Ok(unsuccessful.iter().map(|it| it.job.clone()).collect())
 }
 
 /// Resolves the name or id of a node, which may have been removed.

@@ -752,6 +752,51 @@ fn dynamic_tasks_expand_the_job() {
 }
 
 #[test]
+fn printed_id_stands_for_the_failures_of_later_generations() {
+    if !machine_has_sandbox() {
+        return;
+    }
+    let dir = TestDir::closed();
+    let shared = dir.path("shared");
+    fs::create_dir(&shared).unwrap();
+    let shared = shared.to_str().unwrap();
+    let _node = TestNode::start_with(&dir, &["--allow-folder", shared]);
+    // The second and the third generation each have a task that fails until `repaired` exists.
+    let script = format!(
+        "case $SWARM_ITEM in root) echo bad-1; echo middle;; middle) echo bad-2;; \
+         *) test -e {shared}/repaired;; esac > tasks.jsonl"
+    );
+    let job = format!(
+        "name = 'tree'\nmax_failures = 9\n[task.t]\ncommand = ['sh', '-c', '{script}']\n\
+         each.items = ['root']\ndynamic = true\nfolders = ['{shared}']\n"
+    );
+    dir.write("job.toml", &job);
+    let id = dir.swarm(&["submit", "job.toml", "--wait"]).finish().stdout;
+    let id = id.trim();
+
+    let listed = dir.succeed(&["ls", "-o", "json"]).json();
+    let [entry] = &listed["items"].as_array().unwrap()[..] else {
+        panic!("{listed}");
+    };
+    assert!(
+        entry["id"] == id && entry["state"] == "failed" && entry["failed"] == 2,
+        "{entry}"
+    );
+    assert_eq!(
+        dir.succeed(&["ls", "--state", "done", "-o", "id"]).stdout,
+        ""
+    );
+    let explanation = dir.swarm(&["explain", id]).finish().stdout;
+    assert!(explanation.contains("t[1] (bad-1)"), "{explanation}");
+
+    let with_file = dir.swarm(&["retry", id, "job.toml", "--failed"]).finish();
+    assert_eq!(with_file.code, 2, "{with_file:?}");
+    dir.write("shared/repaired", "");
+    let retried = dir.succeed(&["retry", id, "--failed", "--wait"]);
+    assert_eq!(retried.stdout.lines().count(), 2, "{retried:?}");
+}
+
+#[test]
 fn next_stage_gets_declared_hidden_outputs() {
     if !machine_has_sandbox() {
         return;

@@ -2,6 +2,8 @@
 //!
 //! See also: `tasks` for a job's tasks.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::Json;
@@ -20,8 +22,8 @@ use swarm_api::view::{
 use swarm_api::{ApiError, ErrorCode, LAST_JOB_ALIAS, UNKNOWN_JOB_PREFIX, is_id_of, resolve_job};
 use swarm_protocol::reasons::TasksToExplain;
 use swarm_protocol::{
-    JOB_SPEC_BYTES_MAX, JobFileText, JobId, JobSpec, JobStatus, JobSummary, MemberLivenessState,
-    TaskIndexRange, UserRequestRejection, codec,
+    JOB_SPEC_BYTES_MAX, JobFileText, JobId, JobSpec, JobState, JobStatus, JobSummary,
+    MemberLivenessState, TaskIndexRange, UserRequestRejection, codec,
 };
 
 use super::admission::resolve_current_or_removed;
@@ -45,7 +47,7 @@ const JOB_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn routes() -> ApiRoutes {
     ApiRoutes::default()
-        .get("/v1/jobs", "List jobs, newest first", list_jobs)
+        .get("/v1/jobs", "List jobs, newest first; an entry includes the job's dynamic tasks", list_jobs)
         .get(
             "/v1/jobs/{id}",
             "Get a job and its stages; with `wait_ms`, wait for the job to finish",
@@ -99,12 +101,10 @@ struct JobListQueryParams {
 }
 
 impl JobListQueryParams {
-    fn matches(&self, job: &JobSummary) -> bool {
-        (self.state.is_empty()
-            || self
-                .state
-                .split(',')
-                .any(|state| state == variant_name(&job.status.state())))
+    /// Whether to list a job which, with its later generations, is in `state`.
+    fn matches(&self, job: &JobSummary, state: JobState) -> bool {
+        let mut states = self.state.split(',');
+        (self.state.is_empty() || states.any(|wanted| wanted == variant_name(&state)))
             && (self.name.is_empty() || short_id(&job.name, job.job).contains(&self.name))
             && self.label.lines().all(|label| has_label(job, label))
     }
@@ -122,24 +122,57 @@ async fn list_jobs(
     State(api): State<ApiState>,
     Query(query): Query<JobListQueryParams>,
 ) -> ApiResult<Json<ListResponse<JobListEntry>>> {
-    let after = match &query.after {
+    let cursor = match &query.after {
         Some(id) => Some(find_job(&api.handle, id).await?)
-            .map(|(job, spec, _)| (spec.submitted_unix_ms, job)),
+            .map(|(job, spec, _)| (Reverse(spec.submitted_unix_ms), job)),
         None => None,
     };
-    let at_most = query
-        .limit
-        .map_or(JOBS_LISTED_MAX, |limit| limit.min(JOBS_LISTED_MAX));
-    let jobs = api
-        .handle
-        .jobs_after(after, at_most, |job| query.matches(job))
-        .await
-        .map_err(to_api_error)?;
-    let mut items: Vec<JobListEntry> = jobs.iter().map(convert::job_item).collect();
-    if query.sizes {
-        add_sizes(&api.handle, &mut items).await;
+    let limit = query.limit.unwrap_or(usize::MAX).min(JOBS_LISTED_MAX);
+    // A later generation sorts before its parent. So the first page is right as it is, unless it has
+    // one.
+    let is_relevant =
+        |job: &JobSummary| job.parent.is_some() || query.matches(job, job.status.state());
+    let first_page = api.handle.jobs_after(None, limit, is_relevant).await;
+    let mut jobs = first_page.map_err(to_api_error)?;
+    if cursor.is_some() || jobs.iter().any(|job| job.parent.is_some()) {
+        jobs = api.handle.jobs().await.map_err(to_api_error)?;
     }
+    let mut entries: Vec<JobListEntry> = jobs.iter().map(convert::job_item).collect();
+    if query.sizes {
+        add_sizes(&api.handle, &mut entries).await;
+    }
+    let items = fold_generations(&jobs, entries)
+        .filter(|(job, entry)| Some(job.sort_key()) > cursor && query.matches(job, entry.state))
+        .map(|(_, entry)| entry)
+        .take(limit)
+        .collect();
     Ok(Json(ListResponse::new(view::JOBS_SCHEMA, items)))
+}
+
+/// Adds the entry of each later generation to that of the job that the user submitted. `jobs` are
+/// newest first, and `entries` has one for each. A generation whose parent has expired is kept.
+fn fold_generations(
+    jobs: &[JobSummary],
+    entries: Vec<JobListEntry>,
+) -> impl Iterator<Item = (&JobSummary, JobListEntry)> {
+    let mut trees: Vec<(&JobSummary, JobListEntry)> = Vec::new();
+    let mut tree_of_job: HashMap<JobId, usize> = HashMap::new();
+    for (job, entry) in jobs.iter().zip(entries).rev() {
+        match job
+            .parent
+            .and_then(|parent| tree_of_job.get(&parent).copied())
+        {
+            Some(tree) => {
+                trees[tree].1.add_generation(&entry);
+                tree_of_job.insert(job.job, tree);
+            }
+            None => {
+                tree_of_job.insert(job.job, trees.len());
+                trees.push((job, entry));
+            }
+        }
+    }
+    trees.into_iter().rev()
 }
 
 fn body_error(error: &BytesRejection) -> ApiError {
@@ -281,7 +314,7 @@ async fn retry(
     if let Some(spec) = &mut spec {
         spec.options.client = Some(client);
     }
-    let (old_job, old, _) = find_job(&api.handle, &id).await?;
+    let (mut old_job, mut old, mut status) = find_job(&api.handle, &id).await?;
     let old_id = short_id(&old.name, old_job);
     let scope = match (query.task, query.produced_by) {
         (Some(_), Some(_)) => {
@@ -297,6 +330,20 @@ async fn retry(
         (None, None) if query.failed => JobRetryScope::FailedOrChanged,
         (None, None) => JobRetryScope::All,
     };
+    // The id stands for all generations, of which the first unsuccessful one is retried.
+    let has_new_spec = spec.is_some();
+    while scope == JobRetryScope::FailedOrChanged && status.state() == JobState::Done {
+        let next = api.handle.next_generation(old_job, &old, &status).await;
+        let Some(next) = next.map_err(to_api_error)? else {
+            break;
+        };
+        if has_new_spec {
+            let later = api.handle.generations(next).await.map_err(to_api_error)?;
+            ensure_dynamic_tasks_succeeded(later.state, &old_id)?;
+            break;
+        }
+        (old_job, (old, status)) = (next, api.handle.job(next).await.map_err(to_api_error)?);
+    }
     let RetriedJob {
         job,
         spec,
@@ -326,6 +373,20 @@ async fn retry(
         outdated,
         acknowledged: true,
     }))
+}
+
+/// A new job file describes only the first generation, so it cannot repair a later one.
+fn ensure_dynamic_tasks_succeeded(state: JobState, id: &str) -> ApiResult<()> {
+    if !state.is_terminal() {
+        return Err(retry_api_error(RetryJobError::StillRunning, id));
+    }
+    if state == JobState::Done {
+        return Ok(());
+    }
+    let message = format!("{id}: dynamic tasks have failed, and cannot take a new job file");
+    Err(ApiError::new(ErrorCode::Usage, message).hint(format!(
+        "run `swarm retry {id} --failed` without the file, or `swarm retry {id} FILE` to rerun all tasks"
+    )))
 }
 
 async fn repeat_tasks(

@@ -169,7 +169,10 @@ async fn prune(
     // A later generation goes with its parent, or not at all.
     let known: HashSet<JobId> = jobs.iter().map(|job| job.job).collect();
     chains.retain(|chain| {
-        chain.parent.is_none_or(|parent| !known.contains(&parent))
+        chain
+            .first
+            .parent
+            .is_none_or(|parent| !known.contains(&parent))
             && chain.state.is_terminal()
             && (request.states.is_empty() || request.states.contains(&chain.state))
     });

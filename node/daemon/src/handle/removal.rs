@@ -29,8 +29,6 @@ pub(crate) struct JobGenerationChain {
     pub(crate) first: JobSummary,
     /// The ids of all generations, in order.
     pub(crate) jobs: Vec<JobId>,
-    /// The job whose dynamic tasks `first` runs.
-    pub(crate) parent: Option<JobId>,
     pub(crate) has_explicit_retention: bool,
     /// The state of a generation that has not finished, or else of the first that did not succeed.
     pub(crate) state: JobState,
@@ -46,7 +44,6 @@ impl NodeHandle {
         let mut chain = JobGenerationChain {
             first: JobSummary::new(job, &spec, status.clone()),
             jobs: vec![job],
-            parent: spec.options.origin.as_ref().map(|origin| origin.parent),
             has_explicit_retention: spec.options.is_retention_explicit(),
             state: status.state(),
         };
