@@ -295,6 +295,9 @@ pub enum NodeStateChange {
         shard: ShardId,
         #[serde(default)]
         stage: String,
+        /// The number by which users know the stage's first task.
+        #[serde(default)]
+        first_index: u32,
         /// The changes, with consecutive tasks coalesced into ranges.
         tasks: Vec<(TaskIndexRange, TaskStateChangeKind)>,
     },

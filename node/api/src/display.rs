@@ -7,6 +7,7 @@
 use std::fmt::Debug;
 
 use bytesize::ByteSize;
+use swarm_protocol::COMMAND_STAGE_NAME;
 use swarm_protocol::reasons::{
     NodeIdAndName, OfflineNode, PausedNode, RunningTasksSummary, TaskStateCause,
     TaskStateExplanation,
@@ -166,6 +167,7 @@ pub fn format_reason(reason: &TaskStateExplanation, now_unix_ms: u64) -> String 
         stage,
         tasks,
         first,
+        first_position: _,
         item,
         cause,
         queue_left_ms,
@@ -184,6 +186,9 @@ pub fn format_reason(reason: &TaskStateExplanation, now_unix_ms: u64) -> String 
         .map(|first| first.clone() + &item.unwrap_or_default());
     let mut line = match (stage, first) {
         (Some(_), Some(first)) if *tasks == 1 => format!("{first}: "),
+        (Some(stage), Some(first)) if stage == COMMAND_STAGE_NAME => {
+            format!("{}, first {first}: ", pluralize(*tasks, "task"))
+        }
         (Some(stage), Some(first)) => {
             format!("{stage} ({}, first {first}): ", pluralize(*tasks, "task"))
         }

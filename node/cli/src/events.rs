@@ -4,6 +4,7 @@ use swarm_api::display::short_hex;
 use swarm_api::view::{EVENTS_SCHEMA, ListResponse, StateChangeEventView};
 use swarm_api::{ApiError, JsonLinesReader};
 use swarm_client::SwarmClient;
+use swarm_protocol::COMMAND_STAGE_NAME;
 
 use super::args::{self, GlobalArgs};
 use super::output::{CliOutputFormat, TableRow, json_line, print, print_list, sanitize};
@@ -77,7 +78,10 @@ fn format_details(event: &StateChangeEventView) -> String {
         .as_deref()
         .map(sanitize)
         .or_else(|| Some(format!("stage {}", event.stage?)));
-    let tasks = stage.map(|stage| format!("{stage}[{tasks}]"));
+    let tasks = stage.map(|stage| match stage.as_str() {
+        COMMAND_STAGE_NAME => format!("{stage} {tasks}"),
+        _ => format!("{stage}[{tasks}]"),
+    });
     let name = event.name.as_deref().map(sanitize);
     tasks
         .into_iter()

@@ -17,6 +17,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::follow::{WaitOptions, wait_until_finished};
 use swarm_client::selector::JobOrTaskSelector;
+use swarm_client::selector::task_name;
 use swarm_client::tree::JobTree;
 
 use crate::args::{GlobalArgs, VerifyArgs};
@@ -267,10 +268,7 @@ impl VerificationReport {
             let verdict = &mut self.volunteers[position];
             verdict.checked += 1;
             if trusted.get(task) != Some(result) {
-                verdict.differing.push(match stage.array {
-                    true => format!("{}[{}]", stage.name, stage.first_index + task),
-                    false => stage.name.clone(),
-                });
+                verdict.differing.push(task_name(stage, *task));
             }
         }
     }

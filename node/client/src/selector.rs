@@ -2,6 +2,7 @@
 
 use swarm_api::view::{JobDetail, JobStageSummary, TaskRangeListEntry};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_protocol::format_task_name;
 
 /// A parsed `JOB[/TASK]` argument, which selects a whole job, a stage or a single task.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,7 +14,8 @@ pub struct JobOrTaskSelector {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct StageSelector {
-    stage: String,
+    /// `None` stands for the job's only array.
+    stage: Option<String>,
     index: Option<u32>,
 }
 
@@ -40,19 +42,26 @@ impl JobOrTaskSelector {
         self.task.as_ref().is_some_and(|task| task.index.is_some())
     }
 
-    /// Parses `JOB`, `JOB/STAGE` or `JOB/STAGE[INDEX]`.
+    /// Parses `JOB`, `JOB/STAGE`, `JOB/STAGE[NUMBER]`, `JOB/NUMBER` or `JOB/task NUMBER`.
     pub fn parse(text: &str) -> Result<Self, ApiError> {
         let Some((job, task)) = text.split_once('/') else {
             return Ok(Self::whole_job(text));
         };
         let invalid = || {
-            let message = format!("invalid job or task `{text}`; expected JOB or JOB/STAGE[INDEX]");
+            let message = format!(
+                "invalid job or task `{text}`; expected JOB, JOB/NUMBER or JOB/STAGE[NUMBER]"
+            );
             ApiError::new(ErrorCode::Usage, message)
                 .hint(format!("run `swarm show {job} --tasks` to list the tasks"))
         };
+        let number = task.strip_prefix("task ").unwrap_or(task).parse().ok();
         let name = match task.split_once('[') {
+            None if number.is_some() => StageSelector {
+                stage: None,
+                index: number,
+            },
             None => StageSelector {
-                stage: task.into(),
+                stage: Some(task.into()),
                 index: None,
             },
             Some((stage, index)) => {
@@ -61,12 +70,12 @@ impl JobOrTaskSelector {
                     .and_then(|index| index.parse().ok())
                     .ok_or_else(invalid)?;
                 StageSelector {
-                    stage: stage.into(),
+                    stage: Some(stage.into()),
                     index: Some(index),
                 }
             }
         };
-        if name.stage.is_empty() {
+        if name.stage.as_deref() == Some("") {
             Err(invalid())
         } else {
             Ok(Self {
@@ -81,7 +90,7 @@ impl JobOrTaskSelector {
         self.task
             .as_ref()
             .filter(|task| task.index.is_none())
-            .map(|task| task.stage.as_str())
+            .and_then(|task| task.stage.as_deref())
     }
 
     /// Returns whether the selector names an entire job.
@@ -99,9 +108,18 @@ impl JobOrTaskSelector {
         let Some(name) = &self.task else {
             return Ok(stages().map(whole).collect());
         };
-        let found = stages()
-            .find(|(_, item)| item.name == name.stage)
-            .ok_or_else(|| unknown_stage_error(job, &name.stage))?;
+        let find_stage = |name: &str| stages().find(|(_, item)| item.name == name);
+        let found = match &name.stage {
+            Some(stage) => find_stage(stage).ok_or_else(|| unknown_stage_error(job, stage))?,
+            None => {
+                // A job file may name a stage with a number.
+                let number = name.index.unwrap_or_default();
+                if let Some(stage) = find_stage(&number.to_string()) {
+                    return Ok(vec![whole(stage)]);
+                }
+                only_array(job, number)?
+            }
+        };
         match name.index {
             None => Ok(vec![whole(found)]),
             Some(index) => {
@@ -114,14 +132,35 @@ impl JobOrTaskSelector {
                         tasks: index..index + 1,
                     }]);
                 }
-                let stage = &name.stage;
+                let wanted = format_task_name(&found.1.name, Some(index));
+                let first = task_name(found.1, 0);
                 let last = task_name(found.1, found.1.tasks.saturating_sub(1));
-                let message = format!("`{stage}` has no task {index}; its last task is {last}");
+                let message = match first == last {
+                    true => format!("there is no {wanted}; the only one is {first}"),
+                    false => {
+                        format!("there is no {wanted}; the first is {first}, and the last {last}")
+                    }
+                };
                 Err(ApiError::new(ErrorCode::NotFound, message).hint(format!(
                     "run `swarm show {} --tasks` to list the tasks",
                     job.item.id
                 )))
             }
+        }
+    }
+}
+
+/// The stage, with its position, in which a number alone names a task.
+fn only_array(job: &JobDetail, number: u32) -> Result<(u16, &JobStageSummary), ApiError> {
+    let arrays: Vec<_> = (0..).zip(&job.stages).filter(|(_, it)| it.array).collect();
+    let id = &job.item.id;
+    match arrays[..] {
+        [array] => Ok(array),
+        [] => Err(unknown_stage_error(job, &number.to_string())),
+        [(_, first), ..] => {
+            let message = format!("{id} has several stages with numbered tasks");
+            let hint = format!("name the stage, as in '{id}/{}[{number}]'", first.name);
+            Err(ApiError::new(ErrorCode::Usage, message).hint(hint))
         }
     }
 }
@@ -150,17 +189,10 @@ impl TaskSelection {
     }
 }
 
-/// Formats a task's name: `stage`, or `stage[3]` in an array.
+/// Names the task at `index`, which counts from 0 within `stage`.
 pub fn task_name(stage: &JobStageSummary, index: u32) -> String {
-    if stage.array {
-        format!(
-            "{}[{}]",
-            stage.name,
-            stage.first_index.saturating_add(index)
-        )
-    } else {
-        stage.name.clone()
-    }
+    let number = stage.first_index.saturating_add(index);
+    format_task_name(&stage.name, stage.array.then_some(number))
 }
 
 /// Looks up a stage by an index that the node returned.

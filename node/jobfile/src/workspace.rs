@@ -28,8 +28,9 @@ pub struct WorkspaceAttachment<'a, D> {
     pub manifest: &'a WorkspaceManifest,
     /// At least one task.
     pub tasks: &'a [WorkspaceTask],
-    /// For each task, the text that stands for it in listings.
-    pub labels: Vec<String>,
+    /// For each task, the text that stands for it in listings. `None` if there is one task, which is
+    /// known by the name of its stage.
+    pub labels: Option<Vec<String>>,
     /// How a client delivers the results.
     pub delivery: &'a D,
     /// The blobs that the manifest and the tasks reference.
@@ -89,14 +90,22 @@ impl JobReadyToSign {
             tasks: blobs.add("list of commands", &workspace.tasks, len_max)?,
             delivery: blobs.add("delivery plan", workspace.delivery, len_max)?,
         };
-        let labels = workspace.labels.into_iter().map(TaskArrayParameter::text);
-        let items = blobs.add("list of items", &Vec::from_iter(labels), LIST_BYTES_MAX)?;
+        // Commands are numbered from 1, like `{#}`.
+        let (elements, first_index) = match workspace.labels {
+            Some(labels) => {
+                let items = Vec::from_iter(labels.into_iter().map(TaskArrayParameter::text));
+                let list = blobs.add("list of items", &items, LIST_BYTES_MAX)?;
+                (TaskArray::List(list), 1)
+            }
+            None => (TaskArray::One, 0),
+        };
         for stage in &mut self.spec.stages {
             let Program::Process(process) = &mut stage.program else {
                 continue;
             };
             process.workspace = Some(Box::new(workspace_blobs));
-            stage.elements = TaskArray::List(items);
+            stage.elements = elements.clone();
+            stage.options.first_index = first_index;
             stage.count = count;
             stage.shard_tasks = StageSpec::shard_tasks_for(count, 1);
             stage.outputs.clear();

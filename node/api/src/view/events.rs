@@ -46,7 +46,7 @@ pub struct StateChangeEventView {
 /// A range of consecutive tasks in one stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StageTaskRange {
-    /// The index of the first task.
+    /// The number of the first task, as in its name.
     pub first: u32,
     /// The number of tasks.
     pub count: u32,

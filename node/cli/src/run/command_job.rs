@@ -16,6 +16,7 @@ use swarm_client::environment::{EnvironmentSummary, record_images};
 use swarm_client::submit::blob_to_upload;
 use swarm_jobfile::{JobFileTable, JobReadyToSign, WorkspaceAttachment};
 use swarm_parallel::ExpandedCommand;
+use swarm_protocol::COMMAND_STAGE_NAME;
 use swarm_protocol::workspace::HaltTiming;
 use swarm_protocol::workspace::{
     HaltCondition, WorkspaceManifest, WorkspacePath, WorkspaceReuseOptions,
@@ -28,7 +29,7 @@ use super::software::{CommandSoftware, SHELL};
 use super::target::RunTarget;
 use super::{PreparedCommandJob, dry_run};
 use crate::args::RunArgs;
-use crate::job_options::{STAGE_NAME, invalid_job};
+use crate::job_options::invalid_job;
 use crate::submit::{PublishedModuleResolver, parse_value};
 use crate::terminal;
 
@@ -98,7 +99,7 @@ impl<'a> CommandJobBuilder<'a> {
         let attachment = WorkspaceAttachment {
             manifest: &manifest,
             tasks: &workspace.tasks,
-            labels: commands.tasks().map(label).collect(),
+            labels: (!self.args.on_all).then(|| commands.tasks().map(label).collect()),
             delivery: &delivery,
             files: files.chain(environment.blobs()).collect(),
         };
@@ -159,7 +160,7 @@ impl<'a> CommandJobBuilder<'a> {
                 .map(|machine| (machine.stage.as_str(), placed_on(Some(machine))))
                 .collect()
         } else {
-            JobFileTable::new().with(STAGE_NAME, placed_on(None))
+            JobFileTable::new().with(COMMAND_STAGE_NAME, placed_on(None))
         };
         // `--jobs` limits the commands on one machine, and `--on-all` runs one on each. With
         // `-j1`, there is only one task.

@@ -49,6 +49,34 @@ fn get_and_logs_receive_the_files_and_output_of_commands() {
 }
 
 #[test]
+fn task_has_the_same_name_in_every_command() {
+    let dir = TestDir::closed();
+    let _node = TestNode::start(&dir);
+    if !dir.has_command_sandbox() {
+        return;
+    }
+    let line = "mkdir work; cd work; swarm run 'echo {}; test {} != b' ::: a b c";
+    let ran = dir.shell(line).finish();
+    assert!(ran.stderr.contains("task 2 (b)"), "{ran:?}");
+
+    let explanation = dir.swarm(&["explain", "@last"]).finish().stdout;
+    assert!(explanation.contains("task 2 (b)"), "{explanation}");
+    for name in ["@last/2", "@last/task 2"] {
+        assert_eq!(dir.swarm(&["logs", name]).finish().stdout, "b\n");
+        let shown = dir.succeed(&["show", name]).stdout;
+        assert!(
+            shown.contains("task 2") && !shown.contains("task 1"),
+            "{shown}"
+        );
+    }
+    let missing = dir.swarm(&["logs", "@last/0"]).finish();
+    assert!(
+        missing.stderr.contains("the first is task 1"),
+        "{missing:?}"
+    );
+}
+
+#[test]
 fn follow_prints_all_output_of_the_attempt_that_counts() {
     let dir = TestDir::closed();
     let shared = dir.path("shared");

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use swarm_api::Remedy;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_protocol::AttemptStatus;
+use swarm_protocol::COMMAND_STAGE_NAME;
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspacePath, WorkspaceViolation};
 use swarm_workspace::capture::is_credential;
 
@@ -141,12 +142,17 @@ pub(super) fn command_name(
     position: usize,
     command: &WorkspaceCommand,
 ) -> String {
-    let mut name = format!("task {}", command.sequence);
+    if let Some(machine) = job.machine(position) {
+        return format!("the task on {}", sanitize(machine));
+    }
+    // With `-j1`, all commands are one task.
+    let noun = match job.task(position).commands.len() {
+        1 => COMMAND_STAGE_NAME,
+        _ => "command",
+    };
+    let mut name = format!("{noun} {}", command.sequence);
     if let Some(label) = job.label(command).filter(|label| !label.items.is_empty()) {
         name.push_str(&format!(" ({})", abbreviate_item(&label.items)));
-    }
-    if let Some(machine) = job.machine(position) {
-        name.push_str(&format!(" on {}", sanitize(machine)));
     }
     name
 }
@@ -155,7 +161,7 @@ pub(super) fn command_name(
 pub(super) fn task_name(job: &WorkspaceJob, position: usize) -> String {
     match &job.task(position).commands[..] {
         [command] => command_name(job, position, command),
-        commands => format!("one of the {} tasks", commands.len()),
+        commands => format!("one of the {} commands", commands.len()),
     }
 }
 

@@ -35,21 +35,14 @@ pub(crate) fn job_finished(job: JobId) -> StateChangeEventView {
 /// slot.
 pub(crate) fn granted(batch: &LeasedTaskBatch) -> StateChangeEventView {
     let shard = batch.lease.shard;
-    let stage = batch
-        .spec
-        .stages
-        .get(usize::from(shard.stage))
-        .map(|stage| stage.name.as_str());
+    let stage = batch.spec.stages.get(usize::from(shard.stage));
+    let first_index = stage.map_or(0, |stage| stage.options.first_index);
     let tasks = batch
         .tasks
         .iter()
-        .map(|(range, _)| task_range(*range, None));
-    for_tasks(
-        "tasks_granted",
-        shard,
-        stage.unwrap_or_default(),
-        tasks.collect(),
-    )
+        .map(|(range, _)| task_range(*range, first_index, None));
+    let stage_name = stage.map_or("", |stage| &stage.name);
+    for_tasks("tasks_granted", shard, stage_name, tasks.collect())
 }
 
 /// Creates the event for a member that is new or has changed state.
@@ -135,11 +128,12 @@ pub(crate) fn state_change(change: NodeStateChange) -> Option<StateChangeEventVi
         NodeStateChange::Tasks {
             shard,
             stage,
+            first_index,
             tasks,
         } => {
             let tasks: Vec<_> = tasks
                 .iter()
-                .map(|(range, change)| task_range(*range, Some(*change)))
+                .map(|(range, change)| task_range(*range, first_index, Some(*change)))
                 .collect();
             let same = tasks
                 .first()
@@ -158,7 +152,11 @@ pub(crate) fn state_change(change: NodeStateChange) -> Option<StateChangeEventVi
     Some(event)
 }
 
-fn task_range(range: TaskIndexRange, change: Option<TaskStateChangeKind>) -> StageTaskRange {
+fn task_range(
+    range: TaskIndexRange,
+    first_index: u32,
+    change: Option<TaskStateChangeKind>,
+) -> StageTaskRange {
     let change_name = |change| match change {
         TaskStateChangeKind::Done => "tasks_done",
         TaskStateChangeKind::Failed => "tasks_failed",
@@ -166,7 +164,7 @@ fn task_range(range: TaskIndexRange, change: Option<TaskStateChangeKind>) -> Sta
         TaskStateChangeKind::AttemptFailed => "attempts_failed",
     };
     StageTaskRange {
-        first: range.first,
+        first: first_index.saturating_add(range.first),
         count: range.count,
         change: change.map(|change| change_name(change).into()),
     }

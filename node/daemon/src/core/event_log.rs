@@ -250,6 +250,7 @@ mod tests {
         event::state_change(NodeStateChange::Tasks {
             shard,
             stage: "tile".into(),
+            first_index: 0,
             tasks,
         })
         .unwrap()

@@ -189,9 +189,7 @@ impl NodeHandle {
         let mut stages = (0..).zip(&spec.stages);
         let (position, stage) = stages.find(|(_, it)| Some(&it.name) == reason.stage.as_ref())?;
         stage.options.checkpoint.as_ref()?;
-        let task = first_task_index(reason)
-            .unwrap_or(0)
-            .checked_sub(stage.options.first_index)?;
+        let task = reason.first_position.unwrap_or(0);
         let shard = ShardId {
             job,
             stage: position,
@@ -213,12 +211,11 @@ impl NodeHandle {
         let TaskStateCause::Failed { .. } = reason.cause else {
             return;
         };
-        let index = first_task_index(reason);
         let stage = spec
             .stages
             .iter()
             .find(|stage| Some(&stage.name) == reason.stage.as_ref());
-        let (Some(index), Some(stage)) = (index, stage) else {
+        let (Some(index), Some(stage)) = (reason.first_position, stage) else {
             return;
         };
         let elements = timeout(
@@ -264,10 +261,4 @@ impl NodeHandle {
             .ok()
             .map(|bytes| last_line(&bytes))
     }
-}
-
-/// The index in a name such as `tile[3]`.
-fn first_task_index(reason: &TaskStateExplanation) -> Option<u32> {
-    let (_, index) = reason.first.as_ref()?.rsplit_once('[')?;
-    index.strip_suffix(']')?.parse().ok()
 }

@@ -4,7 +4,7 @@
  * @typedef {{ id: string, job: string, name: string, state: string, tasks: number, done: number, failed: number, cancelled: number,
  *   submitted: string, submitter: string, labels: Record<string, string>, priority: number }} Job
  * @typedef {{ name: string, array: boolean, tasks: number, done: number, failed: number, cancelled: number, outputs: string[],
- *   needs: number[] }} Stage
+ *   needs: number[], first_index?: number }} Stage
  * @typedef {{ node: string, name: string, reason: string, stages?: string[], requested: boolean }} ExcludedNode
  * @typedef {Job & { description: string, stages: Stage[], excluded_nodes: ExcludedNode[], size_bytes?: number }} JobDetail
  * @typedef {{ acknowledged: boolean, has_replica: boolean, input_bytes: number, replicated_bytes: number, missing_bytes: number,
@@ -19,7 +19,7 @@
  * @typedef {{ stage: number, first: number, count: number, state: string | null, status: string, truncation?: string, attempts: number,
  *   failed_on: string | null, stdout: Bytes, stderr: Bytes, outputs: { path: string, hash: string, len_bytes: number }[],
  *   holders: string[], released?: string[], disputed: boolean, producer?: string, usage?: { run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
- * @typedef {{ text: string, cause: string, stage?: string, first?: string, tasks?: number }} Reason
+ * @typedef {{ text: string, cause: string, stage?: string, first?: string, first_position?: number, tasks?: number }} Reason
  * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string }} Explanation
  */
 

@@ -26,10 +26,17 @@ export function cachedExplanation(job) {
 /** @param {import('./api.js').Job} job */
 export const isFinished = (job) => job.state !== 'running' && job.state !== 'stopping';
 
-/** The URL of a task's page: `tile[3]` of a job is `#/jobs/ID/tile/3`. @param {string} job @param {string | undefined} task */
-export function taskLink(job, task) {
-  const [, stage, index = '0'] = /^([^[]+)(?:\[(\d+)\])?$/.exec(task ?? '') ?? [];
-  return `#/jobs/${job}${stage ? `/${encodeURIComponent(stage)}/${index}` : ''}`;
+/** Names the task at a position of its stage, as the CLI does. @param {import('./api.js').Stage} stage @param {number} position @param {number} count */
+export function taskName(stage, position, count = 1) {
+  if (!stage.array) return stage.name;
+  const first = (stage.first_index ?? 0) + position;
+  const numbers = count > 1 ? `${first} … ${first + count - 1}` : first;
+  return stage.name === 'task' ? `task ${numbers}` : `${stage.name}[${numbers}]`;
+}
+
+/** The URL of the task at a position of a stage, such as `#/jobs/ID/tile/3`. @param {string} job @param {string | undefined} stage @param {number} position */
+export function taskLink(job, stage, position = 0) {
+  return `#/jobs/${job}${stage ? `/${encodeURIComponent(stage)}/${position}` : ''}`;
 }
 
 /** Splits a reason into the task name, a summary, and the tail of the task's output. @param {string} text */

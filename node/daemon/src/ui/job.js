@@ -7,7 +7,7 @@ import { stageGraph } from './stages.js';
 import { confirmAndRemove } from './storage.js';
 import { TaskPanel } from './task.js';
 import { RunHistory, Timeline } from './timeline.js';
-import { withInlineCode, isFinished, parseReason, taskLink } from './explanation.js';
+import { withInlineCode, isFinished, parseReason, taskLink, taskName } from './explanation.js';
 
 const PAGE_SIZE = 60;
 const EXPLAIN_EVERY_MS = 3000;
@@ -47,11 +47,11 @@ export function job(root, rest) {
 
   /** The first stage has the colour of the job. */
   const colourKey = (/** @type {number} */ stageIndex) => (stageIndex ? `${id}/${stageIndex}` : id);
-  const title = (/** @type {number} */ stageIndex, /** @type {number} */ index) => {
+  const title = (/** @type {number} */ stageIndex, /** @type {number} */ index, count = 1) => {
     const stageDetail = jobDetail?.stages[stageIndex];
-    return stageDetail ? `${stageDetail.name}${stageDetail.array ? `[${index}]` : ''}` : `task ${index}`;
+    return stageDetail ? taskName(stageDetail, index, count) : `task ${index}`;
   };
-  const link = (/** @type {number} */ stageIndex, /** @type {number} */ index) => taskLink(id, `${jobDetail?.stages[stageIndex]?.name}[${index}]`);
+  const link = (/** @type {number} */ stageIndex, /** @type {number} */ index) => taskLink(id, jobDetail?.stages[stageIndex]?.name, index);
 
   async function refresh() {
     const wasFinished = finished;
@@ -78,10 +78,9 @@ export function job(root, rest) {
     const [, name, index] = rest;
     const reasons = explanation?.reasons ?? [];
     const reason = ['failed', 'running'].map((cause) => reasons.find((candidate) => candidate.cause === cause)).find(Boolean) ?? reasons[0];
-    const [, reasonStage, reasonIndex] = /^([^[]+)(?:\[(\d+)\])?$/.exec(reason?.first ?? '') ?? [];
-    const position = jobDetail.stages.findIndex((candidate) => candidate.name === (name ?? reasonStage));
+    const position = jobDetail.stages.findIndex((candidate) => candidate.name === (name ?? reason?.stage));
     stage = position >= 0 ? position : Math.max(0, jobDetail.stages.findLastIndex((candidate) => candidate.done > 0));
-    panel.select(stage, Number((name ? index : reasonIndex) ?? 0), jobDetail.stages[stage]);
+    panel.select(stage, Number((name ? index : reason?.first_position) ?? 0), jobDetail.stages[stage]);
   }
 
   async function loadTasks(from = 0) {
@@ -163,7 +162,7 @@ export function job(root, rest) {
       progress(detail), h('p.count', null, `${number(detail.done)} of ${pluralize(detail.tasks, 'task')} done`, detail.failed > 0 && h('b.bad', null, `, ${number(detail.failed)} failed`), detail.cancelled > 0 && `, ${number(detail.cancelled)} cancelled`),
       h('ul', null, reasons.slice(0, 6).map((reason) => {
         const { task, summary, outputTail } = parseReason(reason.text);
-        return h('li', null, task && reason.first ? h('a', { href: taskLink(id, reason.first) }, task) : task, task && ': ', withInlineCode(summary), outputTail && h('q', null, outputTail));
+        return h('li', null, task && reason.first ? h('a', { href: taskLink(id, reason.stage, reason.first_position) }, task) : task, task && ': ', withInlineCode(summary), outputTail && h('q', null, outputTail));
       })),
       excludedNodes(detail),
       dataNotice(detail),
@@ -192,7 +191,7 @@ export function job(root, rest) {
   function taskList() {
     const rows = listed.map((run) => {
       const isSelected = panel.isSelected(stage, run);
-      const range = title(stage, run.first).replace(']', run.count > 1 ? ` … ${run.first + run.count - 1}]` : ']');
+      const range = title(stage, run.first, run.count);
       const state = run.state ?? (run.attempts ? 'retrying' : 'waiting');
       return h('a.task', { key: `${stage}/${run.first}`, href: link(stage, run.first), 'aria-current': isSelected && 'true' },
         h('span', null, range), h(`span.state.${run.state ?? 'waiting'}`, null, state), h('small', null, run.state === 'done' ? attempts(run) : run.status, run.disputed && ' · conflicting results'));

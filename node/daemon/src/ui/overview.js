@@ -105,7 +105,7 @@ function failedJob(job) {
   const reason = cachedExplanation(job)?.reasons[0];
   const { task, summary, outputTail } = parseReason(reason?.text ?? '');
   return h('article.item.failure', { key: job.job },
-    h('a.name', { href: taskLink(job.job, reason?.first), '--job-colour': colour(job.job) }, job.name),
+    h('a.name', { href: taskLink(job.job, reason?.stage, reason?.first_position), '--job-colour': colour(job.job) }, job.name),
     h('span.count', null, relativeTime(job.submitted)),
     h('p.reason', null, task && h('b', null, task), ' ', summary ? withInlineCode(summary) : `${pluralize(job.failed, 'task')} failed`),
     outputTail && h('pre.output', { tabindex: 0 }, outputTail));

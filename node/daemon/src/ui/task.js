@@ -2,6 +2,7 @@
 
 import { fetchBlob, get, query, readOutputTail, fetchTasks } from './api.js';
 import { actionButton, bytes, showError, h, preserve, render, formatDuration } from './dom.js';
+import { taskName } from './explanation.js';
 import { live } from './live.js';
 
 const PREVIEW_BYTES = 256 * 1024;
@@ -33,7 +34,7 @@ export class TaskPanel {
     if (this.selected?.stage === stage && this.selected.index === index) return;
     this.close();
     this.abortController = new AbortController();
-    this.selected = { stage, index, name: `${stageDetail.name}${stageDetail.array ? `[${index}]` : ''}` };
+    this.selected = { stage, index, name: taskName(stageDetail, index) };
     [this.run, this.captured, this.isRunning] = [null, { stdout: '', stderr: '' }, false];
     this.previews.clear();
     this.draw();

@@ -127,7 +127,7 @@ fn attached_workspace_replaces_the_source_and_is_listed_among_the_blobs() {
     let attachment = WorkspaceAttachment {
         manifest: &WorkspaceManifest::new(WorkspacePath::new("/work").unwrap(), user),
         tasks: &[WorkspaceTask::default(), WorkspaceTask::default()],
-        labels: vec!["a".into(), "b".into()],
+        labels: Some(vec!["a".into(), "b".into()]),
         delivery: &"plan",
         files: Vec::new(),
     };

@@ -20,6 +20,9 @@ pub struct TaskStateExplanation {
     /// The first affected task, such as `tile[3]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first: Option<String>,
+    /// The position of that task in its stage, counting from 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_position: Option<u32>,
     /// The array item of the first affected task, if it was looked up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub item: Option<String>,

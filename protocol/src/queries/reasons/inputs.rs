@@ -7,7 +7,7 @@ use crate::types::last_line;
 use crate::wait_reports::{JobDiagnosticsReport, ShardDiagnosticsReport, TaskIndexSetSummary};
 use crate::{
     AttemptStatus, CapturedOutputContent, JobId, JobSpec, JobStatus, MemberLivenessState,
-    MemberView, NodeId, NodeRecord, ShardId, StageSpec, TaskArray, TaskIndexRange,
+    MemberView, NodeId, NodeRecord, ShardId, StageSpec, TaskIndexRange,
 };
 
 /// The tasks that a user asked to have explained.
@@ -53,6 +53,7 @@ impl JobExplanationInputs<'_> {
             stage: None,
             tasks: 0,
             first: None,
+            first_position: None,
             item: None,
             cause,
             queue_left_ms: None,
@@ -70,6 +71,7 @@ impl JobExplanationInputs<'_> {
             stage: Some(self.stage_name(stage)),
             tasks: amount.tasks.into(),
             first,
+            first_position: Some(amount.first),
             item: None,
             cause,
             queue_left_ms: None,
@@ -108,14 +110,8 @@ impl JobExplanationInputs<'_> {
 
     pub(super) fn task_name(&self, stage: u16, task: u32) -> String {
         match self.spec.stages.get(usize::from(stage)) {
-            Some(it) if it.elements != TaskArray::One => {
-                format!(
-                    "{}[{}]",
-                    it.name,
-                    it.options.first_index.saturating_add(task)
-                )
-            }
-            _ => self.stage_name(stage),
+            Some(stage) => stage.task_name(task),
+            None => String::new(),
         }
     }
 

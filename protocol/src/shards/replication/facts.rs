@@ -108,6 +108,7 @@ impl ShardTable {
         ));
         shard.segments += 1;
         let stage = shard.stage().name.clone();
+        let first_index = shard.stage().options.first_index;
         if !failures.is_empty() {
             cx.effects
                 .state_changes
@@ -119,6 +120,7 @@ impl ShardTable {
         cx.effects.state_changes.push(NodeStateChange::Tasks {
             shard: id,
             stage,
+            first_index,
             tasks: TaskStateChangeKind::from_segment(&segment),
         });
         self.add_loaded_bytes(id, estimated_segment_size(&segment));

@@ -12,6 +12,7 @@ mod program;
 mod seed;
 mod skipped;
 mod spec;
+mod task_name;
 
 pub use self::action::{
     Action, ActionCacheKey, ActionStdin, AttemptContext, AttemptLimits, DeclaredOutput, InputFile,
@@ -47,3 +48,4 @@ pub use self::spec::{
     TaskArray, TaskArrayParameter, TaskOutputLimits, TaskParameterFiles, UpstreamOutputSelector,
     is_contained_path,
 };
+pub use self::task_name::{COMMAND_STAGE_NAME, format_task_name};

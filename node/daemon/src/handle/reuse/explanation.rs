@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use swarm_api::display::short_id;
 use swarm_api::view::{RerunCause, RerunTasks, StageReuse};
-use swarm_protocol::{
-    InputSource, InputSpec, JobSpec, Program, StageSpec, TaskArray, TaskDependency,
-};
+use swarm_protocol::{InputSource, InputSpec, JobSpec, Program, StageSpec, TaskDependency};
 
 use super::matching::is_success_of;
 use super::tasks::{JobTasks, RerunReason, TaskElement, software_constraints};
@@ -221,11 +219,7 @@ fn first_to_run(
     mut tasks: impl Iterator<Item = u32>,
 ) -> Option<String> {
     let task = tasks.find(|task| job.state(position, *task).is_none())?;
-    let stage = job.stage(position);
-    Some(match stage.elements {
-        TaskArray::One => stage.name.clone(),
-        _ => format!("{}[{task}]", stage.name),
-    })
+    Some(job.stage(position).task_name(task))
 }
 
 /// Names the parts of a stage's definition that have changed and that its tasks may see.

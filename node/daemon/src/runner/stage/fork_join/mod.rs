@@ -154,7 +154,7 @@ impl GenerationReports {
                 }
                 TaskEnding::Unreported { reason } => {
                     for index in tasks.take_while(|index| (*index as usize) < call_tasks) {
-                        let task = format!("{}[{}]", stage.name, number(index));
+                        let task = stage.task_name(index);
                         tree.on_task_failed(index as usize, &format!("{task}: {reason}"))?;
                     }
                 }
