@@ -7,11 +7,18 @@ use clap::{CommandFactory as _, Parser as _};
 use swarm_api::{ApiError, ErrorCode};
 
 use crate::args::Cli;
-use crate::help::command_with_groups;
+use crate::help::{command_with_short_help, full_help};
 
 /// Parses the arguments of the process. Exits on `--help` and on the usage errors that clap
 /// reports.
 pub(crate) fn parse_command_line(argv: &[OsString]) -> Result<Cli, ApiError> {
+    // clap's `help` command takes no options.
+    if matches!(argv, [_, help, all] if (help == "help" || help == "--help") && all == "--all") {
+        let mut printer = Cli::command().override_help(full_help());
+        if let Err(request) = printer.try_get_matches_from_mut(["swarm", "--help"]) {
+            request.exit();
+        }
+    }
     Cli::try_parse_from(argv).map_err(|error| {
         unknown_option_error(&error, argv).unwrap_or_else(|| with_grouped_help(error, argv).exit())
     })
@@ -21,7 +28,7 @@ pub(crate) fn parse_command_line(argv: &[OsString]) -> Result<Cli, ApiError> {
 fn with_grouped_help(error: clap::Error, argv: &[OsString]) -> clap::Error {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            command_with_groups()
+            command_with_short_help()
                 .try_get_matches_from(argv)
                 .err()
                 .unwrap_or(error)

@@ -101,7 +101,7 @@ fn help_examples_succeed() {
 
 /// Collects the help examples of a command and all its subcommands, in help order.
 fn collect_examples(dir: &TestDir, path: &[&str]) -> Vec<String> {
-    let help = dir.swarm(&[path, &["--help"]].concat()).finish().stdout;
+    let help = long_help(dir, path);
     let section = |title: &str| -> Vec<&str> {
         help.lines()
             .skip_while(|line| *line != title)
@@ -122,6 +122,13 @@ fn collect_examples(dir: &TestDir, path: &[&str]) -> Vec<String> {
         examples.extend(collect_examples(dir, &[path, &[name]].concat()));
     }
     examples
+}
+
+fn long_help(dir: &TestDir, path: &[&str]) -> String {
+    match path {
+        [] => dir.succeed(&["help", "--all"]).stdout,
+        _ => dir.succeed(&[path, &["--help"]].concat()).stdout,
+    }
 }
 
 /// The name and the start of the summary of each subcommand in a help text.
@@ -160,9 +167,28 @@ fn completions_schema_and_man_pages_are_generated() {
 }
 
 #[test]
+fn short_help_fits_on_a_screen_and_says_where_the_rest_is() {
+    let dir = TestDir::new();
+    let help = dir.succeed(&["--help"]).stdout;
+    assert!(
+        (10..=15).contains(&listed_commands(&help).count()),
+        "{help}"
+    );
+    assert!(help.contains("`swarm help --all`"), "{help}");
+    assert!(listed_commands(&long_help(&dir, &[])).any(|(name, _)| name == "prune"));
+
+    for (command, rare_option) in [("run", "--recstart"), ("start", "--scrub-every")] {
+        let short = dir.succeed(&[command, "-h"]).stdout;
+        assert!(short.lines().count() <= 50, "{short}");
+        assert!(short.contains(&format!("`swarm {command} --help`")));
+        assert!(long_help(&dir, &[command]).contains(rare_option));
+    }
+}
+
+#[test]
 fn subcommand_help_starts_with_its_summary() {
     let dir = TestDir::new();
-    let help = |args: &[&str]| dir.swarm(&[args, &["--help"]].concat()).finish().stdout;
+    let help = |args: &[&str]| long_help(&dir, args);
     let all = help(&[]);
     assert_eq!(
         listed_commands(&all).next().map(|(name, _)| name),
