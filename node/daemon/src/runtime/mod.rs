@@ -34,6 +34,7 @@ mod options;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,6 +44,7 @@ use swarm_protocol::admission::SecretsRefused;
 use swarm_protocol::{
     Node, NodeId, NodeName, NodeRecord, ProtocolCoreConfig, SECRETS_MAX, Table, admission,
 };
+use swarm_store::BlobStore;
 use tokio::sync::{Mutex, mpsc};
 
 use crate::api::{ApiServer, HttpServerOptions};
@@ -61,6 +63,7 @@ use crate::handle::labels::ConfiguredLabels;
 use crate::handle::notifications::JobEndNotifier;
 use crate::handle::{JobSubmissionTracker, NodeHandle};
 use crate::live_logs::LiveTaskOutputRegistry;
+use crate::network::NodeIdentity;
 use crate::network::{
     BlobPinHandoverRequest, JoinRefusal, Network, NetworkConfig, PeerAdmissionGate,
 };
@@ -185,15 +188,7 @@ impl NodeComponents {
             storage,
             blobs,
         } = blocking(move || OpenedDataDir::open(&opening)).await?;
-        let available = memory_bytes();
-        if options.memory_bytes > available {
-            tracing::warn!(
-                wanted = options.memory_bytes,
-                available,
-                "the configured memory exceeds what is available; using the available amount"
-            );
-            options.memory_bytes = available;
-        }
+        limit_memory(&mut options);
         let db = options.data.join(RECORDS_DIR);
         let to_start_error = |error: StorageReadError| {
             NodeStartError::storage(db.clone(), error.is_corruption(), error)
@@ -208,112 +203,41 @@ impl NodeComponents {
             .map(|command| JobEndNotifier::open(command, &records, storage.clone()));
         let peers = driver::known_peers(&records);
         let clock = ProtocolTimeConverter::start();
-        let allowed = options.commands;
-        let network = options.allow_network;
         let closed = admission::is_closed(&records, options.open);
-        let offered =
-            blocking(move || OfferedCommands::with_default_policy(allowed, closed, network));
-        let mut offered = offered.await;
-        share_directories(&mut offered, &options.folders, &options.data);
         let configured_labels = ConfiguredLabels::restore(&options.data, &mut options.labels);
-        options.labels.extend(offered.labels());
-        let generic_resources = GenericResources::discover(&options.resources);
-        options.labels.extend(generic_resources.labels());
-        options.labels.extend(
-            options
-                .secrets
-                .keys()
-                .map(|name| (name.label(), String::new())),
-        );
-        let joins = !options.bootstrap.is_empty() || options.invitation.is_some();
+        let (offered, generic_resources) = discover_capabilities(&mut options, closed).await;
         let availability =
             Availability::load(options.availability.clone(), options.data.clone()).await;
-        let record = NodeRecord {
-            pause: availability.pause(),
-            ..node_record(&options, identity.node())
-        };
-        let config = ProtocolCoreConfig {
-            record,
-            key: identity.signing_key().clone(),
-            seed: fastrand::u64(..),
-            joins,
-            open: options.open,
-            code: options.invitation,
-            offers_commands_as_volunteer: options.commands == Some(AllowCommandsFlag::Any),
-            facts_bytes_max: FACTS_BYTES_MAX,
-            // A fifth of the machine's memory.
-            jobs_bytes_max: usize::try_from(memory_bytes() / 5).unwrap_or(usize::MAX),
-            repair_delay: options.repair_delay,
-            bug: None,
-        };
+        let config = core_config(&options, &identity, &availability);
         config.record.check()?;
         let initial_core = Node::start(config.clone(), clock.now(), records)
             .map_err(|error| NodeStartError::from_restore_error(db, error))?;
         let (core_client, events) = ProtocolCoreHandle::new(storage.subscribe_disk_full());
         let published = NodeStateSnapshot::new(initial_core.0.admission().clone());
         let live_logs = LiveTaskOutputRegistry::new(options.slots);
-        let is_isolated = options.no_listen && !joins && !options.lan && peers.is_empty();
+        let is_isolated = options.no_listen && !config.joins && !options.lan && peers.is_empty();
         let secrets = NodeSecrets::new(
-            options.secrets,
+            std::mem::take(&mut options.secrets),
             (!is_isolated).then(|| published.admission.subscribe()),
         );
         secrets.check()?;
 
         let (pins, pin_requests) = mpsc::channel(PIN_REQUESTS_QUEUED_MAX);
-        let network = Network::start(NetworkConfig {
-            gate: PeerAdmissionGate::new(
-                identity.clone(),
-                published.admission.subscribe(),
-                core_client.clone(),
-            ),
-            swarm_name: options.swarm.clone(),
-            listen: options.listen,
-            port: SavedNodeSettings::load(&options.data).port,
-            alone: options.no_listen,
-            bootstrap: options.bootstrap,
-            invited: options.invitation.is_some(),
-            lan: options.lan,
-            known_peers: peers
-                .iter()
-                .map(|(node, addresses)| (*node, addresses.clone()))
-                .collect(),
-            blobs: blobs.clone(),
-            live_logs: live_logs.clone(),
-            pins,
-            upload_rates: options.upload_rates,
-            download_rates: options.download_rates,
-            storage: storage.clone(),
-            core: core_client.clone(),
-        })
-        .await?;
-        let data = options.data.clone();
-        let swarm = options.swarm.clone();
-        let port = network.port();
-        blocking(move || saved_settings::save_swarm_and_port(&data, swarm, port)).await;
+        let gate = PeerAdmissionGate::new(
+            identity.clone(),
+            published.admission.subscribe(),
+            core_client.clone(),
+        );
+        let shared = SharedComponents {
+            storage: &storage,
+            blobs: &blobs,
+            live_logs: &live_logs,
+            core: &core_client,
+        };
+        let network = shared.start_network(&options, gate, &peers, pins).await?;
         let (fetcher, provider) =
             BlobFetcher::new(blobs.clone(), network.clone(), published.linked.subscribe());
-        let code_cache = options
-            .code_cache
-            .clone()
-            .unwrap_or_else(|| options.data.join(CACHE_DIR));
-        let work = TaskRunnerOptions {
-            node_name: config.record.name.to_string(),
-
-            host_command: options.wasm_host_command.clone(),
-            code_cache,
-            code_cache_bytes: options.code_cache_bytes,
-            layer_cache: options.data.join(LAYERS_DIR),
-            layer_cache_bytes: options.layer_cache_bytes,
-            blobs: blobs.clone(),
-            scratch: options.data.join(SCRATCH_DIR),
-            slots: options.slots,
-            memory_bytes: options.memory_bytes,
-            priority: options.task_priority,
-            live_logs: live_logs.clone(),
-            offered,
-            generic_resources,
-            secrets: secrets.clone(),
-        };
+        let work = shared.runner_options(&options, &config, offered, generic_resources, &secrets);
         let work_fetcher = fetcher.clone();
         let work_client = core_client.clone();
         let work = blocking(move || TaskRunner::start(work, work_fetcher, work_client)).await?;
@@ -493,6 +417,143 @@ impl NodeComponents {
             lock,
             secrets,
         })
+    }
+}
+
+/// The components that both the network and the runner are built on.
+struct SharedComponents<'a> {
+    storage: &'a AsyncRecordStoreHandle,
+    blobs: &'a BlobStore,
+    live_logs: &'a LiveTaskOutputRegistry,
+    core: &'a ProtocolCoreHandle,
+}
+
+impl SharedComponents<'_> {
+    /// Starts listening and dialling, and saves the port for the next start.
+    async fn start_network(
+        &self,
+        options: &NodeRuntimeOptions,
+        gate: PeerAdmissionGate,
+        peers: &BTreeMap<NodeId, Vec<String>>,
+        pins: mpsc::Sender<BlobPinHandoverRequest>,
+    ) -> Result<Network, NodeStartError> {
+        let network = Network::start(NetworkConfig {
+            gate,
+            swarm_name: options.swarm.clone(),
+            listen: options.listen.clone(),
+            port: SavedNodeSettings::load(&options.data).port,
+            alone: options.no_listen,
+            bootstrap: options.bootstrap.clone(),
+            invited: options.invitation.is_some(),
+            lan: options.lan,
+            known_peers: peers
+                .iter()
+                .map(|(node, addresses)| (*node, addresses.clone()))
+                .collect(),
+            blobs: self.blobs.clone(),
+            live_logs: self.live_logs.clone(),
+            pins,
+            upload_rates: options.upload_rates,
+            download_rates: options.download_rates,
+            storage: self.storage.clone(),
+            core: self.core.clone(),
+        })
+        .await?;
+        let data = options.data.clone();
+        let swarm = options.swarm.clone();
+        let port = network.port();
+        blocking(move || saved_settings::save_swarm_and_port(&data, swarm, port)).await;
+        Ok(network)
+    }
+
+    fn runner_options(
+        &self,
+        options: &NodeRuntimeOptions,
+        config: &ProtocolCoreConfig,
+        offered: OfferedCommands,
+        generic_resources: GenericResources,
+        secrets: &NodeSecrets,
+    ) -> TaskRunnerOptions {
+        let code_cache = options
+            .code_cache
+            .clone()
+            .unwrap_or_else(|| options.data.join(CACHE_DIR));
+        TaskRunnerOptions {
+            node_name: config.record.name.to_string(),
+            host_command: options.wasm_host_command.clone(),
+            code_cache,
+            code_cache_bytes: options.code_cache_bytes,
+            layer_cache: options.data.join(LAYERS_DIR),
+            layer_cache_bytes: options.layer_cache_bytes,
+            blobs: self.blobs.clone(),
+            scratch: options.data.join(SCRATCH_DIR),
+            slots: options.slots,
+            memory_bytes: options.memory_bytes,
+            priority: options.task_priority,
+            live_logs: self.live_logs.clone(),
+            offered,
+            generic_resources,
+            secrets: secrets.clone(),
+        }
+    }
+}
+
+/// Lowers the memory for tasks to what the machine has.
+fn limit_memory(options: &mut NodeRuntimeOptions) {
+    let available = memory_bytes();
+    if options.memory_bytes > available {
+        tracing::warn!(
+            wanted = options.memory_bytes,
+            available,
+            "the configured memory exceeds what is available; using the available amount"
+        );
+        options.memory_bytes = available;
+    }
+}
+
+/// Finds out what the node can offer to tasks, and adds the labels that announce it.
+async fn discover_capabilities(
+    options: &mut NodeRuntimeOptions,
+    is_swarm_closed: bool,
+) -> (OfferedCommands, GenericResources) {
+    let (allowed, network) = (options.commands, options.allow_network);
+    let mut offered =
+        blocking(move || OfferedCommands::with_default_policy(allowed, is_swarm_closed, network))
+            .await;
+    share_directories(&mut offered, &options.folders, &options.data);
+    let generic_resources = GenericResources::discover(&options.resources);
+    let secret_labels = options
+        .secrets
+        .keys()
+        .map(|name| (name.label(), String::new()));
+    options.labels.extend(offered.labels());
+    options.labels.extend(generic_resources.labels());
+    options.labels.extend(secret_labels);
+    (offered, generic_resources)
+}
+
+fn core_config(
+    options: &NodeRuntimeOptions,
+    identity: &NodeIdentity,
+    availability: &Availability,
+) -> ProtocolCoreConfig {
+    let record = NodeRecord {
+        pause: availability.pause(),
+        ..node_record(options, identity.node())
+    };
+    ProtocolCoreConfig {
+        record,
+        key: identity.signing_key().clone(),
+        seed: fastrand::u64(..),
+        joins: !options.bootstrap.is_empty() || options.invitation.is_some(),
+        open: options.open,
+        code: options.invitation,
+        offers_commands_as_volunteer: options.commands == Some(AllowCommandsFlag::Any),
+        facts_bytes_max: FACTS_BYTES_MAX,
+        // A fifth of the machine's memory.
+        jobs_bytes_max: usize::try_from(memory_bytes() / 5).unwrap_or(usize::MAX),
+        repair_delay: options.repair_delay,
+        bug: None,
     }
 }
 
