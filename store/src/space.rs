@@ -203,9 +203,10 @@ impl DiskQuota {
         state.update_budget(disk);
         let on_disk = disk.map_or(u64::MAX, |disk| match disk.is_out_of_inodes() {
             true => state.used,
-            false => {
-                (state.used.saturating_add(disk.free_bytes)).saturating_sub(self.reserve_on(disk))
-            }
+            false => state
+                .used
+                .saturating_add(disk.free_bytes)
+                .saturating_sub(self.reserve_on(disk)),
         });
         state.high_water_mark().min(on_disk)
     }

@@ -370,7 +370,8 @@ impl NativeCommandAttempt {
             None if !exit_status.success() && !(limits.has_disk_space)() => {
                 usage::disk_full_status(limits.writable_dirs(), 0, limits.initial_free_bytes)
             }
-            None if (exit_status.code())
+            None if exit_status
+                .code()
                 .is_some_and(|code| self.was_killed_by_oom_killer(code)) =>
             {
                 AttemptStatus::Lost

@@ -164,7 +164,9 @@ impl SandboxLayout<'_> {
         let Some(workspace) = self.workspace else {
             return BTreeSet::new();
         };
-        let paths = (workspace.entries.keys())
+        let paths = workspace
+            .entries
+            .keys()
             .chain([&workspace.working_directory])
             .chain(&self.shared_directories);
         let mut mount_points: BTreeSet<_> = paths.filter_map(WorkspacePath::mount_point).collect();
@@ -272,7 +274,10 @@ impl SandboxEnvironment {
                 continue;
             }
             let working_directory = layout.workspace.map(|it| &it.working_directory);
-            let hides_other_mount = (shared.iter().chain(working_directory).cloned())
+            let hides_other_mount = shared
+                .iter()
+                .chain(working_directory)
+                .cloned()
                 .chain(constant_paths(&TEMPORARY_DIRECTORIES))
                 .any(|other| other.starts_with(path));
             if hides_other_mount || layout.is_task_directory(path) {
@@ -333,7 +338,10 @@ impl SandboxEnvironment {
             }
             for path in self.children(&directory)? {
                 let kind = self.kind_of(&path)?;
-                let leads_to_mount = (self.manifest.mounts.iter())
+                let leads_to_mount = self
+                    .manifest
+                    .mounts
+                    .iter()
                     .chain(&layout.shared_directories)
                     .chain([&workspace.working_directory])
                     .any(|mount| mount.starts_with(&path));

@@ -33,7 +33,9 @@ pub(super) async fn df(
     }
     let (jobs, nodes) = tokio::try_join!(client.job_disk_usage(), client.nodes())?;
     output::print_list(global.output, &jobs)?;
-    let unreachable: Vec<String> = (nodes.items.into_iter())
+    let unreachable: Vec<String> = nodes
+        .items
+        .into_iter()
         .filter(|node| {
             matches!(node.state, NodeState::Suspect | NodeState::Down) && !node.is_volunteer()
         })

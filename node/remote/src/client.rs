@@ -236,7 +236,9 @@ pub fn redact_url(url: &str) -> String {
     let authority = rest.split('/').next().unwrap_or_default();
     // A password with an unescaped `/` makes the authority look like `user:start-of-password`.
     let has_broken_port = !authority.contains(['@', '['])
-        && (authority.split_once(':')).is_some_and(|(_, port)| port.parse::<u16>().is_err());
+        && authority
+            .split_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_err());
     let searched = if has_broken_port { rest } else { authority };
     let rest = searched.rfind('@').map_or(rest, |at| &rest[at + 1..]);
     match rest.split_once(['?', '#']) {

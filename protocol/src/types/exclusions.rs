@@ -350,8 +350,12 @@ pub(super) fn describe_missing_variant(
     reference_arch: Option<&str>,
 ) -> String {
     let arch = &node.arch;
-    let has_arch_variant = (targets.iter()).any(|it| matches!(it, EnvironmentTarget::Arch(_)));
-    let is_inferred = (targets.iter()).any(|it| matches!(it, EnvironmentTarget::System(_)));
+    let has_arch_variant = targets
+        .iter()
+        .any(|it| matches!(it, EnvironmentTarget::Arch(_)));
+    let is_inferred = targets
+        .iter()
+        .any(|it| matches!(it, EnvironmentTarget::System(_)));
     let is_foreign = has_arch_variant || reference_arch.is_some_and(|it| it != arch);
     let missing = missing_programs(targets, node).into_iter();
     let missing: Vec<_> = missing.map(|name| format!("`{}`", name.as_str())).collect();

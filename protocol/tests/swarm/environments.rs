@@ -224,7 +224,9 @@ fn each_obstacle_has_its_own_sentence() {
         ..ben.clone()
     };
     let mut arm_without_convert = arm.clone();
-    (arm_without_convert.labels).insert("missing-command.convert".into(), String::new());
+    arm_without_convert
+        .labels
+        .insert("missing-command.convert".into(), String::new());
     let mut without_commands = ben.clone();
     without_commands.labels.clear();
     let small = NodeRecord {
@@ -271,7 +273,8 @@ fn a_node_that_the_user_ruled_out_is_listed_without_a_note() {
 fn an_environment_that_no_node_matches_is_explained() {
     let [_, mut ben] = two_records();
     ben.arch = "aarch64".into();
-    (ben.labels).insert("missing-command.convert".into(), String::new());
+    ben.labels
+        .insert("missing-command.convert".into(), String::new());
     let unmet = |targets: &[EnvironmentTarget]| {
         let mut spec = spec(0);
         set_targets(&mut spec, targets);

@@ -40,7 +40,11 @@ pub(crate) fn add_environments(spec: &mut JobSpec) {
     for stage in &mut spec.stages {
         if let Program::Process(process) = &mut stage.program {
             process.environment = environment.clone();
-            (stage.options.placement.require).extend(environment.constraint());
+            stage
+                .options
+                .placement
+                .require
+                .extend(environment.constraint());
         }
     }
 }

@@ -102,7 +102,11 @@ impl WorkspaceDefinition {
         for (path, kind) in environment_mounts {
             definition.imply_environment_mount(path, kind)?;
         }
-        let paths = (definition.manifest.entries.keys()).chain(definition.implied.keys());
+        let paths = definition
+            .manifest
+            .entries
+            .keys()
+            .chain(definition.implied.keys());
         definition.mount_points = paths.filter_map(WorkspacePath::mount_point).collect();
         definition.check_shared_paths(&definition.manifest.shared_checks)?;
         Ok(Arc::new(definition))
@@ -114,7 +118,9 @@ impl WorkspaceDefinition {
         host_mounts == self.host_mounts
             && environment_mounts == self.environment_mounts
             && declared_mounts == self.declared_mounts
-            && (self.check_shared_paths(&self.manifest.shared_checks)).is_ok()
+            && self
+                .check_shared_paths(&self.manifest.shared_checks)
+                .is_ok()
     }
 
     /// Hashes what cannot change while a sandbox runs. Workspaces of the same program that have the

@@ -373,7 +373,9 @@ impl WorkspaceTaskRunner<'_> {
         let offsets = self.output_lengths()?;
         let limits = self.limits.with_startup_timeout();
         let request = LauncherShell::of(self.options.program).encode_request(0, 0, None, b"");
-        let finished = (self.worker).run_task(&request, self.attempt, self.output, &limits)?;
+        let finished = self
+            .worker
+            .run_task(&request, self.attempt, self.output, &limits)?;
         let mut message = vec![0; STARTUP_MESSAGE_BYTES_MAX];
         let message_len = self.output[1].read_at(&mut message, offsets[1])?;
         for (file, offset) in self.output.iter().zip(offsets) {
@@ -391,7 +393,8 @@ impl WorkspaceTaskRunner<'_> {
 
     /// Returns `None` if the program had exited before it read the request.
     pub(super) fn send(&mut self, request: &[u8]) -> io::Result<Option<FinishedTask>> {
-        (self.worker).run_task(request, self.attempt, self.output, &self.limits)
+        self.worker
+            .run_task(request, self.attempt, self.output, &self.limits)
     }
 
     /// Like [`Self::send`], and takes checkpoints if the task has any.
@@ -418,7 +421,9 @@ impl WorkspaceTaskRunner<'_> {
             checkpointing: Some(checkpointing),
             ..self.limits
         };
-        let finished = (self.worker).run_task(request, self.attempt, self.output, &limits)?;
+        let finished = self
+            .worker
+            .run_task(request, self.attempt, self.output, &limits)?;
         if let Some(finished) = &finished {
             checkpointing.finish(&finished.status);
         }

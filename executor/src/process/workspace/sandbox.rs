@@ -60,7 +60,9 @@ pub(super) fn launcher_command(
     let working_directory = OsStr::from_bytes(manifest.working_directory.as_bytes());
     let logical_directory =
         variable(&manifest.variables, "PWD").map_or(working_directory, OsStr::new);
-    (sandboxed.command.args(["--chdir", "/", "--"]))
+    sandboxed
+        .command
+        .args(["--chdir", "/", "--"])
         .arg(shell_path)
         .args(launcher.arguments())
         .arg(shell_path)
@@ -97,7 +99,9 @@ pub(super) fn worker_command(
     sandboxed.set_env(&variables)?;
     sandboxed.set_umask(manifest.umask & 0o777);
     let arguments = task.args.iter().skip(1); // the first is the task's name
-    (sandboxed.command.arg("--chdir"))
+    sandboxed
+        .command
+        .arg("--chdir")
         .arg(as_path(&manifest.working_directory))
         .arg("--")
         .arg(&program.path)
@@ -147,13 +151,17 @@ fn mount_workspace(
             Some(EntryKind::Symlink(target)) => {
                 command.arg("--symlink").arg(OsStr::from_bytes(target))
             }
-            _ => (command.arg("--bind")).arg(host_path(&dirs.temporary, mount_point)),
+            _ => command
+                .arg("--bind")
+                .arg(host_path(&dirs.temporary, mount_point)),
         };
         command.arg(as_path(mount_point));
     }
     tree.root.invalidate_cache();
     for mount in &definition.host_mounts {
-        (tree.root.directory(mount)).map_err(|_| WorkspaceError::NotADirectory(mount.clone()))?;
+        tree.root
+            .directory(mount)
+            .map_err(|_| WorkspaceError::NotADirectory(mount.clone()))?;
     }
     if let Some(environment) = &program.environment {
         verify_environment_mount_points(tree)?;

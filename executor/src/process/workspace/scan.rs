@@ -141,7 +141,9 @@ impl<'a> WorkspaceScanner<'a> {
     }
 
     fn report_reads(&mut self) {
-        let read_paths: BTreeSet<_> = (self.accesses.read_watches())
+        let read_paths: BTreeSet<_> = self
+            .accesses
+            .read_watches()
             .filter_map(|watch| self.tree.paths_by_watch.get(&watch).cloned())
             .collect();
         for path in read_paths {

@@ -285,7 +285,11 @@ impl WorkspaceTree {
 
     /// Whether the task has an entry at or below a path, or may write results there.
     fn is_used_by_task(&self, path: &WorkspacePath) -> bool {
-        let mut writable = (self.task.writable.iter()).chain(&self.definition.manifest.writable);
+        let mut writable = self
+            .task
+            .writable
+            .iter()
+            .chain(&self.definition.manifest.writable);
         self.entry(path).is_some()
             || self.write_scope(path, true) != WriteScope::Scratch
             || writable.any(|named| named.starts_with(path))

@@ -133,7 +133,9 @@ impl<'a> WorkspaceUploader<'a> {
                 blobs: blobs.map(|blob| blob_reference(blob.hash)).collect(),
             },
             partial_search_directories: partial_directories.map(ByteString).collect(),
-            withheld: (withheld.map(|(name, why)| (name.clone(), why.to_string()))).collect(),
+            withheld: withheld
+                .map(|(name, why)| (name.clone(), why.to_string()))
+                .collect(),
             warnings: workspace.warnings.clone(),
         };
         Ok((response, workspace))

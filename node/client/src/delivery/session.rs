@@ -548,7 +548,9 @@ impl RunningSession<'_> {
         let Ok(Ok(mut nodes)) = request.await else {
             return;
         };
-        (nodes.items).retain(|node| outcome.tally.nodes.contains(&node.id));
+        nodes
+            .items
+            .retain(|node| outcome.tally.nodes.contains(&node.id));
         for sentence in environment.describe_own_copies(&nodes.items) {
             self.frontend.info(sentence);
         }

@@ -88,7 +88,8 @@ impl ImageRequest<'_> {
     fn images(&self, architectures: &BTreeSet<String>) -> Vec<(&str, BTreeSet<String>)> {
         match self.selection {
             ImageSelection::Single(name) => vec![(name, architectures.clone())],
-            ImageSelection::ByArchitecture(images) => (images.iter())
+            ImageSelection::ByArchitecture(images) => images
+                .iter()
                 .map(|(arch, name)| (name.as_str(), [arch.clone()].into()))
                 .collect(),
         }
@@ -129,7 +130,9 @@ impl ImageRequest<'_> {
             blob: layer.blob,
             file: layer.file,
         });
-        let added = (built.packed).add_variant(EnvironmentTarget::Arch(arch), manifest, layers);
+        let added = built
+            .packed
+            .add_variant(EnvironmentTarget::Arch(arch), manifest, layers);
         added.map_err(|error| unusable(&error))
     }
 }

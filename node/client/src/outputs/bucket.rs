@@ -73,7 +73,8 @@ impl OutputUploader<'_> {
         let mut planned = BTreeMap::new();
         for (file, existing) in files.iter().zip(existing) {
             let is_occupied = existing == ExistingObject::Other;
-            let rejection = (file.rejection(&conflicting))
+            let rejection = file
+                .rejection(&conflicting)
                 .or((file.source.is_volunteer && is_occupied)
                     .then_some("in conflict with an existing object"));
             if let Some(reason) = rejection {

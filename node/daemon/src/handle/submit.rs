@@ -191,8 +191,9 @@ impl NodeHandle {
         let job = signed.id();
         let has_bundles = !spec.options.bundles.is_empty();
         self.submissions.begin(job, options.key);
-        let _attached_client =
-            (options.is_attached).then(|| self.attached_jobs.register(job, &self.commands));
+        let _attached_client = options
+            .is_attached
+            .then(|| self.attached_jobs.register(job, &self.commands));
         let is_acknowledged = match options.wait_max {
             Some(wait_max) if has_bundles && !options.is_attached => {
                 self.submit_within(signed, wait_max).await?

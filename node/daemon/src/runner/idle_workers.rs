@@ -114,7 +114,9 @@ impl IdleWorkerPool {
     /// inotify instances, of which a user has only 128 by default. Blocks until they have exited.
     pub(super) fn evict_old_workspaces(&self, kept: usize) {
         let has_workspace = |worker: &IdleWorkerProcess| {
-            (worker.reservation).has_worker_matching(PersistentWorker::has_workspace)
+            worker
+                .reservation
+                .has_worker_matching(PersistentWorker::has_workspace)
         };
         let mut state = self.state.lock();
         let count = state.workers.iter().filter(|it| has_workspace(it)).count();

@@ -59,7 +59,9 @@ impl ExecutionCaches for TaskRunner {
 
     fn evict_jobs(&self, jobs: &BTreeSet<JobId>) {
         let stages = &self.0.stages;
-        let evicted = (stages.prepared).take_unused_if(|(job, _), _| jobs.contains(job));
+        let evicted = stages
+            .prepared
+            .take_unused_if(|(job, _), _| jobs.contains(job));
         for stage in evicted {
             // The sandbox of a workspace has copies of the job's files.
             let key = workspace_worker_key(stage.job(), stage.position());

@@ -124,7 +124,9 @@ impl LibraryFinder {
         if let Some(library) = self.find_in(&runpath, name, format) {
             return vec![library];
         }
-        let cache = (self.linker_cache).get_or_init(|| read_linker_cache(&self.root));
+        let cache = self
+            .linker_cache
+            .get_or_init(|| read_linker_cache(&self.root));
         let paths = cache.get(name).cloned().unwrap_or_default();
         let cached = Vec::from_iter(paths.iter().filter_map(|it| self.load_as(it, format)));
         if !cached.is_empty() {
@@ -139,7 +141,9 @@ impl LibraryFinder {
         name: &OsStr,
         format: ElfFormat,
     ) -> Option<Rc<SharedObject>> {
-        (directories.iter()).find_map(|directory| self.load_as(&directory.join(name), format))
+        directories
+            .iter()
+            .find_map(|directory| self.load_as(&directory.join(name), format))
     }
 
     fn load_as(&mut self, path: &Path, format: ElfFormat) -> Option<Rc<SharedObject>> {
@@ -188,7 +192,9 @@ pub(super) fn default_directories() -> Vec<PathBuf> {
 fn read_linker_cache(root: &FileSystemRoot) -> HashMap<OsString, Vec<PathBuf>> {
     let bytes = fs::read(root.local(Path::new(LINKER_CACHE_FILE))).unwrap_or_default();
     // Before version 2.32, glibc wrote a table in an older format first.
-    let start = (bytes.windows(LINKER_CACHE_MAGIC.len())).position(|it| it == LINKER_CACHE_MAGIC);
+    let start = bytes
+        .windows(LINKER_CACHE_MAGIC.len())
+        .position(|it| it == LINKER_CACHE_MAGIC);
     let cache = &bytes[start.unwrap_or(bytes.len())..];
     let integer = |offset: usize| {
         let digits = cache.get(offset..)?.first_chunk()?;

@@ -309,7 +309,9 @@ impl<'a> VariantPacker<'a> {
             manifest.root = EnvironmentRoot::Layers;
             // The stubs in the system directories are links into this one.
             let stub_directory = WorkspacePath::new(ENVIRONMENT_DIRECTORY);
-            (manifest.mounts).insert(stub_directory.expect("it is normalized"));
+            manifest
+                .mounts
+                .insert(stub_directory.expect("it is normalized"));
             let target = EnvironmentTarget::Arch(ARCH.to_owned());
             packed.add_variant(target, manifest, root_layers.into_iter().chain(layers))?;
         }
@@ -332,7 +334,9 @@ impl<'a> VariantPacker<'a> {
         }
         let layers = self.pack_layers(&plan.variant.layers)?;
         let target = EnvironmentTarget::Installed(plan.programs);
-        (self.result.packed).add_variant(target, plan.variant.manifest, layers)?;
+        self.result
+            .packed
+            .add_variant(target, plan.variant.manifest, layers)?;
         Ok(())
     }
 

@@ -102,7 +102,9 @@ pub(super) fn is_system_path(path: &Path) -> bool {
 }
 
 pub(super) fn is_standard_directory(directory: &Path) -> bool {
-    (STANDARD_DIRECTORIES.iter()).any(|it| Path::new(it) == directory)
+    STANDARD_DIRECTORIES
+        .iter()
+        .any(|it| Path::new(it) == directory)
 }
 
 /// `None` unless the path is absolute and normalized.
@@ -112,7 +114,9 @@ pub(super) fn workspace_path(path: &Path) -> Option<WorkspacePath> {
 
 /// The last component. Empty if there is none, or if it is not UTF-8.
 pub(super) fn file_name(path: &Path) -> &str {
-    (path.file_name().and_then(|name| name.to_str())).unwrap_or_default()
+    path.file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default()
 }
 
 pub(super) fn is_executable(metadata: &Metadata) -> bool {

@@ -130,8 +130,14 @@ impl InstalledPlan {
         let mut files = selection.files.clone();
         files.add_layers(portable.layers);
         files.variables.extend(portable.variables);
-        (portable.mounts.into_iter()).for_each(|it| files.add_mount(it));
-        if let Some(path) = (files.system_layers.iter().filter(|_| is_on_demand))
+        portable
+            .mounts
+            .into_iter()
+            .for_each(|it| files.add_mount(it));
+        if let Some(path) = files
+            .system_layers
+            .iter()
+            .filter(|_| is_on_demand)
             .find_map(|layer| layer.entries.keys().next())
         {
             return Err(InferenceError::SystemPath(path.clone()));
@@ -144,7 +150,8 @@ impl InstalledPlan {
         names.truncate(ENVIRONMENT_PROGRAMS_MAX);
         let names: BTreeSet<&str> = names.into_iter().map(String::as_str).collect();
         let parse = |name: &&str| {
-            (name.parse()).map_err(|_| InferenceError::InvalidProgramName((*name).to_owned()))
+            name.parse()
+                .map_err(|_| InferenceError::InvalidProgramName((*name).to_owned()))
         };
         Ok(Self {
             programs: names.iter().map(parse).collect::<Result<_, _>>()?,

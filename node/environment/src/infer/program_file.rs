@@ -82,7 +82,9 @@ fn program_after_env<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<&'a
     loop {
         let word = words.next()?;
         let mut split_options = ["-S", "--split-string="].into_iter();
-        let word = (split_options.find_map(|it| word.strip_prefix(it))).unwrap_or(word);
+        let word = split_options
+            .find_map(|it| word.strip_prefix(it))
+            .unwrap_or(word);
         let word = word.trim_matches(['"', '\'']);
         if is_listed(word, "-C -P -u --chdir --unset") {
             words.next();

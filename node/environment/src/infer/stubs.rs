@@ -101,7 +101,9 @@ impl SearchPathFiles {
             let entries = self.first.into_iter();
             layers.push(LayerContents {
                 name: "wrappers".to_owned(),
-                entries: (entries.map(|(name, entry)| (directory.join(name), entry))).collect(),
+                entries: entries
+                    .map(|(name, entry)| (directory.join(name), entry))
+                    .collect(),
             });
         }
         layers
@@ -118,7 +120,9 @@ pub(super) fn system_stubs(
         let metadata = root.resolve(path).and_then(|target| root.metadata(&target));
         metadata.is_some_and(|it| is_executable(&it))
     };
-    let paths = (directories.iter().flat_map(|it| root.children(it)))
+    let paths = directories
+        .iter()
+        .flat_map(|it| root.children(it))
         .filter(|path| !is_shipped(path) && !path.file_name().is_some_and(is_exempt))
         .filter(|path| is_program(path));
     stub_layer(paths)

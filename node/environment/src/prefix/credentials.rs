@@ -65,7 +65,8 @@ pub(crate) fn has_credential_name(path: &Path) -> bool {
 pub(crate) fn is_within_credential(path: &Path) -> bool {
     // `.env` is also a common name for a virtual environment.
     let is_prefix = |directory: &Path| InstallationPrefix::at(directory).is_some();
-    (path.ancestors()).any(|it| has_credential_name(it) && !is_prefix(it))
+    path.ancestors()
+        .any(|it| has_credential_name(it) && !is_prefix(it))
 }
 
 /// Whether a file is harmless despite its name, because it is empty or has only certificates.

@@ -121,7 +121,8 @@ fn each_task_gets_its_own_stored_blobs() {
         panic!("expected a list of items")
     };
     let items = decode_list::<TaskArrayParameter>(&plan, list);
-    let files: Vec<Vec<_>> = (items.iter())
+    let files: Vec<Vec<_>> = items
+        .iter()
         .map(|item| item.files().iter().map(|it| (&*it.path, it.len)).collect())
         .collect();
     assert_eq!(files, [vec![("note", 5), ("table", 6)], vec![("note", 6)]]);

@@ -65,7 +65,10 @@ pub(super) fn scan(
     mut visit: impl FnMut(ArchiveEntry<'_>) -> Result<(), ImageFailure>,
 ) -> Result<Sha256Digest, ImageFailure> {
     let file = File::open(path)?;
-    let bytes_max = (file.metadata()?.len().saturating_mul(EXPANSION_RATIO_MAX))
+    let bytes_max = file
+        .metadata()?
+        .len()
+        .saturating_mul(EXPANSION_RATIO_MAX)
         .saturating_add(EXPANSION_ALLOWANCE_BYTES)
         .min(UNPACKED_BYTES_MAX);
     let allowance = Cell::new(HEADER_BYTES_MAX);

@@ -56,7 +56,9 @@ pub(super) fn registry_roots(
         user_configuration(settings, "docker"),
         user_configuration(settings, "containers"),
     ];
-    let files = (directories.into_iter().flatten())
+    let files = directories
+        .into_iter()
+        .flatten()
         .flat_map(|directory| http::files_in(&directory.join("certs.d").join(registry)))
         .filter(|file| file.extension().is_some_and(|it| it == "crt"));
     [http::read_roots(files), http::configured_roots(settings)].concat()
@@ -112,10 +114,14 @@ fn read_login(origin: PathBuf, server: &str) -> Result<Option<RegistryLogin>, Im
 }
 
 fn docker_directory(settings: &RemoteSettings) -> Option<PathBuf> {
-    (settings.path("DOCKER_CONFIG")).or(settings.in_home(".docker"))
+    settings
+        .path("DOCKER_CONFIG")
+        .or(settings.in_home(".docker"))
 }
 
 fn user_configuration(settings: &RemoteSettings, relative: &str) -> Option<PathBuf> {
-    let directory = (settings.path("XDG_CONFIG_HOME")).or(settings.in_home(".config"))?;
+    let directory = settings
+        .path("XDG_CONFIG_HOME")
+        .or(settings.in_home(".config"))?;
     Some(directory.join(relative))
 }

@@ -171,7 +171,8 @@ impl ImageConfig {
     pub(super) fn variables(&self) -> Vec<(String, String)> {
         let assignments = self.config.variables.iter();
         let mut seen = BTreeSet::new();
-        let mut variables: Vec<_> = (assignments.rev())
+        let mut variables: Vec<_> = assignments
+            .rev()
             .filter_map(|assignment| assignment.split_once('='))
             .filter(|(name, _)| seen.insert(*name))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))

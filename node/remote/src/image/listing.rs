@@ -78,7 +78,10 @@ impl ListedFile {
             EntryKind::HardLink(target) => Self::HardLink(target.clone()),
             EntryKind::File if entry.mode & 0o111 != 0 => {
                 let mut header = Vec::new();
-                let read = (entry.content.take(ELF_PREFIX_BYTES)).read_to_end(&mut header);
+                let read = entry
+                    .content
+                    .take(ELF_PREFIX_BYTES)
+                    .read_to_end(&mut header);
                 read.map_err(archive::invalid_archive)?;
                 Self::Program(elf_architecture(&header))
             }
@@ -130,7 +133,9 @@ impl MergedListing {
     }
 
     pub(super) fn has_any_program(&self) -> bool {
-        (self.0.values()).any(|file| matches!(file, ListedFile::Program(_)))
+        self.0
+            .values()
+            .any(|file| matches!(file, ListedFile::Program(_)))
     }
 
     fn find_program(&self, search_path: &str, name: &str) -> Option<&Option<String>> {

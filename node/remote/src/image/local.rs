@@ -62,7 +62,8 @@ impl LocalImage {
             Self::Directory(directory) => {
                 let mut content = Vec::new();
                 let file = open_inside(directory, name)?;
-                (file.take(DOCUMENT_BYTES_MAX + 1)).read_to_end(&mut content)?;
+                file.take(DOCUMENT_BYTES_MAX + 1)
+                    .read_to_end(&mut content)?;
                 check_document_size(content.len() as u64)?;
                 Ok(content)
             }
@@ -85,7 +86,8 @@ impl LocalImage {
         names: &[String],
     ) -> Result<Vec<CachedBlob>, ImageFailure> {
         match self {
-            Self::Directory(directory) => (names.iter())
+            Self::Directory(directory) => names
+                .iter()
                 .map(|name| import_file(cache, open_inside(directory, name)?))
                 .collect(),
             Self::Archive { .. } if names.is_empty() => Ok(Vec::new()),

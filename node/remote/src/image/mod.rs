@@ -128,7 +128,10 @@ impl ImageRecord {
     fn load(self, cache: &DownloadCache) -> Option<PulledImage> {
         let mut platforms = BTreeMap::new();
         for (architecture, record) in self.platforms {
-            let layers = (record.layers.iter()).map(|digest| Some(cache.blob(*digest)?.content));
+            let layers = record
+                .layers
+                .iter()
+                .map(|digest| Some(cache.blob(*digest)?.content));
             let platform = ImagePlatform {
                 layers: layers.collect::<Option<_>>()?,
                 variables: record.variables,
@@ -252,7 +255,10 @@ fn layout_digest(index: &ManifestDocument, json: &[u8]) -> Result<Sha256Digest, 
     let entries = entries.filter(|entry| !entry.is_attestation());
     let images: BTreeMap<_, _> = entries.map(|entry| (entry.digest, entry)).collect();
     let names: BTreeSet<_> = images.values().map(|entry| entry.name()).collect();
-    let platforms: BTreeSet<_> = (images.values().filter_map(|it| it.platform.as_ref())).collect();
+    let platforms: BTreeSet<_> = images
+        .values()
+        .filter_map(|it| it.platform.as_ref())
+        .collect();
     match images.first_key_value() {
         None => Err(ImageFailure::NotAnImage("its index is empty".to_owned())),
         Some((digest, _)) if images.len() == 1 => Ok(*digest),
@@ -260,7 +266,9 @@ fn layout_digest(index: &ManifestDocument, json: &[u8]) -> Result<Sha256Digest, 
             Ok(Sha256Digest::of(json))
         }
         Some(_) => Err(several_images(images.values().map(|entry| {
-            (entry.name()).map_or_else(|| entry.digest.to_string(), str::to_owned)
+            entry
+                .name()
+                .map_or_else(|| entry.digest.to_string(), str::to_owned)
         }))),
     }
 }

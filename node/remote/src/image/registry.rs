@@ -146,7 +146,9 @@ impl RegistryImage {
             what,
             expected: digest.clone(),
         };
-        let response = (session.client).pull_blob_stream(&self.reference, digest.as_str());
+        let response = session
+            .client
+            .pull_blob_stream(&self.reference, digest.as_str());
         let mut chunks = match response.await {
             Ok(response) => response.stream,
             Err(error) if is_not_found(&error) => return Err(ImageFailure::MissingFile(digest)),
@@ -206,7 +208,9 @@ impl RegistryImage {
         let auth = login.as_ref().map_or(RegistryAuth::Anonymous, |login| {
             RegistryAuth::Basic(login.user.clone(), login.password.clone())
         });
-        let token = (client.auth(&self.reference, &auth, RegistryOperation::Pull)).await;
+        let token = client
+            .auth(&self.reference, &auth, RegistryOperation::Pull)
+            .await;
         Ok(RegistrySession {
             bearer_token: token.map_err(|error| self.failure(error, login.as_ref()))?,
             client,
@@ -260,9 +264,10 @@ pub(super) fn parse_reference(name: &str) -> Result<Reference, ImageFailure> {
 
 fn is_not_found(error: &OciDistributionError) -> bool {
     match error {
-        OciDistributionError::RegistryError { envelope, .. } => {
-            (envelope.errors.iter()).any(|it| it.code == OciErrorCode::BlobUnknown)
-        }
+        OciDistributionError::RegistryError { envelope, .. } => envelope
+            .errors
+            .iter()
+            .any(|it| it.code == OciErrorCode::BlobUnknown),
         error => matches!(error, OciDistributionError::ServerError { code: 404, .. }),
     }
 }

@@ -48,7 +48,10 @@ impl ImageStore<'_> {
         while let Some((document, platform)) = pending.pop_front() {
             let Some(mut entries) = document.manifests else {
                 let manifest = self.platform_manifest(document).await?;
-                let name = (platform.as_ref().unwrap_or(&manifest.config.platform)).name();
+                let name = platform
+                    .as_ref()
+                    .unwrap_or(&manifest.config.platform)
+                    .name();
                 if wanted.contains(&name) {
                     selected.entry(name.clone()).or_insert(manifest);
                 }

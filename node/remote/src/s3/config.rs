@@ -136,7 +136,8 @@ impl CredentialSource {
 }
 
 pub(super) fn is_region(text: &str) -> bool {
-    (text.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 fn parse_endpoint(text: &str) -> Result<String, TransferFailure> {

@@ -146,7 +146,9 @@ impl S3Client {
             ..glob::MatchOptions::new()
         };
         let matches = |key: &str| {
-            (pattern.as_ref()).is_ok_and(|pattern| pattern.matches_with(key, match_options))
+            pattern
+                .as_ref()
+                .is_ok_and(|pattern| pattern.matches_with(key, match_options))
         };
 
         let bucket = self.bucket(url.bucket, TransferDirection::Download).await?;
@@ -201,13 +203,17 @@ impl S3Client {
             let mut bytes = Vec::new();
             let read = content.read_to_end(&mut bytes).await;
             read.map_err(TransferFailure::Content)?;
-            let stored = (bucket.store).put_opts(&object, bytes.into(), attributes.into());
+            let stored = bucket
+                .store
+                .put_opts(&object, bytes.into(), attributes.into());
             return stored.await.map(drop).map_err(|it| bucket.failure(it));
         }
         let upload = bucket.store.put_multipart_opts(&object, attributes.into());
         let mut upload = upload.await.map_err(|error| bucket.failure(error))?;
         let part_bytes = blob.len.div_ceil(PARTS_MAX).max(PART_BYTES_MIN);
-        let result = (bucket.upload_parts(upload.as_mut(), content, part_bytes)).await;
+        let result = bucket
+            .upload_parts(upload.as_mut(), content, part_bytes)
+            .await;
         if result.is_err() {
             // The server would keep the parts, and charge for them. The first error matters more.
             let _ = upload.abort().await;

@@ -99,7 +99,8 @@ async fn a_file_with_several_images_is_refused() {
     );
 
     for name in ["oci.tar", "saved.tar"] {
-        (user.assert_refused(name, "several images: `sim:1`, `sim:2`")).await;
+        user.assert_refused(name, "several images: `sim:1`, `sim:2`")
+            .await;
     }
 }
 
@@ -176,7 +177,8 @@ async fn an_image_cannot_make_the_client_read_other_files() {
     ] {
         let image = saved_image(&layers, &[name], &[("layer.tar", Symlink(target))]);
         user.write("images/saved.tar", image);
-        (user.assert_refused("images/saved.tar", "leads out of the image")).await;
+        user.assert_refused("images/saved.tar", "leads out of the image")
+            .await;
     }
 
     let mut layout = single_image(&layers, |_| {});
@@ -198,14 +200,17 @@ async fn damaged_and_foreign_layers_are_refused() {
     let user = TestUser::new();
     let (layers, forged) = ([marker_layer("real")], marker_layer("forged"));
     let mut layout = single_image(&layers, |_| {});
-    (layout.files).insert(blob_path(&gzip(&layers[0])), gzip(&forged));
+    layout
+        .files
+        .insert(blob_path(&gzip(&layers[0])), gzip(&forged));
     user.write("oci.tar", layout.archive());
     user.write(
         "saved.tar",
         saved_image(&layers, &["1"], &[("1", File(&forged))]),
     );
     for name in ["oci.tar", "saved.tar"] {
-        (user.assert_refused(name, "a layer does not match its digest")).await;
+        user.assert_refused(name, "a layer does not match its digest")
+            .await;
     }
 
     let edit = |it: &mut Value| it["layers"][0]["urls"] = json!(["http://169.254.169.254/"]);

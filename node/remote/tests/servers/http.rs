@@ -146,13 +146,16 @@ pub(crate) fn response(status: &str, headers: &str, body: &[u8]) -> Vec<u8> {
 
 fn serve(stream: impl Read + Write, answer: &mut impl FnMut(&str) -> Vec<u8>) {
     let mut reader = BufReader::new(stream);
-    let is_http =
-        (reader.fill_buf()).is_ok_and(|it| it.first().is_some_and(u8::is_ascii_uppercase));
+    let is_http = reader
+        .fill_buf()
+        .is_ok_and(|it| it.first().is_some_and(u8::is_ascii_uppercase));
     if is_http {
         let lines = (&mut reader).lines().map_while(Result::ok);
         let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
         // The client may hang up early.
-        let _ = (reader.get_mut()).write_all(&answer(&head.join("\n").to_lowercase()));
+        let _ = reader
+            .get_mut()
+            .write_all(&answer(&head.join("\n").to_lowercase()));
     }
 }
 

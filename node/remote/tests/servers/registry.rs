@@ -43,7 +43,8 @@ async fn a_pull_needs_the_certificate_and_a_login_and_downloads_layers_once() {
     user.assert_refused(&image, "rejected the credentials")
         .await;
     user.write(".docker/config.json", login_file(LOGIN));
-    (user.assert_refused(&registry.image(":3"), "no such image or tag")).await;
+    user.assert_refused(&registry.image(":3"), "no such image or tag")
+        .await;
 
     let both = ["aarch64", "x86_64"];
     let pulled = user.pull(&image, &both).await.unwrap();
@@ -72,7 +73,8 @@ async fn a_registry_on_loopback_needs_no_tls_but_its_content_is_verified() {
     let layer = sha256(&gzip(&marker_layer("amd64")));
     registry.corrupt(&layer, |content| content[20] ^= 1);
     let user = TestUser::new();
-    (user.assert_refused(&image, "a layer does not match its digest")).await;
+    user.assert_refused(&image, "a layer does not match its digest")
+        .await;
     assert!(!user.path("cache/remote/blobs").join(layer).exists());
 
     registry.corrupt(&registry.digest["sha256:".len()..], |it| it.push(b' '));

@@ -93,9 +93,13 @@ impl CapturedWorkspace {
 
     fn download_path(&self, relative: &str) -> Result<WorkspacePath, DownloadPlacementError> {
         let start = self.manifest.working_directory.clone();
-        let path = (relative.split('/')).try_fold(start, |path, name| path.join(name.as_bytes()));
+        let path = relative
+            .split('/')
+            .try_fold(start, |path, name| path.join(name.as_bytes()));
         let path = path.map_err(|_| DownloadPlacementError::InvalidPath(relative.to_owned()))?;
-        let mut shares = (self.shared_directories.iter())
+        let mut shares = self
+            .shared_directories
+            .iter()
             .filter_map(|it| WorkspacePath::new(it.as_os_str().as_encoded_bytes()).ok());
         if shares.any(|share| path.starts_with(&share)) {
             return Err(DownloadPlacementError::SharedDirectory);

@@ -71,7 +71,8 @@ impl WorkspacePlanner<'_> {
         walk.remaining_entries += PARENT_ENTRIES_RESERVED;
         // Without its top level, git would conclude that there is no repository.
         let repository = self.enclosing_repository();
-        let single_levels = (repository.into_iter())
+        let single_levels = repository
+            .into_iter()
             .chain(self.working_directory.parent())
             .chain(walk.version_control.clone())
             .chain(self.parent_directories.clone());

@@ -103,7 +103,8 @@ impl WorkspacePlanner<'_> {
             .filter(|it| !it.starts_with(b".") && *it != b"lost+found");
         let paths = names.filter_map(|name| share.join(name).ok());
         let unnamed = paths.filter(|path| !named.contains(path));
-        let mut children: Vec<_> = (unnamed.take(EVIDENCE_CANDIDATES_MAX))
+        let mut children: Vec<_> = unnamed
+            .take(EVIDENCE_CANDIDATES_MAX)
             .filter_map(|path| Some((self.file_system.file(&path)?, path)))
             .collect();
         children.sort_by_key(|(file, _)| file.entry.modified);

@@ -68,7 +68,7 @@ impl WorkspacePlanner<'_> {
             return;
         };
         let children = self.children_up_to(&resolved.path, DIRECTORY_ENTRIES_MAX);
-        let is_empty = (self.file_system.names_up_to(&resolved.path, 0)).is_some();
+        let is_empty = self.file_system.names_up_to(&resolved.path, 0).is_some();
         let is_shown = resolved.file.is_some() && !is_empty && !is_credential(&resolved.path);
         if is_shown && resolved.route().all(|path| path.mount_point().is_some()) {
             let route = resolved.route().map(|path| (PathUse::Visible, path));

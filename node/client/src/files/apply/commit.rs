@@ -475,7 +475,10 @@ impl ChangeApplier {
             let is_tagged = self.layout.is_in_place() && self.manifest.caches.contains(&child);
             let next_claim = self.journal.claims().range(&child..).next();
             let has_results = next_claim.is_some_and(|(it, _)| it.starts_with(&child));
-            let is_directory = (self.tree.status(&child)?).is_some_and(|it| it.is_directory());
+            let is_directory = self
+                .tree
+                .status(&child)?
+                .is_some_and(|it| it.is_directory());
             if !(is_cache_name(&name) || is_tagged) || has_results || !is_directory {
                 return Err(not_empty);
             }

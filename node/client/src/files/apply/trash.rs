@@ -50,7 +50,10 @@ impl Trash {
             result => return Ok(result?),
         }
         copy_durably(tree, path, status, &destination)?;
-        if !(tree.status(path)?).is_some_and(|now| now.is_unchanged_since(status)) {
+        if !tree
+            .status(path)?
+            .is_some_and(|now| now.is_unchanged_since(status))
+        {
             return Err(io::Error::other("it changed while it was being copied"));
         }
         tree.remove_file(path)

@@ -30,7 +30,10 @@ impl<'a> ReportValidator<'a, '_> {
     /// Returns one element for each change, which is `None` in scratch space.
     pub(super) fn validate(&self) -> Result<Vec<Option<AcceptedChange<'a>>>, ApplyProblem> {
         let report = self.result.report;
-        let is_discarded = (report.violations.iter()).any(WorkspaceViolation::discards_result);
+        let is_discarded = report
+            .violations
+            .iter()
+            .any(WorkspaceViolation::discards_result);
         let mut earlier = BTreeMap::new();
         let mut accepted = Vec::with_capacity(report.changes.len());
         for change in &report.changes {

@@ -91,7 +91,9 @@ fn stage_item(stage: &StageSpec, counts: FinishedTaskCounts) -> JobStageSummary 
         workspace: workspace.map(|blobs| WorkspaceBlobHashes {
             manifest: blobs.manifest.to_hex(),
             tasks: blobs.tasks.to_hex(),
-            delivery: (process.filter(|it| !it.persistent)).map(|_| blobs.delivery.to_hex()),
+            delivery: process
+                .filter(|it| !it.persistent)
+                .map(|_| blobs.delivery.to_hex()),
         }),
     }
 }

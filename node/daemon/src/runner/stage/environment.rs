@@ -171,7 +171,9 @@ impl StagePreparer {
         if required.is_empty() {
             return Ok(cached.into_iter().flatten().collect());
         }
-        (self.blobs.check_capacity(archive_bytes)).map_err(BlobError::from)?;
+        self.blobs
+            .check_capacity(archive_bytes)
+            .map_err(BlobError::from)?;
         self.fetch_verified(required, sources).await?;
         let archives = Vec::from_iter(hashes.iter().map(|it| (*it, self.blobs.path(*it))));
         let cache = Arc::clone(&self.layers);

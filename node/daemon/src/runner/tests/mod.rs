@@ -1159,7 +1159,8 @@ impl TestNode {
             assert_eq!(lease, wanted);
             for (range, outcome) in outcomes {
                 known += range.count;
-                (range.indexes())
+                range
+                    .indexes()
                     .for_each(|index| all.push(index, outcome.clone(), Duration::ZERO));
             }
         }

@@ -27,7 +27,8 @@ impl ProgramSelection<'_> {
     /// Puts an interpreter first in `PATH`, as activating its environment would.
     fn activate_interpreter(&mut self, interpreter: &Path) {
         if !is_system_path(interpreter) {
-            (self.leading_directories).extend(interpreter.parent().map(Path::to_owned));
+            self.leading_directories
+                .extend(interpreter.parent().map(Path::to_owned));
         } else if self.locate(file_name(interpreter)).as_deref() != Some(interpreter) {
             self.add_alias(interpreter);
         }
@@ -216,7 +217,9 @@ impl VirtualEnvironment {
     fn of(interpreter: &Path) -> Option<Self> {
         let directory = interpreter.ancestors().nth(2)?;
         let text = fs::read_to_string(directory.join(VIRTUAL_ENVIRONMENT_FILE)).ok()?;
-        let settings = (text.lines().filter_map(|line| line.split_once('=')))
+        let settings = text
+            .lines()
+            .filter_map(|line| line.split_once('='))
             .map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()));
         Some(Self {
             directory: directory.to_owned(),
@@ -231,7 +234,10 @@ impl VirtualEnvironment {
 
     fn base_interpreter(&self) -> Option<PathBuf> {
         let home = Path::new(self.settings.get("home")?);
-        let version = (self.settings.get("version")).or(self.settings.get("version_info"));
+        let version = self
+            .settings
+            .get("version")
+            .or(self.settings.get("version_info"));
         let versioned_name = version.map(|it| format!("python{}", minor_version(it)));
         let names = versioned_name.into_iter().chain(["python3".to_owned()]);
         names.map(|name| home.join(name)).find(|it| it.is_file())

@@ -85,7 +85,9 @@ impl<'a> ProgramSelection<'a> {
         is_linux: bool,
     ) -> Result<Self, InferenceError> {
         let root = FileSystemRoot::new("/");
-        let working_directory = (request.working_directory.canonicalize())
+        let working_directory = request
+            .working_directory
+            .canonicalize()
             .map_err(|source| InferenceError::read(request.working_directory, source))?;
         let home = request.variable("HOME").map(Path::new);
         let library_path = request.directories("LD_LIBRARY_PATH");
@@ -119,7 +121,8 @@ impl<'a> ProgramSelection<'a> {
         let mut seen = HashSet::new();
         let directories = self.search_path().into_iter();
         let directories = directories.chain(STANDARD_DIRECTORIES.map(PathBuf::from));
-        (directories.filter_map(|it| self.root.resolve(&it)))
+        directories
+            .filter_map(|it| self.root.resolve(&it))
             .filter(|it| seen.insert(it.clone()))
             .collect()
     }

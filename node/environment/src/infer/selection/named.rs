@@ -166,7 +166,8 @@ impl ProgramSelection<'_> {
             list += &format!(" and {} more", paths.len() - LISTED_PATHS_MAX);
         }
         if !paths.is_empty() {
-            (self.warnings).insert(format!("tasks cannot read paths that {reason}: {list}"));
+            self.warnings
+                .insert(format!("tasks cannot read paths that {reason}: {list}"));
         }
     }
 }
@@ -190,7 +191,8 @@ impl DirectoryTree {
                     tree.add_file(path, &metadata);
                 }
             }
-            (tree.entries).insert(directory.clone(), LayerEntry::Local(directory));
+            tree.entries
+                .insert(directory.clone(), LayerEntry::Local(directory));
         }
         tree.skipped.sort();
         tree.links.sort();

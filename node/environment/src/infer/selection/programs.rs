@@ -75,9 +75,13 @@ impl ProgramSelection<'_> {
         if self.request.has_workspace || name.is_empty() {
             return;
         }
-        let first = (self.aliases.entry(name.to_owned())).or_insert_with(|| program.to_owned());
+        let first = self
+            .aliases
+            .entry(name.to_owned())
+            .or_insert_with(|| program.to_owned());
         if first == program {
-            (self.wrappers).insert(name.to_owned(), stubs::wrapper(program, None));
+            self.wrappers
+                .insert(name.to_owned(), stubs::wrapper(program, None));
         } else {
             self.warnings.insert(format!(
                 "two programs are named `{name}`; tasks find `{}`, and need the full path for `{}`",
@@ -185,14 +189,17 @@ impl ProgramSelection<'_> {
             return self.add_program_file(route, program_use);
         }
         if program_use.is_required && check_command(name).is_ok() {
-            (self.installed_programs).insert(name.to_owned(), route.target.clone());
+            self.installed_programs
+                .insert(name.to_owned(), route.target.clone());
         }
         Ok(())
     }
 
     fn is_users_own(&self, program: &Path) -> bool {
         let is_installed = is_system_path(program)
-            || (MACOS_SOFTWARE_DIRECTORIES.iter()).any(|it| program.starts_with(it));
+            || MACOS_SOFTWARE_DIRECTORIES
+                .iter()
+                .any(|it| program.starts_with(it));
         let user = rustix::process::getuid().as_raw();
         let is_owned = fs::metadata(program).is_ok_and(|it| it.uid() == user);
         !is_installed && (is_owned || program.starts_with(&self.working_directory))
@@ -209,7 +216,8 @@ impl ProgramSelection<'_> {
         if !is_found_by_name {
             self.is_machine_specific = true;
         } else if check_command(file_name(file)).is_ok() {
-            (self.installed_programs).insert(file_name(file).to_owned(), route.target.clone());
+            self.installed_programs
+                .insert(file_name(file).to_owned(), route.target.clone());
         }
     }
 
@@ -295,7 +303,10 @@ impl ProgramSelection<'_> {
     fn may_be_private(&self, route: &LinkRoute, format: &ProgramFormat) -> bool {
         let is_program = fs::metadata(&route.target).is_ok_and(|it| is_executable(&it));
         let is_private = |path: &PathBuf| {
-            let in_home = (self.home.as_ref()).and_then(|home| path.strip_prefix(home).ok());
+            let in_home = self
+                .home
+                .as_ref()
+                .and_then(|home| path.strip_prefix(home).ok());
             let has_hidden_name = file_name(path).starts_with('.');
             // Programs are installed in directories such as `~/.local`.
             let is_hidden = match is_program {

@@ -140,7 +140,9 @@ impl ClosureBuilder<'_> {
         }
         // From here on, `packages` has what the programs cannot run without.
         let required_packages = self.packages.clone();
-        let plug_in_directories: BTreeSet<_> = (needs.programs.iter())
+        let plug_in_directories: BTreeSet<_> = needs
+            .programs
+            .iter()
             .flat_map(|program| self.add_application(program, &required_packages))
             .collect();
         for directory in &plug_in_directories {
@@ -290,7 +292,8 @@ impl ClosureBuilder<'_> {
             }
         }
         let name = package.name.clone();
-        (self.package_layers).insert(index, LayerContents { name, entries });
+        self.package_layers
+            .insert(index, LayerContents { name, entries });
     }
 
     /// Adds what installation scripts have left in a package's directory, such as indexes.
@@ -383,7 +386,9 @@ impl ClosureBuilder<'_> {
     }
 
     fn add_optional_links(&mut self) {
-        let shipped_directories: HashSet<_> = (self.shipped_paths.iter())
+        let shipped_directories: HashSet<_> = self
+            .shipped_paths
+            .iter()
             .filter_map(|it| Path::new(it).parent().map(OsString::from))
             .collect();
         for link in std::mem::take(&mut self.optional_links) {
@@ -404,7 +409,8 @@ impl ClosureBuilder<'_> {
             .flat_map(|language| TRANSLATION_DIRECTORIES.map(|it| Path::new(it).join(language)))
             .collect();
         let packages = self.packages.iter().map(|it| &self.database.packages[*it]);
-        let mut files: Vec<_> = (packages.flat_map(|package| &package.files))
+        let mut files: Vec<_> = packages
+            .flat_map(|package| &package.files)
             .filter(|file| directories.iter().any(|it| file.starts_with(it)))
             .cloned()
             .collect();
@@ -445,7 +451,12 @@ impl ClosureBuilder<'_> {
     fn warnings(&mut self) -> Vec<String> {
         let needs = self.needs;
         let mut warnings = Vec::new();
-        for path in (needs.programs.iter().chain(&needs.files)).chain(&needs.directories) {
+        for path in needs
+            .programs
+            .iter()
+            .chain(&needs.files)
+            .chain(&needs.directories)
+        {
             let reason = if self.public_metadata(path).is_none() {
                 "not every user may read it"
             } else if !self.is_allowed(path) && !is_driver_library(path) {
@@ -456,7 +467,9 @@ impl ClosureBuilder<'_> {
             let path = path.display();
             warnings.push(format!("`{path}` is not shipped, because {reason}"));
         }
-        let has_applications = (needs.programs.iter())
+        let has_applications = needs
+            .programs
+            .iter()
             .any(|it| !is_listed(file_name(it), BASE_PROGRAMS) && !self.is_link(it));
         if self.database.packages.is_empty() && has_applications {
             warnings.push(
@@ -512,7 +525,9 @@ impl ClosureBuilder<'_> {
         if !is_software(path) {
             return self.config_paths.iter().any(|it| path.starts_with(it));
         }
-        let shared_directory = (path.strip_prefix("/usr/share").ok())
+        let shared_directory = path
+            .strip_prefix("/usr/share")
+            .ok()
             .and_then(|relative| relative.iter().next()?.to_str());
         let is_documentation = shared_directory
             .is_some_and(|it| is_listed(it, DOCUMENTATION_DIRECTORIES))

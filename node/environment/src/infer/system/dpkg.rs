@@ -89,7 +89,10 @@ impl PackageDatabase {
             let installed = package_names(choices).map(|name| self.named(name));
             installed.into_iter().find(|it| !it.is_empty())
         };
-        (package.recommends.split(',').filter_map(first_choice))
+        package
+            .recommends
+            .split(',')
+            .filter_map(first_choice)
             .flat_map(|candidates| self.for_architecture_of(package, candidates.to_vec()))
             .collect()
     }
@@ -139,7 +142,9 @@ impl InstalledPackage {
         let fields: HashMap<_, _> = lines.filter_map(|line| line.split_once(": ")).collect();
         let field = |name| fields.get(name).copied().unwrap_or_default();
         let name = *fields.get("Package")?;
-        let is_installed = (INSTALLED_STATES.iter()).any(|it| field("Status").ends_with(it));
+        let is_installed = INSTALLED_STATES
+            .iter()
+            .any(|it| field("Status").ends_with(it));
         is_installed.then(|| Self {
             name: name.into(),
             version: field("Version").into(),
@@ -166,7 +171,8 @@ impl InstalledPackage {
 
 /// The names in a field such as `libc6 (>= 2.34), mawk | awk, python3:any`.
 fn package_names(field: &str) -> impl Iterator<Item = &str> {
-    (field.split([',', '|']))
+    field
+        .split([',', '|'])
         .filter_map(|relation| relation.trim().split([' ', ':', '(']).next())
         .filter(|name| !name.is_empty())
 }

@@ -69,7 +69,10 @@ pub(super) fn application_packages(
         return Vec::new();
     }
     let has_programs = |sibling: PackageIndex| {
-        let mut parents = (database.packages[sibling].files.iter()).filter_map(|it| it.parent());
+        let mut parents = database.packages[sibling]
+            .files
+            .iter()
+            .filter_map(|it| it.parent());
         parents.any(|parent| parent == Path::new("/usr/bin"))
     };
     let mut siblings = database.siblings(index);
@@ -149,7 +152,9 @@ pub(super) fn is_multiarch_directory(directory: &Path) -> bool {
 }
 
 fn directories_named(name: &str) -> impl Iterator<Item = PathBuf> {
-    (APPLICATION_PARENTS.iter()).map(move |parent| Path::new(parent).join(name))
+    APPLICATION_PARENTS
+        .iter()
+        .map(move |parent| Path::new(parent).join(name))
 }
 
 fn is_for_development(database: &PackageDatabase, index: PackageIndex) -> bool {

@@ -32,7 +32,9 @@ pub(super) fn current_user(variables: &TaskVariables) -> (WorkspaceUser, Option<
         look_up(libc::getpwuid_r, uid, |user| [user.pw_name, user.pw_dir]);
     let [group_name] = look_up(libc::getgrgid_r, gid, |group| [group.gr_name]);
 
-    let name = (account_name.as_deref().and_then(plain_name))
+    let name = account_name
+        .as_deref()
+        .and_then(plain_name)
         .or_else(|| plain_name(variables.exported("USER")?.as_bytes()));
     let group_name = group_name.as_deref().and_then(plain_name);
     let user = WorkspaceUser {

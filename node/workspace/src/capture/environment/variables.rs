@@ -141,7 +141,9 @@ impl TaskVariables {
         if wanted == "_" {
             return Err(EnvironmentError::RecordedEnvironment);
         }
-        let found: Vec<(String, OsString)> = (self.exported.iter())
+        let found: Vec<(String, OsString)> = self
+            .exported
+            .iter()
             .filter_map(|(name, value)| Some((name.to_str()?, value)))
             .filter(|(name, _)| *name == wanted || function_name(name) == Some(wanted))
             .map(|(name, value)| (name.to_owned(), value.clone()))

@@ -205,7 +205,10 @@ impl LatestCapture {
     fn is_valid_for(&self, context: &CallerContext, tasks: &BTreeSet<&TaskValues>) -> bool {
         self.context == *context
             && self.tasks.keys().eq(tasks.iter().copied())
-            && (self.observed.as_ref()).is_some_and(ObservedPaths::are_unchanged)
+            && self
+                .observed
+                .as_ref()
+                .is_some_and(ObservedPaths::are_unchanged)
     }
 
     fn has_environment_of(&self, context: &CallerContext) -> bool {
@@ -222,8 +225,9 @@ impl WorkspacePlanner<'_> {
         let mut directories = Vec::new();
         for value in values {
             if let PathValue::SearchDirectory(text) = value
-                && let Some(found) =
-                    (self.file_system).resolve(&self.working_directory, text.as_bytes())
+                && let Some(found) = self
+                    .file_system
+                    .resolve(&self.working_directory, text.as_bytes())
                 && let Some(entry) = manifest.entries.get(&found.path)
                 && entry.kind == EntryKind::Directory(DirectoryListing::Partial)
             {

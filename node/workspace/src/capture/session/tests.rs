@@ -108,7 +108,11 @@ fn string_makes_a_missing_path_outside_the_working_directory_writable() {
     symlink("../linked", caller.local("link")).unwrap();
     let strings = ["../out/a.csv", "link/new.csv"].map(|it| PathValue::Mention(it.into()));
     let (workspace, tasks) = caller.capture(strings);
-    let scope = |task, name| (workspace.manifest).write_scope(&tasks[task], &caller.path(name));
+    let scope = |task, name| {
+        workspace
+            .manifest
+            .write_scope(&tasks[task], &caller.path(name))
+    };
     assert_eq!(scope(0, "../out/a.csv"), WriteScope::Result);
     assert_eq!(scope(1, "../out/a.csv"), WriteScope::Forbidden);
     assert_eq!(scope(1, "../linked/new.csv"), WriteScope::Result);

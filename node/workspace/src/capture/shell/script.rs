@@ -24,7 +24,8 @@ pub fn script_references(
     working_directory: &Path,
 ) -> ScriptReferences {
     let mut environment = ShellEnvironment {
-        variables: (variables.iter())
+        variables: variables
+            .iter()
             .filter_map(|(name, value)| name.to_str().zip(value.to_str()))
             .collect(),
         home: None,
@@ -33,7 +34,9 @@ pub fn script_references(
     environment.home = environment.variables.get("HOME").map(|it| it.as_bytes());
     let analysis = analyze(text, &environment);
     let script_directory = script.parent().unwrap_or(script);
-    let paths = (analysis.words.iter())
+    let paths = analysis
+        .words
+        .iter()
         .flat_map(|word| candidate_paths(word, script_directory, working_directory));
     ScriptReferences {
         paths: paths.collect(),

@@ -88,7 +88,9 @@ impl TaskPlanner<'_> {
     fn place_in_parent(&mut self, target: &WorkspacePath) -> Result<FilePlace, ApplyError> {
         let at = ApplyError::at(target);
         let parent = target.parent().and_then(|it| self.directories.get(&it));
-        let (parent, name) = (parent.cloned().zip(target.file_name()))
+        let (parent, name) = parent
+            .cloned()
+            .zip(target.file_name())
             .ok_or_else(|| at(io::ErrorKind::NotFound.into()))?;
         let path = parent.path.join(name);
         let path = path.map_err(|error| at(io::Error::other(error)))?;

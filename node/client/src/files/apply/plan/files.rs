@@ -56,7 +56,9 @@ impl TaskPlanner<'_> {
         let mut mode = permitted_mode(change.change, false);
         // Like a local write, one that leaves the mode alone does not undo the user's `chmod`.
         if let Some(status) = place.status.filter(|it| it.kind == LocalFileKind::Regular)
-            && (change.baseline).is_some_and(|it| it.mode == change.change.mode)
+            && change
+                .baseline
+                .is_some_and(|it| it.mode == change.change.mode)
         {
             mode = status.mode & 0o777;
         }
@@ -197,9 +199,11 @@ impl TaskPlanner<'_> {
             OriginalFile::Local(_, status) => Some(status),
             OriginalFile::Downloaded(_) => None,
         };
-        let mode = (local.filter(|_| change.mode == entry.mode))
+        let mode = local
+            .filter(|_| change.mode == entry.mode)
             .map_or_else(|| permitted_mode(change, false), |status| status.mode);
-        let modified = (local.filter(|_| change.modified == entry.modified))
+        let modified = local
+            .filter(|_| change.modified == entry.modified)
             .map_or_else(|| self.local_time(change.modified), |it| it.modified);
         let version = match (FileVersion::of(entry), local) {
             (FileVersion::Stamped { .. }, Some(FileStatus { len, .. })) => {
@@ -364,11 +368,17 @@ impl TaskPlanner<'_> {
                 Some(status) if self.matches(&version, &path, &status)? => {
                     Some(OriginalFile::Local(path, status))
                 }
-                _ => (self.result.originals.get(&hash).cloned()).map(OriginalFile::Downloaded),
+                _ => self
+                    .result
+                    .originals
+                    .get(&hash)
+                    .cloned()
+                    .map(OriginalFile::Downloaded),
             });
         }
         // The task never read a placeholder, so local changes to it do not matter.
-        let is_untouched = (self.earlier_claim(&path))
+        let is_untouched = self
+            .earlier_claim(&path)
             .is_none_or(|claim| matches!(claim.effect, ClaimedEffect::Touched { .. }));
         let status = status.filter(|_| is_untouched && self.is_in_place());
         Ok(status.map(|status| OriginalFile::Local(path, status)))
@@ -443,7 +453,9 @@ impl TaskPlanner<'_> {
 
     fn reserve(&mut self, place: &FilePlace) -> Result<WorkspacePath, ApplyError> {
         let applier = &mut *self.applier;
-        let path = (applier.staging).reserve(&mut applier.journal, &place.staging_directory)?;
+        let path = applier
+            .staging
+            .reserve(&mut applier.journal, &place.staging_directory)?;
         self.temporary_files.push(path.clone());
         Ok(path)
     }

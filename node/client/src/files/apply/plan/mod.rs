@@ -134,7 +134,11 @@ impl TaskPlanner<'_> {
         content: &mut dyn Read,
     ) -> Result<(), ApplyError> {
         let subdirectory = self.result.subdirectory.as_deref();
-        if (self.applier.layout).is_protected(&change.change.path, subdirectory) {
+        if self
+            .applier
+            .layout
+            .is_protected(&change.change.path, subdirectory)
+        {
             self.plan_protected_directory(change);
             return Ok(());
         }
