@@ -81,7 +81,7 @@ impl LogOptions {
 }
 
 /// Prints the output of the selected tasks to `sink`. Unless `mode` is a snapshot, running tasks are
-/// streamed: byte by byte if there is only one, otherwise line by line.
+/// streamed: byte by byte if nothing else can get in between, otherwise line by line.
 ///
 /// # Errors
 ///
@@ -100,10 +100,12 @@ pub async fn print_logs(
     // A tail and a task's failure are known only at its end.
     let is_live =
         mode != FollowMode::Snapshot && options.tail.is_none() && !options.wanted.failed_only;
+    let merges_streams =
+        options.wanted.streams == [true; 2] && options.stderr_destination == OutputStream::Stdout;
     let follow = FollowOptions {
         mode,
         live: is_live.then_some(LiveOptions {
-            by_line: !is_single_task,
+            by_line: !is_single_task || merges_streams,
             in_order: false,
         }),
         wanted: options.wanted.clone(),
