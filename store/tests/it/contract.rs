@@ -206,7 +206,7 @@ fn newer_format_is_rejected_and_left_unmodified() {
         assert!(matches!(error, StoreOpenError::UnsupportedFormat { .. }));
         assert_eq!(
             error.to_string(),
-            "storage format 4 is newer than the supported format 3: use a newer version"
+            "storage format 5 is newer than the supported format 4: use a newer version"
         );
     }
 }

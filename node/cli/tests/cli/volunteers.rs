@@ -272,15 +272,10 @@ fn volunteer_prints_its_policy_and_runs_commands_only_if_allowed() {
     let allowing = OwnerAndVolunteerFixture::start("0", &["--allow-commands"]);
     assert!(notice(&allowing).contains("sandboxed native commands"));
     if allowing.owner.has_command_sandbox() {
-        let command = allowing
-            .owner
-            .swarm(&["run", "--volunteers", "--once", "echo", "hi"])
-            .finish();
-        assert_eq!(
-            (command.code, command.stdout.trim()),
-            (0, "hi"),
-            "{command:?}"
-        );
+        let job = "name = 'hi'\nvolunteers = true\n[task.t]\ncommand = ['echo', 'hi']\n";
+        allowing.owner.write("job.toml", job);
+        allowing.owner.succeed(&["submit", "job.toml", "--wait"]);
+        assert_eq!(allowing.owner.succeed(&["logs", "@last"]).stdout, "hi\n");
     }
 }
 
