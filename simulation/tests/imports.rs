@@ -129,6 +129,18 @@ const CLI_MODULES_USING_DAEMON: [&str; 8] = [
     "value_parsers",
 ];
 
+/// The module layers of `swarm-client`, from top to bottom.
+const CLIENT_LAYERS: [&[&str]; 8] = [
+    &["receive", "submit"],
+    &["outputs"],
+    &["delivery"],
+    &["printing", "environment", "delivery_report"],
+    &["follow"],
+    &["tree", "remote", "upload", "replication", "unretrieved"],
+    &["files", "selector", "client", "cache", "error"],
+    &["frontend", "blocking"],
+];
+
 /// The module layers of the simulator, from top to bottom. `real` and `virtual_time` must not
 /// import each other.
 const SIMULATION_LAYERS: [&[&str]; 3] = [&["cli"], &["real", "virtual_time"], &["stderr"]];
@@ -318,6 +330,7 @@ fn protocol_modules_import_only_lower_layers() {
 #[test]
 fn node_modules_import_only_lower_layers() {
     check_layers("node/daemon/src", &DAEMON_LAYERS);
+    check_layers("node/client/src", &CLIENT_LAYERS);
 }
 
 #[test]
