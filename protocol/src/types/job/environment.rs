@@ -123,11 +123,6 @@ impl Environment {
         self.variants.is_empty()
     }
 
-    /// The variant that a node uses, according to its record.
-    pub fn variant_for(&self, node: &NodeRecord) -> Option<&EnvironmentVariant> {
-        self.variants.iter().find(|it| it.target.matches(node))
-    }
-
     /// The nodes with the submitter's own software, if the submitter inferred the environment from
     /// it. `None` if the user named the environment, as with an image.
     pub fn reference_target(&self) -> Option<&EnvironmentTarget> {

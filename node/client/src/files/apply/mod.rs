@@ -174,12 +174,6 @@ impl ChangeApplier {
         self.journal.applied(task_index, archive).next().is_some()
     }
 
-    /// The messages of the problems that were reported when this result was applied.
-    pub fn recorded_problems(&self, task_index: u32, archive: Hash) -> Vec<String> {
-        let problems = self.journal.applied(task_index, archive).flatten();
-        problems.map(ApplyProblem::to_string).collect()
-    }
-
     /// The sent files that a result builds on, and of which there is no intact local copy. The
     /// caller downloads them for [`TaskChanges::originals`].
     pub fn missing_originals(

@@ -53,7 +53,7 @@ fn local_edit_keeps_both_versions_and_prevents_removals() {
         ]
     );
     assert_eq!(run.files(), ["a=own", "a.swarm-conflict-4=new", "b=old"]);
-    assert_eq!(run.open().recorded_problems(3, result.archive()), problems);
+    assert_eq!(run.apply(&[&result]), problems);
 }
 
 #[test]
