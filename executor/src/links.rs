@@ -1,8 +1,7 @@
 //! Makes files of the node reachable from a [`TaskDirectories`](crate::TaskDirectories).
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use tempfile::TempPath;
 

@@ -1,8 +1,7 @@
 //! Temporary directories that tasks write to.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::remove_tree;
 

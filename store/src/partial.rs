@@ -25,8 +25,7 @@ use parking_lot::RwLock;
 use rustix::fs::FallocateFlags;
 use swarm_protocol::Hash;
 
-use crate::blobs::BLOB_MODE;
-use crate::blobs::{BlobError, BlobStore, is_disk_full};
+use crate::blobs::{BLOB_MODE, BlobError, BlobStore, is_disk_full};
 use crate::guard::BlobGuard;
 use crate::tree::{self, GroupRange, MerkleProofError};
 

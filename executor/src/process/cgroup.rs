@@ -5,13 +5,10 @@
 //! them where systemd delegates a subtree, as in a desktop session.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, io, process, thread};
 
 use procfs_core::ProcessCGroups;
 

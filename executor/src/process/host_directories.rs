@@ -5,11 +5,10 @@
 //! that appears later is never followed, because others may be able to write to a parent directory,
 //! such as tasks of another machine on the same NAS.
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags, open, statfs};
 use rustix::process::geteuid;

@@ -7,13 +7,12 @@
 //! - Text from a job reaches bubblewrap only as an operand of a known option, or after `--`. The
 //!   source of every mount is chosen by the node or its owner.
 
-use std::env;
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::{env, io};
 
 use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;

@@ -1,10 +1,9 @@
 //! Compiles a WebAssembly module in a dedicated child process (wasm host), which runs no task
 //! before or afterwards.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::process::Resource;
 use tempfile::TempPath;

@@ -130,11 +130,11 @@ mod filesystem {
 mod syscalls {
     use std::collections::BTreeMap;
 
+    use seccompiler::SeccompCmpArgLen::{Dword, Qword};
+    use seccompiler::SeccompCmpOp::{self, Eq, MaskedEq};
     use seccompiler::{
-        BackendError, BpfProgram, SeccompAction,
-        SeccompCmpArgLen::{Dword, Qword},
-        SeccompCmpOp::{self, Eq, MaskedEq},
-        SeccompCondition, SeccompFilter, SeccompRule, apply_filter_all_threads,
+        BackendError, BpfProgram, SeccompAction, SeccompCondition, SeccompFilter, SeccompRule,
+        apply_filter_all_threads,
     };
 
     use crate::wasm::memory::PAGEMAP_SCAN;
@@ -385,11 +385,10 @@ mod syscalls {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::io;
     use std::net::{TcpStream, UdpSocket};
     use std::os::unix::net::UnixStream;
     use std::process::{Command, Stdio};
-    use std::{env, thread};
+    use std::{env, io, thread};
 
     use super::*;
 

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::{io, process};
 
 use swarm_protocol::{AttemptLimits, AttemptStatus, format_size};
 use wasmtime_wasi::cli::InputFile;

@@ -1,7 +1,6 @@
 //! Tests that a guest's environment is isolated and identical in every run.
 
-use std::fs;
-use std::thread;
+use std::{fs, thread};
 
 use swarm_executor::{WasmCompileOptions, WasmEngine};
 use swarm_protocol::AttemptStatus;

@@ -7,12 +7,11 @@
 use std::fmt::Debug;
 
 use bytesize::ByteSize;
-use swarm_protocol::COMMAND_STAGE_NAME;
 use swarm_protocol::reasons::{
     NodeIdAndName, OfflineNode, PausedNode, RunningTasksSummary, TaskStateCause,
     TaskStateExplanation,
 };
-use swarm_protocol::{AttemptStatus, JobId, PauseReason};
+use swarm_protocol::{AttemptStatus, COMMAND_STAGE_NAME, JobId, PauseReason};
 
 /// The maximum number of characters of an array item that a message quotes.
 const ITEM_CHARS_MAX: usize = 80;

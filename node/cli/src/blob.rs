@@ -19,19 +19,17 @@ use swarm_api::view::{self, BlobInfo, BlobListEntry, COLLECTED_SCHEMA, GcReport,
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::outputs::download_blob;
-use swarm_protocol::BlobRef;
-use swarm_protocol::Hash;
+use swarm_protocol::{BlobRef, Hash};
 use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 
 use super::args::{self, GlobalArgs};
-use super::for_each_argument;
 use super::output::{
     CliOutputFormat, TableRow, elapsed_since, format_bytes, format_short_duration, print,
     print_bytes, print_list, print_object,
 };
 use super::terminal_filter::ControlCharFilter;
-use super::value_parsers;
+use super::{for_each_argument, value_parsers};
 
 /// Read buffer size for uploads: large enough for few system calls, small enough for little memory.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -3,12 +3,11 @@
 //! Invariant: once a process has created a temporary file, it exits through [`exit_process`], even
 //! on a signal. Only SIGKILL or a power failure leaves files behind.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};

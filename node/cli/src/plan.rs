@@ -8,8 +8,9 @@ use swarm_api::view::{
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display};
 use swarm_client::SwarmClient;
-use swarm_client::environment::upload_job_blobs;
-use swarm_client::environment::{JobFileSubmitter, command_version, was_built_for};
+use swarm_client::environment::{
+    JobFileSubmitter, command_version, upload_job_blobs, was_built_for,
+};
 use swarm_client::upload::FileGrowthPolicy;
 use swarm_jobfile::{JobReadyToSign, LocalBlobToUpload};
 use swarm_protocol::{EnvironmentTarget, JobSpec, TaskArray};

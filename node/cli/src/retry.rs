@@ -14,8 +14,7 @@ use swarm_protocol::{JobState, NodeId};
 use super::args::{self, GlobalArgs};
 use super::node::node_dir;
 use super::submit::{PublishedModuleResolver, load_job_file, print_submitted};
-use super::wait::attach_hint;
-use super::wait::{abort_on_interrupt, detach_on_interrupt, report_job_result};
+use super::wait::{abort_on_interrupt, attach_hint, detach_on_interrupt, report_job_result};
 use crate::terminal;
 
 /// Runs `swarm retry`.

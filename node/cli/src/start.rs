@@ -20,10 +20,9 @@ use super::admission::{join_command, join_instructions};
 use super::args::{self, GlobalArgs};
 use super::node::data_dir;
 use super::output::{CliOutputFormat, OPEN_SWARM_WARNING, SchemaTaggedJson, json_line};
-use super::restart;
-use super::secrets;
 use super::stdio::{StdoutWriter, is_stderr_json};
 use super::value_parsers::{BootstrapPeer, HttpListenSetting};
+use super::{restart, secrets};
 
 /// The drain timeout when no task is running and no blob is pinned. It covers the ten seconds that
 /// a peer must be connected before it is sent blobs, plus a few round trips to each replica.

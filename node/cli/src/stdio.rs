@@ -6,14 +6,13 @@
 //! - A failed write to standard output is an error. For a closed pipe, no message is printed.
 //! - A failed write to standard error is ignored.
 
-use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;

@@ -12,14 +12,12 @@ use swarm_api::{
 };
 use swarm_client::blocking::block_on_thread;
 use swarm_client::environment::{BuiltEnvironment, JobFileSubmitter, record_images};
-use swarm_client::follow::WaitOptions;
-use swarm_client::follow::WantedResults;
+use swarm_client::follow::{WaitOptions, WantedResults};
 use swarm_client::outputs::check_new_directory;
 use swarm_client::printing::LogOptions;
 use swarm_client::receive::{OutputDestination, ReceiveOptions, receive_results};
 use swarm_client::replication::warn_if_alone;
-use swarm_client::submit::SubmissionMode;
-use swarm_client::submit::upload_and_submit;
+use swarm_client::submit::{SubmissionMode, upload_and_submit};
 use swarm_jobfile as jobfile;
 use swarm_jobfile::{
     JOB_FILE_BYTES_MAX, JobFileError, JobFileLoadOptions, JobFileTable, JobReadyToSign,

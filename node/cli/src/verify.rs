@@ -16,8 +16,7 @@ use swarm_api::view::{
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::follow::{WaitOptions, wait_until_finished};
-use swarm_client::selector::JobOrTaskSelector;
-use swarm_client::selector::task_name;
+use swarm_client::selector::{JobOrTaskSelector, task_name};
 use swarm_client::tree::JobTree;
 
 use crate::args::{GlobalArgs, VerifyArgs};

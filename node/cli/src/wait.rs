@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_api::display::{self, variant_name};
-use swarm_api::display::{format_task_counts, sanitize};
+use swarm_api::display::{self, format_task_counts, sanitize, variant_name};
 use swarm_api::view::{JobStatusExplanation, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::replication::replicate_before_leaving;

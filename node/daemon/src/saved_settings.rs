@@ -3,10 +3,9 @@
 //! Invariants: the file is replaced atomically. A missing or unreadable file is treated as empty.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use swarm_protocol::UserPause;

@@ -5,10 +5,9 @@
 //!   are truncated.
 //! - Diagnostics are deduplicated and printed in source order.
 
-use std::fmt;
-use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 pub(crate) use swarm_api::JobFileDiagnosticCode;
 use swarm_api::{Diagnostic, format_error_chain};

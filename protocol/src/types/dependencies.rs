@@ -295,8 +295,7 @@ impl TaskArray {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Hash;
-    use crate::ParameterMatrixAxis;
+    use crate::{Hash, ParameterMatrixAxis};
 
     fn axis(name: &str, count: u32) -> ParameterMatrixAxis {
         ParameterMatrixAxis {

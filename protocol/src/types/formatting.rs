@@ -158,9 +158,7 @@ mod tests {
     use bytesize::ByteSize;
 
     use super::*;
-    use crate::CapturedOutputContent;
-    use crate::Hash;
-    use crate::{TaskResourceRequirements, WasmModuleProgram};
+    use crate::{CapturedOutputContent, Hash, TaskResourceRequirements, WasmModuleProgram};
 
     #[test]
     fn exceeded_limit_is_reported_with_key_and_value() {

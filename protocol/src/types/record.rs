@@ -204,10 +204,7 @@ impl NodeRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Gossip;
-    use crate::NodeId;
-    use crate::SharedNodeRecord;
-    use crate::codec;
+    use crate::{Gossip, NodeId, SharedNodeRecord, codec};
 
     fn record() -> NodeRecord {
         NodeRecord {

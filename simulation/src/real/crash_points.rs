@@ -8,10 +8,9 @@
 //! Invariant: a round fails if its crash point is not reached.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use clap::Args;
 use fastrand::Rng;

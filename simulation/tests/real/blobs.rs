@@ -1,12 +1,11 @@
 //! Blob tests with real processes: interrupted transfers, corrupt files, concurrent garbage
 //! collection, and many readers.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use swarm_api::view::{BlobScrubStatus, GcReport};
 use swarm_protocol::JobState;

@@ -6,7 +6,8 @@ use std::fs::{self, Metadata};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 
 use swarm_layers::{
     DiskQuota, InvalidLayer, LayerCache, LayerCacheOptions, LayerMergeError, LayerUnpackError,

@@ -17,9 +17,8 @@ use swarm_client::submit::blob_to_upload;
 use swarm_jobfile::{JobFileTable, JobReadyToSign, WorkspaceAttachment};
 use swarm_parallel::ExpandedCommand;
 use swarm_protocol::COMMAND_STAGE_NAME;
-use swarm_protocol::workspace::HaltTiming;
 use swarm_protocol::workspace::{
-    HaltCondition, WorkspaceManifest, WorkspacePath, WorkspaceReuseOptions,
+    HaltCondition, HaltTiming, WorkspaceManifest, WorkspacePath, WorkspaceReuseOptions,
 };
 
 use super::commands::CapturedCommands;

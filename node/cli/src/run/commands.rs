@@ -13,11 +13,9 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
-use swarm_client::capture_error;
 use swarm_client::environment::is_in_installation;
-use swarm_client::frontend::ANNOUNCED_BYTES_MIN;
-use swarm_client::frontend::TransferProgress;
-use swarm_client::library_error;
+use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
+use swarm_client::{capture_error, library_error};
 use swarm_parallel::{ExpandContext, ExpandError, ExpandedCommand};
 use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
@@ -32,8 +30,7 @@ use super::target::RunTarget;
 use super::url_items::{UrlItems, add_downloads};
 use crate::args::RunArgs;
 use crate::exit::make_temporary;
-use crate::stdin;
-use crate::terminal;
+use crate::{stdin, terminal};
 
 /// The name of the file in the spool directory that holds the input of `--stdin`.
 const STDIN_SPOOL_NAME: &str = "shared-stdin";

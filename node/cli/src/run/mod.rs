@@ -25,8 +25,7 @@ use swarm_api::view::{StageReuse, SubmitResponse};
 use swarm_client::delivery::{DeliveryRole, DeliverySession, WorkspaceJob, record_submission};
 use swarm_client::environment::BuiltEnvironment;
 use swarm_client::files::apply::Destination;
-use swarm_client::submit::SubmissionMode;
-use swarm_client::submit::upload_and_submit;
+use swarm_client::submit::{SubmissionMode, upload_and_submit};
 use swarm_jobfile::JobReadyToSign;
 
 use self::command_job::CommandJobBuilder;

@@ -8,8 +8,7 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use swarm_api::display::sanitize;
-use swarm_api::display::shell_word;
+use swarm_api::display::{sanitize, shell_word};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::cache::cache_directory;
 use swarm_client::library_error;

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::AttemptStatus;
-use swarm_protocol::workspace::JobLogTarget;
 use swarm_protocol::workspace::{
-    CommandReport, FileTime, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
+    CommandReport, FileTime, JobLogTarget, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
 };
 
 use crate::frontend::{OutputSink, OutputStream};

@@ -29,9 +29,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use swarm_protocol::workspace::OutputOptions;
-use swarm_protocol::workspace::{HaltCondition, HaltTiming};
-use swarm_protocol::workspace::{WorkspaceCommand, WorkspaceManifest, WorkspaceTask};
+use swarm_protocol::workspace::{
+    HaltCondition, HaltTiming, OutputOptions, WorkspaceCommand, WorkspaceManifest, WorkspaceTask,
+};
 
 pub(crate) use self::changes::download_changes;
 pub use self::changes::{

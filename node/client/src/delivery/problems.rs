@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use swarm_api::Remedy;
 use swarm_api::display::{pluralize, sanitize};
-use swarm_protocol::AttemptStatus;
-use swarm_protocol::COMMAND_STAGE_NAME;
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspacePath, WorkspaceViolation};
+use swarm_protocol::{AttemptStatus, COMMAND_STAGE_NAME};
 use swarm_workspace::capture::is_credential;
 
 use super::WorkspaceJob;

@@ -13,11 +13,9 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::FusedFuture;
-use swarm_api::display::shell_word;
-use swarm_api::display::{pluralize, sanitize};
+use swarm_api::display::{pluralize, sanitize, shell_word};
 use swarm_api::{ApiError, ErrorCode};
-use swarm_protocol::workspace::HaltCondition;
-use swarm_protocol::workspace::HaltTiming;
+use swarm_protocol::workspace::{HaltCondition, HaltTiming};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 

@@ -4,12 +4,11 @@
 //! Invariant: a record of a submission is named after all three blobs of the job, so it does not
 //! vouch for a job in which any of them differs.
 
-use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use etcetera::BaseStrategy;
 use rustix::process::geteuid;

@@ -13,8 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use swarm_api::display::short_hex;
 use swarm_api::view::TaskEndState;
 use swarm_api::{ApiError, format_error_chain};
-use swarm_protocol::workspace::HaltTiming;
-use swarm_protocol::workspace::{HaltCondition, WorkspaceReport, WorkspaceViolation};
+use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceReport, WorkspaceViolation};
 use swarm_protocol::{AttemptStatus, Hash};
 use tokio::sync::{Notify, mpsc};
 

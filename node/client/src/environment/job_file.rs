@@ -6,7 +6,8 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::env::{self, consts::ARCH};
+use std::env::consts::ARCH;
+use std::env::{self};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;

@@ -26,13 +26,13 @@ use std::sync::Arc;
 use futures::{StreamExt, stream};
 use schemars::JsonSchema;
 use serde::Serialize;
-use swarm_api::display::format_bytes;
-use swarm_api::display::{self};
+use swarm_api::display::{
+    format_bytes, {self},
+};
 use swarm_api::view::{JobDetail, OutputFileListEntry, TaskRangeListEntry, parse_hash};
 use swarm_api::{ApiError, ErrorCode};
-use swarm_jobfile::VolunteerOutputRules;
-use swarm_jobfile::output_dir;
 use swarm_jobfile::text::to_nfc;
+use swarm_jobfile::{VolunteerOutputRules, output_dir};
 use swarm_protocol::{BlobRef, Hash, TaskOutputFilePath};
 use tokio::io::AsyncWriteExt;
 

@@ -10,14 +10,12 @@ use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::{StreamProtocol, Swarm, dcutr, identify, kad, mdns, ping, relay};
 use swarm_protocol::message::GOSSIP_BYTES_MAX;
 
-use super::NetworkStartError;
 use super::activity::PeerActivityTracker;
 use super::dht::Dht;
 use super::gate::PeerAdmissionGate;
 use super::records::DhtProviderRecordStore;
-use super::relays;
 use super::streams::{self, StreamProtocols};
-use super::transport;
+use super::{NetworkStartError, relays, transport};
 
 /// The agent name and version sent in libp2p's identify protocol.
 pub(super) const AGENT: &str = concat!("swarm/", env!("CARGO_PKG_VERSION"));

@@ -13,9 +13,8 @@ use futures::StreamExt;
 use libp2p::core::ConnectedPoint;
 use libp2p::core::transport::PortUse;
 use libp2p::gossipsub::{self, MessageAcceptance};
-use libp2p::kad;
 use libp2p::swarm::{ConnectionId, DialError, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, Stream, Swarm, TransportError, dcutr, identify, mdns, ping};
+use libp2p::{Multiaddr, PeerId, Stream, Swarm, TransportError, dcutr, identify, kad, mdns, ping};
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::message::GOSSIP_BYTES_MAX;
 use swarm_protocol::{Gossip, Hash, NodeId, StoreWrite, Table, codec};
@@ -36,8 +35,7 @@ use super::queries::DhtQueries;
 use super::relays::{self, RelayReservations, is_relayed};
 use super::rpc::PeerRequestHandler;
 use super::streams::{InboundStream, StreamKind};
-use super::transport;
-use super::{NetworkCounters, NetworkStartError, observed_address_key};
+use super::{NetworkCounters, NetworkStartError, observed_address_key, transport};
 use crate::core::commands::ProtocolCoreHandle;
 
 /// The minimum and maximum interval between checks of the dial and link timers. Each check wakes an

@@ -83,20 +83,18 @@ use crate::core::commands::ProtocolCoreHandle;
 use crate::core::storage::AsyncRecordStoreHandle;
 pub use addresses::{from_socket, to_socket, to_sockets};
 pub use blobs::BandwidthLimits;
-pub(crate) use blobs::{AvailableGroups, BATCH_BLOBS_MAX, REQUEST_GROUPS_MAX, SOURCES_MAX};
-pub(crate) use blobs::{ChunkRequestOptions, ChunkResponse, DownloadSession, PeerTransferError};
-pub(crate) use blobs::{TRICKLE_INTERVAL, YIELD_INTERVAL};
+pub(crate) use blobs::{
+    AvailableGroups, BATCH_BLOBS_MAX, ChunkRequestOptions, ChunkResponse, DownloadSession,
+    PeerTransferError, REQUEST_GROUPS_MAX, SOURCES_MAX, TRICKLE_INTERVAL, YIELD_INTERVAL,
+};
 pub(crate) use fair_permits::FairSemaphore;
 pub(crate) use gate::PeerAdmissionGate;
-pub use identity::COPIED_KEY_FILE;
+pub use identity::{COPIED_KEY_FILE, NodeIdentity, NodeKeyFileError};
 pub(crate) use identity::{FILE_NAME as KEY_FILE, random};
-pub use identity::{NodeIdentity, NodeKeyFileError};
 pub use join_status::JoinRefusal;
-pub use ports::PORT_DEFAULT;
-pub use ports::check_port;
+pub use ports::{PORT_DEFAULT, check_port};
 pub(crate) use relays::relay_of;
-pub(crate) use rpc::BlobPinHandoverRequest;
-pub(crate) use rpc::{LENGTH_REQUEST_BLOBS_MAX, PIN_REQUEST_BLOBS_MAX};
+pub(crate) use rpc::{BlobPinHandoverRequest, LENGTH_REQUEST_BLOBS_MAX, PIN_REQUEST_BLOBS_MAX};
 
 use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;

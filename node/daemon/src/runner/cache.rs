@@ -9,7 +9,8 @@
 //! An unusable cache only costs time, so errors are logged and otherwise ignored.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind::NotFound, Read as _, Write as _};
+use std::io::ErrorKind::NotFound;
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;

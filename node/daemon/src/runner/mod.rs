@@ -61,8 +61,7 @@ use swarm_protocol::{
 use swarm_store::BlobStore;
 
 use crate::blobs::{BlobFetcher, BlobSources, BlobUnavailable};
-use crate::core::commands::ProtocolCoreCommandError;
-use crate::core::commands::ProtocolCoreHandle;
+use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
 
 use crate::live_logs::LiveTaskOutputRegistry;
 use crate::recent_runs::RecentTaskHistory;

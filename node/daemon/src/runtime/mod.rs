@@ -63,9 +63,8 @@ use crate::handle::labels::ConfiguredLabels;
 use crate::handle::notifications::JobEndNotifier;
 use crate::handle::{JobSubmissionTracker, NodeHandle};
 use crate::live_logs::LiveTaskOutputRegistry;
-use crate::network::NodeIdentity;
 use crate::network::{
-    BlobPinHandoverRequest, JoinRefusal, Network, NetworkConfig, PeerAdmissionGate,
+    BlobPinHandoverRequest, JoinRefusal, Network, NetworkConfig, NodeIdentity, PeerAdmissionGate,
 };
 use crate::runner::{
     GenericResources, NodeSecrets, TaskRunner, TaskRunnerOptions, share_directories,

@@ -5,18 +5,18 @@ use std::ops::RangeInclusive;
 
 use swarm_protocol::modules::{MODULE_DESCRIPTION_BYTES_MAX, MODULE_NAME_CHARS_MAX};
 use swarm_protocol::{
-    CONSTRAINTS_MAX, JOB_SPEC_BYTES_MAX, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX, LABELS_MAX,
-    OUTPUTS_MAX, STAGE_TASKS_MAX, STAGES_MAX, StageSpec,
+    CONSTRAINTS_MAX, Hash, JOB_SPEC_BYTES_MAX, LABEL_NAME_CHARS_MAX, LABEL_VALUE_CHARS_MAX,
+    LABELS_MAX, OUTPUTS_MAX, STAGE_TASKS_MAX, STAGES_MAX, StageSpec, WasmModuleProgram, limits,
 };
-use swarm_protocol::{Hash, WasmModuleProgram, limits};
 
 use super::super::fan_out::MATRIX_OVERRIDES_MAX;
+use super::super::inputs::STDIN_BYTES_MAX;
 use super::super::keys::{
     MEMORY_BYTES_RANGE, OUTPUTS_BYTES_RANGE, RETRIES_RANGE, SLOTS_RANGE, STDOUT_BYTES_RANGE,
 };
 use super::super::{
     GLOB_FILES_MAX, JOB_FILE_BYTES_MAX, LIST_BYTES_MAX, MODULE_BYTES_MAX, STRING_BYTES_MAX,
-    UPSTREAM_FILES_MAX, inputs::STDIN_BYTES_MAX, template, walk,
+    UPSTREAM_FILES_MAX, template, walk,
 };
 use super::fixture_path;
 

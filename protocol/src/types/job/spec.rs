@@ -10,9 +10,8 @@ use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, DecodeError};
-use crate::types::is_default;
 use crate::types::limits::ensure;
-use crate::types::{is_signed, sign};
+use crate::types::{is_default, is_signed, sign};
 use crate::{
     AttemptLimits, AttemptStatus, Hash, InvalidLabels, JobId, JobOptions, NodeId,
     OutputDeclarationError, OutputFileSpec, Program, Purity, ShardId, StageOptions, TaskDependency,

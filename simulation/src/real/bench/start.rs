@@ -1,8 +1,7 @@
 //! Measures node startup time, and the time of a job that starts its own node with `--local`.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use super::api::BenchClient;
 use super::{BenchError, BenchResultRow, BenchmarkSession, time_command};

@@ -1,9 +1,8 @@
 //! Command-line options of `swarm-sim cluster`.
 
-use std::env;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{env, fmt};
 
 use clap::Args;
 

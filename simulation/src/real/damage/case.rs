@@ -1,9 +1,8 @@
 //! One corruption test case: corrupts a copy of a data directory and starts a real node on it.
 
-use std::fmt;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use fastrand::Rng;
 use swarm_protocol::JobState;

@@ -5,10 +5,8 @@
 //! - The directory always changes.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use fastrand::Rng;
 

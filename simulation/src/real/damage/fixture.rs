@@ -7,9 +7,8 @@
 //! stays inline in the records. The native command variant does the same with an input file.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde_json::{Value, json};
 use swarm_protocol::INLINE_BYTES_MAX;

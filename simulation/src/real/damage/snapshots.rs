@@ -5,10 +5,9 @@
 //! write-ahead log. To get there, the nodes are killed and restarted between jobs, and finally
 //! killed or stopped.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use tempfile::TempDir;
 

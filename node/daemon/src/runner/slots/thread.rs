@@ -5,10 +5,9 @@
 //! has blocking threads. No process is spawned from it, so wasm hosts and persistent workers do not
 //! receive their parent-death signal when it exits.
 
-use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread;
+use std::{io, thread};
 
 use parking_lot::Mutex;
 use swarm_api::format_error_chain;

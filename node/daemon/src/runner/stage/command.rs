@@ -1,12 +1,11 @@
 //! Prepares a stage whose program is a native process, and configures the process backend for its
 //! tasks.
 
-use std::io;
 use std::path::Path;
-use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{io, slice};
 
 use swarm_api::display;
 use swarm_executor::{

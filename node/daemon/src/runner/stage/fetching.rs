@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{TryStreamExt, stream};
 use serde::de::DeserializeOwned;
-use swarm_protocol::codec;
-use swarm_protocol::{BundleUsage, Hash, LeasedTaskBatch, NodeId};
+use swarm_protocol::{BundleUsage, Hash, LeasedTaskBatch, NodeId, codec};
 
 use super::{StagePrepareError, StagePreparer};
 use crate::blobs::BlobSources;

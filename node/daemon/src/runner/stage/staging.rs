@@ -2,11 +2,10 @@
 //! [`TaskInvocation`] for that backend.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io};
 
 use swarm_executor::{
     ScratchDir, TASK_INPUTS_MOUNT, TaskDirectories, TaskInvocation, TaskStdin, WORKER_DIRECTORY,
