@@ -2,7 +2,6 @@
 
 import filecmp
 import os
-import re
 import signal
 
 import pytest
@@ -188,7 +187,6 @@ class TestUnsentFile:
 
     def assert_original_is_in_trash(self, machine, run):
         assert_succeeded(run)
-        trash = re.search(f"`({HOME}/.*trash.*)`", run.stderr)
-        assert trash, str(run)
-        [kept] = machine.path(trash[1]).rglob("*big.dat*")
+        trash = machine.path(f"{HOME}/.local/state/swarm/trash")
+        [kept] = trash.rglob("big.dat.*")
         assert filecmp.cmp(kept, self.original, False)

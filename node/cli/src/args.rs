@@ -144,6 +144,9 @@ pub(super) enum CliSubcommand {
     /// Follow a job, and receive its output and files
     #[command(after_help = examples!("swarm attach @last", "swarm attach @last --to results"))]
     Attach(AttachArgs),
+    /// Reverse the changes that `swarm run` or Python calls have made to your files
+    #[command(after_help = examples!("swarm undo --dry-run", "swarm undo"))]
+    Undo(UndoArgs),
     /// Print the output of tasks, in task order
     #[command(after_help = examples!(
         "swarm logs @last",
@@ -759,6 +762,9 @@ pub(super) struct RunArgs {
     /// (repeatable)
     #[arg(long, value_name = "GLOB", help_heading = INPUT_HEADING)]
     pub(super) exclude: Vec<String>,
+    /// Delete the files that tasks remove or replace, instead of keeping them for `swarm undo`
+    #[arg(long, help_heading = INPUT_HEADING)]
+    pub(super) no_trash: bool,
     /// Download items that are https://, http:// or s3:// URLs, and pass them as files such as
     /// s3/BUCKET/KEY; S3 keys may have wildcards [default: only s3://, and only without --network]
     #[arg(long, help_heading = INPUT_HEADING)]
@@ -929,6 +935,20 @@ pub(super) struct AttachArgs {
     /// their original paths on the submitting machine; otherwise the current directory]
     #[arg(long, value_name = "DIR")]
     pub(super) to: Option<PathBuf>,
+    /// Apply the job's changes again after `swarm undo`
+    #[arg(long)]
+    pub(super) redo: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct UndoArgs {
+    /// A job of the run; all jobs of a Python process are one run [default: the latest run that
+    /// changed files in this directory]
+    #[arg(value_name = "JOB")]
+    pub(super) job: Option<String>,
+    /// List what would be restored and removed, and change nothing
+    #[arg(short = 'n', long)]
+    pub(super) dry_run: bool,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -1118,6 +1138,9 @@ pub(super) struct PruneJobsArgs {
     /// (repeatable)
     #[arg(long = "label", value_name = "K[=V]", value_parser = parse_label_filter)]
     pub(super) labels: Vec<String>,
+    /// Empty this machine's trash instead, after which its runs cannot be undone; needs no node
+    #[arg(long, conflicts_with_all = ["state", "labels"])]
+    pub(super) trash: bool,
     /// List the jobs instead of removing them
     #[arg(short = 'n', long)]
     pub(super) dry_run: bool,

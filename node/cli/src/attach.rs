@@ -15,6 +15,9 @@ use crate::wait::{detach_on_interrupt, report_job_result};
 
 /// Runs `swarm attach`.
 pub(super) async fn attach(client: &SwarmClient, args: &AttachArgs) -> Result<(), ApiError> {
+    let mut client = client.clone();
+    client.redoes_undone_runs = args.redo;
+    let client = &client;
     let job = client.job(&args.id).await?;
     if let Some(blobs) = job.workspace() {
         let mut listener = InterruptListener::start()?;

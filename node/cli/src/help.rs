@@ -14,7 +14,7 @@ use crate::args::Cli;
 type CommandGroups = &'static [(&'static str, &'static [&'static str])];
 
 const COMMON_COMMANDS: CommandGroups = &[
-    ("Run work", &["run", "submit", "retry", "cancel"]),
+    ("Run work", &["run", "undo", "submit", "retry", "cancel"]),
     ("Follow jobs", &["ls", "explain", "attach", "logs", "get"]),
     (
         "Set up machines",
@@ -66,7 +66,9 @@ const COMMON_OPTIONS: [(&str, &[&str]); 2] = [
 const ALL_COMMANDS: CommandGroups = &[
     (
         "Run work",
-        &["run", "submit", "plan", "validate", "retry", "cancel"],
+        &[
+            "run", "undo", "submit", "plan", "validate", "retry", "cancel",
+        ],
     ),
     (
         "Follow jobs",

@@ -55,6 +55,7 @@ mod terminal;
 mod terminal_filter;
 mod token;
 mod ui;
+mod undo;
 mod value_parsers;
 mod verify;
 mod wait;
@@ -215,9 +216,11 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Ls(args) => jobs::ls(&client(&global)?, &global, &args).await,
         CliSubcommand::Show(args) => jobs::show(&client(&global)?, &global, &args).await,
         CliSubcommand::Attach(args) => attach::attach(&client(&global)?, &args).await,
+        CliSubcommand::Undo(args) => undo::undo(&args),
         CliSubcommand::Wait(args) => jobs::wait(&client(&global)?, &global, &args).await,
         CliSubcommand::Cancel(args) => jobs::cancel(&client(&global)?, &global, &args).await,
         CliSubcommand::Rm(args) => storage::rm(&client(&global)?, &global, &args).await,
+        CliSubcommand::Prune(args) if args.trash => storage::prune_trash(&args).await,
         CliSubcommand::Prune(args) => storage::prune(&client(&global)?, &global, &args).await,
         CliSubcommand::Df(args) => storage::df(&client(&global)?, &global, &args).await,
         CliSubcommand::Status => jobs::status(&client(&global)?, &global).await,

@@ -12,6 +12,8 @@ use swarm_api::view::{
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
 use swarm_client::blocking::blocking;
+use swarm_client::delivery::trash_directory;
+use swarm_client::files::trash::{self, TrashUsage};
 use swarm_protocol::JobState;
 
 use crate::args::{DiskUsageArgs, GlobalArgs, PruneJobsArgs, RemoveJobsArgs};
@@ -29,7 +31,13 @@ pub(super) async fn df(
     args: &DiskUsageArgs,
 ) -> Result<(), ApiError> {
     if !args.jobs {
-        return output::print_list(global.output, &client.node_disk_usage().await?);
+        let nodes = client.node_disk_usage().await;
+        let printed = nodes.and_then(|nodes| output::print_list(global.output, &nodes));
+        // The trash is this user's and not the node's, so it is shown even without a node.
+        for usage in trash::measure(&trash_directory()?) {
+            stderr_line!("trash: {}", describe_trash(&usage));
+        }
+        return printed;
     }
     let (jobs, nodes) = tokio::try_join!(client.job_disk_usage(), client.nodes())?;
     output::print_list(global.output, &jobs)?;
@@ -85,7 +93,13 @@ pub(super) async fn prune(
         return print_report(global.output, &first_report);
     }
     if !first_report.items.is_empty() {
-        confirm(&first_report.items).await?;
+        let summary = describe_jobs(&first_report.items);
+        let ids = Vec::from_iter(first_report.items.iter().map(|job| job.id.clone()));
+        let question = format!(
+            "{}\nRemove {summary} from all nodes, including results that nobody has fetched?",
+            abbreviate_list(&ids)
+        );
+        confirm(&summary, &question).await?;
     }
     let mut report = JobRemovalReport {
         kept: first_report.kept,
@@ -106,6 +120,40 @@ pub(super) async fn prune(
     print_report(global.output, &report).and(removed)
 }
 
+/// Runs `swarm prune --trash`.
+pub(super) async fn prune_trash(args: &PruneJobsArgs) -> Result<(), ApiError> {
+    let directory = trash_directory()?;
+    let empty = |is_dry_run| {
+        let usages = trash::empty(&directory, args.older_than.unwrap_or_default(), is_dry_run);
+        let usages = usages.map_err(|error| {
+            ApiError::with_cause(ErrorCode::Failed, "cannot empty the trash", &error)
+        })?;
+        Ok::<_, ApiError>(Vec::from_iter(usages.iter().map(describe_trash)).join(" and "))
+    };
+    let contents = empty(true)?;
+    if contents.is_empty() {
+        stderr_line!("the trash has nothing to remove");
+    } else if args.dry_run {
+        stderr_line!("would remove {contents}");
+    } else {
+        if !args.yes {
+            let question = format!("Remove {contents}? These runs can then not be undone.");
+            confirm(&contents, &question).await?;
+        }
+        stderr_line!("removed {}", empty(false)?);
+    }
+    Ok(())
+}
+
+fn describe_trash(usage: &TrashUsage) -> String {
+    format!(
+        "{} of {} in `{}`",
+        format_bytes(usage.bytes),
+        pluralize(usage.runs, "run"),
+        sanitize(&usage.directory.to_string_lossy())
+    )
+}
+
 /// A value of `swarm prune --state`.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(super) enum FinishedJobState {
@@ -124,20 +172,14 @@ impl From<&FinishedJobState> for JobState {
     }
 }
 
-/// Asks on the terminal whether to remove the jobs. Fails unless the answer is yes.
-async fn confirm(jobs: &[JobDiskUsageEntry]) -> Result<(), ApiError> {
-    let summary = describe_jobs(jobs);
+/// Asks on the terminal whether to remove what `summary` describes. Fails unless the answer is yes.
+async fn confirm(summary: &str, question: &str) -> Result<(), ApiError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         let message = format!("removing {summary} needs a confirmation, but there is no terminal");
         return Err(ApiError::new(ErrorCode::Usage, message)
             .hint("add `--yes` to remove them, or `--dry-run` to list them"));
     }
-    let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
-    let question = format!(
-        "{}\nRemove {summary} from all nodes, including results that nobody has fetched? [y/N] ",
-        abbreviate_list(&ids)
-    );
-    write_stderr(question.as_bytes());
+    write_stderr(format!("{question} [y/N] ").as_bytes());
     let answer = blocking(|| io::stdin().lines().next()).await;
     let answer = answer.and_then(Result::ok).unwrap_or_default();
     match answer.trim().to_lowercase().as_str() {

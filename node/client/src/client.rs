@@ -15,6 +15,8 @@ pub struct SwarmClient {
     /// Whether the node runs inside this process. Its jobs then end with the process, and no other
     /// command can reach them.
     pub is_embedded: bool,
+    /// Whether a delivery applies results again that `swarm undo` has reversed.
+    pub redoes_undone_runs: bool,
 }
 
 impl SwarmClient {
@@ -24,6 +26,7 @@ impl SwarmClient {
             node: RemoteNodeClient::new(data_dir),
             frontend,
             is_embedded: false,
+            redoes_undone_runs: false,
         }
     }
 }
@@ -32,6 +35,7 @@ impl Clone for SwarmClient {
     fn clone(&self) -> Self {
         Self {
             is_embedded: self.is_embedded,
+            redoes_undone_runs: self.redoes_undone_runs,
             ..Self::new(self.data_dir(), Arc::clone(&self.frontend))
         }
     }

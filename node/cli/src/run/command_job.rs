@@ -234,6 +234,7 @@ impl<'a> CommandJobBuilder<'a> {
             run_id: RandomState::new().hash_one(std::process::id()),
             output: self.args.parallel.output(),
             halt: self.halt_rule(),
+            skips_trash: self.args.no_trash,
             labels: commands.map(command_label).collect(),
             stage_directories: machines.map(|it| it.directory.clone()).collect(),
             environment,

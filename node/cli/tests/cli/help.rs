@@ -50,9 +50,11 @@ fn help_examples_succeed() {
     }
     let needs_closed_swarm = |line: &String| {
         line.contains(":::")
-            || ["attach", "invite", "remove", "close", "pause", "resume"]
-                .iter()
-                .any(|name| line.contains(&format!("swarm {name}")))
+            || [
+                "attach", "undo", "invite", "remove", "close", "pause", "resume",
+            ]
+            .iter()
+            .any(|name| line.contains(&format!("swarm {name}")))
     };
     let (admission, others): (Vec<_>, Vec<_>) = others.into_iter().partition(needs_closed_swarm);
     let (closed, elsewhere) = (TestDir::closed(), TestDir::closed());
@@ -67,7 +69,11 @@ fn help_examples_succeed() {
         closed.swarm(&["status", "-o", "json"]).finish().json()["alive"] == 2
     });
     let runs_programs = closed.has_command_sandbox();
-    let needs_sandbox = |line: &str| line.contains(":::") || line.contains("swarm attach");
+    let needs_sandbox = |line: &str| {
+        [":::", "swarm attach", "swarm undo"]
+            .iter()
+            .any(|it| line.contains(it))
+    };
     for line in admission
         .iter()
         .filter(|line| runs_programs || !needs_sandbox(line))
@@ -75,6 +81,10 @@ fn help_examples_succeed() {
         if line.contains("swarm attach") {
             let detached = closed.swarm(&["run", "--detach", "--once", "true"]);
             assert_eq!(detached.finish().code, 0);
+        }
+        if line.contains("swarm undo") {
+            let run = closed.swarm(&["run", "--once", "touch", "new.txt"]);
+            assert_eq!(run.finish().code, 0);
         }
         let done = closed.shell(line.trim()).finish();
         assert_eq!(done.code, 0, "{line}: {done:?}");

@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use serde::Serialize;
 use swarm_api::display::{pluralize, sanitize};
@@ -26,11 +27,14 @@ use super::WorkspaceJob;
 use super::fetch::{below, fetch_decoded, fetch_workspace, invalid_workspace};
 use super::originals::OriginalFileCache;
 use super::problems::violation_remedy;
-use super::state::LocalRunState;
+use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
 use crate::blocking::blocking;
 use crate::error::library_error;
-use crate::files::apply::{ApplyProblem, ApplySummary, ChangeApplier, Destination, TaskChanges};
+use crate::files::apply::{
+    ApplyOptions, ApplyProblem, ApplySummary, ChangeApplier, Destination, TaskChanges,
+};
+use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
     FinishedTask, FollowMode, FollowOptions, ResultDownloader, TaskConsumer, TaskId,
     TaskResultReader, WantedResults, consume_tasks,
@@ -171,14 +175,25 @@ impl TaskChangeWriter {
             ),
         };
         let manifest = Arc::clone(workspace.manifest());
-        let options = state.apply_options(choose_destination(&manifest)?);
+        let job = DeliveredJob {
+            id: detail.item.id.clone(),
+            full_id: detail.item.job.clone(),
+        };
+        let trash = match workspace {
+            JobWorkspace::Commands(..) => None,
+            JobWorkspace::Calls(..) => Some(trash_of_process()?),
+        };
+        let options = ApplyOptions {
+            redo: client.redoes_undone_runs,
+            ..state.apply_options(choose_destination(&manifest)?, job, trash)
+        };
         let applier = blocking(move || match removes_expired_state {
             true => ChangeApplier::open(manifest, options),
             false => ChangeApplier::open_without_expiry(manifest, &options),
         });
         let applier = applier
             .await
-            .map_err(|error| library_error(ErrorCode::Failed, &error, None))?;
+            .map_err(|error| library_error(ErrorCode::Failed, &error, error.hint()))?;
         Ok(Self {
             client: client.clone(),
             downloader,
@@ -262,6 +277,9 @@ impl TaskChangeWriter {
         for applied in self.applier.apply(vec![changes]) {
             let applied = applied.map_err(|error| failed(&error))?;
             problems.extend(applied.problems.iter().map(DeliveryProblem::from));
+        }
+        for warning in self.applier.take_warnings() {
+            self.client.frontend.warn(sanitize(&warning));
         }
         if let (None, Some(outside)) = (before.outside, self.applier.summary().outside) {
             let outside = outside.display();
@@ -366,6 +384,19 @@ impl From<&ApplyProblem> for DeliveryProblem {
             remedy: None,
         }
     }
+}
+
+/// All jobs of calls that one process delivers are one run, which is undone as a whole.
+fn trash_of_process() -> Result<SharedTrash, ApiError> {
+    static TRASH: OnceLock<SharedTrash> = OnceLock::new();
+
+    let directory = trash_directory()?;
+    let trash = TRASH.get_or_init(|| {
+        // The standard library seeds each hasher from the operating system's random source.
+        let run_id = RandomState::new().hash_one(std::process::id());
+        RunTrash::shared(directory, &format!("{run_id:016x}"), true)
+    });
+    Ok(Arc::clone(trash))
 }
 
 /// Lets a task add to the new files that it opened for appending, which tasks of other jobs may have

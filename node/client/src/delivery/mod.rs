@@ -40,7 +40,7 @@ pub use self::changes::{
 pub use self::fetch::{attach_to_commands, below};
 pub use self::problems::abbreviate_item;
 pub use self::session::{DeliveryRole, DeliverySession, UserInterrupt};
-pub use self::state::record_submission;
+pub use self::state::{record_submission, trash_directory};
 use crate::environment::EnvironmentSummary;
 use crate::follow::TaskId;
 use crate::selector::TaskSelection;
@@ -56,6 +56,8 @@ pub struct DeliveryPlan {
     pub labels: Vec<CommandLabel>,
     /// With `--on-all`, the subdirectory for the results of each stage. Otherwise empty.
     pub stage_directories: Vec<String>,
+    /// Whether removed and replaced files are deleted for good (`--no-trash`).
+    pub skips_trash: bool,
     /// Absent for a job that runs in an image.
     #[serde(default)]
     pub environment: Option<EnvironmentSummary>,
@@ -174,6 +176,7 @@ impl WorkspaceJob {
                 halt: None,
                 labels: items.iter().map(label).collect(),
                 stage_directories: Vec::new(),
+                skips_trash: false,
                 environment: None,
             },
         }

@@ -30,7 +30,8 @@ use crate::SwarmClient;
 use crate::blocking::blocking;
 use crate::delivery_report::report_delivered;
 use crate::error::{detached_error, output_error};
-use crate::files::apply::{ChangeApplier, Destination};
+use crate::files::apply::{ApplyOptions, ChangeApplier, Destination};
+use crate::files::trash::DeliveredJob;
 use crate::follow::{
     BATCH_EVENTS_MAX, FollowMode, FollowOptions, JobMonitor, ResultDownloader, TaskEvent,
     TaskFollower, TaskId, WaitOptions, WantedResults, consumer_panicked, spawn_consumer,
@@ -237,7 +238,15 @@ impl RunningSession<'_> {
             state.record_submission(&job)?;
         }
         let is_in_place = matches!(destination, Destination::InPlace);
-        let (manifest, options) = (Arc::clone(&job.manifest), state.apply_options(destination));
+        let ids = DeliveredJob {
+            id: self.session.id.to_owned(),
+            full_id: self.session.full_id.to_owned(),
+        };
+        let options = ApplyOptions {
+            redo: self.session.client.redoes_undone_runs,
+            ..state.apply_options(destination, ids, None)
+        };
+        let manifest = Arc::clone(&job.manifest);
         let applier = blocking(move || ChangeApplier::open(manifest, options))
             .await
             .map_err(|error| {
@@ -651,12 +660,9 @@ fn print_summary(
             files.files_removed
         )
     });
-    let trash = files.trash.as_ref().map(|path| {
-        format!(
-            "replaced and removed files are kept in `{}`",
-            path.display()
-        )
-    });
+    let has_originals = files.files_removed + files.files_replaced > 0 && !files.has_lost_originals;
+    let trash =
+        (is_complete && has_originals).then(|| "`swarm undo` restores the originals".to_owned());
     let outside = files.outside.as_ref().map(|path| {
         format!(
             "files outside the working directory are in `{}`",

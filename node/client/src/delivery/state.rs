@@ -17,17 +17,29 @@ use swarm_protocol::{Hash, codec};
 
 use super::WorkspaceJob;
 use crate::files::apply::{ApplyOptions, Destination};
+use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 
 /// How long a submission is remembered: three times as long as results are kept by default.
 const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// The subdirectory with one file for each submission.
 const RECORDS_DIRECTORY: &str = "submitted";
+const TRASH_DIRECTORY: &str = "trash";
 
 /// The local state of one run, which `swarm retry` continues.
 pub(crate) struct LocalRunState {
     pub directory: PathBuf,
     /// The name of the run's files.
     key: String,
+    keeps_originals: bool,
+}
+
+/// The directory with the undo logs of the user's runs, and the originals on its file system.
+///
+/// # Errors
+///
+/// Fails if the user has no private directory for state.
+pub fn trash_directory() -> Result<PathBuf, ApiError> {
+    Ok(state_directory()?.join(TRASH_DIRECTORY))
 }
 
 /// Records that this user submitted `job` from this machine, which lets `swarm attach` deliver the
@@ -55,13 +67,20 @@ pub(crate) fn was_submitted_here(
 impl LocalRunState {
     pub(super) fn open(job: &WorkspaceJob) -> Result<Self, ApiError> {
         let encoded = codec::encode(&(&*job.manifest, &job.tasks, &job.plan));
-        Self::with_key(Hash::of(&encoded).to_hex())
+        Ok(Self {
+            keeps_originals: !job.plan.skips_trash,
+            ..Self::with_key(Hash::of(&encoded).to_hex())?
+        })
     }
 
     /// Opens the state of the run that these hexadecimal digits identify.
     pub(crate) fn with_key(key: String) -> Result<Self, ApiError> {
         let directory = state_directory()?;
-        Ok(Self { directory, key })
+        Ok(Self {
+            directory,
+            key,
+            keeps_originals: true,
+        })
     }
 
     pub(super) fn record_submission(&self, job: &WorkspaceJob) -> Result<(), ApiError> {
@@ -76,7 +95,13 @@ impl LocalRunState {
     }
 
     /// Returns the options for delivering the run to `destination`, which has its own journal.
-    pub(crate) fn apply_options(&self, destination: Destination) -> ApplyOptions {
+    /// `trash` is that of a larger run to which this one belongs.
+    pub(crate) fn apply_options(
+        &self,
+        destination: Destination,
+        job: DeliveredJob,
+        trash: Option<SharedTrash>,
+    ) -> ApplyOptions {
         let name = match &destination {
             Destination::InPlace => self.key.clone(),
             Destination::Below(directory) => {
@@ -86,8 +111,16 @@ impl LocalRunState {
         };
         ApplyOptions {
             destination,
+            trash: trash.unwrap_or_else(|| {
+                RunTrash::shared(
+                    self.directory.join(TRASH_DIRECTORY),
+                    &name,
+                    self.keeps_originals,
+                )
+            }),
             journal: self.directory.join("journals").join(name),
-            trash: self.directory.join("trash"),
+            job,
+            redo: false,
         }
     }
 

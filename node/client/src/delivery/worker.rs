@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use swarm_api::display::short_hex;
+use swarm_api::display::{sanitize, short_hex};
 use swarm_api::view::TaskEndState;
 use swarm_api::{ApiError, format_error_chain};
 use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceReport, WorkspaceViolation};
@@ -26,6 +26,7 @@ use super::problems::{
 };
 use crate::files::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
 use crate::follow::{BATCH_EVENTS_MAX, FinishedTask, LiveOutput, TaskEvent, TaskResultReader};
+use crate::frontend::{Notice, NoticeLevel};
 use crate::printing::{OutputDefect, TaskOutputPrinter};
 
 /// Maximum number of tasks that are applied together, and that keep prefetched bytes in memory
@@ -315,6 +316,10 @@ impl DeliveryWorker {
         let positions: Vec<usize> = changes.iter().map(|it| it.task_index as usize).collect();
         let results = self.applier.apply(changes);
         self.originals.clear();
+        for warning in self.applier.take_warnings() {
+            self.printer
+                .notify(Notice::new(NoticeLevel::Warning, sanitize(&warning)))?;
+        }
         for (position, result) in positions.into_iter().zip(results) {
             match result {
                 Ok(applied) => {

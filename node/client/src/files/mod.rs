@@ -2,8 +2,13 @@
 //!
 //! `apply` makes a task's changes to a workspace, and `download` adds whole files to a directory. Both
 //! reach the disk only through `tree`, write a temporary file first, and rename it once its content
-//! is verified.
+//! is verified. `trash` logs what `apply` does and keeps the originals, with which `undo` reverses it.
 
 pub mod apply;
 pub(crate) mod download;
+#[cfg(test)]
+mod fixture;
+mod frame;
+pub mod trash;
 mod tree;
+pub mod undo;

@@ -3,10 +3,13 @@
 //! Every path is resolved from `/`, one directory descriptor at a time.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt};
+use std::path::Path;
 use std::sync::Arc;
 
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
@@ -21,6 +24,8 @@ const OPEN_DIRECTORIES_MAX: usize = 64;
 /// Maximum number of files that are synced one by one. Beyond that, syncing their whole file system
 /// is cheaper, although it also waits for the writes of other programs.
 const SEPARATE_SYNCS_MAX: usize = 16;
+/// Size of the buffer through which content is streamed.
+pub(super) const COPY_BUFFER_BYTES: usize = 64 << 10;
 /// How a directory is opened in order to resolve names. `O_PATH` needs no read permission.
 #[cfg(target_os = "linux")]
 const SEARCH_ACCESS: OFlags = OFlags::PATH;
@@ -40,6 +45,10 @@ pub(super) struct FileStatus {
     pub(super) len: u64,
     pub(super) modified: FileTime,
     pub(super) mode: u32,
+    /// The number of hard links.
+    pub(super) links: u64,
+    /// The disk usage, which for a sparse file is less than `len`.
+    pub(super) disk_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +100,43 @@ impl FileTree {
         let (parent, name) = self.resolve_for_change(path)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         Ok(fs::openat(parent, name, flags, Mode::from_raw_mode(0o666))?.into())
+    }
+
+    /// Opens a file for appending. Makes a read-only one writable for a moment, as a task must have done.
+    pub(super) fn open_for_overwrite(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> io::Result<File> {
+        let access = OFlags::WRONLY | OFlags::APPEND;
+        match self.open(path, access) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                self.set_mode(path, status.mode | 0o200)?;
+                let opened = self.open(path, access);
+                self.set_mode(path, status.mode)?;
+                opened
+            }
+            result => result,
+        }
+    }
+
+    /// Copies the rest of `source` to a file with the mode and time of `status`, and waits until that is
+    /// on disk. The file system may share the blocks. After an error, there is no file.
+    pub(super) fn copy_to(
+        &mut self,
+        source: &mut File,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> io::Result<()> {
+        let _left_by_an_interrupted_copy = self.remove_file(path);
+        let mut file = self.create(path)?;
+        let mut copy = || {
+            io::copy(source, &mut file)?;
+            self.set_mode(path, status.mode | 0o400)?;
+            self.set_modified(path, status.modified)?;
+            file.sync_all()
+        };
+        copy().inspect_err(|_| drop(self.remove_file(path)))
     }
 
     pub(super) fn create_directory(&mut self, path: &WorkspacePath, mode: u32) -> io::Result<()> {
@@ -262,6 +308,8 @@ impl FileStatus {
                 nanoseconds: stat.st_mtime_nsec as _,
             },
             mode: mode & 0o7777,
+            links: stat.st_nlink as _,
+            disk_bytes: (stat.st_blocks as u64).saturating_mul(512),
         }
     }
 
@@ -310,6 +358,28 @@ impl PendingSyncs {
         }
         Ok(())
     }
+}
+
+pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {
+    Path::new(OsStr::from_bytes(path.as_bytes()))
+}
+
+pub(super) fn to_workspace_path(path: &Path) -> io::Result<WorkspacePath> {
+    WorkspacePath::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
+}
+
+/// Whether `file` has the first `len` bytes of `expected` at `offset`.
+pub(super) fn contains_at(file: &File, offset: u64, expected: &File, len: u64) -> io::Result<bool> {
+    for start in (0..len).step_by(COPY_BUFFER_BYTES) {
+        let chunk_len = (len - start).min(COPY_BUFFER_BYTES as u64) as usize;
+        let (mut actual, mut wanted) = (vec![0; chunk_len], vec![0; chunk_len]);
+        file.read_exact_at(&mut actual, offset + start)?;
+        expected.read_exact_at(&mut wanted, start)?;
+        if actual != wanted {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn sync_file(file: &File) -> io::Result<()> {

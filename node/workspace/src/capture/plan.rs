@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::rc::Rc;
 
-use swarm_protocol::workspace::{WorkspacePath, is_cache_name};
+use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
 use super::file_system::{DirectoryKind, LocalFile, LocalFileSystem, is_gone};
 use super::ignore_rules::IgnoreRules;
@@ -149,7 +149,10 @@ impl<'a> WorkspacePlanner<'a> {
         let names = self.file_system.names_up_to(directory, count_max)?;
         let is_home = self.home.as_ref() == Some(directory);
         let mut children = Vec::with_capacity(names.len());
-        for name in names.iter().filter(|it| !(is_home && it.starts_with(b"."))) {
+        for name in names
+            .iter()
+            .filter(|it| !(is_home && it.starts_with(b".") || is_trash_name(it)))
+        {
             let path = directory.join(name).ok()?;
             // A directory that can be read but not searched has names without metadata.
             let Some(file) = self.file_system.file(&path) else {

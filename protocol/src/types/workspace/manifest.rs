@@ -16,6 +16,9 @@ pub const SYSTEM_FILES_MAX: usize = 256;
 /// Where the submitter's compiled locales appear in the sandbox, as `NAME/LC_*`.
 pub const LOCALE_DIRECTORY: &str = "/run/swarm/locale";
 
+/// Starts the names of the directories in which clients keep removed files, possibly after a dot.
+pub const TRASH_NAME_PREFIX: &str = "swarm-trash-";
+
 /// The directories in which a [`SystemFile`] may be.
 const SYSTEM_FILE_DIRECTORIES: [&str; 3] = ["/etc", "/usr", LOCALE_DIRECTORY];
 /// Directories for temporary files.
@@ -480,6 +483,13 @@ impl HaltCondition {
 /// Whether a directory with this name is a cache, which is neither sent nor delivered.
 pub fn is_cache_name(name: &[u8]) -> bool {
     CACHE_NAMES.iter().any(|it| it.as_bytes() == name)
+}
+
+/// Whether a directory with this name holds the originals of earlier runs, which are never sent.
+pub fn is_trash_name(name: &[u8]) -> bool {
+    let name = name.strip_prefix(b".").unwrap_or(name);
+    let id = name.strip_prefix(TRASH_NAME_PREFIX.as_bytes());
+    id.is_some_and(|id| !id.is_empty() && id.iter().all(u8::is_ascii_hexdigit))
 }
 
 fn is_temporary_directory(path: &WorkspacePath) -> bool {

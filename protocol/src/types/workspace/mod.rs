@@ -26,9 +26,9 @@ pub use self::delivery::{HaltTiming, JobLogTarget, OutputGrouping, OutputOptions
 pub use self::manifest::{
     CommandPart, DirectoryListing, EntryKind, FileContent, FileTime, HaltCondition,
     InvalidWorkspace, LOCALE_DIRECTORY, SYSTEM_FILES_MAX, SharedPathCheck, SystemFile,
-    WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand, WorkspaceEntries, WorkspaceEntry,
-    WorkspaceManifest, WorkspaceReuseOptions, WorkspaceTask, WorkspaceUser, WriteScope,
-    is_cache_name,
+    TRASH_NAME_PREFIX, WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand,
+    WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspaceReuseOptions, WorkspaceTask,
+    WorkspaceUser, WriteScope, is_cache_name, is_trash_name,
 };
 pub use self::pack::{InvalidPack, PACK_BYTES_MAX, encode_pack, pack_members};
 pub use self::path::{InvalidWorkspacePath, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};

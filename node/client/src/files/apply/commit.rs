@@ -8,9 +8,8 @@
 //!   are no more removals.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::FileExt;
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -18,13 +17,14 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath, is_cache_name};
 
 use super::error::duplicate;
 use super::journal::{JournalRecord, ResultKey};
-use super::layout::{appended_suffix, as_std_path, conflict_suffix};
+use super::layout::{appended_suffix, conflict_suffix};
+use super::originals::PlanContext;
 use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
-use super::staging::COPY_BUFFER_BYTES;
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
-use crate::files::tree::{FileStatus, LocalFileKind};
+use crate::files::trash::log::RecordedChange;
+use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, LocalFileKind, contains_at};
 
 const SETGID: u32 = 0o2000;
 
@@ -87,7 +87,8 @@ pub(super) struct RemovalStep {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct ObsoleteFile {
     pub(super) status: FileStatus,
-    pub(super) needs_trash: bool,
+    /// Whether its content was not sent, and has no other name.
+    pub(super) is_only_copy: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -101,7 +102,7 @@ pub(super) struct MetadataStep {
 
 /// What the first attempt at a plan has done so far.
 #[derive(Default)]
-struct UndoLog<'a> {
+struct RollbackLog<'a> {
     /// Each append, with the number of bytes written.
     appends: Vec<(&'a AppendStep, u64)>,
     directories: Vec<&'a WorkspacePath>,
@@ -171,11 +172,11 @@ impl ChangeApplier {
         }
         for (plan, state) in plans.iter().zip(&states) {
             if state.is_err() {
-                self.roll_back(plan, &UndoLog::default());
+                self.roll_back(plan, &RollbackLog::default());
             }
         }
         advance(plans, &mut states, |plan| {
-            let mut undo = UndoLog::default();
+            let mut undo = RollbackLog::default();
             let written = self.write_files(plan, &mut undo);
             if written.is_err() && !undo.is_irreversible {
                 self.roll_back(plan, &undo);
@@ -189,36 +190,28 @@ impl ChangeApplier {
 
     /// Finishes a plan that was interrupted, or that failed when it could no longer be undone.
     pub(super) fn resume(&mut self, plan: &TaskPlan) -> ApplyOutcome {
-        // The user may have deleted the temporary link that was to preserve a replaced file.
-        let mut plan = plan.clone();
-        let replaced = plan.placements.iter_mut().flat_map(|it| &mut it.replaces);
-        replaced.for_each(|file| file.needs_trash = true);
-        for step in &mut plan.preparations {
-            if let PreparationStep::Evict(removal) = step {
-                removal.file.needs_trash = true;
-            }
-        }
-        self.write_files(&plan, &mut UndoLog::default())?;
-        let synced = self.sync_directories(std::slice::from_ref(&plan));
+        self.write_files(plan, &mut RollbackLog::default())?;
+        let synced = self.sync_directories(std::slice::from_ref(plan));
         synced.map_err(ApplyError::Sync)?;
-        self.finish(&plan)
+        self.finish(plan)
     }
 
     fn write_files<'a>(
         &mut self,
         plan: &'a TaskPlan,
-        undo: &mut UndoLog<'a>,
+        undo: &mut RollbackLog<'a>,
     ) -> Result<(), ApplyError> {
+        let context = &self.context(plan);
         for step in &plan.appends {
-            self.append(&plan.key, step, undo)?;
+            self.append(context, step, undo)?;
         }
         for step in &plan.preparations {
-            self.prepare(&plan.key, step, undo)?;
+            self.prepare(context, step, undo)?;
         }
         for step in &plan.placements {
             // Once one file is replaced, a temporary hard link may be all that is left of it.
-            undo.is_irreversible |= step.replaces.is_some_and(|file| file.needs_trash);
-            self.place(&plan.key, step)?;
+            undo.is_irreversible |= step.replaces.is_some();
+            self.place(context, step)?;
             undo.is_irreversible = true;
         }
         for step in &plan.overwrites {
@@ -229,8 +222,8 @@ impl ChangeApplier {
                 self.report_lost(&plan.key, path)?;
                 continue;
             }
-            if let Some(cause) = self.overwrite(step).map_err(&at)? {
-                self.keep_beside(&plan.key, staged, path, cause)?;
+            if let Some(cause) = self.overwrite(context, step)? {
+                self.keep_beside(context, staged, path, cause)?;
             }
             self.summary.files_written += 1;
         }
@@ -238,13 +231,13 @@ impl ChangeApplier {
     }
 
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {
-        self.remove_files(plan)?;
+        let context = &self.context(plan);
+        self.remove_files(context, &plan.removals)?;
         for step in &plan.late_placements {
-            self.place(&plan.key, step)?;
+            self.place(context, step)?;
         }
         for step in plan.metadata.iter().rev() {
-            let result = self.set_metadata(step);
-            result.map_err(ApplyError::at(&step.path))?;
+            self.set_metadata(context, step)?;
         }
         let problems = self.journal.problems(&plan.key).to_vec();
         let record = JournalRecord::Finished(plan.key.clone());
@@ -254,7 +247,7 @@ impl ChangeApplier {
     }
 
     /// Undoes a plan. If that fails, the plan stays unfinished and keeps its temporary files.
-    fn roll_back(&mut self, plan: &TaskPlan, undo: &UndoLog<'_>) {
+    fn roll_back(&mut self, plan: &TaskPlan, undo: &RollbackLog<'_>) {
         for (step, written) in &undo.appends {
             let truncated = self.tree.open(&step.path, OFlags::WRONLY).and_then(|file| {
                 if file.metadata()?.len() != step.original.len + written {
@@ -291,15 +284,29 @@ impl ChangeApplier {
 
     fn append<'a>(
         &mut self,
-        key: &ResultKey,
+        context: &PlanContext<'_>,
         step: &'a AppendStep,
-        undo: &mut UndoLog<'a>,
+        undo: &mut RollbackLog<'a>,
     ) -> Result<(), ApplyError> {
-        let at = ApplyError::at(&step.path);
-        if self.tree.status(&step.staged).map_err(&at)?.is_none() {
+        let (key, at) = (context.key, ApplyError::at(&step.path));
+        let Some(staged) = self.tree.status(&step.staged).map_err(&at)? else {
             return self.report_lost(key, &step.path);
+        };
+        let before = self.tree.status(&step.path).map_err(&at)?;
+        // An interrupted append is in the log already.
+        if let Some(old) = before.filter(|it| it.len == step.original.len) {
+            let staged = step.staged.clone();
+            self.log(
+                context,
+                &step.path,
+                RecordedChange::Appended { old, staged },
+            )?;
         }
         if self.append_remainder(step, undo).map_err(&at)? {
+            // Any further bytes are another program's.
+            if before.is_some_and(|it| it.len <= step.original.len + staged.len) {
+                self.log_written(&step.path)?;
+            }
             self.summary.files_written += 1;
             return Ok(());
         }
@@ -309,14 +316,14 @@ impl ChangeApplier {
         let resolution = ConflictResolution::AppendedBytesKeptAs(self.layout.display(&kept));
         let conflict = ProblemKind::Conflict(ConflictCause::ChangedLocally, resolution);
         self.report(key, &step.path, conflict)?;
-        self.tree.rename(&step.staged, &kept).map_err(&at)
+        self.create_from(context, &step.staged, &kept)
     }
 
     /// Appends the staged bytes that the file does not have yet. Returns `false` if it has others.
     fn append_remainder<'a>(
         &mut self,
         step: &'a AppendStep,
-        undo: &mut UndoLog<'a>,
+        undo: &mut RollbackLog<'a>,
     ) -> io::Result<bool> {
         let original = &step.original;
         let is_intact = |it: &FileStatus| it.inode == original.inode && it.len >= original.len;
@@ -340,15 +347,16 @@ impl ChangeApplier {
 
     fn prepare<'a>(
         &mut self,
-        key: &ResultKey,
+        context: &PlanContext<'_>,
         step: &'a PreparationStep,
-        undo: &mut UndoLog<'a>,
+        undo: &mut RollbackLog<'a>,
     ) -> Result<(), ApplyError> {
         match step {
             PreparationStep::CreateDirectory { path, mode } => {
                 let at = ApplyError::at(path);
                 let status = self.tree.status(path).map_err(&at)?;
                 if !status.is_some_and(|it| it.is_directory()) {
+                    self.log(context, path, RecordedChange::CreatedDirectory)?;
                     self.tree.create_directory(path, *mode).map_err(&at)?;
                     undo.directories.push(path);
                 }
@@ -357,9 +365,9 @@ impl ChangeApplier {
                 let path = &removal.path;
                 let status = self.tree.status(path).map_err(ApplyError::at(path))?;
                 if status.is_some_and(|it| !it.is_directory()) {
-                    match self.remove(removal) {
-                        Ok(()) => undo.is_irreversible = true,
-                        Err(problem) => self.report(key, path, problem)?,
+                    match self.remove(context, removal)? {
+                        None => undo.is_irreversible = true,
+                        Some(problem) => self.report(context.key, path, problem)?,
                     }
                 }
             }
@@ -367,152 +375,245 @@ impl ChangeApplier {
         Ok(())
     }
 
-    fn place(&mut self, key: &ResultKey, step: &PlacementStep) -> Result<(), ApplyError> {
+    fn place(&mut self, context: &PlanContext<'_>, step: &PlacementStep) -> Result<(), ApplyError> {
         let PlacementStep { staged, path, .. } = step;
         let at = ApplyError::at(path);
         let current = self.tree.status(path).map_err(&at)?;
         let is_placed = current.is_some_and(|it| it.inode == step.inode);
-        if self.tree.status(staged).map_err(&at)?.is_none() {
+        let Some(new) = self.tree.status(staged).map_err(&at)? else {
             return if is_placed {
                 Ok(())
             } else {
-                self.report_lost(key, path)
+                self.report_lost(context.key, path)
             };
-        }
-        let conflict = match (current, step.replaces) {
-            (None, _) => self.tree.rename(staged, path).map(|()| None),
-            // Renaming one hard link of a file to another does nothing.
-            _ if is_placed => self.tree.remove_file(staged).map(|()| None),
-            (Some(status), Some(file)) if status.is_unchanged_since(&file.status) => {
-                if !file.needs_trash {
-                    self.tree.replace(staged, path).map(|()| None)
-                } else if self.move_to_trash(path, &status).is_ok() {
-                    self.tree.rename(staged, path).map(|()| None)
-                } else {
-                    Ok(Some(ConflictCause::TrashFailed))
-                }
-            }
-            (Some(status), _) if status.is_directory() => Ok(Some(ConflictCause::NotEmpty)),
-            (Some(_), _) => Ok(Some(ConflictCause::ChangedLocally)),
         };
-        if let Some(cause) = conflict.map_err(&at)? {
-            self.keep_beside(key, staged, path, cause)?;
+        let conflict = match (current, step.replaces) {
+            (None, _) => self.create_from(context, staged, path).map(|()| None)?,
+            // Renaming one hard link of a file to another does nothing.
+            _ if is_placed => self.tree.remove_file(staged).map(|()| None).map_err(&at)?,
+            (Some(status), Some(file)) if status.is_unchanged_since(&file.status) => {
+                self.replace(context, step, new, status, &file)?
+            }
+            (Some(status), _) if status.is_directory() => Some(ConflictCause::NotEmpty),
+            (Some(_), _) => Some(ConflictCause::ChangedLocally),
+        };
+        if let Some(cause) = conflict {
+            self.keep_beside(context, staged, path, cause)?;
         }
         self.summary.files_written += 1;
         Ok(())
     }
 
+    /// Renames a temporary file to a path at which there is nothing.
+    fn create_from(
+        &mut self,
+        context: &PlanContext<'_>,
+        staged: &WorkspacePath,
+        path: &WorkspacePath,
+    ) -> Result<(), ApplyError> {
+        let at = ApplyError::at(path);
+        let new = self.tree.status(staged).map_err(&at)?;
+        let new = new.ok_or_else(|| at(io::ErrorKind::NotFound.into()))?;
+        self.log(context, path, RecordedChange::Placed { new, old: None })?;
+        self.tree.rename(staged, path).map_err(&at)
+    }
+
+    /// Renames the temporary file `new` over the file `old`, unless that has to stay.
+    fn replace(
+        &mut self,
+        context: &PlanContext<'_>,
+        PlacementStep { staged, path, .. }: &PlacementStep,
+        new: FileStatus,
+        old: FileStatus,
+        file: &ObsoleteFile,
+    ) -> Result<Option<ConflictCause>, ApplyError> {
+        let Ok(original) = self.plan_original(context, path, old, file) else {
+            return Ok(Some(ConflictCause::TrashFailed));
+        };
+        let old = Some(original.clone());
+        self.log(context, path, RecordedChange::Placed { new, old })?;
+        if self.keep_before_replacing(path, &original, file).is_err() {
+            return Ok(Some(ConflictCause::TrashFailed));
+        }
+        self.tree
+            .replace(staged, path)
+            .map_err(ApplyError::at(path))?;
+        self.summary.files_replaced += 1;
+        Ok(None)
+    }
+
     /// Reports a conflict at `path`, and gives the task's version a name beside it.
     fn keep_beside(
         &mut self,
-        key: &ResultKey,
+        context: &PlanContext<'_>,
         staged: &WorkspacePath,
         path: &WorkspacePath,
         cause: ConflictCause,
     ) -> Result<(), ApplyError> {
-        let at = ApplyError::at(path);
-        let suffix = conflict_suffix(key.task_index);
-        let kept = self.tree.unused_path(path, &suffix).map_err(&at)?;
+        let suffix = conflict_suffix(context.key.task_index);
+        let kept = self
+            .tree
+            .unused_path(path, &suffix)
+            .map_err(ApplyError::at(path))?;
         let resolution = ConflictResolution::KeptAs(self.layout.display(&kept));
-        self.report(key, path, ProblemKind::Conflict(cause, resolution))?;
-        self.tree.rename(staged, &kept).map_err(&at)
+        self.report(context.key, path, ProblemKind::Conflict(cause, resolution))?;
+        self.create_from(context, staged, &kept)
     }
 
-    fn remove_files(&mut self, plan: &TaskPlan) -> Result<(), ApplyError> {
-        for (index, step) in plan.removals.iter().enumerate() {
-            if !self.journal.problems(&plan.key).is_empty() {
-                let skipped = ProblemKind::RemovalsSkipped(plan.removals.len() - index);
-                return self.report(&plan.key, &step.path, skipped);
+    fn remove_files(
+        &mut self,
+        context: &PlanContext<'_>,
+        steps: &[RemovalStep],
+    ) -> Result<(), ApplyError> {
+        for (index, step) in steps.iter().enumerate() {
+            if !self.journal.problems(context.key).is_empty() {
+                let skipped = ProblemKind::RemovalsSkipped(steps.len() - index);
+                return self.report(context.key, &step.path, skipped);
             }
-            if let Err(problem) = self.remove(step) {
-                self.report(&plan.key, &step.path, problem)?;
+            if let Some(problem) = self.remove(context, step)? {
+                self.report(context.key, &step.path, problem)?;
             }
         }
         Ok(())
     }
 
-    fn remove(&mut self, step: &RemovalStep) -> Result<(), ProblemKind> {
+    /// Returns the problem that has kept the file in place, if any.
+    fn remove(
+        &mut self,
+        context: &PlanContext<'_>,
+        step: &RemovalStep,
+    ) -> Result<Option<ProblemKind>, ApplyError> {
         let RemovalStep { path, file } = step;
-        let failed = |error: io::Error| match error.kind() {
-            io::ErrorKind::DirectoryNotEmpty => {
-                ProblemKind::Conflict(ConflictCause::NotEmpty, ConflictResolution::NotRemoved)
-            }
-            _ => ProblemKind::NotRemoved(error.to_string()),
-        };
-        let Some(status) = self.tree.status(path).map_err(failed)? else {
-            return Ok(());
+        let status = match self.tree.status(path) {
+            Ok(Some(status)) => status,
+            Ok(None) => return Ok(None),
+            Err(error) => return Ok(Some(ProblemKind::NotRemoved(error.to_string()))),
         };
         if file.status.is_directory() {
             // A file may already have taken the directory's place.
-            if status.is_directory() {
-                self.remove_directory(path).map_err(failed)?;
-            }
-            return Ok(());
+            return match status.is_directory() {
+                true => self.remove_directory(context, path, status),
+                false => Ok(None),
+            };
         }
         if !status.is_unchanged_since(&file.status) {
             let cause = ConflictCause::ChangedLocally;
-            return Err(ProblemKind::Conflict(cause, ConflictResolution::NotRemoved));
+            return Ok(Some(ProblemKind::Conflict(
+                cause,
+                ConflictResolution::NotRemoved,
+            )));
         }
-        if file.needs_trash {
-            let moved = self.move_to_trash(path, &status);
-            moved.map_err(|it| ProblemKind::NotRemoved(format!("the trash is unusable: {it}")))?;
-        } else {
-            self.tree.remove_file(path).map_err(failed)?;
-        }
-        self.summary.files_removed += 1;
-        Ok(())
+        let problem = self.move_to_trash(context, path, status, file)?;
+        self.summary.files_removed += u64::from(problem.is_none());
+        Ok(problem)
     }
 
-    /// Removes a directory that is empty except for caches, which tasks do not see.
-    fn remove_directory(&mut self, path: &WorkspacePath) -> io::Result<()> {
-        let not_empty = match self.tree.remove_directory(path) {
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => error,
-            result => return result,
-        };
-        let mut caches = Vec::new();
-        for name in self.tree.list(path)? {
-            let child = path.join(&name).map_err(io::Error::other)?;
-            let is_tagged = self.layout.is_in_place() && self.manifest.caches.contains(&child);
-            let next_claim = self.journal.claims().range(&child..).next();
-            let has_results = next_claim.is_some_and(|(it, _)| it.starts_with(&child));
-            let is_directory = self
-                .tree
-                .status(&child)?
-                .is_some_and(|it| it.is_directory());
-            if !(is_cache_name(&name) || is_tagged) || has_results || !is_directory {
-                return Err(not_empty);
+    fn move_to_trash(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: FileStatus,
+        file: &ObsoleteFile,
+    ) -> Result<Option<ProblemKind>, ApplyError> {
+        let removed = match self.plan_original(context, path, status, file) {
+            Ok(original) => {
+                self.log(context, path, RecordedChange::Removed(original.clone()))?;
+                self.remove_original(path, &original, file)
             }
-            caches.push(child);
-        }
-        for cache in &caches {
-            fs::remove_dir_all(as_std_path(cache))?;
-        }
-        self.tree.forget_directories();
-        self.tree.remove_directory(path)
+            Err(cause) => Err(cause),
+        };
+        Ok(removed
+            .err()
+            .map(|cause| ProblemKind::NotRemoved(cause.to_string())))
     }
 
-    fn move_to_trash(&mut self, path: &WorkspacePath, status: &FileStatus) -> io::Result<()> {
-        self.trash.store(&mut self.tree, path, status)?;
-        self.summary.trash = Some(self.trash.directory().to_owned());
-        Ok(())
+    /// Removes a directory that is empty except for caches, whose contents tasks do not see.
+    fn remove_directory(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: FileStatus,
+    ) -> Result<Option<ProblemKind>, ApplyError> {
+        let not_empty =
+            ProblemKind::Conflict(ConflictCause::NotEmpty, ConflictResolution::NotRemoved);
+        let mut caches = Vec::new();
+        // A directory that cannot be listed can still be removed if it is empty.
+        for name in self.tree.list(path).unwrap_or_default() {
+            let child = path.join(&name).ok();
+            let cache = child.and_then(|child| Some((self.cache_status(&child)?, child)));
+            let Some(cache) = cache else {
+                return Ok(Some(not_empty));
+            };
+            caches.push(cache);
+        }
+        for (status, cache) in caches {
+            // A tag says that a directory can be rebuilt, but not how long that takes.
+            let is_only_copy = !is_cache_name(cache.file_name().unwrap_or_default());
+            let file = ObsoleteFile {
+                status,
+                is_only_copy,
+            };
+            let problem = self.move_to_trash(context, &cache, status, &file)?;
+            self.tree.forget_directories();
+            if problem.is_some() {
+                return Ok(problem);
+            }
+        }
+        self.log(
+            context,
+            path,
+            RecordedChange::RemovedDirectory { mode: status.mode },
+        )?;
+        Ok(self
+            .tree
+            .remove_directory(path)
+            .err()
+            .map(|error| match error.kind() {
+                io::ErrorKind::DirectoryNotEmpty => not_empty,
+                _ => ProblemKind::NotRemoved(error.to_string()),
+            }))
     }
 
-    fn set_metadata(&mut self, step: &MetadataStep) -> io::Result<()> {
+    /// Returns `None` unless `path` is a cache directory without results.
+    fn cache_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {
+        let is_tagged = self.layout.is_in_place() && self.manifest.caches.contains(path);
+        let next_claim = self.journal.claims().range(path..).next();
+        let has_results = next_claim.is_some_and(|(it, _)| it.starts_with(path));
+        let is_cache = (is_cache_name(path.file_name()?) || is_tagged) && !has_results;
+        let status = self.tree.status(path).ok()??;
+        (is_cache && status.is_directory()).then_some(status)
+    }
+
+    fn set_metadata(
+        &mut self,
+        context: &PlanContext<'_>,
+        step: &MetadataStep,
+    ) -> Result<(), ApplyError> {
+        let (path, at) = (&step.path, ApplyError::at(&step.path));
         let is_meant = |it: &FileStatus| step.inode.map_or(it.is_directory(), |n| n == it.inode);
-        let Some(status) = self.tree.status(&step.path)?.filter(is_meant) else {
+        let Some(old) = self.tree.status(path).map_err(&at)?.filter(is_meant) else {
             return Ok(());
         };
-        if let Some(modified) = step.modified {
-            self.tree.set_modified(&step.path, modified)?;
-        }
         // A new directory inherits this bit from parents that the task may not have seen.
-        let inherited = step.inode.map_or(status.mode & SETGID, |_| 0);
-        match step.mode.map(|mode| mode | inherited) {
-            Some(mode) if mode != status.mode && status.kind != LocalFileKind::Symlink => {
-                self.tree.set_mode(&step.path, mode)
-            }
-            _ => Ok(()),
+        let inherited = step.inode.map_or(old.mode & SETGID, |_| 0);
+        let mode = step.mode.map(|mode| mode | inherited);
+        let mode = mode.filter(|mode| *mode != old.mode && old.kind != LocalFileKind::Symlink);
+        let modified = step.modified;
+        if mode.is_some() || modified.is_some() {
+            self.log(
+                context,
+                path,
+                RecordedChange::Metadata {
+                    old,
+                    mode,
+                    modified,
+                },
+            )?;
         }
+        if let Some(modified) = modified {
+            self.tree.set_modified(path, modified).map_err(&at)?;
+        }
+        mode.map_or(Ok(()), |mode| self.tree.set_mode(path, mode).map_err(&at))
     }
 
     /// Reports a missing temporary file, unless an earlier attempt moved it because of a conflict.
@@ -559,20 +660,6 @@ fn fail_all(states: &mut [Result<(), ApplyError>], synced: io::Result<()>) {
             *state = Err(ApplyError::Sync(duplicate(&error)));
         }
     }
-}
-
-/// Whether `file` has the first `len` bytes of `expected` at `offset`.
-pub(super) fn contains_at(file: &File, offset: u64, expected: &File, len: u64) -> io::Result<bool> {
-    for start in (0..len).step_by(COPY_BUFFER_BYTES) {
-        let chunk_len = (len - start).min(COPY_BUFFER_BYTES as u64) as usize;
-        let (mut actual, mut wanted) = (vec![0; chunk_len], vec![0; chunk_len]);
-        file.read_exact_at(&mut actual, offset + start)?;
-        expected.read_exact_at(&mut wanted, start)?;
-        if actual != wanted {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// Like [`io::copy`], but counts the bytes written even if it fails.

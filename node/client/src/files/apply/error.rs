@@ -10,6 +10,10 @@ use swarm_protocol::workspace::WorkspacePath;
 pub enum ApplyError {
     #[error("another process is already delivering this job's results")]
     Locked { journal: PathBuf },
+    #[error("the job's changes were undone, so they are not applied again")]
+    Undone,
+    #[error("cannot write the undo log in the state directory")]
+    UndoLog(#[source] io::Error),
     #[error("cannot use the delivery journal `{}`", path.display())]
     Journal { path: PathBuf, source: io::Error },
     #[error("cannot deliver to `{}`", path.display())]
@@ -32,11 +36,13 @@ impl ApplyError {
     pub fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::Locked { .. } => "wait for the other `swarm run` or `swarm attach`, or stop it",
+            Self::Undone => "add `--redo` to `swarm attach` to apply them anyway",
             Self::ReadArchive(_) => "run `swarm attach` to try again",
             Self::ArchiveLength => "the node that ran the task is faulty; run the command again",
             Self::Journal { source, .. }
             | Self::Destination { source, .. }
             | Self::File { source, .. }
+            | Self::UndoLog(source)
             | Self::Sync(source) => match source.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     "free some disk space, then run `swarm attach` to deliver the rest"

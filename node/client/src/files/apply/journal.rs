@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -17,12 +17,13 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_protocol::{Hash, codec};
 
 use super::commit::TaskPlan;
 use super::version::PathClaim;
 use super::{ApplyError, ApplyProblem, TaskChanges, interruption_point};
+use crate::files::frame::{self, read_up_to};
 use crate::files::tree::FileStatus;
 
 const MAGIC: &[u8; 16] = b"swarm journal 1\n";
@@ -56,7 +57,7 @@ pub(super) enum JournalRecord {
 }
 
 pub(super) struct Journal {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     file: File,
     /// The end of the last complete record.
     len: u64,
@@ -78,25 +79,29 @@ impl ResultKey {
 }
 
 impl Journal {
-    /// Locks the journal and loads the history of one destination.
-    pub(super) fn open(path: &Path, root: Option<&WorkspacePath>) -> Result<Self, ApplyError> {
+    /// Locks the journal and loads the history of one destination. With `redo`, a run that was undone
+    /// starts without a history.
+    pub(super) fn open(
+        path: &Path,
+        root: Option<&WorkspacePath>,
+        redo: bool,
+    ) -> Result<Self, ApplyError> {
         let to_error = |source| ApplyError::Journal {
             path: path.to_owned(),
             source,
         };
         let file = create_file(path).map_err(to_error)?;
-        match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => {
-                let journal = path.to_owned();
-                return Err(ApplyError::Locked { journal });
-            }
-            result => result.map_err(|error| to_error(error.into()))?,
+        lock(&file, path)?;
+        match (undone_path(path), redo) {
+            (undone, _) if !undone.exists() => {}
+            (undone, true) => fs::remove_file(undone).map_err(to_error)?,
+            (_, false) => return Err(ApplyError::Undone),
         }
         let root_bytes = root.map_or(&[][..], WorkspacePath::as_bytes);
         let canonical = fs::canonicalize(path).map_err(to_error)?;
         let identity = Hash::of(&[canonical.as_os_str().as_bytes(), b"\0", root_bytes].concat());
         let mut journal = Self {
-            path: path.to_owned(),
+            path: canonical,
             file,
             len: MAGIC.len() as u64,
             id: identity.to_hex()[..12].to_owned(),
@@ -118,9 +123,7 @@ impl Journal {
     /// Appends a record, which survives the process but is durable only after [`Self::sync`].
     pub(super) fn record(&mut self, record: JournalRecord) -> Result<(), ApplyError> {
         interruption_point();
-        let payload = codec::encode(&record);
-        let length = (payload.len() as u64).to_be_bytes();
-        let frame = [&length[..], &checksum(&payload), &payload].concat();
+        let frame = frame::encode(&record);
         // The next record overwrites what a failed write leaves.
         let written = self.file.write_all_at(&frame, self.len);
         written.map_err(|source| self.error(source))?;
@@ -202,17 +205,9 @@ impl Journal {
             return self.file.write_all_at(MAGIC, 0);
         }
         let mut is_relevant = false;
-        loop {
-            let header = read_up_to(&mut reader, 16)?;
-            let Some((length, expected)) = header.split_first_chunk() else {
-                break;
-            };
-            let payload = read_up_to(&mut reader, u64::from_be_bytes(*length))?;
-            if checksum(&payload) != expected {
-                break;
-            }
-            self.len += (header.len() + payload.len()) as u64;
-            match codec::decode(&payload, payload.len()).map_err(io::Error::other)? {
+        while let Some((record, len)) = frame::read(&mut reader)? {
+            self.len += len;
+            match record {
                 JournalRecord::Opened(destination) => is_relevant = destination.as_ref() == root,
                 record if is_relevant => self.update(record),
                 _ => {}
@@ -258,6 +253,48 @@ impl Drop for Journal {
     }
 }
 
+/// Keeps later deliveries from applying these journals' results again. Renaming needs no disk space.
+///
+/// # Errors
+///
+/// Changes nothing if one of them is being delivered.
+pub(in crate::files) fn mark_undone(journals: &[&Path]) -> Result<(), ApplyError> {
+    for is_check in [true, false] {
+        for path in journals {
+            let to_error = |source| ApplyError::Journal {
+                path: path.into(),
+                source,
+            };
+            let file = match File::open(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.map_err(to_error)?,
+            };
+            lock(&file, path)?;
+            if !is_check && !undone_path(path).exists() {
+                interruption_point();
+                fs::rename(path, undone_path(path)).map_err(to_error)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn undone_path(journal: &Path) -> PathBuf {
+    journal.with_extension("undone")
+}
+
+fn lock(file: &File, path: &Path) -> Result<(), ApplyError> {
+    let path = path.to_owned();
+    match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(()),
+        Err(Errno::WOULDBLOCK) => Err(ApplyError::Locked { journal: path }),
+        Err(error) => Err(ApplyError::Journal {
+            path,
+            source: error.into(),
+        }),
+    }
+}
+
 /// Removes the journals beside `path` that were last used more than [`JOURNAL_RETENTION`] ago.
 /// Failures are ignored, since the next run tries again.
 pub(super) fn remove_expired(path: &Path) {
@@ -288,15 +325,4 @@ fn create_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false);
     options.mode(0o600).open(path)
-}
-
-fn read_up_to(reader: &mut impl Read, len: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    reader.take(len).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-fn checksum(payload: &[u8]) -> [u8; 8] {
-    let hash = Hash::of(payload);
-    std::array::from_fn(|index| hash.as_bytes()[index])
 }

@@ -2,8 +2,6 @@
 //!
 //! Invariant: two workspace paths never map to the same local path.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -11,6 +9,7 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::{ApplyError, Destination};
+use crate::files::tree::to_workspace_path;
 
 /// The longest file name that common file systems accept, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 255;
@@ -120,11 +119,7 @@ impl DestinationLayout {
 
 fn create_root(path: &Path) -> io::Result<WorkspacePath> {
     fs::create_dir_all(path)?;
-    WorkspacePath::new(fs::canonicalize(path)?.as_os_str().as_bytes()).map_err(io::Error::other)
-}
-
-pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {
-    Path::new(OsStr::from_bytes(path.as_bytes()))
+    to_workspace_path(&fs::canonicalize(path)?)
 }
 
 /// The sibling of `path` whose name ends with `suffix`, shortened to [`NAME_BYTES_MAX`].

@@ -5,8 +5,9 @@
 //! records first).
 //!
 //! Invariants:
-//! - A file is replaced or removed only if it is unchanged since submission, and an original that
-//!   exists nowhere else moves to the trash. Otherwise both versions are kept.
+//! - A file is replaced or removed only if it is unchanged since submission. Otherwise both versions
+//!   are kept.
+//! - Every change is in the run's undo log, and every original in its trash, as far as that has room.
 //! - No symbolic link is followed on the way to a changed path.
 //! - Nothing replaces [`Destination::Below`], sets its mode or is written beside it.
 //! - A result is applied exactly once, wherever the process is killed.
@@ -15,13 +16,13 @@ mod commit;
 mod error;
 mod journal;
 mod layout;
+mod originals;
 mod overwrite;
 mod plan;
 mod problem;
 mod staging;
 #[cfg(test)]
 mod tests;
-mod trash;
 mod validate;
 mod version;
 
@@ -38,14 +39,17 @@ use swarm_protocol::workspace::{
 
 use self::commit::TaskPlan;
 pub use self::error::ApplyError;
+pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
 pub use self::problem::ApplyProblem;
+pub(super) use self::staging::STAGING_PREFIX;
 use self::staging::StagingArea;
-use self::trash::Trash;
 use self::version::FileVersion;
-use super::tree::{FileTree, PendingSyncs};
+use super::trash::log::DeliveryRecord;
+use super::trash::{self, DeliveredJob, SharedTrash};
+use super::tree::{FileTree, PendingSyncs, to_workspace_path};
 
 /// Where results are delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,8 +68,10 @@ pub struct ApplyOptions {
     /// The run's journal: a file that is created with its parents, and locked while it is open. It
     /// keeps a separate history for each destination.
     pub journal: PathBuf,
-    /// The parent of the trash directories of all runs.
-    pub trash: PathBuf,
+    pub trash: SharedTrash,
+    pub job: DeliveredJob,
+    /// Whether to apply the results again if they were undone.
+    pub redo: bool,
 }
 
 /// The result of one task.
@@ -97,12 +103,14 @@ pub struct AppliedChanges {
 pub struct ApplySummary {
     /// Files and symbolic links that were created, replaced or appended to.
     pub files_written: u64,
+    /// Those of them that existed before.
+    pub files_replaced: u64,
     /// Files and symbolic links that were removed.
     pub files_removed: u64,
     /// Removals that were not applied because the task has a [`TaskChanges::subdirectory`].
     pub removals_ignored: u64,
-    /// The run's trash directory, if a file was moved there.
-    pub trash: Option<PathBuf>,
+    /// Whether an original is missing from the trash.
+    pub has_lost_originals: bool,
     /// The directory that received paths outside the working directory, if there were any.
     pub outside: Option<PathBuf>,
 }
@@ -115,7 +123,9 @@ pub struct ChangeApplier {
     tree: FileTree,
     staging: StagingArea,
     syncs: PendingSyncs,
-    trash: Trash,
+    trash: SharedTrash,
+    delivery: DeliveryRecord,
+    warnings: Vec<String>,
     summary: ApplySummary,
 }
 
@@ -139,7 +149,7 @@ impl ChangeApplier {
     ) -> Result<Self, ApplyError> {
         let applier = Self::open_without_expiry(manifest, &options)?;
         journal::remove_expired(&options.journal);
-        trash::remove_expired(&options.trash);
+        trash::enforce_limits(options.trash.lock().main_root());
         Ok(applier)
     }
 
@@ -150,12 +160,22 @@ impl ChangeApplier {
         options: &ApplyOptions,
     ) -> Result<Self, ApplyError> {
         let layout = DestinationLayout::new(&manifest.working_directory, &options.destination)?;
-        let journal = Journal::open(&options.journal, layout.root())?;
+        let journal = Journal::open(&options.journal, layout.root(), options.redo)?;
+        let staging = StagingArea::new(journal.id());
+        let delivery = DeliveryRecord {
+            job: options.job.clone(),
+            directory: layout.root().unwrap_or(&manifest.working_directory).clone(),
+            journal: to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?,
+            staging_prefix: staging.prefix.clone(),
+        };
+        options.trash.lock().begin_batch(&delivery);
         let mut applier = Self {
             manifest,
             layout,
-            staging: StagingArea::new(journal.id()),
-            trash: Trash::new(&options.trash, journal.id()),
+            staging,
+            trash: Arc::clone(&options.trash),
+            delivery,
+            warnings: Vec::new(),
             journal,
             tree: FileTree::default(),
             syncs: PendingSyncs::default(),
@@ -166,6 +186,7 @@ impl ChangeApplier {
             let _ = applier.resume(&plan);
         }
         applier.remove_abandoned_files()?;
+        applier.end_batch();
         Ok(applier)
     }
 
@@ -230,6 +251,7 @@ impl ChangeApplier {
     ) -> Vec<Result<AppliedChanges, ApplyError>> {
         // The user may have moved directories since the last call.
         self.tree.forget_directories();
+        self.trash.lock().begin_batch(&self.delivery);
         let mut outcomes = BatchOutcomes::new();
         let mut group = CommitGroup::default();
         for (position, mut result) in results.into_iter().enumerate() {
@@ -250,7 +272,21 @@ impl ChangeApplier {
             }
         }
         self.commit_group(group, &mut outcomes);
+        self.end_batch();
         outcomes.into_values().collect()
+    }
+
+    /// Returns the messages for the user since the last call. They do not make the run fail.
+    pub fn take_warnings(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.warnings)
+    }
+
+    fn end_batch(&mut self) {
+        if let Err(error) = self.trash.lock().end_batch() {
+            self.warnings.push(format!(
+                "the undo log may not survive a power failure: {error}"
+            ));
+        }
     }
 
     /// What has been done since [`Self::open`].
@@ -312,5 +348,5 @@ pub fn needs_task_order(task: &WorkspaceTask, report: &WorkspaceReport) -> bool 
 /// Marks a state in which the process may be killed. Tests stop at each of them in turn.
 pub(super) fn interruption_point() {
     #[cfg(test)]
-    tests::interrupt_if_due();
+    super::fixture::interrupt_if_due();
 }

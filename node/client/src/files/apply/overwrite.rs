@@ -2,8 +2,8 @@
 //! processes that have it open.
 //!
 //! Invariants:
-//! - The temporary file is kept until the plan is finished, and an original that exists nowhere
-//!   else is copied to the trash first. A full disk or a crash therefore loses neither.
+//! - The temporary file is kept until the plan is finished, and the original is copied to the
+//!   trash first. A full disk or a crash therefore loses neither.
 //! - The file is truncated and then appended to, so an interruption leaves a prefix of the new
 //!   content. Anything else is the user's edit, and a conflict.
 
@@ -15,10 +15,13 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
-use super::commit::{ObsoleteFile, append_counting, contains_at};
+use super::commit::{ObsoleteFile, append_counting};
+use super::originals::PlanContext;
 use super::problem::ConflictCause;
-use super::{ChangeApplier, interruption_point};
-use crate::files::tree::{FileStatus, FileTree};
+use super::{ApplyError, ChangeApplier, interruption_point};
+use crate::files::trash::KeepError;
+use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
+use crate::files::tree::{FileStatus, FileTree, contains_at};
 
 /// Copies a temporary file into the file at its path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,28 +36,70 @@ pub(super) struct OverwriteStep {
 
 impl ChangeApplier {
     /// Runs or continues the step, unless there is a conflict.
-    pub(super) fn overwrite(&mut self, step: &OverwriteStep) -> io::Result<Option<ConflictCause>> {
+    pub(super) fn overwrite(
+        &mut self,
+        context: &PlanContext<'_>,
+        step: &OverwriteStep,
+    ) -> Result<Option<ConflictCause>, ApplyError> {
         let OverwriteStep { path, original, .. } = step;
-        let Some(status) = self.tree.status(path)? else {
+        let at = ApplyError::at(path);
+        let Some(status) = self.tree.status(path).map_err(&at)? else {
             return Ok(Some(ConflictCause::MissingLocally));
         };
-        let mut staged = self.tree.open(&step.staged, OFlags::RDONLY)?;
-        let is_original = status.is_unchanged_since(&original.status);
-        if is_original {
-            if original.needs_trash {
-                if self
-                    .trash
-                    .store_copy(&mut self.tree, path, &status)
-                    .is_err()
-                {
-                    return Ok(Some(ConflictCause::TrashFailed));
-                }
-                self.summary.trash = Some(self.trash.directory().to_owned());
-            }
-        } else if !self.is_partly_overwritten(step, &status, &staged)? {
+        let staged = self.tree.open(&step.staged, OFlags::RDONLY).map_err(&at)?;
+        if status.is_unchanged_since(&original.status) {
+            let Ok(old) = self.copy_original(context, step, status) else {
+                return Ok(Some(ConflictCause::TrashFailed));
+            };
+            let staged = step.staged.clone();
+            self.log(context, path, RecordedChange::Overwritten { old, staged })?;
+        } else if !self
+            .is_partly_overwritten(step, &status, &staged)
+            .map_err(&at)?
+        {
             return Ok(Some(ConflictCause::ChangedLocally));
         }
-        let Ok(mut file) = self.open_for_overwrite(path, &status) else {
+        let conflict = self.write_into(step, status, staged).map_err(&at)?;
+        if conflict.is_none() {
+            self.log_written(path)?;
+            self.summary.files_replaced += 1;
+        }
+        Ok(conflict)
+    }
+
+    fn copy_original(
+        &mut self,
+        context: &PlanContext<'_>,
+        OverwriteStep {
+            path,
+            original: file,
+            ..
+        }: &OverwriteStep,
+        status: FileStatus,
+    ) -> Result<Original, KeepError> {
+        // Its other links change with it, so they do not count as copies.
+        let unlinked = FileStatus { links: 1, ..status };
+        let mut original = self.plan_original(context, path, unlinked, file)?;
+        if let OriginalFate::Kept(kept) = &original.fate {
+            let source = self.tree.open(path, OFlags::RDONLY);
+            if let Err(error) = source.and_then(|mut it| self.tree.copy_to(&mut it, kept, &status))
+            {
+                self.give_up(path, file, error.into())?;
+                original.fate = OriginalFate::NotKept;
+            }
+        }
+        Ok(original)
+    }
+
+    fn write_into(
+        &mut self,
+        step: &OverwriteStep,
+        status: FileStatus,
+        mut staged: File,
+    ) -> io::Result<Option<ConflictCause>> {
+        let path = &step.path;
+        let is_original = status.is_unchanged_since(&step.original.status);
+        let Ok(mut file) = self.tree.open_for_overwrite(path, &status) else {
             return Ok(Some(ConflictCause::NotWritable));
         };
         // Copying or comparing a large file leaves time for another program to write to it.
@@ -92,24 +137,6 @@ impl ChangeApplier {
         match self.tree.open(&step.path, OFlags::RDONLY) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(false),
             file => contains_at(&file?, 0, staged, status.len),
-        }
-    }
-
-    /// Makes a read-only file writable for a moment, as the task must have done.
-    fn open_for_overwrite(
-        &mut self,
-        path: &WorkspacePath,
-        status: &FileStatus,
-    ) -> io::Result<File> {
-        let access = OFlags::WRONLY | OFlags::APPEND;
-        match self.tree.open(path, access) {
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                self.tree.set_mode(path, status.mode | 0o200)?;
-                let opened = self.tree.open(path, access);
-                self.tree.set_mode(path, status.mode)?;
-                opened
-            }
-            result => result,
         }
     }
 }

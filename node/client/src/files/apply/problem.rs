@@ -159,7 +159,7 @@ impl fmt::Display for ConflictCause {
             Self::OtherTask => "was also changed by another task",
             Self::NotADirectory => "is not a directory here",
             Self::NotEmpty => "contains files that the task did not have",
-            Self::TrashFailed => "could not be moved to the trash",
+            Self::TrashFailed => "was not sent, and does not fit into the trash",
             Self::NotWritable => "cannot be opened for writing",
             Self::ReceivesResults => "receives the results",
         })

@@ -14,13 +14,14 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::commit::TaskPlan;
 use super::journal::{Journal, JournalRecord};
 use super::{ApplyError, ChangeApplier};
+use crate::files::tree::COPY_BUFFER_BYTES;
 
-/// Size of the buffer through which content is streamed.
-pub(super) const COPY_BUFFER_BYTES: usize = 64 << 10;
+/// Starts the name of every temporary file.
+pub(in crate::files) const STAGING_PREFIX: &str = ".swarm-tmp-";
 
 pub(super) struct StagingArea {
     /// Starts the names of this run's temporary files.
-    prefix: String,
+    pub(super) prefix: String,
     /// Starts at the time in nanoseconds, so that names differ from those of earlier processes.
     next_number: u128,
     buffer: Vec<u8>,
@@ -36,7 +37,7 @@ impl StagingArea {
     pub(super) fn new(run: &str) -> Self {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Self {
-            prefix: format!(".swarm-tmp-{run}-"),
+            prefix: format!("{STAGING_PREFIX}{run}-"),
             next_number: since_epoch.as_nanos(),
             buffer: vec![0; COPY_BUFFER_BYTES],
         }

@@ -1,29 +1,14 @@
 //! Delivers results into real directories.
 
-use std::cell::Cell;
 use std::fs::{self, File};
-use std::io;
-use std::io::{Cursor, Write};
-use std::os::unix::ffi::OsStrExt;
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::panic::{self, AssertUnwindSafe};
-use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, SystemTime};
 
-use serde_bytes::ByteBuf;
-use swarm_protocol::workspace::{DirectoryListing, FileTime, WorkspaceEntry, WorkspaceUser};
-use tempfile::TempDir;
-
-use super::layout::as_std_path;
 use super::*;
-
-/// When tasks start, by a node's clock that is decades ahead. They run for ten seconds.
-const STARTED: i64 = 4_000_000_000;
-
-thread_local! {
-    static POINTS_UNTIL_INTERRUPTION: Cell<Option<usize>> = const { Cell::new(None) };
-}
+use crate::files::fixture::{
+    NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, list_files, problems, run_until_point,
+};
+use crate::files::tree::{COPY_BUFFER_BYTES, as_std_path};
 
 #[test]
 fn compressing_replaces_the_original_exactly_once() {
@@ -114,21 +99,12 @@ fn appends_are_concatenated_until_the_user_rewrites_the_file() {
 }
 
 #[test]
-fn original_that_was_not_sent_moves_to_the_trash() {
-    let run = TestRun::new().placeholder("a", "1").placeholder("b", "2");
-    let mut applier = run.open();
+fn originals_move_to_the_trash_whether_or_not_they_were_sent() {
+    let run = TestRun::new().placeholder("a", "1").sent("b", "2");
     let result = run.result(0).remove("a").write("b", "new");
-    assert_eq!(problems(applier.apply(vec![result.changes()])), NO_PROBLEMS);
+    assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
     assert_eq!(run.files(), ["b=new"]);
-    let trash = applier.summary().trash.unwrap();
-    let trashed = trash.join(run.local("").strip_prefix("/").unwrap());
-    assert_eq!(list_files(&trashed), ["a=1", "b=2"]);
-
-    drop(applier);
-    let long_ago = SystemTime::now() - Duration::from_secs(8 * 24 * 60 * 60);
-    File::open(&trash).unwrap().set_modified(long_ago).unwrap();
-    run.open();
-    assert!(!trash.exists());
+    assert_eq!(run.trashed_files(), ["a=1", "b=2"]);
 }
 
 #[test]
@@ -145,7 +121,7 @@ fn swaps_and_renamed_directories_keep_their_files() {
     assert_eq!(run.files(), ["a=2", "b=1", "e/c=edited"]);
     assert_eq!(fs::metadata(run.local("b")).unwrap().ino(), inode);
     assert!(!run.local("d").exists());
-    assert!(!run.root.join("trash").exists());
+    assert!(run.trashed_files().is_empty());
 }
 
 #[test]
@@ -308,7 +284,7 @@ fn second_client_is_locked_out_and_a_torn_record_is_dropped() {
 
 #[test]
 fn delivery_that_is_killed_at_any_point_is_finished_exactly_once() {
-    let long = "x".repeat(staging::COPY_BUFFER_BYTES + 1);
+    let long = "x".repeat(COPY_BUFFER_BYTES + 1);
     for points in 0.. {
         let run = TestRun::new().placeholder("a", "1").placeholder("b", "2");
         let run = run.sent("c", "3").sent("d/x", "4").sent("f", "5");
@@ -319,9 +295,7 @@ fn delivery_that_is_killed_at_any_point_is_finished_exactly_once() {
         let first = first.directory("f").write("f/y", "8").write("old", "9");
         let second = run.result(1).append("log", "!").write("own", "task");
 
-        POINTS_UNTIL_INTERRUPTION.set(Some(points));
-        let attempt = panic::catch_unwind(AssertUnwindSafe(|| run.apply(&[&first, &second])));
-        POINTS_UNTIL_INTERRUPTION.set(None);
+        let has_finished = run_until_point(points, || run.apply(&[&first, &second]));
 
         let problems = run.apply(&[&first, &second]);
         assert_eq!(problems.len(), 1, "point {points}: {problems:?}");
@@ -329,9 +303,12 @@ fn delivery_that_is_killed_at_any_point_is_finished_exactly_once() {
         let kept = "own.swarm-conflict-2=task";
         let expected = ["a=2", "b=1", "d=4", "f/y=8", &log, "old=9", "own=7", kept];
         assert!(run.files() == expected, "point {points}");
-        let trash = list_files(&run.root.join("trash"));
-        assert!(trash.iter().any(|file| file.ends_with("/old=6")));
-        if attempt.is_ok() {
+        assert_eq!(
+            run.trashed_files(),
+            ["c=3", "f=5", "old=6"],
+            "point {points}"
+        );
+        if has_finished {
             break;
         }
     }
@@ -342,9 +319,7 @@ fn edit_after_an_interruption_is_never_lost() {
     for points in 0.. {
         let run = TestRun::new().sent("a", "1").sent("b", "2");
         let result = run.result(0).write("a", "new").remove("b");
-        POINTS_UNTIL_INTERRUPTION.set(Some(points));
-        let attempt = panic::catch_unwind(AssertUnwindSafe(|| run.apply(&[&result])));
-        POINTS_UNTIL_INTERRUPTION.set(None);
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
 
         fs::write(run.local("a"), "edited").unwrap();
         fs::write(run.local("b"), "edited").unwrap();
@@ -352,7 +327,7 @@ fn edit_after_an_interruption_is_never_lost() {
         for name in ["a", "b"] {
             assert_eq!(fs::read_to_string(run.local(name)).unwrap(), "edited");
         }
-        if attempt.is_ok() {
+        if has_finished {
             break;
         }
     }
@@ -381,8 +356,7 @@ fn full_disk_leaves_the_originals_and_can_be_retried() {
     let result = run.result(0).append("log", &text).remove("x");
     assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
     assert!(run.files() == [format!("log=0{text}")]);
-    // The trash is on another file system.
-    assert!(list_files(&run.root.join("trash"))[0].ends_with("/x=1"));
+    assert_eq!(run.trashed_files(), ["x=1"]);
 }
 
 #[test]
@@ -443,16 +417,14 @@ fn open_log_keeps_receiving_writes_after_it_is_truncated() {
 
 #[test]
 fn interrupted_overwrite_is_finished_and_loses_no_version() {
-    let long = "x".repeat(staging::COPY_BUFFER_BYTES + 1);
+    let long = "x".repeat(COPY_BUFFER_BYTES + 1);
     for is_edited in [false, true] {
         for points in 0.. {
             let run = TestRun::new().placeholder("a", "old");
             fs::hard_link(run.local("a"), run.local("b")).unwrap();
             let result = run.result(0).overwrite("a", &long);
-            POINTS_UNTIL_INTERRUPTION.set(Some(points));
-            let attempt = panic::catch_unwind(AssertUnwindSafe(|| run.apply(&[&result])));
-            POINTS_UNTIL_INTERRUPTION.set(None);
-            if attempt.is_ok() {
+            let has_finished = run_until_point(points, || run.apply(&[&result]));
+            if has_finished {
                 break;
             }
             if is_edited {
@@ -467,7 +439,7 @@ fn interrupted_overwrite_is_finished_and_loses_no_version() {
             } else {
                 assert_eq!(run.apply(&[&result]), NO_PROBLEMS, "point {points}");
                 assert!(run.files() == [format!("a={long}"), format!("b={long}")]);
-                assert!(list_files(&run.root.join("trash"))[0].ends_with("/a=old"));
+                assert_eq!(run.trashed_files(), ["a=old"]);
             }
         }
     }
@@ -485,7 +457,7 @@ fn overwrite_that_fills_the_disk_is_finished_later() {
     let text = "t".repeat(200 << 10);
     let result = run.result(0).overwrite("a", &text);
     assert!(run.open().apply(vec![result.changes()])[0].is_err());
-    assert!(list_files(&run.root.join("trash"))[0].ends_with("/a=old"));
+    assert_eq!(run.trashed_files(), ["a=old"]);
 
     fs::remove_file(run.local("filler")).unwrap();
     assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
@@ -515,284 +487,4 @@ fn report_is_read_up_to_the_content() {
     assert_eq!(reader, b"rest");
     assert!(WorkspaceReport::read_header(&mut &archive[..6]).is_err());
     assert!(WorkspaceReport::read_header(&mut &[0xff; 8][..]).is_err());
-}
-
-const NO_PROBLEMS: [&str; 0] = [];
-
-/// Unwinds without any cleanup but closing files, as if the process had been killed.
-pub(super) fn interrupt_if_due() {
-    match POINTS_UNTIL_INTERRUPTION.get() {
-        Some(0) => panic::resume_unwind(Box::new("interrupted")),
-        remaining => POINTS_UNTIL_INTERRUPTION.set(remaining.map(|count| count - 1)),
-    }
-}
-
-/// A submitted job, whose working directory is `root/work`.
-struct TestRun {
-    _directory: TempDir,
-    root: PathBuf,
-    manifest: WorkspaceManifest,
-    task: WorkspaceTask,
-    destination: Destination,
-}
-
-/// A task's result under construction.
-struct TestResult<'a> {
-    run: &'a TestRun,
-    task_index: u32,
-    entries: Vec<(FileChange, String)>,
-    keeps_order: bool,
-    subdirectory: Option<String>,
-    report: std::cell::OnceCell<WorkspaceReport>,
-}
-
-/// A file system of one mebibyte.
-struct SmallFileSystem(PathBuf);
-
-impl TestRun {
-    fn new() -> Self {
-        let directory = TempDir::new().unwrap();
-        let root = directory.path().canonicalize().unwrap();
-        let work = to_workspace_path(&root.join("work"));
-        let user = WorkspaceUser {
-            name: "anna".into(),
-            uid: 1000,
-            group_name: "anna".into(),
-            gid: 1000,
-        };
-        let mut run = Self {
-            _directory: directory,
-            root,
-            manifest: WorkspaceManifest::new(work.clone(), user),
-            task: WorkspaceTask::default(),
-            destination: Destination::InPlace,
-        };
-        run.add_directories(&work);
-        run
-    }
-
-    fn sent(self, name: &str, text: &str) -> Self {
-        self.file(name, text, FileContent::Sent(Hash::of(text.as_bytes())))
-    }
-
-    fn placeholder(self, name: &str, text: &str) -> Self {
-        self.file(name, text, FileContent::Placeholder)
-    }
-
-    fn file(mut self, name: &str, text: &str, content: FileContent) -> Self {
-        let path = self.path(name);
-        self.add_directories(&path.parent().unwrap());
-        fs::write(as_std_path(&path), text).unwrap();
-        let len = text.len() as u64;
-        self.add_entry(path, EntryKind::File { len, content });
-        self
-    }
-
-    fn add_directories(&mut self, path: &WorkspacePath) {
-        fs::create_dir_all(as_std_path(path)).unwrap();
-        for directory in path.ancestors().filter(|it| !it.is_root()) {
-            self.add_entry(directory, EntryKind::Directory(DirectoryListing::Complete));
-        }
-    }
-
-    fn add_entry(&mut self, path: WorkspacePath, kind: EntryKind) {
-        let status = FileTree::default().status(&path).unwrap().unwrap();
-        let entry = WorkspaceEntry {
-            kind,
-            mode: status.mode,
-            modified: status.modified,
-        };
-        self.manifest.entries.insert(path, entry);
-    }
-
-    fn path(&self, name: &str) -> WorkspacePath {
-        to_workspace_path(&match name.strip_prefix("../") {
-            Some(sibling) => self.root.join(sibling),
-            None => self.local(name),
-        })
-    }
-
-    fn local(&self, name: &str) -> PathBuf {
-        self.root.join("work").join(name)
-    }
-
-    fn files(&self) -> Vec<String> {
-        list_files(&self.local(""))
-    }
-
-    fn options(&self) -> ApplyOptions {
-        ApplyOptions {
-            destination: self.destination.clone(),
-            journal: self.root.join("journals/run"),
-            trash: self.root.join("trash"),
-        }
-    }
-
-    fn open(&self) -> ChangeApplier {
-        ChangeApplier::open(Arc::new(self.manifest.clone()), self.options()).unwrap()
-    }
-
-    /// Applies a batch with a new applier, and returns the problems.
-    fn apply(&self, results: &[&TestResult<'_>]) -> Vec<String> {
-        let batch = results.iter().map(|result| result.changes()).collect();
-        problems(self.open().apply(batch))
-    }
-
-    fn result(&self, task_index: u32) -> TestResult<'_> {
-        TestResult {
-            run: self,
-            task_index,
-            entries: Vec::new(),
-            keeps_order: false,
-            subdirectory: None,
-            report: std::cell::OnceCell::new(),
-        }
-    }
-}
-
-impl TestResult<'_> {
-    fn write(self, name: &str, text: &str) -> Self {
-        let len = text.len() as u64;
-        self.change(
-            name,
-            FileChangeKind::Write {
-                len,
-                keeps_inode: false,
-            },
-            text,
-        )
-    }
-
-    fn overwrite(self, name: &str, text: &str) -> Self {
-        let (len, keeps_inode) = (text.len() as u64, true);
-        self.change(name, FileChangeKind::Write { len, keeps_inode }, text)
-    }
-
-    fn append(self, name: &str, text: &str) -> Self {
-        let len = text.len() as u64;
-        self.change(name, FileChangeKind::Append { len }, text)
-    }
-
-    fn link(self, name: &str, source: &str) -> Self {
-        let source = self.run.path(source);
-        self.change(name, FileChangeKind::Link { source }, "")
-    }
-
-    fn symlink(self, name: &str, target: &str) -> Self {
-        let target = ByteBuf::from(target);
-        self.change(name, FileChangeKind::Symlink { target }, "")
-    }
-
-    fn directory(self, name: &str) -> Self {
-        let result = self.change(name, FileChangeKind::CreateDirectory, "");
-        result.with_mode(0o755)
-    }
-
-    fn remove(self, name: &str) -> Self {
-        self.change(name, FileChangeKind::Remove, "")
-    }
-
-    fn change(mut self, name: &str, kind: FileChangeKind, text: &str) -> Self {
-        let change = FileChange {
-            path: self.run.path(name),
-            kind,
-            mode: 0o644,
-            modified: at_second(STARTED + 10),
-        };
-        self.entries.push((change, text.to_owned()));
-        self
-    }
-
-    /// Sets the mode of the last change.
-    fn with_mode(mut self, mode: u32) -> Self {
-        self.entries.last_mut().unwrap().0.mode = mode;
-        self
-    }
-
-    fn ordered(&self) -> Vec<&(FileChange, String)> {
-        let mut entries: Vec<_> = self.entries.iter().collect();
-        if !self.keeps_order {
-            entries.sort_by_key(|(change, _)| &change.path);
-        }
-        entries
-    }
-
-    fn report(&self) -> &WorkspaceReport {
-        self.report.get_or_init(|| WorkspaceReport {
-            changes: self.ordered().iter().map(|it| it.0.clone()).collect(),
-            started: at_second(STARTED),
-            finished: at_second(STARTED + 10),
-            ..WorkspaceReport::default()
-        })
-    }
-
-    fn content(&self) -> Vec<u8> {
-        self.ordered().iter().flat_map(|it| it.1.bytes()).collect()
-    }
-
-    fn archive(&self) -> Hash {
-        Hash::of(&[self.report().encode_header().unwrap(), self.content()].concat())
-    }
-
-    fn changes(&self) -> TaskChanges<'_> {
-        TaskChanges {
-            task_index: self.task_index,
-            task: &self.run.task,
-            archive: self.archive(),
-            report: self.report(),
-            content: Box::new(Cursor::new(self.content())),
-            subdirectory: self.subdirectory.clone(),
-            originals: BTreeMap::new(),
-        }
-    }
-}
-
-impl SmallFileSystem {
-    fn mount(path: PathBuf) -> Option<Self> {
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=1m", "tmpfs"]);
-        let output = mount.arg(&path).output().ok()?;
-        output.status.success().then(|| Self(path))
-    }
-}
-
-impl Drop for SmallFileSystem {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-    }
-}
-
-const fn at_second(seconds: i64) -> FileTime {
-    FileTime {
-        seconds,
-        nanoseconds: 0,
-    }
-}
-
-fn to_workspace_path(path: &Path) -> WorkspacePath {
-    WorkspacePath::new(path.as_os_str().as_bytes()).unwrap()
-}
-
-fn problems(outcomes: Vec<Result<AppliedChanges, ApplyError>>) -> Vec<String> {
-    let problems = outcomes.into_iter().flat_map(|it| it.unwrap().problems);
-    problems.map(|problem| problem.to_string()).collect()
-}
-
-/// Describes the files below a directory as `PATH=CONTENT` or `PATH->TARGET`.
-fn list_files(directory: &Path) -> Vec<String> {
-    let mut entries: Vec<_> = fs::read_dir(directory).unwrap().flatten().collect();
-    entries.sort_by_cached_key(fs::DirEntry::file_name);
-    let mut files = Vec::new();
-    for entry in entries {
-        let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
-        let kind = entry.file_type().unwrap();
-        if kind.is_symlink() {
-            files.push(format!("{name}->{}", path.read_link().unwrap().display()));
-        } else if kind.is_dir() {
-            files.extend(list_files(&path).iter().map(|it| format!("{name}/{it}")));
-        } else {
-            files.push(format!("{name}={}", fs::read_to_string(path).unwrap()));
-        }
-    }
-    files
 }

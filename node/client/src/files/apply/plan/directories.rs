@@ -160,9 +160,8 @@ impl TaskPlanner<'_> {
         }
         let baseline = change.and_then(|it| it.baseline);
         match self.judge(&path, place.status, baseline)? {
-            PathVerdict::Obsolete(mut file) if change.is_some() => {
+            PathVerdict::Obsolete(file) if change.is_some() => {
                 // This removal cannot wait until the task's files are in place.
-                file.needs_trash |= !self.linked.contains_key(&path);
                 let path = path.clone();
                 let step = PreparationStep::Evict(RemovalStep { path, file });
                 self.plan.preparations.push(step);

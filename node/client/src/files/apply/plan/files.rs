@@ -453,9 +453,13 @@ impl TaskPlanner<'_> {
 
     fn reserve(&mut self, place: &FilePlace) -> Result<WorkspacePath, ApplyError> {
         let applier = &mut *self.applier;
-        let path = applier
-            .staging
-            .reserve(&mut applier.journal, &place.staging_directory)?;
+        let directory = &place.staging_directory;
+        let logged = applier
+            .trash
+            .lock()
+            .log_directory(&mut applier.tree, directory);
+        logged.map_err(ApplyError::UndoLog)?;
+        let path = applier.staging.reserve(&mut applier.journal, directory)?;
         self.temporary_files.push(path.clone());
         Ok(path)
     }

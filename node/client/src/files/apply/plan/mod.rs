@@ -19,12 +19,11 @@ use swarm_protocol::workspace::{
 use self::directories::DirectoryPlace;
 use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
-use super::layout::as_std_path;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
-use crate::files::tree::{FileStatus, LocalFileKind};
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use swarm_workspace::capture::is_download_directory;
 
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
@@ -38,7 +37,7 @@ struct TaskPlanner<'a> {
     plan: TaskPlan,
     temporary_files: Vec<WorkspacePath>,
     directories: BTreeMap<WorkspacePath, DirectoryPlace>,
-    /// Local files that live on under another name, so that they need no trash.
+    /// Local files that live on under another name, so that they are not the only copy.
     linked: BTreeMap<WorkspacePath, FileStatus>,
     /// The inodes of local files that stand in for identical files of the task.
     adopted: BTreeSet<u64>,
@@ -71,6 +70,7 @@ impl ChangeApplier {
                 return Ok(plan);
             }
         };
+        self.make_room(&changes);
         let mut planner = TaskPlanner {
             now: self.journal.file_time_now()?,
             applier: self,
@@ -89,6 +89,30 @@ impl ChangeApplier {
             planner.applier.syncs.close_deleted();
         }
         planned.map(|()| planner.plan)
+    }
+
+    /// Has the trash give way if the disk is too full for the content of `changes`.
+    fn make_room(&mut self, changes: &[Option<AcceptedChange<'_>>]) {
+        let changes = || changes.iter().flatten();
+        // What is appended exists twice for a moment.
+        let needed = |it: &AcceptedChange<'_>| match it.change.kind {
+            FileChangeKind::Append { len } => len.saturating_mul(2),
+            _ => it.change.content_len(),
+        };
+        let Some(largest) = changes()
+            .max_by_key(|it| needed(it))
+            .filter(|it| needed(it) > 0)
+        else {
+            return;
+        };
+        let mut directories = largest.target.ancestors().skip(1);
+        let directory = directories.find(|it| self.tree.status(it).is_ok_and(|it| it.is_some()));
+        let bytes = changes().map(needed).fold(0, u64::saturating_add);
+        if directory.is_some_and(|it| self.trash.lock().give_way(&it, bytes)) {
+            self.warn_not_undoable(
+                "the disk is full, so the originals so far were deleted from the trash".to_owned(),
+            );
+        }
     }
 }
 
@@ -282,7 +306,7 @@ impl TaskPlanner<'_> {
                 if is_linked || self.matches(&version, path, &status)? {
                     return Ok(PathVerdict::Obsolete(ObsoleteFile {
                         status,
-                        needs_trash: version.is_stamped() && !is_linked && status.len > 0,
+                        is_only_copy: version.is_stamped() && !is_linked && status.len > 0,
                     }));
                 }
                 ConflictCause::ChangedLocally

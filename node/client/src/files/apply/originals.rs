@@ -1,0 +1,173 @@
+//! Logs the steps of a plan for `swarm undo`, and moves what they remove or replace to the trash.
+//!
+//! Invariant: an original that exists nowhere else is given up only if the user turned the trash off.
+
+use std::collections::HashMap;
+use std::io;
+
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_protocol::{Hash, codec};
+
+use super::commit::{ObsoleteFile, PlacementStep, TaskPlan};
+use super::journal::ResultKey;
+use super::{ApplyError, ChangeApplier};
+use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
+use crate::files::trash::{KeepError, TrashPurpose};
+use crate::files::tree::{FileStatus, as_std_path};
+
+/// What the steps of one plan have in common.
+pub(super) struct PlanContext<'a> {
+    pub(super) key: &'a ResultKey,
+    id: TaskResultId,
+    /// The temporary files by inode. An original with such an inode is being moved.
+    staged: HashMap<u64, &'a WorkspacePath>,
+}
+
+impl ChangeApplier {
+    pub(super) fn context<'a>(&self, plan: &'a TaskPlan) -> PlanContext<'a> {
+        let hash = Hash::of(&codec::encode(&(self.journal.id(), &plan.key)));
+        let id = u64::from_be_bytes(std::array::from_fn(|index| hash.as_bytes()[index]));
+        // Moving a file onto another link to it creates no name from which an undo could take it.
+        let adds_name =
+            |step: &&PlacementStep| step.replaces.is_none_or(|it| it.status.inode != step.inode);
+        let placements = plan
+            .placements
+            .iter()
+            .chain(&plan.late_placements)
+            .filter(adds_name);
+        PlanContext {
+            key: &plan.key,
+            id: TaskResultId(id),
+            staged: placements.map(|step| (step.inode, &step.staged)).collect(),
+        }
+    }
+
+    /// Logs a change that is about to be made.
+    pub(super) fn log(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        change: RecordedChange,
+    ) -> Result<(), ApplyError> {
+        let mut trash = self.trash.lock();
+        let logged = trash.log_change(&mut self.tree, context.id, path, change);
+        logged.map_err(ApplyError::UndoLog)
+    }
+
+    /// Logs that the latest append or overwrite of `path` is complete.
+    pub(super) fn log_written(&mut self, path: &WorkspacePath) -> Result<(), ApplyError> {
+        match self.tree.status(path).map_err(ApplyError::at(path))? {
+            Some(status) => self
+                .trash
+                .lock()
+                .log_written(path, status)
+                .map_err(ApplyError::UndoLog),
+            None => Ok(()),
+        }
+    }
+
+    /// Decides where the file at `path`, which has `status`, will go. Fails if it has to stay.
+    pub(super) fn plan_original(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: FileStatus,
+        file: &ObsoleteFile,
+    ) -> Result<Original, KeepError> {
+        // The user may have deleted the temporary link while the delivery was interrupted.
+        let staged = context
+            .staged
+            .get(&status.inode)
+            .filter(|_| status.links > 1);
+        let fate = match staged {
+            Some(staged) => OriginalFate::Moved((*staged).clone()),
+            None => {
+                let purpose = match file.is_only_copy {
+                    true => TrashPurpose::UnsentOriginal,
+                    false => TrashPurpose::SentOriginal,
+                };
+                let allotted = self.trash.lock().allot(context.id, path, &status, purpose);
+                match allotted {
+                    Ok(kept) => OriginalFate::Kept(kept),
+                    Err(cause) => {
+                        self.give_up(path, file, cause)?;
+                        OriginalFate::NotKept
+                    }
+                }
+            }
+        };
+        Ok(Original { status, fate })
+    }
+
+    /// Takes an original away from `path`. After an error, it is still there.
+    pub(super) fn remove_original(
+        &mut self,
+        path: &WorkspacePath,
+        original: &Original,
+        file: &ObsoleteFile,
+    ) -> Result<(), KeepError> {
+        if let OriginalFate::Kept(kept) = &original.fate {
+            // An interrupted step may have linked it, and renaming one link to another does nothing.
+            let is_linked = self
+                .tree
+                .status(kept)?
+                .is_some_and(|it| it.inode == original.status.inode);
+            if !is_linked {
+                match self.tree.rename(path, kept) {
+                    Ok(()) => return Ok(()),
+                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                        return Err(error.into());
+                    }
+                    Err(error) => self.give_up(path, file, error.into())?,
+                }
+            }
+        }
+        match original.status.is_directory() {
+            true => Ok(std::fs::remove_dir_all(as_std_path(path))?),
+            false => Ok(self.tree.remove_file(path)?),
+        }
+    }
+
+    /// Puts an original into the trash before another file is renamed over it. A hard link leaves no
+    /// moment in which readers find no file.
+    pub(super) fn keep_before_replacing(
+        &mut self,
+        path: &WorkspacePath,
+        original: &Original,
+        file: &ObsoleteFile,
+    ) -> Result<(), KeepError> {
+        match &original.fate {
+            OriginalFate::Kept(kept) if self.tree.hard_link(path, kept).is_err() => {
+                self.remove_original(path, original, file)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Accepts that an original is not kept, unless it exists nowhere else.
+    pub(super) fn give_up(
+        &mut self,
+        path: &WorkspacePath,
+        file: &ObsoleteFile,
+        cause: KeepError,
+    ) -> Result<(), KeepError> {
+        match cause {
+            KeepError::Disabled => self.summary.has_lost_originals = true,
+            cause if file.is_only_copy => return Err(cause),
+            cause => {
+                let path = self.layout.display(path);
+                self.warn_not_undoable(format!(
+                    "the original `{path}` and possibly others are not kept, because {cause}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn warn_not_undoable(&mut self, cause: String) {
+        if !std::mem::replace(&mut self.summary.has_lost_originals, true) {
+            self.warnings
+                .push(format!("{cause}; `swarm undo` cannot restore them"));
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! The undo log: every change that a run makes to the user's files, recorded before it is made.
+//!
+//! The file is [`MAGIC`] followed by records, each a [`RecordState`] byte and a frame. Undoing
+//! changes only the state bytes, so it needs no disk space.
+
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
+
+use crate::files::apply::interruption_point;
+use crate::files::frame;
+use crate::files::tree::FileStatus;
+
+const MAGIC: &[u8; 16] = b"swarm undo log 1";
+/// The log's name in a run's directory.
+pub(in crate::files) const LOG_NAME: &str = "undo.log";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::files) enum UndoRecord {
+    /// The run delivers this job.
+    Delivery(DeliveryRecord),
+    /// A directory before the run first changed it or its entries.
+    Directory {
+        path: WorkspacePath,
+        modified: FileTime,
+        /// See [`hash_names`](super::hash_names).
+        names: Hash,
+    },
+    /// A change that may or may not have been made.
+    Change {
+        task: TaskResultId,
+        path: WorkspacePath,
+        change: Box<RecordedChange>,
+    },
+    /// The file at `path` after the latest append or overwrite was completed.
+    Written {
+        path: WorkspacePath,
+        status: FileStatus,
+    },
+}
+
+/// One job of a run, and its destination.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::files) struct DeliveryRecord {
+    pub job: DeliveredJob,
+    /// The working directory, or the directory that stands for it.
+    pub directory: WorkspacePath,
+    pub journal: WorkspacePath,
+    /// Starts the names of the delivery's temporary files.
+    pub staging_prefix: String,
+}
+
+/// The ids by which `swarm undo` finds a job without asking a node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DeliveredJob {
+    /// As `NAME-xxxxxxxxxxxx`.
+    pub id: String,
+    /// As 64 hexadecimal digits.
+    pub full_id: String,
+}
+
+/// Tells the changes of one task's result from those of all others in the run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(in crate::files) struct TaskResultId(pub u64);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::files) enum RecordedChange {
+    /// A file or symbolic link was renamed to the path.
+    Placed {
+        new: FileStatus,
+        old: Option<Original>,
+    },
+    /// A file, a symbolic link or a whole cache directory was removed.
+    Removed(Original),
+    CreatedDirectory,
+    RemovedDirectory {
+        mode: u32,
+    },
+    /// A whole directory was renamed to the path.
+    MovedDirectory {
+        from: WorkspacePath,
+        inode: u64,
+    },
+    /// The content of `staged` was appended.
+    Appended {
+        old: FileStatus,
+        staged: WorkspacePath,
+    },
+    /// The file was truncated, and the content of `staged` appended.
+    Overwritten {
+        old: Original,
+        staged: WorkspacePath,
+    },
+    /// The given mode and time were set.
+    Metadata {
+        old: FileStatus,
+        mode: Option<u32>,
+        modified: Option<FileTime>,
+    },
+}
+
+/// What was at a path, and where it has gone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::files) struct Original {
+    pub status: FileStatus,
+    pub fate: OriginalFate,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::files) enum OriginalFate {
+    /// It went to this path in the trash, which may have been emptied since.
+    Kept(WorkspacePath),
+    /// The task moved it, by way of this temporary hard link. A link in the trash would raise its
+    /// link count, and tools such as `gzip` refuse such a file.
+    Moved(WorkspacePath),
+    NotKept,
+}
+
+/// How far a record has been undone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::files) enum RecordState {
+    Pending = 0,
+    /// An undo has begun to change the file's content.
+    Started = 1,
+    Undone = 2,
+}
+
+/// A record, and its place in the log.
+#[derive(Debug)]
+pub(in crate::files) struct LogEntry {
+    pub offset: u64,
+    pub state: RecordState,
+    pub record: UndoRecord,
+}
+
+#[derive(Debug)]
+pub(in crate::files) struct UndoLog {
+    pub path: PathBuf,
+    pub file: File,
+    /// The end of the last complete record.
+    len: u64,
+}
+
+impl UndoLog {
+    /// Opens the log in a run's directory, creating it if necessary, and reads its records.
+    pub(in crate::files) fn open(run_directory: &Path) -> io::Result<(Self, Vec<LogEntry>)> {
+        let path = run_directory.join(LOG_NAME);
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false);
+        let file = options.mode(0o600).open(&path)?;
+        let mut reader = BufReader::new(file.try_clone()?);
+        let magic = frame::read_up_to(&mut reader, MAGIC.len() as u64)?;
+        if !MAGIC.starts_with(&magic) {
+            return Err(io::Error::other("the undo log has an unknown format"));
+        }
+        if magic.len() < MAGIC.len() {
+            file.write_all_at(MAGIC, 0)?;
+        }
+        let mut len = MAGIC.len() as u64;
+        let mut entries = Vec::new();
+        while magic.len() == MAGIC.len()
+            && let [state] = frame::read_up_to(&mut reader, 1)?[..]
+            && let Some((record, frame_len)) = frame::read(&mut reader)?
+        {
+            let state = match state {
+                0 => RecordState::Pending,
+                1 => RecordState::Started,
+                _ => RecordState::Undone,
+            };
+            entries.push(LogEntry {
+                offset: len,
+                state,
+                record,
+            });
+            len += 1 + frame_len;
+        }
+        Ok((Self { path, file, len }, entries))
+    }
+
+    /// Whether the file has been deleted since it was opened.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|it| it.nlink() == 0)
+    }
+
+    /// Adds a record, which survives the process but is durable only after the file is synced.
+    pub(super) fn append(&mut self, record: &UndoRecord) -> io::Result<()> {
+        interruption_point();
+        let bytes = [&[RecordState::Pending as u8][..], &frame::encode(record)].concat();
+        // The next record overwrites what a failed write leaves.
+        self.file.write_all_at(&bytes, self.len)?;
+        self.len += bytes.len() as u64;
+        Ok(())
+    }
+
+    pub(in crate::files) fn set_state(&self, offset: u64, state: RecordState) -> io::Result<()> {
+        interruption_point();
+        self.file.write_all_at(&[state as u8], offset)
+    }
+}

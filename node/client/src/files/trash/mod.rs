@@ -1,0 +1,362 @@
+//! Makes a run reversible: logs each change to the user's files, and keeps the originals.
+//!
+//! Invariants:
+//! - A change is logged before it is made, so a killed process leaves none that is unknown.
+//! - An original is kept by a rename or a hard link on its own mount. Only one that is overwritten
+//!   in place is copied.
+//! - Older runs give way to newer ones, and all give way to the user's need for disk space.
+//!
+//! See also: `roots` has the directories and their limits, and `files::undo` reads the log.
+
+pub(super) mod log;
+pub(super) mod roots;
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+use swarm_api::display::format_bytes;
+use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath, is_trash_name};
+use swarm_protocol::{Hash, codec};
+
+pub use self::log::DeliveredJob;
+use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
+pub(crate) use self::roots::enforce_limits;
+use self::roots::{DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, UNSENT_DIRECTORY};
+pub use self::roots::{TrashUsage, empty, measure};
+use super::apply::{STAGING_PREFIX, with_suffix};
+use super::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
+
+/// How long the sizes of other runs are trusted, which other processes may change.
+const OTHER_RUNS_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The trash of a run that has several deliveries, such as the jobs of one Python process.
+pub type SharedTrash = Arc<Mutex<RunTrash>>;
+
+/// The undo log and the kept originals of one run. Nothing is created before the first change.
+#[derive(Debug)]
+pub struct RunTrash {
+    main_root: PathBuf,
+    /// The name of the run's directory in each root.
+    name: String,
+    keeps_originals: bool,
+    log: Option<UndoLog>,
+    /// The delivery to which the following changes belong, unless the log has it already.
+    unlogged_delivery: Option<DeliveryRecord>,
+    logged_deliveries: HashSet<(String, WorkspacePath)>,
+    logged_directories: HashSet<WorkspacePath>,
+    /// Whether the log has changed in this batch.
+    has_unsynced_records: bool,
+    /// The mounts of the directories that this batch has kept files from.
+    mounts: HashMap<WorkspacePath, MountId>,
+    accounts: HashMap<MountId, RootAccount>,
+}
+
+/// What one root holds.
+#[derive(Debug)]
+struct RootAccount {
+    root: PathBuf,
+    own: RunDirectory,
+    own_bytes: u64,
+    /// The other runs that have files, oldest first, with their sizes in bytes.
+    others: VecDeque<(RunDirectory, u64)>,
+    others_bytes: u64,
+    measured_at: Instant,
+    /// Whether the run's directories have been prepared in this batch.
+    is_in_use: bool,
+}
+
+/// Why a file goes to the trash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TrashPurpose {
+    /// An original whose content the swarm has.
+    SentOriginal,
+    /// An original that may exist nowhere else.
+    UnsentOriginal,
+    /// An undo has to put the file somewhere, so the limits do not apply.
+    Undo,
+}
+
+/// Why a file has no place in the trash.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum KeepError {
+    #[error("the trash is turned off")]
+    Disabled,
+    #[error(
+        "the trash is limited to {} here: a tenth of the disk, and at most its free space",
+        format_bytes(*.0)
+    )]
+    NoRoom(u64),
+    #[error("the trash is unusable: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl RunTrash {
+    /// Returns the trash of the run that `run_id` identifies, in hexadecimal digits. Unless it
+    /// `keeps_originals`, changes are only logged.
+    pub fn shared(main_root: PathBuf, run_id: &str, keeps_originals: bool) -> SharedTrash {
+        let name = format!("{TRASH_NAME_PREFIX}{}", &run_id[..run_id.len().min(16)]);
+        Arc::new(Mutex::new(Self::new(main_root, name, keeps_originals)))
+    }
+
+    pub(super) fn new(main_root: PathBuf, name: String, keeps_originals: bool) -> Self {
+        Self {
+            main_root,
+            name,
+            keeps_originals,
+            log: None,
+            unlogged_delivery: None,
+            logged_deliveries: HashSet::new(),
+            logged_directories: HashSet::new(),
+            has_unsynced_records: false,
+            mounts: HashMap::new(),
+            accounts: HashMap::new(),
+        }
+    }
+
+    pub(crate) fn main_root(&self) -> &Path {
+        &self.main_root
+    }
+
+    /// Starts a series of changes. Since the last one, the trash may have been emptied.
+    pub(super) fn begin_batch(&mut self, delivery: &DeliveryRecord) {
+        if self.log.take_if(|log| log.is_deleted()).is_some() {
+            self.logged_deliveries.clear();
+            self.logged_directories.clear();
+            self.accounts.clear();
+        }
+        let key = (delivery.job.full_id.clone(), delivery.journal.clone());
+        self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| delivery.clone());
+        self.mounts.clear();
+        self.accounts.retain(|_, account| {
+            account.is_in_use = false;
+            account.measured_at.elapsed() < OTHER_RUNS_REFRESH_INTERVAL
+        });
+    }
+
+    /// Makes the records of the batch durable.
+    pub(super) fn end_batch(&mut self) -> io::Result<()> {
+        match (&self.log, std::mem::take(&mut self.has_unsynced_records)) {
+            (Some(log), true) => log.file.sync_data(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Logs a directory before the run first changes its time.
+    pub(super) fn log_directory(
+        &mut self,
+        tree: &mut FileTree,
+        path: &WorkspacePath,
+    ) -> io::Result<()> {
+        if self.logged_directories.contains(path) {
+            return Ok(());
+        }
+        // The time of a directory that may be written but not listed is not restored.
+        if let (Some(status), Ok(names)) = (tree.status(path)?, hash_names(tree, path)) {
+            self.append(&UndoRecord::Directory {
+                path: path.clone(),
+                modified: status.modified,
+                names,
+            })?;
+        }
+        self.logged_directories.insert(path.clone());
+        Ok(())
+    }
+
+    /// Logs a change that is about to be made.
+    pub(super) fn log_change(
+        &mut self,
+        tree: &mut FileTree,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        change: RecordedChange,
+    ) -> io::Result<()> {
+        let parent = path.parent();
+        let changed_directories = match &change {
+            RecordedChange::Metadata { old, .. } => {
+                [old.is_directory().then(|| path.clone()), None]
+            }
+            RecordedChange::Appended { .. } | RecordedChange::Overwritten { .. } => [None, None],
+            RecordedChange::RemovedDirectory { .. } => [parent, Some(path.clone())],
+            RecordedChange::MovedDirectory { from, .. } => [parent, from.parent()],
+            _ => [parent, None],
+        };
+        for directory in changed_directories.iter().flatten() {
+            self.log_directory(tree, directory)?;
+        }
+        self.append(&UndoRecord::Change {
+            task,
+            path: path.clone(),
+            change: Box::new(change),
+        })
+    }
+
+    /// Logs the state in which an append or an overwrite has left a file.
+    pub(super) fn log_written(
+        &mut self,
+        path: &WorkspacePath,
+        status: FileStatus,
+    ) -> io::Result<()> {
+        let path = path.clone();
+        self.append(&UndoRecord::Written { path, status })
+    }
+
+    /// Makes room for the file at `path`, and returns its future path in the trash. That is the same
+    /// whenever the same task changes the same file, so a repeated step finds it.
+    pub(super) fn allot(
+        &mut self,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        purpose: TrashPurpose,
+    ) -> Result<WorkspacePath, KeepError> {
+        if !self.keeps_originals {
+            return Err(KeepError::Disabled);
+        }
+        let account = self.account(&path.parent().unwrap_or_else(WorkspacePath::root))?;
+        if !std::mem::replace(&mut account.is_in_use, true) {
+            roots::begin_use(&account.own.path).inspect_err(|_| account.is_in_use = false)?;
+        }
+        if purpose != TrashPurpose::Undo {
+            account.admit(match status.is_directory() {
+                true => roots::disk_usage(as_std_path(path)),
+                false => status.disk_bytes,
+            })?;
+        }
+        let directory = account.own.path.join(match purpose {
+            TrashPurpose::UnsentOriginal => UNSENT_DIRECTORY,
+            TrashPurpose::SentOriginal | TrashPurpose::Undo => SENT_DIRECTORY,
+        });
+        // Another process may have evicted the directory at any time.
+        roots::create_private(&directory)?;
+        let identity = (task, path, status.inode, status.len, status.modified);
+        let unique = Hash::of(&codec::encode(&identity)).to_hex();
+        let name = path.file_name().unwrap_or_default();
+        let kept = to_workspace_path(&directory)?.join(name);
+        Ok(with_suffix(
+            &kept.map_err(io::Error::other)?,
+            &format!(".{}", &unique[..16]),
+        )?)
+    }
+
+    /// Frees space in the trash if the disk of `directory` has less than `bytes` available. Of this
+    /// run, only originals that the swarm has are given up. Returns whether any were.
+    pub(super) fn give_way(&mut self, directory: &WorkspacePath, bytes: u64) -> bool {
+        let is_short =
+            || DiskSpace::of(as_std_path(directory)).is_ok_and(|it| it.available < bytes);
+        if !is_short() {
+            return false;
+        }
+        let Ok(account) = self.account(directory) else {
+            return false;
+        };
+        while is_short() && account.evict_oldest() {}
+        if !is_short() {
+            return false;
+        }
+        account.own.evict(&[SENT_DIRECTORY]);
+        let remaining = roots::disk_usage(&account.own.path.join(UNSENT_DIRECTORY));
+        std::mem::replace(&mut account.own_bytes, remaining) > remaining
+    }
+
+    fn account(&mut self, directory: &WorkspacePath) -> io::Result<&mut RootAccount> {
+        // An undo restores files to directories that it has yet to create.
+        let existing = || {
+            let mut ancestors = as_std_path(directory).ancestors();
+            ancestors.find(|it| it.is_dir()).unwrap_or(Path::new("/"))
+        };
+        let mount = match self.mounts.get(directory) {
+            Some(mount) => *mount,
+            None => MountId::of(existing())?,
+        };
+        self.mounts.insert(directory.clone(), mount);
+        let account = match self.accounts.remove(&mount) {
+            Some(account) => account,
+            None => RootAccount::measure(roots::root_for(&self.main_root, existing())?, &self.name),
+        };
+        Ok(self.accounts.entry(mount).or_insert(account))
+    }
+
+    fn append(&mut self, record: &UndoRecord) -> io::Result<()> {
+        let directory = self.main_root.join(&self.name);
+        if !self.has_unsynced_records {
+            roots::begin_use(&directory)?;
+        }
+        let log = match &mut self.log {
+            Some(log) => log,
+            none => none.insert(UndoLog::open(&directory)?.0),
+        };
+        self.has_unsynced_records = true;
+        if let Some(delivery) = &self.unlogged_delivery {
+            log.append(&UndoRecord::Delivery(delivery.clone()))?;
+            let key = (delivery.job.full_id.clone(), delivery.journal.clone());
+            self.logged_deliveries.insert(key);
+            self.unlogged_delivery = None;
+        }
+        log.append(record)
+    }
+}
+
+impl RootAccount {
+    fn measure(root: PathBuf, own_name: &str) -> Self {
+        let own = RunDirectory {
+            path: root.join(own_name),
+            last_use: SystemTime::now(),
+        };
+        let runs = roots::list_runs(&root).into_iter();
+        let others: VecDeque<_> = runs
+            .filter(|run| run.path != own.path)
+            .map(|run| (run.size(), run))
+            .filter(|(size, _)| *size > 0)
+            .map(|(size, run)| (run, size))
+            .collect();
+        Self {
+            root,
+            own_bytes: own.size(),
+            own,
+            others_bytes: others.iter().map(|(_, size)| size).sum(),
+            others,
+            measured_at: Instant::now(),
+            is_in_use: false,
+        }
+    }
+
+    /// Counts a new file of `bytes`, for which older runs give way if that makes it fit.
+    fn admit(&mut self, bytes: u64) -> Result<(), KeepError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        let needed = self.own_bytes.saturating_add(bytes);
+        let mut space = DiskSpace::of(&self.root)?;
+        let limit = space.trash_limit_after_freeing(self.others_bytes);
+        if needed > limit {
+            return Err(KeepError::NoRoom(limit));
+        }
+        while needed + self.others_bytes > space.trash_limit() && self.evict_oldest() {
+            space = DiskSpace::of(&self.root)?;
+        }
+        self.own_bytes = needed;
+        Ok(())
+    }
+
+    /// Returns whether another run had files.
+    fn evict_oldest(&mut self) -> bool {
+        let Some((run, size)) = self.others.pop_front() else {
+            return false;
+        };
+        run.evict(&[SENT_DIRECTORY, UNSENT_DIRECTORY]);
+        self.others_bytes -= size;
+        true
+    }
+}
+
+/// Hashes the names in a directory, apart from those of the trash and of temporary files.
+pub(super) fn hash_names(tree: &mut FileTree, directory: &WorkspacePath) -> io::Result<Hash> {
+    let mut names = tree.list(directory)?;
+    names.retain(|name| !is_trash_name(name) && !name.starts_with(STAGING_PREFIX.as_bytes()));
+    names.sort_unstable();
+    Ok(Hash::of(&names.join(&b'/')))
+}

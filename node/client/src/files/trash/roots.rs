@@ -1,0 +1,319 @@
+//! The trash directories of a user, and their limits.
+//!
+//! A *root* has one directory for each run. The main root is in the user's state directory. Files on
+//! another mount cannot be renamed to it, so they go to `.swarm-trash-UID` in the outermost writable
+//! directory of their mount, much as the freedesktop.org trash specification has it. The main root
+//! has a symbolic link to each such root.
+//!
+//! Invariant: only directories with a [trash name](is_trash_name) are ever deleted.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rustix::process::geteuid;
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::{TRASH_NAME_PREFIX, is_trash_name};
+
+/// How long a run's files are kept after its last change.
+pub(super) const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// A root holds at most the size of its file system divided by this.
+const FILE_SYSTEM_SHARE_DIVISOR: u64 = 10;
+/// The subdirectory of a run's directory for files whose content the swarm has too.
+pub(super) const SENT_DIRECTORY: &str = "sent";
+/// The subdirectory for files that may exist nowhere else.
+pub(super) const UNSENT_DIRECTORY: &str = "unsent";
+/// An empty file whose time is that of the run's last change.
+const LAST_USE_NAME: &str = "last-use";
+/// A file with the disk usage of the run's files in bytes, which spares a scan.
+const SIZE_NAME: &str = "size";
+/// The directory of the main root with the links to the others.
+const LINKS_DIRECTORY: &str = "other-mounts";
+
+/// How much one of the user's trash directories holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrashUsage {
+    pub directory: PathBuf,
+    /// The number of runs that have files or an undo log in it.
+    pub runs: u64,
+    /// The disk usage of their files.
+    pub bytes: u64,
+}
+
+/// The directory of one run in one root.
+#[derive(Debug)]
+pub(in crate::files) struct RunDirectory {
+    pub path: PathBuf,
+    pub last_use: SystemTime,
+}
+
+/// The space of a file system, in bytes.
+pub(super) struct DiskSpace {
+    total: u64,
+    pub(super) available: u64,
+}
+
+/// Identifies a mount. Renaming works only within one, even if two show the same file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct MountId(u64, u64);
+
+/// Measures the roots that hold anything. `main_root` is the `trash` in the state directory.
+pub fn measure(main_root: &Path) -> Vec<TrashUsage> {
+    let usages = all_roots(main_root).into_iter().map(|directory| {
+        let runs = list_runs(&directory);
+        TrashUsage {
+            directory,
+            runs: runs.len() as u64,
+            bytes: runs.iter().map(RunDirectory::size).sum(),
+        }
+    });
+    usages.filter(|usage| usage.runs > 0).collect()
+}
+
+/// Deletes the files and undo logs of the runs that were last used at least `age` ago, or with
+/// `is_dry_run` only counts them. Returns what each root has lost.
+///
+/// # Errors
+///
+/// Returns the first error, after it has tried all runs.
+pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Vec<TrashUsage>> {
+    let mut removed = Vec::new();
+    let mut result = Ok(());
+    for directory in all_roots(main_root) {
+        let mut runs = list_runs(&directory);
+        runs.retain(|run| run.last_use.elapsed().unwrap_or_default() >= age);
+        if runs.is_empty() {
+            continue;
+        }
+        let bytes = runs.iter().map(RunDirectory::size).sum();
+        for run in runs.iter().filter(|_| !is_dry_run) {
+            result = result.and(remove_tree(&run.path));
+        }
+        // This fails unless the root is empty now.
+        if !is_dry_run && directory != main_root && fs::remove_dir(&directory).is_ok() {
+            let _dangling_links_are_harmless = fs::remove_file(link_to(main_root, &directory));
+        }
+        removed.push(TrashUsage {
+            directory,
+            runs: runs.len() as u64,
+            bytes,
+        });
+    }
+    result.map(|()| removed)
+}
+
+/// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
+/// again.
+pub(crate) fn enforce_limits(main_root: &Path) {
+    let _ = empty(main_root, TRASH_RETENTION, false);
+    for root in all_roots(main_root) {
+        let runs = list_runs(&root);
+        let sizes: Vec<u64> = runs.iter().map(RunDirectory::size).collect();
+        let mut held: u64 = sizes.iter().sum();
+        for (run, size) in runs.iter().zip(sizes).filter(|(_, size)| *size > 0) {
+            if DiskSpace::of(&root).is_ok_and(|space| held > space.trash_limit()) {
+                run.evict(&[SENT_DIRECTORY, UNSENT_DIRECTORY]);
+                held -= size;
+            } else {
+                break;
+            }
+        }
+    }
+}
+
+/// The runs in a root, oldest first.
+pub(in crate::files) fn list_runs(root: &Path) -> Vec<RunDirectory> {
+    let entries = fs::read_dir(root).into_iter().flatten().flatten();
+    let mut runs: Vec<_> = entries
+        .filter(|entry| is_trash_name(entry.file_name().as_bytes()))
+        .filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()))
+        .filter_map(|entry| {
+            let path = entry.path();
+            let marker = fs::metadata(path.join(LAST_USE_NAME));
+            let last_use = marker.or_else(|_| entry.metadata()).ok()?.modified().ok()?;
+            Some(RunDirectory { path, last_use })
+        })
+        .collect();
+    runs.sort_by_key(|run| run.last_use);
+    runs
+}
+
+/// Finds or creates the root to which the entries of `directory` can be renamed.
+pub(super) fn root_for(main_root: &Path, directory: &Path) -> io::Result<PathBuf> {
+    let mount = MountId::of(directory)?;
+    create_private(main_root)?;
+    let main_root = main_root.canonicalize()?;
+    if MountId::of(&main_root)? == mount {
+        return Ok(main_root);
+    }
+    let is_on_mount = |path: &&Path| MountId::of(path).is_ok_and(|it| it == mount);
+    let candidates: Vec<_> = directory.ancestors().take_while(is_on_mount).collect();
+    let mut result = Err(io::ErrorKind::NotFound.into());
+    for parent in candidates.into_iter().rev() {
+        result = result.or_else(|_| create_root_in(parent));
+    }
+    let root = result?;
+    create_private(&main_root.join(LINKS_DIRECTORY))?;
+    match std::os::unix::fs::symlink(&root, link_to(&main_root, &root)) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => Ok(root),
+    }
+}
+
+/// Creates a run's directory if it is missing, and notes that it is about to change.
+pub(super) fn begin_use(run_directory: &Path) -> io::Result<()> {
+    create_private(run_directory)?;
+    let _usually_absent = fs::remove_file(run_directory.join(SIZE_NAME));
+    File::create(run_directory.join(LAST_USE_NAME))?.set_modified(SystemTime::now())
+}
+
+pub(super) fn create_private(directory: &Path) -> io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+}
+
+/// The disk usage of a file, or of a directory with everything in it.
+pub(super) fn disk_usage(path: &Path) -> u64 {
+    let entries = walkdir::WalkDir::new(path).follow_root_links(false);
+    let metadata = entries.into_iter().flatten().flat_map(|it| it.metadata());
+    let files = metadata.filter(|it| !it.is_dir());
+    files.map(|it| it.blocks().saturating_mul(512)).sum()
+}
+
+impl RunDirectory {
+    /// The disk usage of the run's files, without its log.
+    pub(super) fn size(&self) -> u64 {
+        let cache = self.path.join(SIZE_NAME);
+        let cached = fs::read_to_string(&cache).ok();
+        cached.and_then(|it| it.parse().ok()).unwrap_or_else(|| {
+            let directories = [SENT_DIRECTORY, UNSENT_DIRECTORY].map(|it| self.path.join(it));
+            let size: u64 = directories.iter().map(|it| disk_usage(it)).sum();
+            let _scanned_again_next_time = fs::write(&cache, size.to_string());
+            size
+        })
+    }
+
+    /// Deletes files of the run. Its log stays, so that an undo can say what is missing.
+    pub(super) fn evict(&self, subdirectories: &[&str]) {
+        for name in subdirectories {
+            let _retried_by_the_next_run = remove_tree(&self.path.join(name));
+        }
+        let _usually_present = fs::remove_file(self.path.join(SIZE_NAME));
+    }
+}
+
+impl DiskSpace {
+    pub(super) fn of(path: &Path) -> io::Result<Self> {
+        let statistics = rustix::fs::statvfs(path)?;
+        let to_bytes = |blocks: u64| blocks.saturating_mul(statistics.f_frsize);
+        Ok(match statistics.f_blocks {
+            // Some file systems do not know their size.
+            0 => Self {
+                total: u64::MAX,
+                available: u64::MAX,
+            },
+            blocks => Self {
+                total: to_bytes(blocks),
+                available: to_bytes(statistics.f_bavail),
+            },
+        })
+    }
+
+    /// How much a root may hold: a share of the file system, and no more than is still free there.
+    pub(super) fn trash_limit(&self) -> u64 {
+        self.trash_limit_after_freeing(0)
+    }
+
+    pub(super) fn trash_limit_after_freeing(&self, bytes: u64) -> u64 {
+        let available = self.available.saturating_add(bytes);
+        available.min(self.total / FILE_SYSTEM_SHARE_DIVISOR)
+    }
+}
+
+impl MountId {
+    pub(super) fn of(directory: &Path) -> io::Result<Self> {
+        Ok(Self(
+            fs::metadata(directory)?.dev(),
+            mount_number(directory),
+        ))
+    }
+}
+
+/// Zero before Linux 5.8, where only the device tells mounts apart.
+#[cfg(target_os = "linux")]
+fn mount_number(directory: &Path) -> u64 {
+    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+    let status = statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID);
+    status.map_or(0, |status| status.stx_mnt_id)
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn mount_number(_directory: &Path) -> u64 {
+    0
+}
+
+fn all_roots(main_root: &Path) -> Vec<PathBuf> {
+    let links = fs::read_dir(main_root.join(LINKS_DIRECTORY));
+    let links = links.into_iter().flatten().flatten();
+    let others = links.flat_map(|link| fs::read_link(link.path()));
+    let others = others.filter(|root| check_root(root).is_ok());
+    [main_root.to_owned()].into_iter().chain(others).collect()
+}
+
+fn link_to(main_root: &Path, root: &Path) -> PathBuf {
+    let name = Hash::of(root.as_os_str().as_bytes()).to_hex();
+    main_root.join(LINKS_DIRECTORY).join(&name[..16])
+}
+
+fn create_root_in(parent: &Path) -> io::Result<PathBuf> {
+    let root = parent.join(format!(".{TRASH_NAME_PREFIX}{}", geteuid().as_raw()));
+    let modified = fs::metadata(parent)?.modified()?;
+    match DirBuilder::new().mode(0o700).create(&root) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => {
+            created?;
+            // The trash is no change to the user's directory.
+            let _needs_ownership = File::open(parent).and_then(|it| it.set_modified(modified));
+        }
+    }
+    check_root(&root)?;
+    rustix::fs::access(&root, rustix::fs::Access::WRITE_OK)?;
+    Ok(root)
+}
+
+/// Refuses a root that another user has planted in a shared directory such as `/tmp`. File systems
+/// without owners, and some network file systems, give everything to one user.
+fn check_root(root: &Path) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(root)?;
+    let parent = fs::metadata(root.parent().unwrap_or(root))?;
+    let is_owned = metadata.uid() == geteuid().as_raw() || metadata.uid() == parent.uid();
+    match metadata.is_dir() && is_owned {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            "another user controls the trash directory",
+        )),
+    }
+}
+
+/// Like [`fs::remove_dir_all`], but also for caches with read-only directories, such as Go's.
+fn remove_tree(path: &Path) -> io::Result<()> {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let entries = walkdir::WalkDir::new(path).into_iter().flatten();
+            for directory in entries.filter(|it| it.file_type().is_dir()) {
+                fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o700))?;
+            }
+            fs::remove_dir_all(path)
+        }
+        result => result,
+    }
+}

@@ -1,0 +1,255 @@
+//! `swarm undo`: reverses the changes in a run's undo log, last first. Needs no node.
+//!
+//! Invariants:
+//! - A path that has changed since the run is left alone and reported.
+//! - What an undo removes goes to the trash.
+//! - If an original of a task is gone, the task's new files stay: they may be all that is left.
+//! - An interrupted undo is finished by repeating it.
+
+mod revert;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::TryLockError;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use swarm_api::LAST_JOB_ALIAS;
+use swarm_api::display::sanitize;
+use swarm_protocol::workspace::WorkspacePath;
+
+use self::revert::RunReverter;
+use super::apply::{ApplyError, mark_undone};
+use super::trash::log::{DeliveryRecord, LOG_NAME, LogEntry, RecordState, UndoLog, UndoRecord};
+use super::trash::roots::list_runs;
+use super::trash::{DeliveredJob, RunTrash};
+use super::tree::{as_std_path, to_workspace_path};
+
+/// The fewest digits that identify a job.
+const ID_DIGITS_MIN: usize = 6;
+
+/// Which run to undo.
+#[derive(Debug)]
+pub struct UndoRequest<'a> {
+    /// The `trash` in the user's state directory.
+    pub trash: &'a Path,
+    /// A job of the run, by its id, its name or `@last`. `None` for the latest run that has changed
+    /// files in `directory`.
+    pub job: Option<&'a str>,
+    /// The canonical current directory, to which the report's paths are relative.
+    pub directory: &'a Path,
+    /// Whether to only report what would happen.
+    pub is_dry_run: bool,
+}
+
+/// What an undo has done.
+#[derive(Debug, Default)]
+pub struct UndoReport {
+    /// The short ids of the run's jobs, in order. Only a Python process has several.
+    pub jobs: Vec<String>,
+    /// Whether an earlier undo had left nothing to do.
+    pub was_undone: bool,
+    /// With `was_undone`, the latest run in the same directory that can still be undone.
+    pub earlier_job: Option<String>,
+    /// What has become of each path, apart from directories.
+    pub actions: BTreeMap<String, UndoAction>,
+    /// A sentence for each change that was not reversed.
+    pub skipped: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// What an undo does to a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UndoAction {
+    Restored,
+    Removed,
+}
+
+/// Why an undo has not begun or not finished.
+#[derive(Debug, thiserror::Error)]
+pub enum UndoError {
+    #[error("there is nothing to undo: no recent run has changed files in this directory")]
+    NoRunHere {
+        /// The latest job that has changed files, and its directory.
+        latest: Option<(String, PathBuf)>,
+    },
+    #[error("there is nothing to undo: `{0}` has not recently changed files on this machine")]
+    UnknownJob(String),
+    #[error("another process is still delivering or undoing {0}")]
+    Busy(String),
+    #[error("cannot use the undo log `{}`", path.display())]
+    Log { path: PathBuf, source: io::Error },
+    #[error("cannot record that the job is undone")]
+    Journal(#[source] ApplyError),
+}
+
+/// The log of one run.
+struct LoggedRun {
+    directory: PathBuf,
+    log: UndoLog,
+    entries: Vec<LogEntry>,
+}
+
+/// Undoes a run. Blocks.
+///
+/// # Errors
+///
+/// Fails if there is no such run, or it is still being delivered. What cannot be restored is in
+/// [`UndoReport::skipped`] instead.
+pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
+    let run = find_run(request)?;
+    let mut jobs: Vec<String> = run.deliveries().map(|it| it.job.id.clone()).collect();
+    jobs.dedup();
+    let name = jobs.last().cloned().unwrap_or_default();
+    // Some network file systems lack locks.
+    if matches!(run.log.file.try_lock(), Err(TryLockError::WouldBlock)) {
+        return Err(UndoError::Busy(name));
+    }
+    let has_changes = run.entries.iter().any(is_change);
+    let was_undone = has_changes && !run.has_pending_changes();
+    if !was_undone && !request.is_dry_run {
+        let journals: Vec<_> = run
+            .deliveries()
+            .map(|it| as_std_path(&it.journal))
+            .collect();
+        mark_undone(&journals).map_err(|error| match error {
+            ApplyError::Locked { .. } => UndoError::Busy(name),
+            error => UndoError::Journal(error),
+        })?;
+    }
+    // Until the journals were marked, a delivery could add records.
+    let current = LoggedRun::read(&run.directory)?;
+    let report = current.revert(request)?;
+    let earlier_job = match was_undone {
+        true => latest_pending_job(request),
+        false => None,
+    };
+    Ok(UndoReport {
+        jobs,
+        was_undone,
+        earlier_job,
+        ..report
+    })
+}
+
+impl UndoError {
+    /// What the user can do about the error.
+    pub fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoRunHere { latest } => latest.as_ref().map(|(job, directory)| {
+                let directory = sanitize(&directory.to_string_lossy());
+                format!("`swarm undo {job}` undoes the latest run, which was in `{directory}`")
+            }),
+            Self::UnknownJob(_) => {
+                Some("run `swarm undo` where the results were delivered, within 7 days".to_owned())
+            }
+            Self::Busy(_) => Some("wait for that process, or stop it".to_owned()),
+            Self::Log { .. } | Self::Journal(_) => None,
+        }
+    }
+}
+
+fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
+    let is_wanted = |delivery: &DeliveryRecord| match request.job {
+        Some(reference) => refers_to(reference, &delivery.job),
+        None => as_std_path(&delivery.directory) == request.directory,
+    };
+    let mut latest = None;
+    for directory in runs_newest_first(request.trash) {
+        let run = LoggedRun::read(&directory)?;
+        if run.deliveries().any(is_wanted) {
+            return Ok(run);
+        }
+        let describe = |it: &DeliveryRecord| (it.job.id.clone(), as_std_path(&it.directory).into());
+        latest = latest.or_else(|| run.deliveries().last().map(describe));
+    }
+    Err(match request.job {
+        Some(reference) => UndoError::UnknownJob(sanitize(reference)),
+        None => UndoError::NoRunHere { latest },
+    })
+}
+
+fn latest_pending_job(request: &UndoRequest<'_>) -> Option<String> {
+    let directories = runs_newest_first(request.trash).into_iter();
+    let runs = directories.flat_map(|directory| LoggedRun::read(&directory));
+    runs.filter(LoggedRun::has_pending_changes).find_map(|run| {
+        let mut deliveries = run.deliveries();
+        let delivery = deliveries.find(|it| as_std_path(&it.directory) == request.directory)?;
+        Some(delivery.job.id.clone())
+    })
+}
+
+/// The directories of the runs, by the time of their last delivery.
+fn runs_newest_first(trash: &Path) -> Vec<PathBuf> {
+    let delivered_at = |directory: &Path| directory.join(LOG_NAME).metadata()?.modified();
+    let runs = list_runs(trash).into_iter();
+    let mut runs: Vec<(SystemTime, PathBuf)> = runs
+        .filter_map(|run| Some((delivered_at(&run.path).ok()?, run.path)))
+        .collect();
+    runs.sort_unstable_by(|a, b| b.cmp(a));
+    runs.into_iter().map(|(_, directory)| directory).collect()
+}
+
+/// Whether `reference` is the job's name, enough of its id, or both.
+fn refers_to(reference: &str, job: &DeliveredJob) -> bool {
+    let name = job.id.rsplit_once('-').map_or("", |(name, _)| name);
+    let after_name = reference
+        .strip_prefix(name)
+        .and_then(|it| it.strip_prefix('-'));
+    let digits = after_name.unwrap_or(reference);
+    reference == LAST_JOB_ALIAS
+        || reference == name
+        || (digits.len() >= ID_DIGITS_MIN && job.full_id.starts_with(digits))
+}
+
+const fn is_change(entry: &LogEntry) -> bool {
+    matches!(entry.record, UndoRecord::Change { .. })
+}
+
+impl LoggedRun {
+    fn read(directory: &Path) -> Result<Self, UndoError> {
+        let (log, entries) = UndoLog::open(directory).map_err(|source| UndoError::Log {
+            path: directory.join(LOG_NAME),
+            source,
+        })?;
+        Ok(Self {
+            directory: directory.to_owned(),
+            log,
+            entries,
+        })
+    }
+
+    fn deliveries(&self) -> impl Iterator<Item = &DeliveryRecord> {
+        self.entries.iter().filter_map(|entry| match &entry.record {
+            UndoRecord::Delivery(delivery) => Some(delivery),
+            _ => None,
+        })
+    }
+
+    fn has_pending_changes(&self) -> bool {
+        let mut changes = self.entries.iter().filter(|entry| is_change(entry));
+        changes.any(|entry| entry.state != RecordState::Undone)
+    }
+
+    fn revert(&self, request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
+        let name = self.directory.file_name().unwrap_or_default();
+        let name = name.to_string_lossy().into_owned();
+        let trash = RunTrash::new(request.trash.to_owned(), name, true);
+        let base = to_workspace_path(request.directory).unwrap_or_else(|_| WorkspacePath::root());
+        let revert = || {
+            let delivered_at = self.log.file.metadata()?.modified()?;
+            let reverter =
+                RunReverter::new(&self.log, &self.entries, trash, base, request.is_dry_run);
+            let report = reverter.run()?;
+            // The run keeps its place among the others. An interrupted undo leaves it the latest.
+            self.log.file.set_modified(delivered_at)?;
+            Ok(report)
+        };
+        revert().map_err(|source| UndoError::Log {
+            path: self.log.path.clone(),
+            source,
+        })
+    }
+}

@@ -1,0 +1,747 @@
+//! Reverses the records of an undo log, each only if its path is as the run left it.
+//!
+//! A record may describe a change that was never made, or that an interrupted undo has half
+//! reversed. So each step looks at the file, and does what is still missing.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+
+use rustix::fs::OFlags;
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
+
+use super::{UndoAction, UndoReport};
+use crate::files::apply::interruption_point;
+use crate::files::trash::log::{
+    LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
+    UndoRecord,
+};
+use crate::files::trash::{RunTrash, TrashPurpose, hash_names};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
+
+pub(super) struct RunReverter<'a> {
+    log: &'a UndoLog,
+    entries: &'a [LogEntry],
+    trash: RunTrash,
+    tree: FileTree,
+    /// The directory to which messages are relative.
+    base: WorkspacePath,
+    /// In a dry run, what would be at the paths that have been handled.
+    simulated: Option<HashMap<WorkspacePath, Option<FileStatus>>>,
+    staging_prefixes: HashSet<&'a str>,
+    /// For each task that has been reached, whether one of its originals is gone.
+    incomplete_tasks: HashMap<TaskResultId, bool>,
+    /// A temporary link in the trash for each file that a task has moved, by task and former path.
+    moved_files: HashMap<(TaskResultId, WorkspacePath), WorkspacePath>,
+    /// The paths at which a change was not reversed, so that no earlier one can be.
+    blocked_paths: HashSet<&'a WorkspacePath>,
+    /// The moved files that could not go back, and therefore keep their new names.
+    pinned_inodes: HashSet<u64>,
+    report: UndoReport,
+}
+
+/// A change that has not been undone.
+#[derive(Clone, Copy)]
+struct PendingChange<'a> {
+    entry: &'a LogEntry,
+    task: TaskResultId,
+    path: &'a WorkspacePath,
+    change: &'a RecordedChange,
+    /// The file after an append or an overwrite, if that was completed.
+    written: Option<&'a FileStatus>,
+}
+
+/// Why a change is not reversed.
+enum SkipReason {
+    Changed,
+    /// The original stays at this path in the trash, because another file has taken its place.
+    Occupied(Option<WorkspacePath>),
+    /// The file was moved, and has been edited, replaced or removed under its new name.
+    MovedAndChanged,
+    NotEmpty,
+    /// Another message has the reason.
+    Consequence,
+    Failed(io::Error),
+}
+
+type StepResult<T = ()> = Result<T, SkipReason>;
+
+impl From<io::Error> for SkipReason {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl<'a> RunReverter<'a> {
+    pub(super) fn new(
+        log: &'a UndoLog,
+        entries: &'a [LogEntry],
+        trash: RunTrash,
+        base: WorkspacePath,
+        is_dry_run: bool,
+    ) -> Self {
+        let staging_prefixes = entries.iter().filter_map(|entry| match &entry.record {
+            UndoRecord::Delivery(delivery) => Some(delivery.staging_prefix.as_str()),
+            _ => None,
+        });
+        Self {
+            log,
+            entries,
+            trash,
+            tree: FileTree::default(),
+            base,
+            simulated: is_dry_run.then(HashMap::new),
+            staging_prefixes: staging_prefixes.collect(),
+            incomplete_tasks: HashMap::new(),
+            moved_files: HashMap::new(),
+            blocked_paths: HashSet::new(),
+            pinned_inodes: HashSet::new(),
+            report: UndoReport::default(),
+        }
+    }
+
+    /// Fails only if the log cannot be written.
+    pub(super) fn run(mut self) -> io::Result<UndoReport> {
+        let changes = pending_changes(self.entries);
+        let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
+        for change in &changes {
+            by_task.entry(change.task).or_default().push(*change);
+        }
+        for change in changes.iter().rev() {
+            if let Some(changes_of_task) = by_task.remove(&change.task) {
+                self.prepare_task(&changes_of_task);
+            }
+            match self.revert(change) {
+                Ok(()) if self.is_dry_run() => {}
+                Ok(()) => self
+                    .log
+                    .set_state(change.entry.offset, RecordState::Undone)?,
+                Err(reason) => self.skip(change, reason),
+            }
+        }
+        if !self.is_dry_run() {
+            self.remove_temporary_links();
+            self.restore_directories();
+            self.log.file.sync_data()?;
+        }
+        Ok(self.report)
+    }
+
+    /// Checks that a task's originals still exist, and gives each moved one a link in the trash. Swaps
+    /// and chains of renames then need no particular order.
+    fn prepare_task(&mut self, changes: &[PendingChange<'_>]) {
+        let mut new_paths: HashMap<u64, Vec<&WorkspacePath>> = HashMap::new();
+        for change in changes {
+            if let RecordedChange::Placed { new, .. } = change.change {
+                new_paths.entry(new.inode).or_default().push(change.path);
+            }
+        }
+        let mut is_incomplete = false;
+        for change in changes {
+            let Some(old) = change.change.original() else {
+                continue;
+            };
+            let is_available = match &old.fate {
+                OriginalFate::Kept(kept) => self.status(kept).is_ok_and(|it| it.is_some()),
+                OriginalFate::NotKept => false,
+                OriginalFate::Moved(staged) => {
+                    let new_paths = new_paths.get(&old.status.inode).into_iter().flatten();
+                    self.link_moved_file(change, old, new_paths.copied().chain([staged]));
+                    true
+                }
+            };
+            let current = self.status(change.path).ok().flatten();
+            if !is_available && !current.is_some_and(|it| is_same_file(&it, &old.status)) {
+                is_incomplete = true;
+                let path = change.path.display_from(&self.base);
+                self.report.skipped.push(format!(
+                    "cannot restore `{path}`, which is not in the trash, so what its task wrote was kept"
+                ));
+            }
+        }
+        self.incomplete_tasks.insert(changes[0].task, is_incomplete);
+    }
+
+    fn link_moved_file<'b>(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+        mut candidates: impl Iterator<Item = &'b WorkspacePath>,
+    ) {
+        let is_file = |status: FileStatus| status.inode == old.status.inode;
+        let holder =
+            candidates.find(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
+        let key = (change.task, change.path.clone());
+        if self.is_dry_run() {
+            self.moved_files
+                .extend(holder.map(|holder| (key, holder.clone())));
+            return;
+        }
+        let allotted = self
+            .trash
+            .allot(change.task, change.path, &old.status, TrashPurpose::Undo);
+        let Ok(link) = allotted else { return };
+        let exists = self.status(&link).is_ok_and(|it| it.is_some());
+        if exists || holder.is_some_and(|holder| self.tree.hard_link(holder, &link).is_ok()) {
+            self.moved_files.insert(key, link);
+        }
+    }
+
+    fn revert(&mut self, change: &PendingChange<'_>) -> StepResult {
+        let only_restores = matches!(
+            change.change,
+            RecordedChange::RemovedDirectory { .. }
+                | RecordedChange::Removed(Original {
+                    fate: OriginalFate::Kept(_),
+                    ..
+                })
+        );
+        let is_task_incomplete = self.incomplete_tasks.get(&change.task) == Some(&true);
+        if self.blocked_paths.contains(change.path) || (is_task_incomplete && !only_restores) {
+            return Err(SkipReason::Consequence);
+        }
+        let current = self.status(change.path)?;
+        match change.change {
+            RecordedChange::Placed { new, old } => {
+                self.revert_placement(change, current, new, old.as_ref())
+            }
+            RecordedChange::Removed(old) => self.revert_removal(change, current, old),
+            RecordedChange::CreatedDirectory => self.remove_directory(change, current),
+            RecordedChange::RemovedDirectory { mode } => {
+                self.create_directory(change.path, current, *mode)
+            }
+            RecordedChange::MovedDirectory { from, inode } => {
+                self.move_directory(change.path, current, from, *inode)
+            }
+            RecordedChange::Appended { old, staged } => {
+                self.revert_append(change, current, old, staged)
+            }
+            RecordedChange::Overwritten { old, staged } => {
+                self.revert_overwrite(change, current, old, staged)
+            }
+            RecordedChange::Metadata {
+                old,
+                mode,
+                modified,
+            } => self.revert_metadata(change.path, current, old, *mode, *modified),
+        }
+    }
+
+    fn revert_placement(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        new: &FileStatus,
+        old: Option<&Original>,
+    ) -> StepResult {
+        if let Some((current, old)) = current.zip(old)
+            && is_same_file(&current, &old.status)
+        {
+            return self.remove_spare_link(old);
+        }
+        if let Some(current) = current {
+            if !has_same_stamp(&current, new) {
+                return Err(SkipReason::Changed);
+            }
+            if self.pinned_inodes.contains(&current.inode) {
+                return Err(SkipReason::Consequence);
+            }
+        }
+        let source = old.map(|old| self.find_original(change, old)).transpose()?;
+        if let Some(current) = current {
+            self.discard(change.task, change.path, &current)?;
+            self.note(change.path, UndoAction::Removed);
+        }
+        match source.zip(old) {
+            Some((source, old)) => self.restore(&source, change.path, old),
+            None => Ok(()),
+        }
+    }
+
+    fn revert_removal(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        old: &Original,
+    ) -> StepResult {
+        match (current, &old.fate) {
+            (Some(current), _) if is_same_file(&current, &old.status) => Ok(()),
+            (Some(_), OriginalFate::Kept(kept)) => Err(SkipReason::Occupied(Some(kept.clone()))),
+            (Some(_), _) => Err(SkipReason::Occupied(None)),
+            (None, _) => {
+                let source = self.find_original(change, old)?;
+                self.restore(&source, change.path, old)
+            }
+        }
+    }
+
+    /// Returns the path from which an original can be renamed to its place.
+    fn find_original(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+    ) -> StepResult<WorkspacePath> {
+        match &old.fate {
+            OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
+            OriginalFate::Kept(_) | OriginalFate::NotKept => Err(SkipReason::Consequence),
+            OriginalFate::Moved(_) => {
+                let link = self.moved_files.get(&(change.task, change.path.clone()));
+                let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
+                // In a dry run, this is the file's new name, which may have been handled already.
+                match self.status(&link)? {
+                    Some(status)
+                        if status.inode == old.status.inode
+                            && !has_same_stamp(&status, &old.status) =>
+                    {
+                        Err(SkipReason::MovedAndChanged)
+                    }
+                    _ => Ok(link),
+                }
+            }
+        }
+    }
+
+    fn restore(
+        &mut self,
+        source: &WorkspacePath,
+        path: &WorkspacePath,
+        old: &Original,
+    ) -> StepResult {
+        if !self.simulate(path, Some(old.status)) {
+            self.tree.rename(source, path)?;
+        }
+        if !old.status.is_directory() {
+            self.note(path, UndoAction::Restored);
+        }
+        Ok(())
+    }
+
+    /// Removes the trash's link to an original that was never replaced.
+    fn remove_spare_link(&mut self, old: &Original) -> StepResult {
+        if let OriginalFate::Kept(kept) = &old.fate
+            && !self.is_dry_run()
+            && self
+                .status(kept)?
+                .is_some_and(|it| it.inode == old.status.inode && it.links > 1)
+        {
+            self.tree.remove_file(kept)?;
+        }
+        Ok(())
+    }
+
+    /// Moves a file to the trash, unless it has another name.
+    fn discard(
+        &mut self,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> io::Result<()> {
+        if self.simulate(path, None) {
+            return Ok(());
+        }
+        if status.links > 1 {
+            return self.tree.remove_file(path);
+        }
+        let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
+        self.tree.replace(path, &kept.map_err(io::Error::other)?)
+    }
+
+    fn remove_directory(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+    ) -> StepResult {
+        if !current.is_some_and(|it| it.is_directory()) {
+            return Ok(());
+        }
+        let path = change.path;
+        self.discard_temporary_files(path)?;
+        let mut is_empty = true;
+        for name in self.tree.list(path)? {
+            let child = path.join(&name).map_err(io::Error::other)?;
+            if self.blocked_paths.contains(&child) {
+                return Err(SkipReason::Consequence);
+            }
+            is_empty &= self.status(&child)?.is_none();
+        }
+        if !is_empty {
+            return Err(SkipReason::NotEmpty);
+        }
+        if !self.simulate(path, None) {
+            self.tree.remove_directory(path)?;
+        }
+        Ok(())
+    }
+
+    fn create_directory(
+        &mut self,
+        path: &WorkspacePath,
+        current: Option<FileStatus>,
+        mode: u32,
+    ) -> StepResult {
+        if current.is_some_and(|it| !it.is_directory()) {
+            return Err(SkipReason::Occupied(None));
+        }
+        if self.is_dry_run() {
+            return Ok(());
+        }
+        if current.is_none() {
+            self.tree.create_directory(path, 0o700)?;
+        }
+        if current.is_none_or(|it| it.mode != mode) {
+            self.tree.set_mode(path, mode)?;
+        }
+        Ok(())
+    }
+
+    fn move_directory(
+        &mut self,
+        path: &WorkspacePath,
+        current: Option<FileStatus>,
+        from: &WorkspacePath,
+        inode: u64,
+    ) -> StepResult {
+        if current.is_some_and(|it| it.inode == inode) && !self.simulate(path, None) {
+            self.tree.rename(path, from)?;
+            self.tree.forget_directories();
+        }
+        Ok(())
+    }
+
+    fn revert_append(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        old: &FileStatus,
+        staged: &WorkspacePath,
+    ) -> StepResult {
+        let path = change.path;
+        let Some(current) = current.filter(|it| !it.is_unchanged_since(old)) else {
+            return Ok(());
+        };
+        let is_truncated = change.entry.state == RecordState::Started && current.len == old.len;
+        let is_from_run = match change.written {
+            Some(written) => has_same_stamp(&current, written),
+            None => {
+                current.len > old.len && self.continues_with(path, &current, old.len, staged)?
+            }
+        };
+        if current.kind != LocalFileKind::Regular || !(is_truncated || is_from_run) {
+            return Err(SkipReason::Changed);
+        }
+        if !self.simulate(path, Some(*old)) {
+            let file = self.tree.open_for_overwrite(path, &current)?;
+            self.keep_content(change, &current, old.len)?;
+            self.log
+                .set_state(change.entry.offset, RecordState::Started)?;
+            file.set_len(old.len)?;
+            self.tree.set_modified(path, old.modified)?;
+        }
+        self.note(path, UndoAction::Restored);
+        Ok(())
+    }
+
+    fn revert_overwrite(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        old: &Original,
+        staged: &WorkspacePath,
+    ) -> StepResult {
+        let path = change.path;
+        if let Some(current) = current.filter(|it| it.is_unchanged_since(&old.status)) {
+            // The delivery makes a read-only file writable for a moment.
+            if current.mode == old.status.mode | 0o200
+                && change.written.is_none()
+                && !self.is_dry_run()
+            {
+                self.tree.set_mode(path, old.status.mode)?;
+            }
+            return Ok(());
+        }
+        let kept = self.find_original(change, old)?;
+        let Some(current) = current else {
+            return self.restore(&kept, path, old);
+        };
+        let is_half_restored = change.entry.state == RecordState::Started
+            && self.continues_with(path, &current, 0, &kept)?;
+        let is_from_run = match change.written {
+            Some(written) => has_same_stamp(&current, written),
+            None => self.continues_with(path, &current, 0, staged)?,
+        };
+        if !(is_half_restored || is_from_run) {
+            return Err(SkipReason::Changed);
+        }
+        if !self.simulate(path, Some(old.status)) {
+            let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
+            let mut file = self.tree.open_for_overwrite(path, &current)?;
+            if !is_half_restored {
+                self.keep_content(change, &current, 0)?;
+            }
+            self.log
+                .set_state(change.entry.offset, RecordState::Started)?;
+            file.set_len(0)?;
+            interruption_point();
+            io::copy(&mut original, &mut file)?;
+            file.sync_data()?;
+            self.tree.set_mode(path, old.status.mode)?;
+            self.tree.set_modified(path, old.status.modified)?;
+        }
+        self.note(path, UndoAction::Restored);
+        Ok(())
+    }
+
+    /// Whether all of the file after `offset` is the start of the file at `source`.
+    fn continues_with(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        offset: u64,
+        source: &WorkspacePath,
+    ) -> io::Result<bool> {
+        let len = status.len.saturating_sub(offset);
+        let is_long_enough = self.status(source)?.is_some_and(|it| it.len >= len);
+        if status.kind != LocalFileKind::Regular || !is_long_enough {
+            return Ok(false);
+        }
+        let source = self.tree.open(source, OFlags::RDONLY)?;
+        contains_at(&self.tree.open(path, OFlags::RDONLY)?, offset, &source, len)
+    }
+
+    /// Copies to the trash what a task wrote after `offset`. A full disk does not prevent the undo,
+    /// because running the task again gives the same bytes.
+    fn keep_content(
+        &mut self,
+        change: &PendingChange<'_>,
+        status: &FileStatus,
+        offset: u64,
+    ) -> io::Result<()> {
+        if status.len <= offset {
+            return Ok(());
+        }
+        let kept = self
+            .trash
+            .allot(change.task, change.path, status, TrashPurpose::Undo);
+        let kept = kept.map_err(io::Error::other)?;
+        let mut file: File = self.tree.open(change.path, OFlags::RDONLY)?;
+        file.seek(SeekFrom::Start(offset))?;
+        match self.tree.copy_to(&mut file, &kept, status) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                ) =>
+            {
+                let path = change.path.display_from(&self.base);
+                let warning = format!(
+                    "the disk is full, so what the job wrote to `{path}` is not kept in the trash"
+                );
+                self.report.warnings.push(warning);
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn revert_metadata(
+        &mut self,
+        path: &WorkspacePath,
+        current: Option<FileStatus>,
+        old: &FileStatus,
+        mode: Option<u32>,
+        modified: Option<FileTime>,
+    ) -> StepResult {
+        let Some(current) = current else {
+            return Ok(());
+        };
+        // A directory's time follows its entries, and is restored at the end.
+        let has_known_content = old.is_directory()
+            || current.len == old.len
+                && [Some(old.modified), modified].contains(&Some(current.modified));
+        let has_known_mode =
+            mode.is_none_or(|mode| current.mode == mode || current.mode == old.mode);
+        if current.kind != old.kind || !has_known_content || !has_known_mode {
+            return Err(SkipReason::Changed);
+        }
+        let restored = FileStatus {
+            mode: mode.map_or(current.mode, |_| old.mode),
+            modified: old.modified,
+            ..current
+        };
+        if !self.simulate(path, Some(restored)) {
+            if restored.mode != current.mode {
+                self.tree.set_mode(path, restored.mode)?;
+            }
+            if restored.modified != current.modified && !old.is_directory() {
+                self.tree.set_modified(path, restored.modified)?;
+            }
+        }
+        if !old.is_directory() {
+            self.note(path, UndoAction::Restored);
+        }
+        Ok(())
+    }
+
+    /// Removes the links to moved files that did not go back, unless they have no other name.
+    fn remove_temporary_links(&mut self) {
+        for ((_, path), link) in std::mem::take(&mut self.moved_files) {
+            match self.tree.status(&link) {
+                Ok(Some(status)) if status.links > 1 => drop(self.tree.remove_file(&link)),
+                Ok(Some(_)) => {
+                    let path = path.display_from(&self.base);
+                    let warning = format!("the original `{path}` is in the trash, as `{link}`");
+                    self.report.warnings.push(warning);
+                }
+                Ok(None) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Gives each directory that has its former entries again its former time.
+    fn restore_directories(&mut self) {
+        for entry in self.entries.iter().rev() {
+            let UndoRecord::Directory {
+                path,
+                modified,
+                names,
+            } = &entry.record
+            else {
+                continue;
+            };
+            // The directory may be gone, or belong to another user.
+            let _ = self.discard_temporary_files(path);
+            if hash_names(&mut self.tree, path).is_ok_and(|it| it == *names) {
+                let _ = self.tree.set_modified(path, *modified);
+            }
+        }
+    }
+
+    /// Removes what an interrupted delivery has left in a directory.
+    fn discard_temporary_files(&mut self, directory: &WorkspacePath) -> io::Result<()> {
+        for name in self.tree.list(directory)? {
+            let prefix = str::from_utf8(&name)
+                .ok()
+                .and_then(|name| name.get(..=name.rfind('-')?));
+            if prefix.is_some_and(|it| self.staging_prefixes.contains(it))
+                && let Ok(path) = directory.join(&name)
+                && let Some(status) = self.status(&path)?
+            {
+                self.discard(TaskResultId(0), &path, &status)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
+        self.blocked_paths.insert(change.path);
+        let old = change.change.original();
+        if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
+            self.pinned_inodes.insert(old.status.inode);
+        }
+        let in_trash = |kept: &WorkspacePath| format!("; the original is `{kept}`");
+        let path = change.path.display_from(&self.base);
+        self.report.skipped.push(match reason {
+            SkipReason::Consequence => return,
+            SkipReason::Changed => {
+                let original = match old.map(|old| &old.fate) {
+                    Some(OriginalFate::Kept(kept)) => in_trash(kept),
+                    _ => String::new(),
+                };
+                format!("kept `{path}`, which changed after the job{original}")
+            }
+            SkipReason::Occupied(kept) => {
+                let original = kept.as_ref().map(in_trash).unwrap_or_default();
+                format!("kept `{path}`, which was created after the job{original}")
+            }
+            SkipReason::MovedAndChanged => {
+                format!(
+                    "cannot restore `{path}`, which was moved and has changed under its new name"
+                )
+            }
+            SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
+            SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}"),
+        });
+    }
+
+    fn note(&mut self, path: &WorkspacePath, action: UndoAction) {
+        self.report
+            .actions
+            .insert(path.display_from(&self.base), action);
+    }
+
+    fn status(&mut self, path: &WorkspacePath) -> io::Result<Option<FileStatus>> {
+        match self.simulated.as_ref().and_then(|it| it.get(path)) {
+            Some(status) => Ok(*status),
+            None => self.tree.status(path),
+        }
+    }
+
+    /// In a dry run, pretends that `status` is at `path`, and returns `true`.
+    fn simulate(&mut self, path: &WorkspacePath, status: Option<FileStatus>) -> bool {
+        let simulated = self.simulated.as_mut();
+        simulated
+            .map(|it| it.insert(path.clone(), status))
+            .is_some()
+    }
+
+    const fn is_dry_run(&self) -> bool {
+        self.simulated.is_some()
+    }
+}
+
+impl RecordedChange {
+    const fn original(&self) -> Option<&Original> {
+        match self {
+            Self::Placed { old, .. } => old.as_ref(),
+            Self::Removed(old) | Self::Overwritten { old, .. } => Some(old),
+            _ => None,
+        }
+    }
+}
+
+/// The changes that have not been undone, in order.
+fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
+    let mut changes: Vec<PendingChange<'_>> = Vec::new();
+    let mut latest_writes = HashMap::new();
+    for entry in entries {
+        match &entry.record {
+            UndoRecord::Change { task, path, change } => {
+                if matches!(
+                    **change,
+                    RecordedChange::Appended { .. } | RecordedChange::Overwritten { .. }
+                ) {
+                    latest_writes.insert(path, changes.len());
+                }
+                changes.push(PendingChange {
+                    entry,
+                    task: *task,
+                    path,
+                    change,
+                    written: None,
+                });
+            }
+            UndoRecord::Written { path, status } => {
+                if let Some(position) = latest_writes.get(path) {
+                    changes[*position].written = Some(status);
+                }
+            }
+            UndoRecord::Delivery(_) | UndoRecord::Directory { .. } => {}
+        }
+    }
+    changes.retain(|change| change.entry.state != RecordState::Undone);
+    changes
+}
+
+fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {
+    match old.is_directory() {
+        true => current.is_directory() && current.inode == old.inode,
+        false => current.is_unchanged_since(old),
+    }
+}
+
+/// Ignores the inode, which some file systems do not keep from one mount to the next. A file that is
+/// mistaken for the run's still ends up in the trash.
+fn has_same_stamp(current: &FileStatus, expected: &FileStatus) -> bool {
+    (current.kind, current.len, current.modified)
+        == (expected.kind, expected.len, expected.modified)
+}

@@ -1,0 +1,418 @@
+//! Undoes deliveries into real directories.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use swarm_protocol::workspace::{FileChangeKind, is_trash_name};
+
+use super::*;
+use crate::files::apply::{ApplyOptions, ChangeApplier, Destination};
+use crate::files::fixture::{NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, run_until_point};
+use crate::files::trash::{self, roots};
+use crate::files::tree::COPY_BUFFER_BYTES;
+
+const NO_MOUNTS: &str = "mounting a tmpfs is not permitted";
+
+#[test]
+fn every_kind_of_change_is_reversed() {
+    let run = varied_files(TestRun::new());
+    let before = snapshot(&run);
+    apply_varied_changes(&run);
+    assert_ne!(snapshot(&run), before);
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+    assert!(undo_latest(&run).was_undone);
+}
+
+#[test]
+fn delivery_that_is_killed_at_any_point_is_undone() {
+    for points in 0.. {
+        let run = varied_files(TestRun::new());
+        let before = snapshot(&run);
+        let has_finished = run_until_point(points, || apply_varied_changes(&run));
+        match try_undo(&run, None, false) {
+            Ok(report) => assert_eq!(report.skipped, NO_PROBLEMS, "point {points}"),
+            Err(error) => assert!(matches!(error, UndoError::NoRunHere { .. }), "{error}"),
+        }
+        assert_eq!(snapshot(&run), before, "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn delivery_that_is_killed_and_resumed_is_undone() {
+    for points in 0.. {
+        let run = varied_files(TestRun::new());
+        let before = snapshot(&run);
+        if run_until_point(points, || apply_varied_changes(&run)) {
+            break;
+        }
+        apply_varied_changes(&run);
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert_eq!(snapshot(&run), before, "point {points}");
+    }
+}
+
+#[test]
+fn undo_that_is_killed_at_any_point_is_finished_by_repeating_it() {
+    for points in 0.. {
+        let run = varied_files(TestRun::new());
+        let before = snapshot(&run);
+        apply_varied_changes(&run);
+        let has_finished = run_until_point(points, || undo_latest(&run));
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert_eq!(snapshot(&run), before, "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn later_edit_of_any_file_survives() {
+    let delivered = varied_files(TestRun::new());
+    apply_varied_changes(&delivered);
+    let names = delivered
+        .files()
+        .into_iter()
+        .filter(|it| !it.contains("->"));
+    for name in names.map(|it| it.split('=').next().unwrap().to_owned()) {
+        let run = varied_files(TestRun::new());
+        apply_varied_changes(&run);
+        let file = File::options().append(true).open(run.local(&name));
+        file.unwrap().write_all(b"edit").unwrap();
+        let edited = fs::read(run.local(&name)).unwrap();
+
+        undo_latest(&run);
+        assert!(
+            fs::read(run.local(&name)).is_ok_and(|it| it == edited),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
+    let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
+    run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);
+    fs::write(run.local("a"), "edited").unwrap();
+    fs::write(run.local("b"), "own").unwrap();
+
+    let skipped = undo_latest(&run).skipped;
+    assert!(
+        skipped[0].starts_with("kept `b`, which was created after the job"),
+        "{skipped:?}"
+    );
+    assert!(
+        skipped[1].starts_with("kept `a`, which changed after the job"),
+        "{skipped:?}"
+    );
+    assert_eq!(run.files(), ["a=edited", "b=own", "c=3"]);
+
+    for name in ["a", "b"] {
+        fs::remove_file(run.local(name)).unwrap();
+    }
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=1", "b=2", "c=3"]);
+}
+
+#[test]
+fn move_onto_another_link_of_the_same_file_is_reversed() {
+    let run = TestRun::new().sent("a", "1").sent("b", "1");
+    fs::remove_file(run.local("b")).unwrap();
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    let before = snapshot(&run);
+    assert_eq!(
+        run.apply(&[&run.result(0).link("b", "a").remove("a")]),
+        NO_PROBLEMS
+    );
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+}
+
+#[test]
+fn what_an_undo_removes_is_in_the_trash() {
+    let run = TestRun::new().sent("a", "1").sent("log", "0");
+    let result = run.result(0).write("a", "x").write("new", "y");
+    run.apply(&[&result.append("log", "z")]);
+    undo_latest(&run);
+    assert_eq!(run.trashed_files(), ["a=x", "log=z", "new=y"]);
+}
+
+#[test]
+fn dry_run_reports_the_same_and_changes_nothing() {
+    let run = varied_files(TestRun::new());
+    apply_varied_changes(&run);
+    let delivered = snapshot(&run);
+    let planned = try_undo(&run, None, true).unwrap();
+    assert_eq!(snapshot(&run), delivered);
+    assert_eq!(planned.skipped, NO_PROBLEMS);
+    assert_eq!(planned.actions, undo_latest(&run).actions);
+}
+
+#[test]
+fn undone_run_is_applied_again_only_on_request() {
+    let run = TestRun::new().sent("log", "0");
+    let result = run.result(0).append("log", "1");
+    run.apply(&[&result]);
+    undo_latest(&run);
+    let open = |redo| {
+        let options = ApplyOptions {
+            redo,
+            ..run.options()
+        };
+        ChangeApplier::open(Arc::new(run.manifest.clone()), options)
+    };
+    assert!(matches!(open(false), Err(ApplyError::Undone)));
+
+    open(true).unwrap().apply(vec![result.changes()]);
+    assert_eq!(run.files(), ["log=01"]);
+    undo_latest(&run);
+    assert_eq!(run.files(), ["log=0"]);
+}
+
+#[test]
+fn run_that_is_being_delivered_is_not_undone() {
+    let run = TestRun::new();
+    let mut applier = run.open();
+    applier.apply(vec![run.result(0).write("a", "1").changes()]);
+    assert!(matches!(
+        try_undo(&run, None, false),
+        Err(UndoError::Busy(_))
+    ));
+    assert_eq!(run.files(), ["a=1"]);
+}
+
+#[test]
+fn earlier_run_is_undone_by_its_name() {
+    let mut run = TestRun::new().sent("a", "1").sent("b", "2");
+    run.apply(&[&run.result(0).remove("a")]);
+    run.number = 1;
+    run.apply(&[&run.result(0).remove("b")]);
+
+    try_undo(&run, Some("job0"), false).unwrap();
+    assert_eq!(run.files(), ["a=1"]);
+    let unknown = try_undo(&run, Some("job2"), false);
+    assert!(matches!(unknown, Err(UndoError::UnknownJob(_))));
+}
+
+#[test]
+fn delivery_to_another_directory_is_undone() {
+    let mut run = TestRun::new();
+    run.destination = Destination::Below(run.local("results"));
+    run.apply(&[&run.result(0).directory("d").write("d/a", "1")]);
+    try_undo(&run, Some("job0"), false).unwrap();
+    assert!(run.files().is_empty());
+}
+
+#[test]
+fn output_stays_if_the_original_was_not_kept() {
+    let mut run = TestRun::new().placeholder("x", "text");
+    run.keeps_originals = false;
+    let results = [
+        run.result(0).remove("x").write("x.gz", "zip"),
+        run.result(1).write("y", ""),
+    ];
+    assert_eq!(run.apply(&results.each_ref()), NO_PROBLEMS);
+    assert!(run.trashed_files().is_empty());
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["x.gz=zip"]);
+}
+
+#[test]
+fn originals_on_another_file_system_are_kept_there() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = varied_files(run);
+    let before = snapshot(&run);
+    apply_varied_changes(&run);
+    let usages = trash::measure(&run.trash());
+    assert!(usages[1].directory.starts_with(run.local("")) && usages[1].bytes > 0);
+    assert_eq!(
+        fs::metadata(&usages[1].directory).unwrap().mode() & 0o777,
+        0o700
+    );
+    assert_eq!(usages[0].bytes, 0);
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+}
+
+#[test]
+fn undo_needs_no_free_space() {
+    let run = TestRun::new();
+    // The log and the journal are on the full disk too.
+    let Some(_mount) = SmallFileSystem::mount(run.root.clone()) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = varied_files(run);
+    let before = snapshot(&run);
+    apply_varied_changes(&run);
+    assert!(fs::write(run.root.join("filler"), vec![0; 1 << 20]).is_err());
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+}
+
+#[test]
+fn trash_keeps_to_a_tenth_of_the_disk_and_drops_the_oldest_run_first() {
+    let mut run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    for name in ["a", "b", "c"] {
+        run = run.sent(name, &name.repeat(40 << 10));
+        run.number += 1;
+        assert_eq!(run.apply(&[&run.result(0).remove(name)]), NO_PROBLEMS);
+    }
+    let names = Vec::from_iter(run.trashed_files().iter().map(|it| it[..1].to_owned()));
+    assert_eq!(names, ["b", "c"]);
+    let skipped = try_undo(&run, Some("job1"), false).unwrap().skipped;
+    assert!(
+        skipped[0].contains("`a`, which is not in the trash"),
+        "{skipped:?}"
+    );
+}
+
+#[test]
+fn original_that_does_not_fit_is_given_up_only_if_it_was_sent() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let text = "t".repeat(200 << 10);
+    let run = run.sent("sent", &text).placeholder("unsent", &text);
+    let mut applier = run.open();
+    let results = [run.result(0).remove("sent"), run.result(1).remove("unsent")];
+    let outcomes = applier.apply(results.iter().map(TestResult::changes).collect());
+
+    let problems = crate::files::fixture::problems(outcomes);
+    assert!(
+        problems[0].starts_with("cannot remove `unsent`"),
+        "{problems:?}"
+    );
+    assert!(applier.take_warnings()[0].contains("the original `sent`"));
+    assert!(!run.local("sent").exists() && run.local("unsent").exists());
+}
+
+#[test]
+fn trash_gives_way_to_results() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let mut run = run.sent("old", &"o".repeat(96 << 10));
+    run.apply(&[&run.result(0).remove("old")]);
+    run.number = 1;
+    let result = run.result(0).write("large", &"l".repeat(960 << 10));
+    assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+    assert!(run.trashed_files().is_empty());
+}
+
+#[test]
+fn trash_expires_after_a_week() {
+    let run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    let age_by = |days: u64| {
+        let marker = roots::list_runs(&run.trash())[0].path.join("last-use");
+        let time = SystemTime::now() - Duration::from_secs(days * 24 * 60 * 60);
+        File::open(marker).unwrap().set_modified(time).unwrap();
+        run.open();
+    };
+    age_by(6);
+    assert_eq!(run.trashed_files(), ["a=1"]);
+    age_by(8);
+    assert_eq!(trash::measure(&run.trash()), []);
+}
+
+#[test]
+fn replaced_and_removed_originals_are_not_copied() {
+    let run = TestRun::new().sent("a", "1").sent("b", "2");
+    let inodes = || ["a", "b"].map(|name| fs::metadata(run.local(name)).unwrap().ino());
+    let before = inodes();
+    run.apply(&[&run.result(0).write("a", "x").remove("b")]);
+    undo_latest(&run);
+    assert_eq!(inodes(), before);
+}
+
+fn varied_files(run: TestRun) -> TestRun {
+    let run = run.placeholder("a", "1").placeholder("b", "2");
+    let run = run.sent("c", "3").sent("d/x", "4").sent("f", "5");
+    let run = run.sent("log", "0").placeholder("old", "6");
+    let run = run
+        .sent("script", "7")
+        .sent("shared", "8")
+        .sent("tree/x", "9");
+    fs::hard_link(run.local("shared"), run.local("shared2")).unwrap();
+    fs::write(run.local("own"), "own").unwrap();
+    fs::create_dir(run.local("tree/__pycache__")).unwrap();
+    fs::write(run.local("tree/__pycache__/x.pyc"), "cache").unwrap();
+    fs::set_permissions(run.local("tree"), fs::Permissions::from_mode(0o750)).unwrap();
+    run
+}
+
+/// Swaps, moves, removes, replaces, overwrites, appends, changes a mode and runs into a conflict.
+fn apply_varied_changes(run: &TestRun) {
+    let long = "x".repeat(COPY_BUFFER_BYTES + 1);
+    let first = run.result(0).link("a", "b").link("b", "a").remove("c");
+    let first = first.link("d", "d/x").remove("d/x").append("log", &long);
+    let first = first.directory("f").write("f/y", "8").write("old", "9");
+    let second = run.result(1).append("log", "!").write("own", "task");
+    let third = run
+        .result(2)
+        .overwrite("shared", &long)
+        .symlink("link", "a");
+    let third = third.change("script", FileChangeKind::Metadata, "");
+    let third = third.with_mode(0o700).remove("tree").remove("tree/x");
+    assert_eq!(run.apply(&[&first, &second, &third]).len(), 1);
+}
+
+fn undo_latest(run: &TestRun) -> UndoReport {
+    try_undo(run, None, false).unwrap()
+}
+
+fn try_undo(run: &TestRun, job: Option<&str>, is_dry_run: bool) -> Result<UndoReport, UndoError> {
+    undo(&UndoRequest {
+        trash: &run.trash(),
+        job,
+        directory: &run.root.join("work"),
+        is_dry_run,
+    })
+}
+
+/// The mode, time, link count and content of everything in the working directory.
+fn snapshot(run: &TestRun) -> BTreeMap<PathBuf, String> {
+    let root = run.root.join("work");
+    let entries = walkdir::WalkDir::new(&root).into_iter();
+    let entries = entries.filter_entry(|it| !is_trash_name(it.file_name().as_encoded_bytes()));
+    let describe = |entry: walkdir::DirEntry| {
+        let (path, metadata) = (entry.path(), entry.metadata().unwrap());
+        let content = match metadata.file_type() {
+            kind if kind.is_dir() => String::new(),
+            kind if kind.is_symlink() => path.read_link().unwrap().display().to_string(),
+            _ => {
+                let text = fs::read_to_string(path).unwrap();
+                format!(
+                    "{} links, {} bytes: {text:.20}",
+                    metadata.nlink(),
+                    text.len()
+                )
+            }
+        };
+        let (mode, modified) = (metadata.mode(), metadata.modified().unwrap());
+        let relative = path.strip_prefix(&root).unwrap().to_owned();
+        (relative, format!("{mode:o} {modified:?} {content}"))
+    };
+    entries.map(Result::unwrap).map(describe).collect()
+}
