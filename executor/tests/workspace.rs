@@ -203,7 +203,11 @@ fn later_task_finds_no_placeholder_in_a_cache_and_no_shared_memory() {
         "ln big.bin ../.kept/f",
         "mkdir ../.new; mv big.bin ../.new/f",
     ] {
-        assert_eq!(slot.run(line).status, AttemptStatus::Exited(0), "{line}");
+        assert_eq!(
+            slot.run(line).status.is_success(),
+            line.starts_with("ln"),
+            "{line}"
+        );
         let listing = slot.run("ls -A /dev/shm; ls ../.kept/f ../.new/f");
         assert_eq!(listing.stdout, "", "{line}");
     }
@@ -645,6 +649,9 @@ impl FinishedTestTask {
                     false => format!("write {content}"),
                 },
                 FileChangeKind::Append { .. } => format!("append {content}"),
+                FileChangeKind::MovedCache { source } => {
+                    format!("cache {}", source.display_from(&work))
+                }
                 FileChangeKind::Link { source } => format!("link {}", source.display_from(&work)),
                 FileChangeKind::CreateDirectory => format!("directory {:o}", change.mode),
                 FileChangeKind::Symlink { target } => format!("symlink {}", target.escape_ascii()),

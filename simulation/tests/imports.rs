@@ -16,7 +16,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
     ("swarm-layers", &["swarm-protocol"]),
     ("swarm-executor", &["swarm-protocol", "swarm-layers"]),
     ("swarm-api", &["swarm-protocol"]),
-    ("swarm-jobfile", &["swarm-protocol", "swarm-api"]),
+    (
+        "swarm-jobfile",
+        &["swarm-protocol", "swarm-api", "swarm-workspace"],
+    ),
     ("swarm-parallel", &["swarm-protocol"]),
     ("swarm-workspace", &["swarm-protocol"]),
     (

@@ -193,6 +193,16 @@ fn to_text(planned: &JobDryRunResponse) -> String {
             &hash[..12.min(hash.len())]
         ));
     }
+    if !planned.files.is_empty() {
+        let count = display::pluralize(planned.files.len() as u64, "file");
+        text.push_str(&format!(
+            "would send {count} of {}\n",
+            format_bytes(planned.files.values().sum())
+        ));
+    }
+    for (path, len) in &planned.files {
+        text.push_str(&format!("  {} ({})\n", sanitize(path), format_bytes(*len)));
+    }
     text
 }
 

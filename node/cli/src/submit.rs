@@ -171,21 +171,30 @@ pub(super) fn load_job_file(
     Ok((plan, environments))
 }
 
-/// Warns about files in a job's input directories that were skipped.
+/// Warns about files in a job's input directories that were skipped, and about credentials.
 pub(super) fn warn_about_skipped_files(plan: &JobReadyToSign) {
     let named = plan
+        .files
         .skipped
         .iter()
         .take(SKIPPED_LISTED_MAX)
         .map(|it| format!("warning: {} and was skipped", sanitize(it)));
-    let more = plan.skipped.len().saturating_sub(SKIPPED_LISTED_MAX);
+    let more = plan.files.skipped.len().saturating_sub(SKIPPED_LISTED_MAX);
     let more = (more > 0).then(|| {
         format!(
             "warning: also skipped {}",
             display::pluralize(more as u64, "other file")
         )
     });
-    named.chain(more).for_each(|line| stderr_line!("{line}"));
+    let others = plan
+        .files
+        .warnings
+        .iter()
+        .map(|it| format!("warning: {}", sanitize(it)));
+    named
+        .chain(more)
+        .chain(others)
+        .for_each(|line| stderr_line!("{line}"));
 }
 
 fn try_load(
@@ -415,7 +424,7 @@ pub(super) async fn validate(
             errors,
             left_out: loaded
                 .as_ref()
-                .map(|plan| plan.skipped.clone())
+                .map(|plan| plan.files.skipped.clone())
                 .unwrap_or_default(),
         });
         match loaded {

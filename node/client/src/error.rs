@@ -17,7 +17,7 @@ pub fn library_error(
 /// Converts an error of choosing a workspace's files.
 pub fn capture_error(error: &CaptureError) -> ApiError {
     let remedy = match error {
-        CaptureError::Withheld { name, reason } if reason.can_be_passed() => {
+        CaptureError::Withheld { name, reason, .. } if reason.can_be_passed() => {
             Some(Remedy::PassVariable(name.clone()))
         }
         CaptureError::LinkToCredential { target, .. } => Some(Remedy::Include(target.to_string())),

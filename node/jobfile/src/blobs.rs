@@ -13,6 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::Serialize;
 use swarm_protocol::{Hash, InputTreeFile, SharedFileFingerprint, codec};
+use swarm_workspace::selector::{FileSelector, NamedPath, named_credential_warning};
 
 use super::error::{JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan};
 use super::syntax::LocatedString;
@@ -47,6 +48,17 @@ pub enum BlobContentSource {
     File(PathBuf),
 }
 
+/// What becomes of the files that a job file refers to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SelectedFiles {
+    /// The input files that are uploaded, by their paths in the job file, with their sizes in bytes.
+    pub sent: BTreeMap<String, u64>,
+    /// One message for each file skipped in an input directory, such as a broken symlink.
+    pub skipped: Vec<String>,
+    /// Messages for the user, without the `warning:` prefix.
+    pub warnings: Vec<String>,
+}
+
 /// Collects and hashes the blobs that a job file refers to.
 pub(super) struct JobBlobLoader<'a> {
     /// The job file's directory. It is absolute, so that glob matches start with it and paths
@@ -61,6 +73,11 @@ pub(super) struct JobBlobLoader<'a> {
     modules: HashMap<(PathBuf, String), ResolvedModule>,
     /// One message for each file that was skipped in a directory or glob.
     skipped: BTreeSet<String>,
+    warnings: BTreeSet<String>,
+    /// The files that are uploaded, by their paths in the job file, with their sizes.
+    files: BTreeMap<String, u64>,
+    /// Absent for files that were uploaded together with the job file.
+    selector: Option<FileSelector>,
     /// Check files without hashing them. Set after the first error, because an invalid job is not
     /// submitted and hashing is slow.
     skip_hashing: bool,
@@ -132,8 +149,12 @@ impl<'a> PathWithTaskName<'a> {
 
 impl<'a> JobBlobLoader<'a> {
     pub(super) fn new(base: &Path, options: &'a JobFileLoadOptions<'a>) -> Self {
+        let base = std::path::absolute(base).unwrap_or_else(|_| base.to_owned());
         Self {
-            base: std::path::absolute(base).unwrap_or_else(|_| base.to_owned()),
+            selector: (!options.confined).then(|| selector_for(&base)).flatten(),
+            warnings: BTreeSet::new(),
+            files: BTreeMap::new(),
+            base,
             validate: options.validate,
             resolve: options.resolve,
             submitter: options.submitter,
@@ -278,7 +299,28 @@ impl<'a> JobBlobLoader<'a> {
     ) -> Result<(Hash, u64), JobFileErrorWithSpan> {
         let path = self.resolve_path(task_path)?;
         open_regular_file(&path, task_path)?;
-        self.hash_and_add(path, task_path)
+        self.check_named(&path, task_path)?;
+        let (hash, len) = self.hash_and_add(path, task_path)?;
+        self.files.insert(task_path.path()?.to_owned(), len);
+        Ok((hash, len))
+    }
+
+    /// Warns about a credential that the job file names, and rejects a link to one under another name.
+    fn check_named(
+        &mut self,
+        path: &Path,
+        task_path: PathWithTaskName<'_>,
+    ) -> Result<(), JobFileErrorWithSpan> {
+        match self.selector.as_ref().map(|it| it.classify_named_path(path)) {
+            Some(NamedPath::DisguisedCredential { target, .. }) => Err(task_path.error(format!(
+                "leads through a symbolic link to `{target}`, which looks like a credential; name that path to send it"
+            ))),
+            Some(NamedPath::Credential) => {
+                self.warnings.insert(named_credential_warning(task_path.path()?));
+                Ok(())
+            }
+            Some(NamedPath::Ordinary) | None => Ok(()),
+        }
     }
 
     /// Adds the file or directory at this path, if there is one, and returns the files under their
@@ -326,14 +368,14 @@ impl<'a> JobBlobLoader<'a> {
     }
 
     pub(super) fn read_text(
-        &self,
+        &mut self,
         task_path: PathWithTaskName<'_>,
     ) -> Result<String, JobFileErrorWithSpan> {
-        let bytes = read_bounded(
-            &self.resolve_path(task_path)?,
-            LIST_BYTES_MAX as u64,
-            task_path,
-        )?;
+        let path = self.resolve_path(task_path)?;
+        self.check_named(&path, task_path)?;
+        let bytes = read_bounded(&path, LIST_BYTES_MAX as u64, task_path)?;
+        self.files
+            .insert(task_path.path()?.to_owned(), bytes.len() as u64);
         text::decode(bytes)
             .map_err(|reason| task_path.error(format!("is not a text file: {reason}")))
     }
@@ -437,7 +479,13 @@ impl<'a> JobBlobLoader<'a> {
             }
             _ => JobFileDiagnosticCode::File,
         };
-        let walked = walk::find_files(root, dir, filter, exclude);
+        // The files of a shared directory are used in place.
+        let is_sent = !self.shared_dirs.iter().any(|it| root.starts_with(it));
+        if is_sent {
+            self.check_named(root, task_path)?;
+        }
+        let selector = self.selector.as_mut().filter(|_| is_sent);
+        let walked = walk::find_files(root, dir, filter, exclude, selector);
         let (files, mut skipped) =
             walked.map_err(|error| task_path.error(error.to_string()).with_code(code(&error)))?;
         if files.is_empty() {
@@ -481,6 +529,7 @@ impl<'a> JobBlobLoader<'a> {
             |error: io::Error| DirectoryWalkError::Unreadable(display_path.clone(), error.kind());
         File::open(&path).map_err(|error| task_path.error(unreadable(error).to_string()))?;
         let (hash, len) = self.hash_and_add(path, task_path)?;
+        self.files.insert(display_path.clone(), len);
         Ok(MatchedFile {
             display_path,
             file: InputTreeFile {
@@ -591,16 +640,30 @@ impl<'a> JobBlobLoader<'a> {
     }
 
     /// Returns the hash of the job's blob list, the source of every blob (including that list), and
-    /// the messages about skipped files.
-    pub(super) fn finish(mut self) -> (Hash, Vec<LocalBlobToUpload>, Vec<String>) {
+    /// what has become of the user's files.
+    pub(super) fn finish(mut self) -> (Hash, Vec<LocalBlobToUpload>, SelectedFiles) {
         let hashes: Vec<Hash> = self.referenced.iter().copied().collect();
         let list = self.add_bytes(codec::encode(&hashes));
         (
             list,
             self.sources.into_values().collect(),
-            self.skipped.into_iter().collect(),
+            SelectedFiles {
+                sent: self.files,
+                skipped: self.skipped.into_iter().collect(),
+                warnings: self.warnings.into_iter().collect(),
+            },
         )
     }
+}
+
+/// The project is the current directory if the job file is in it, and otherwise the job file's.
+fn selector_for(base: &Path) -> Option<FileSelector> {
+    let home = std::env::home_dir();
+    let current = std::env::current_dir().ok();
+    let current = current.filter(|it| base.canonicalize().is_ok_and(|base| base.starts_with(it)));
+    let of_current = current.and_then(|it| FileSelector::in_directory(&it, home.as_deref()));
+    let of_project = of_current.filter(|it| it.project().is_some());
+    of_project.or_else(|| FileSelector::in_directory(base, home.as_deref()))
 }
 
 /// Checks that a list item can be passed as a command-line argument or environment variable.

@@ -50,7 +50,9 @@ use swarm_protocol::{
     SOURCE_TEXT_BYTES_MAX, StageSpec, codec,
 };
 
-pub use blobs::{BlobContentSource, LIST_BYTES_MAX, LocalBlobToUpload, MODULE_BYTES_MAX};
+pub use blobs::{
+    BlobContentSource, LIST_BYTES_MAX, LocalBlobToUpload, MODULE_BYTES_MAX, SelectedFiles,
+};
 pub use definition::{JobFileTable, JobFileValue};
 pub use environment::{
     ImageSelection, ResolvedEnvironment, ShipSetting, StageEnvironmentRequest, SubmitterResolver,
@@ -119,8 +121,7 @@ pub struct JobReadyToSign {
     /// The job's locally available blobs, deduplicated and sorted by hash. Includes `spec.blobs`,
     /// the list of all other blobs, which also covers `blake3:HEX` references.
     pub blobs: Vec<LocalBlobToUpload>,
-    /// One message for each file skipped in an input directory, such as a broken symlink.
-    pub skipped: Vec<String>,
+    pub files: SelectedFiles,
 }
 
 /// Reads the job file at `path`, as JSON if its name ends in `.json`. Paths in it are relative to
@@ -336,7 +337,7 @@ fn prepare_job(
         ..=SOURCE_TEXT_BYTES_MAX => JobFileText::Text(text.to_owned()),
         _ => JobFileText::Blob(blobs.add_bytes(text.as_bytes().to_vec())),
     };
-    let (list, sources, skipped) = blobs.finish();
+    let (list, sources, files) = blobs.finish();
     let spec = JobSpec {
         version: PROTOCOL_VERSION,
         name: options.name.clone().unwrap_or(job.name),
@@ -356,7 +357,7 @@ fn prepare_job(
     Ok(JobReadyToSign {
         spec,
         blobs: sources,
-        skipped,
+        files,
     })
 }
 

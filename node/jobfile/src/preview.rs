@@ -27,6 +27,7 @@ pub fn preview(plan: &JobReadyToSign, nodes: Option<&[NodeListEntry]>) -> JobDry
             .collect(),
         blobs: plan.blobs.len(),
         blobs_bytes: plan.blobs.iter().map(|blob| blob.len).sum(),
+        files: plan.files.sent.clone(),
         exclusions: nodes
             .and_then(|nodes| preview_exclusions(&plan.spec, nodes))
             .unwrap_or_default(),

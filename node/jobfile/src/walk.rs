@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A walk terminates: symlinks are followed unless they form a loop, and the file count,
 //!   directory count and depth are limited.
+//! - What the [`FileSelector`] withholds is skipped and reported, except for what is excluded.
 //! - Only regular files are returned. Broken symlinks, sockets, pipes and devices are skipped and
 //!   reported.
 //!
@@ -14,6 +15,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use glob::{MatchOptions, Pattern, PatternError};
+use swarm_api::format_error_chain;
+use swarm_workspace::selector::{FileSelector, IgnorePatternError, WithheldFileReason};
 use walkdir::WalkDir;
 
 use super::error::JobFileErrorWithSpan;
@@ -242,6 +245,8 @@ pub(super) enum DirectoryWalkError {
         "includes `{0}`, which is nested more than {DEPTH_MAX} directories deep; add it to `exclude`"
     )]
     TooDeep(String),
+    #[error("cannot be listed: {}", format_error_chain(.0))]
+    IgnorePattern(#[from] IgnorePatternError),
 }
 
 /// Returns the matching files under `root`, sorted by path, and a message for each skipped file.
@@ -251,6 +256,7 @@ pub(super) fn find_files(
     dir: &str,
     filter: &GlobFilter,
     exclude: &ExcludePatterns,
+    mut selector: Option<&mut FileSelector>,
 ) -> Result<(Vec<WalkedFile>, BTreeSet<String>), DirectoryWalkError> {
     let mut found = Vec::new();
     let mut skipped = BTreeSet::new();
@@ -270,10 +276,21 @@ pub(super) fn find_files(
         let relative_path = relative_path.to_string_lossy().into_owned();
         let display_path = join_path(dir, &relative_path);
         let mut skip = |reason: &str| _ = skipped.insert(format!("`{display_path}` {reason}"));
-        match entry {
-            _ if exclude.matches(dir, &relative_path)
-                || (is_dir && !filter.should_descend(&relative_path)) =>
+        let is_wanted = !exclude.matches(dir, &relative_path)
+            && (!is_dir || filter.should_descend(&relative_path));
+        let withheld = match selector.as_mut() {
+            Some(selector)
+                if is_wanted && entry.is_ok() && (is_dir || filter.matches(&relative_path)) =>
             {
+                selector.withholds_found_path(path, root)?
+            }
+            _ => None,
+        };
+        if let Some(reason) = withheld.filter(|it| *it != WithheldFileReason::Excluded) {
+            skip(&reason.to_string());
+        }
+        match entry {
+            _ if !is_wanted || withheld.is_some() => {
                 if is_dir {
                     entries.skip_current_dir();
                 }

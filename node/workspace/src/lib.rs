@@ -3,3 +3,4 @@
 //! See also: `swarm-client` applies the tasks' changes to those files.
 
 pub mod capture;
+pub mod selector;

@@ -151,6 +151,7 @@ impl SnapshotReader {
                 root.create_symlink(path, target, change.modified)
             }
             FileChangeKind::Metadata => Ok(()),
+            FileChangeKind::MovedCache { .. } => Err(invalid_snapshot()),
             FileChangeKind::Remove => match root.remove(path) {
                 // Its directory was removed or replaced before.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

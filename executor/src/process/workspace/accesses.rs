@@ -48,7 +48,7 @@ pub(super) struct AccessLog {
 #[derive(Clone, Copy, Default)]
 pub(super) struct InodeAccess {
     /// The task read the file before it wrote to it, or listed the directory.
-    is_read: bool,
+    pub(super) is_read: bool,
     is_opened: bool,
     /// The task truncated or wrote to the file.
     pub(super) is_overwritten: bool,

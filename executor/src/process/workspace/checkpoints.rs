@@ -41,7 +41,7 @@ impl SnapshotSource for WorkspaceChanges<'_> {
         let events = tree.take_task_events()?;
         let mut save_scanned = || {
             let scanned = scan_for_checkpoint(&mut tree, &events)?;
-            if scanned.violations.iter().any(|it| it.discards_result()) {
+            if !scanned.violations.is_empty() {
                 return Err(SnapshotError::InvalidResult);
             }
             let report = WorkspaceReport {

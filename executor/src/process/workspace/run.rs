@@ -109,7 +109,8 @@ impl WorkspaceTaskRunner<'_> {
             return Err(InvalidWorkspace::Command.into());
         }
         let checkpoints = checkpoints.filter(|_| task.commands.len() == 1);
-        if checkpoints.is_some_and(|it| it.restore_from.is_some()) {
+        let is_restarted = checkpoints.is_some_and(|it| it.restore_from.is_some());
+        if is_restarted {
             // A process could replace the paths that are being restored with symbolic links.
             self.worker.stop();
         }
@@ -125,7 +126,8 @@ impl WorkspaceTaskRunner<'_> {
             }
             return Ok((self.finished_with(status.clone())?, None));
         }
-        let (report, root) = self.scan_changes(state, log, started)?;
+        let (mut report, root) = self.scan_changes(state, log, started)?;
+        report.is_restarted = is_restarted;
         let mut statuses = report.commands.iter().map(|command| &command.status);
         let failure = statuses.find(|status| !status.is_success()).cloned();
         let status = self.violation_status(&report).or(failure);
@@ -205,7 +207,13 @@ impl WorkspaceTaskRunner<'_> {
     ) -> Result<(WorkspaceReport, WorkspaceRoot), WorkspaceError> {
         let finished = now();
         let is_cancelled = || self.attempt.is_stopped();
-        let scanned = scan(&mut state.tree, started..=finished, &is_cancelled)?;
+        let has_output = self.output[0].metadata()?.len() > 0;
+        let scanned = scan(
+            &mut state.tree,
+            started..=finished,
+            has_output,
+            &is_cancelled,
+        )?;
         log.violations.extend(scanned.violations);
         let root = state.tree.root.try_clone()?;
         let usage = state.tree.usage.as_ref().and_then(UsageRecorder::usage);
@@ -214,11 +222,12 @@ impl WorkspaceTaskRunner<'_> {
             commands: log.reports,
             changes: scanned.changes,
             violations: log.violations.into_iter().collect(),
+            is_restarted: false,
             started,
             finished,
             usage,
         };
-        if report.violations.iter().any(|it| it.discards_result()) {
+        if !report.violations.is_empty() {
             self.output[0].set_len(0)?;
             report.changes.clear();
             report.commands.iter_mut().for_each(|it| it.stdout_len = 0);

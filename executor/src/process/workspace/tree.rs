@@ -36,6 +36,8 @@ pub(super) struct WorkspaceTree {
     pub(super) created: BTreeMap<WorkspacePath, CreatedEntry>,
     /// The regular files among `created`.
     pub(super) files_by_inode: HashMap<u64, WorkspacePath>,
+    /// The cache directories among `created`.
+    pub(super) caches_by_inode: HashMap<u64, WorkspacePath>,
     /// The entries of `created` that the task must not read.
     pub(super) paths_by_watch: HashMap<WatchId, WorkspacePath>,
     pub(super) accesses: AccessMonitor,
@@ -49,7 +51,7 @@ pub(super) struct WorkspaceTree {
     /// The paths that the next [`prepare`](Self::prepare) must restore.
     stale: ModifiedPaths,
     /// What earlier tasks created in scratch space, and later ones may keep using.
-    kept_caches: BTreeSet<WorkspacePath>,
+    pub(super) kept_caches: BTreeSet<WorkspacePath>,
     /// Whether the next [`prepare`](Self::prepare) may keep such entries.
     keeps_caches: bool,
 }
@@ -94,6 +96,7 @@ impl WorkspaceTree {
             task: Arc::default(),
             created: BTreeMap::new(),
             files_by_inode: HashMap::new(),
+            caches_by_inode: HashMap::new(),
             paths_by_watch: HashMap::new(),
             accesses: AccessMonitor::start()?,
             modifications: ModificationMonitor::new(),
@@ -431,6 +434,9 @@ impl WorkspaceTree {
             let status = EntryStatus::from(&directory.metadata()?);
             self.root.forget_unlocked(&path);
             self.forget(&path);
+            if self.definition.manifest.is_cache(&path) {
+                self.caches_by_inode.insert(status.inode, path.clone());
+            }
             self.remember(&path, status, access_watch);
         }
     }
@@ -454,8 +460,10 @@ impl WorkspaceTree {
             self.paths_by_watch.remove(&watch);
         }
         // The number of a deleted inode may already belong to a file that was just restored.
-        if self.files_by_inode.get(&created.status.inode) == Some(path) {
-            self.files_by_inode.remove(&created.status.inode);
+        for paths in [&mut self.files_by_inode, &mut self.caches_by_inode] {
+            if paths.get(&created.status.inode) == Some(path) {
+                paths.remove(&created.status.inode);
+            }
         }
     }
 }

@@ -51,7 +51,7 @@ impl WorkspaceTaskRunner<'_> {
         if report.changes.is_empty() && report.violations.is_empty() && report.usage.is_none() {
             return Ok((finished, None));
         }
-        if report.violations.iter().any(|it| it.discards_result()) {
+        if !report.violations.is_empty() {
             self.worker.stop();
             finished.captured[0] = CapturedStreamSize::default();
         }

@@ -1,5 +1,7 @@
 //! The API response to a dry run: the tasks that a job file would create, and where they would run.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -25,6 +27,8 @@ pub struct JobDryRunResponse {
     pub blobs: usize,
     /// Total size of the job's blobs in bytes.
     pub blobs_bytes: u64,
+    /// The input files that would be sent, by their paths in the job file, with their sizes in bytes.
+    pub files: BTreeMap<String, u64>,
     /// The nodes that are left out.
     #[serde(flatten)]
     pub exclusions: ExcludedNodesReport,

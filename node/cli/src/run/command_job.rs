@@ -266,6 +266,14 @@ fn check_checkpoint(args: &RunArgs, captured: &CapturedCommands) -> Result<(), A
         let message = "`--checkpoint` cannot be combined with `-j1`, whose commands form one task";
         return Err(ApiError::new(ErrorCode::Usage, message).hint("leave out `-j1`"));
     }
+    if let Some(file) = &captured.workspace.truncated_file {
+        let message = format!(
+            "`--checkpoint` cannot be combined with `> {}`, which would empty the file again after a restart",
+            sanitize(file)
+        );
+        return Err(ApiError::new(ErrorCode::Usage, message)
+            .hint("write `>>` instead, and remove the file before the run"));
+    }
     Ok(())
 }
 

@@ -29,6 +29,7 @@ pub(super) struct DeliverRequest {
     /// These two are fields of the task's record in the API.
     changes: InlineOrBlobOutput,
     holders: Vec<String>,
+    is_success: bool,
     /// The files that the task opened only for appending, by its own account.
     appended: Vec<ByteString>,
     /// Set if another process submitted the job: this process's working directory, which receives
@@ -98,6 +99,7 @@ impl<'a> ChangeDeliverer<'a> {
             archive: &request.changes,
             holders: &request.holders,
             appended: &appended,
+            is_success: request.is_success,
         });
         self.jobs.push_front(job);
         self.jobs.truncate(RECENT_JOBS_MAX);

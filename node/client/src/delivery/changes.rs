@@ -67,6 +67,7 @@ pub struct TaskResultChanges<'a> {
     pub holders: &'a [String],
     /// The files that the task opened only for appending, by its own account.
     pub appended: &'a [OsString],
+    pub is_success: bool,
 }
 
 /// A way in which the files after a task differ from those after a local run.
@@ -217,11 +218,17 @@ impl TaskChangeWriter {
             changes.archive.content()?,
             changes.holders.into(),
         );
-        self.apply_archive(changes.task, archive, changes.appended)
+        self.apply_archive(
+            changes.task,
+            archive,
+            changes.appended,
+            changes.is_success,
+            false,
+        )
     }
 
     /// What has been written so far.
-    pub fn summary(&self) -> ApplySummary {
+    pub const fn summary(&self) -> &ApplySummary {
         self.applier.summary()
     }
 
@@ -230,6 +237,8 @@ impl TaskChangeWriter {
         id: TaskId,
         mut archive: TaskResultReader,
         appended: &[OsString],
+        is_success: bool,
+        is_reused: bool,
     ) -> Result<Vec<DeliveryProblem>, ApiError> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
             library_error(ErrorCode::Failed, error, None)
@@ -264,13 +273,15 @@ impl TaskChangeWriter {
                     .map_err(|error| failed(&error))?;
             }
         }
-        let before = self.applier.summary();
+        let had_outside_files = self.applier.summary().outside.is_some();
         let changes = TaskChanges {
             task_index: position as u32,
             task: &task,
             archive: archive.hash(),
             report: &report,
             content: Box::new(archive),
+            is_success,
+            is_reused,
             subdirectory,
             originals,
         };
@@ -281,7 +292,7 @@ impl TaskChangeWriter {
         for warning in self.applier.take_warnings() {
             self.client.frontend.warn(sanitize(&warning));
         }
-        if let (None, Some(outside)) = (before.outside, self.applier.summary().outside) {
+        if let (false, Some(outside)) = (had_outside_files, &self.applier.summary().outside) {
             let outside = outside.display();
             let text = format!("files from outside the job's working directory are in `{outside}`");
             self.client.frontend.info(text);
@@ -346,7 +357,11 @@ impl TaskConsumer for ChangeDownloader {
             return Ok(());
         };
         let name = task_name(stage_at(job, task.id.stage)?, task.id.index);
-        for problem in self.writer.apply_archive(task.id, archive, &[])? {
+        let is_success = task.state == TaskEndState::Done;
+        for problem in
+            self.writer
+                .apply_archive(task.id, archive, &[], is_success, task.entry.reused)?
+        {
             self.problem_count += 1;
             let error = Notice::new(
                 NoticeLevel::Error,

@@ -8,7 +8,7 @@ use swarm_api::Remedy;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspacePath, WorkspaceViolation};
 use swarm_protocol::{AttemptStatus, COMMAND_STAGE_NAME};
-use swarm_workspace::capture::is_credential;
+use swarm_workspace::selector::is_credential;
 
 use super::WorkspaceJob;
 use crate::frontend::{Notice, NoticeLevel};
@@ -229,9 +229,10 @@ pub(super) fn violation_remedy(
     working_directory: &WorkspacePath,
 ) -> Option<Remedy> {
     match violation {
-        WorkspaceViolation::ForbiddenWrite(path) => {
-            Some(Remedy::NamePath(path.display_from(working_directory)))
-        }
+        WorkspaceViolation::ForbiddenWrite(path)
+        | WorkspaceViolation::MovedToScratch {
+            destination: path, ..
+        } => Some(Remedy::NamePath(path.display_from(working_directory))),
         _ => {
             unsent_path(violation).map(|path| Remedy::Include(path.display_from(working_directory)))
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::FusedFuture;
-use swarm_api::display::{pluralize, sanitize, shell_word};
+use swarm_api::display::{abbreviate_list, pluralize, sanitize, shell_word};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::workspace::{HaltCondition, HaltTiming};
 use tokio::sync::{mpsc, oneshot};
@@ -675,7 +675,19 @@ fn print_summary(
             pluralize(files.removals_ignored, "removal")
         )
     });
-    let parts: Vec<String> = [counts, trash, outside, ignored]
+    let notable = (is_complete && !files.notable_files.is_empty()).then(|| {
+        let names = Vec::from_iter(
+            files
+                .notable_files
+                .iter()
+                .map(|it| format!("`{}`", sanitize(it))),
+        );
+        format!(
+            "new executable or hidden files: {}",
+            abbreviate_list(&names)
+        )
+    });
+    let parts: Vec<String> = [counts, trash, notable, outside, ignored]
         .into_iter()
         .flatten()
         .collect();

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use swarm_api::display::{sanitize, short_hex};
 use swarm_api::view::TaskEndState;
 use swarm_api::{ApiError, format_error_chain};
-use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceReport, WorkspaceViolation};
+use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceReport};
 use swarm_protocol::{AttemptStatus, Hash};
 use tokio::sync::{Notify, mpsc};
 
@@ -154,7 +154,7 @@ impl DeliveryWorker {
         self.tally.problems.has_missing_library = self.printer.has_missing_library;
         WorkerOutcome {
             tally: self.tally,
-            files: self.applier.summary(),
+            files: self.applier.summary().clone(),
             error,
         }
     }
@@ -292,6 +292,11 @@ impl DeliveryWorker {
 
     fn apply(&mut self, batch: &mut [ReceivedTask]) -> io::Result<()> {
         let job = Arc::clone(&self.job);
+        for task in batch.iter() {
+            if let Some(report) = task.report.as_ref().filter(|it| it.changes.is_empty()) {
+                self.applier.check_inputs(job.task(task.position), report);
+            }
+        }
         let mut changes = Vec::new();
         for mut task in batch.iter_mut().filter_map(|task| task.changes(&job)) {
             match self.fetch_originals(&task) {
@@ -310,11 +315,11 @@ impl DeliveryWorker {
                 }
             }
         }
-        if changes.is_empty() {
-            return Ok(());
-        }
         let positions: Vec<usize> = changes.iter().map(|it| it.task_index as usize).collect();
-        let results = self.applier.apply(changes);
+        let results = match changes.is_empty() {
+            true => Vec::new(),
+            false => self.applier.apply(changes),
+        };
         self.originals.clear();
         for warning in self.applier.take_warnings() {
             self.printer
@@ -419,6 +424,14 @@ impl DeliveryWorker {
         let commands = &job.task(position).commands;
         let mut is_explained = false;
         if let Some(report) = report {
+            if report.is_restarted {
+                let text = format!(
+                    "{} was restarted from a checkpoint, so output from before it may be repeated, and a file that the command truncates has only what it wrote afterwards",
+                    task_name(&job, position)
+                );
+                self.printer
+                    .notify(Notice::new(NoticeLevel::Warning, text))?;
+            }
             for (cause, advice) in explain_violations(&report.violations, directory) {
                 self.report_problem(position, &cause, Some(advice))?;
                 is_explained = true;
@@ -519,18 +532,17 @@ impl ReceivedTask {
             archive: archive.hash(),
             report,
             content: Box::new(archive),
+            is_success: self.result.state == TaskEndState::Done,
+            is_reused: self.result.entry.reused,
             subdirectory: job.machine(position).map(str::to_owned),
             originals: BTreeMap::new(),
         })
     }
 
     fn is_discarded(&self) -> bool {
-        self.report.as_ref().is_none_or(|report| {
-            report
-                .violations
-                .iter()
-                .any(WorkspaceViolation::discards_result)
-        })
+        self.report
+            .as_ref()
+            .is_none_or(|report| !report.violations.is_empty())
     }
 
     /// Returns how many of the task's commands succeeded and failed. A task that failed as a whole

@@ -10,10 +10,11 @@ use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_environment::{
     ExtraFiles, LayerContents, LayerEntry, NodePlatform, PortableFiles, ShipPolicy, UserShell,
-    withhold_credentials,
+    withhold_files,
 };
 use swarm_jobfile::{ImageSelection, JobFileTable};
 use swarm_workspace::capture::InvokedPrograms;
+use swarm_workspace::selector::WithheldFileReason;
 
 use super::{
     BuiltEnvironment, ImageRequest, LocalSoftwareRequest, activate_conda, blob_reference,
@@ -172,19 +173,18 @@ impl PackRequest {
         for name in &self.programs {
             programs.insert(name, true);
         }
+        let shell = UserShell::new(&working_directory, &variables);
         let mut withheld = BTreeSet::new();
-        let layers = shippable_layers(self.layers, &mut withheld);
+        let layers = shippable_layers(self.layers, &shell, &mut withheld);
         let portable = self.portable.map(|files| PortableFiles {
             programs: files.programs,
-            layers: shippable_layers(files.layers, &mut withheld),
+            layers: shippable_layers(files.layers, &shell, &mut withheld),
             mounts: files.mounts,
             variables: files.variables.into_iter().collect(),
         });
-        for path in withheld {
+        for (path, reason) in withheld {
             let path = sanitize(&path.to_string_lossy());
-            frontend.warn(format!(
-                "`{path}` is not shipped, because it may hold credentials"
-            ));
+            frontend.warn(format!("`{path}` is not shipped, because it {reason}"));
         }
         let software = LocalSoftwareRequest {
             frontend,
@@ -200,7 +200,7 @@ impl PackRequest {
                 portable,
             },
             variables: &variables,
-            shell: &UserShell::new(&working_directory, &variables),
+            shell: &shell,
             working_directory: &working_directory,
             for_volunteers: self.volunteers,
             has_workspace: false,
@@ -210,10 +210,11 @@ impl PackRequest {
     }
 }
 
-/// Converts the requested layers, and moves the files that may hold credentials to `withheld`.
+/// Converts the requested layers, and moves the files that stay on this machine to `withheld`.
 fn shippable_layers(
     layers: Vec<PackLayer>,
-    withheld: &mut BTreeSet<PathBuf>,
+    shell: &UserShell,
+    withheld: &mut BTreeSet<(PathBuf, WithheldFileReason)>,
 ) -> Vec<LayerContents> {
     let convert = |layer: PackLayer| {
         let files = layer.files.into_iter();
@@ -222,9 +223,10 @@ fn shippable_layers(
             name: layer.name,
             entries: entries.collect(),
         };
-        withheld.extend(withhold_credentials(
+        withheld.extend(withhold_files(
             &mut contents,
             layer.source_root.as_deref(),
+            shell,
         ));
         contents
     };

@@ -73,6 +73,7 @@ pub(super) struct TestResult<'a> {
     pub(super) task_index: u32,
     pub(super) entries: Vec<(FileChange, String)>,
     pub(super) keeps_order: bool,
+    pub(super) is_success: bool,
     pub(super) subdirectory: Option<String>,
     pub(super) report: std::cell::OnceCell<WorkspaceReport>,
 }
@@ -206,6 +207,7 @@ impl TestRun {
             task_index,
             entries: Vec::new(),
             keeps_order: false,
+            is_success: false,
             subdirectory: None,
             report: std::cell::OnceCell::new(),
         }
@@ -303,6 +305,8 @@ impl TestResult<'_> {
             archive: self.archive(),
             report: self.report(),
             content: Box::new(Cursor::new(self.content())),
+            is_success: self.is_success,
+            is_reused: false,
             subdirectory: self.subdirectory.clone(),
             originals: BTreeMap::new(),
         }

@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use super::credentials::withholds_source;
 use super::credentials::{self, has_credential_name, has_no_secret, is_within_credential};
 use super::editable::{self, EditableSources};
 use super::layout::{self, VenvConfig};
@@ -20,6 +21,8 @@ use super::paths::{self, ListedFile, ResolvedPath, is_system_path, name_of};
 use super::tool::is_executable_file;
 use super::{InstallationPrefix, PrefixContents, PrefixError, PrefixKind, PrefixOptions};
 use crate::{LayerContents, LayerEntry};
+
+use swarm_workspace::selector::WithheldFileReason;
 
 /// What a virtual environment consists of, besides the files of its packages. After
 /// `python -m venv .`, the rest of its directory is the user's project.
@@ -395,18 +398,25 @@ impl PrefixCollector<'_> {
         directory: &Path,
         is_selected: impl Fn(&Path) -> bool,
     ) -> Result<Vec<ListedFile>, PrefixError> {
+        let (mut selector, root) = (self.options.shell.selector(), directory.canonicalize().ok());
         let mut is_wanted = |file: &ListedFile| {
             let path = &file.path;
             if !is_selected(path) || !editable::is_source(file) || self.is_in_workspace(path) {
                 return false;
             }
-            let is_credential = editable::is_credential(file, directory);
-            if is_credential {
-                let path = path.display();
-                let warning = format!("`{path}` is not shipped, because it may hold credentials");
-                self.contents.warnings.push(warning);
+            let reason = if has_credential_name(path) {
+                Some(WithheldFileReason::Credential)
+            } else {
+                let paths = path.canonicalize().ok().zip(root.as_ref());
+                paths.and_then(|(source, root)| withholds_source(selector.as_mut()?, &source, root))
+            };
+            if let Some(reason) = reason {
+                self.contents.warnings.push(format!(
+                    "`{}` is not shipped, because it {reason}",
+                    path.display()
+                ));
             }
-            !is_credential
+            reason.is_none()
         };
         let mut files = Vec::new();
         paths::walk(directory, &mut is_wanted, &mut files)?;

@@ -6,10 +6,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::capture::is_credential;
+use swarm_workspace::selector::{FileSelector, WithheldFileReason, is_credential};
 
-use super::InstallationPrefix;
+use super::editable::is_importable_file;
 use super::paths::name_of;
+use super::{InstallationPrefix, UserShell};
 use crate::{LayerContents, LayerEntry};
 
 /// Maximum size of a bundle of public certificates. Mozilla's has about 300 KB.
@@ -21,39 +22,57 @@ const CONDA_ACTIVATION_DIRECTORIES: [&str; 3] = [
     "etc/conda/env_vars.d",
 ];
 
-/// Removes the files that may hold credentials from a layer that a client has listed, and returns
-/// their paths. The client has already followed symbolic links.
+/// Removes the files that must stay on this machine from a layer that a client has listed, and returns
+/// their paths with the reasons. The client has already followed symbolic links.
 ///
 /// `source_root` is the directory of the user's own code from which the files were collected.
 /// Without one, they belong to an installed package, which may have test keys and certificates, so
 /// only those that were reached through a link to a credential are removed.
-pub fn withhold_credentials(layer: &mut LayerContents, source_root: Option<&Path>) -> Vec<PathBuf> {
+pub fn withhold_files(
+    layer: &mut LayerContents,
+    source_root: Option<&Path>,
+    shell: &UserShell,
+) -> Vec<(PathBuf, WithheldFileReason)> {
+    let mut selector = source_root.and_then(|_| shell.selector());
     let mut withheld = Vec::new();
     layer.entries.retain(|destination, entry| {
         let LayerEntry::Local(source) = entry else {
             return true;
         };
-        let is_suspect = match source_root {
-            Some(root) => has_credential_name(destination) || is_private_source(source, root),
+        let reason = match source_root {
+            Some(_) if has_credential_name(destination) => Some(WithheldFileReason::Credential),
+            Some(root) => selector
+                .as_mut()
+                .and_then(|it| withholds_source(it, source, root)),
             None => {
-                source != destination
+                let is_linked = source != destination
                     && is_within_credential(source)
-                    && !is_within_credential(destination)
+                    && !is_within_credential(destination);
+                is_linked.then_some(WithheldFileReason::Credential)
             }
         };
-        let is_withheld = is_suspect && !has_no_secret(source);
-        withheld.extend(is_withheld.then(|| source.clone()));
-        !is_withheld
+        let reason =
+            reason.filter(|it| *it != WithheldFileReason::Credential || !has_no_secret(source));
+        withheld.extend(reason.map(|reason| (source.clone(), reason)));
+        reason.is_none()
     });
     withheld
 }
 
-/// Whether a file of the package in `root` is within a credential, or was reached through a link
-/// to a hidden file or directory elsewhere.
-fn is_private_source(source: &Path, root: &Path) -> bool {
-    let is_outside = !source.starts_with(root);
-    let mut beyond_root = source.ancestors().take_while(|it| !root.starts_with(it));
-    beyond_root.any(|it| has_credential_name(it) || (is_outside && name_of(it).starts_with('.')))
+/// Why a file or directory is not shipped with the user's package in `root`. Neither path has links.
+pub(super) fn withholds_source(
+    selector: &mut FileSelector,
+    source: &Path,
+    root: &Path,
+) -> Option<WithheldFileReason> {
+    let [path, named] = [source, root].map(|it| WorkspacePath::new(it.as_os_str().as_bytes()));
+    let withheld = selector.withholds_link_target(&path.ok()?, source.is_dir(), &named.ok()?);
+    // An invalid ignore file may be meant to match.
+    match withheld.unwrap_or(Some(WithheldFileReason::Excluded))? {
+        // Editable installs consist of links to the modules.
+        WithheldFileReason::LinkLeavesProject if is_importable_file(source) => None,
+        reason => Some(reason),
+    }
 }
 
 /// Whether the last component of an absolute, normalized path is a usual name for a credential.
@@ -126,13 +145,16 @@ mod tests {
                 name: "layer".to_owned(),
                 entries: files.iter().map(entry).collect(),
             };
-            let withheld = withhold_credentials(&mut layer, root);
+            let shell =
+                UserShell::new(&tree.path(""), &[("HOME".into(), tree.path("home").into())]);
+            let withheld = withhold_files(&mut layer, root, &shell);
             assert_eq!(layer.entries.len() + withheld.len(), files.len());
-            withheld
+            Vec::from_iter(withheld.into_iter().map(|(path, _)| path))
         };
 
         let private = [
             "lab/.env",
+            "shared/data.csv",
             "home/.config/gh/hosts.yml",
             "lab/tls/server.key",
         ];

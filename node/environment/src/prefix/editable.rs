@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use super::credentials::has_credential_name;
 use super::paths::{self, ListedFile, name_of};
 use super::{PrefixError, layout};
 
@@ -86,17 +85,6 @@ pub(super) fn is_source(file: &ListedFile) -> bool {
     let name = name_of(&file.path);
     let is_environment = file.file_type.is_dir() && is_environment(&file.path);
     !name.starts_with('.') && name != "__pycache__" && !is_environment
-}
-
-/// Whether a file inside `package` may hold credentials, or links to one that may.
-pub(super) fn is_credential(file: &ListedFile, package: &Path) -> bool {
-    let is_private_target = |target: PathBuf| {
-        let mut beyond_package = target.ancestors().take_while(|it| !package.starts_with(it));
-        has_credential_name(&target) || beyond_package.any(|it| name_of(it).starts_with('.'))
-    };
-    let links_to_private =
-        file.file_type.is_symlink() && file.path.canonicalize().is_ok_and(is_private_target);
-    links_to_private || has_credential_name(&file.path)
 }
 
 /// Whether Python can import a file, or import from it.

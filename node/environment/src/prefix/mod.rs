@@ -28,7 +28,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::{env, fs, io, path};
 
-pub use self::credentials::withhold_credentials;
+pub use self::credentials::withhold_files;
 use self::layout::VenvConfig;
 use self::packages::CondaRecord;
 pub use self::shell::UserShell;

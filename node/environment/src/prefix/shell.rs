@@ -7,6 +7,8 @@ use std::env;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
+use swarm_workspace::selector::FileSelector;
+
 /// The variables that name the active environments.
 const ACTIVATION_VARIABLES: [&str; 2] = ["CONDA_PREFIX", "VIRTUAL_ENV"];
 
@@ -40,6 +42,11 @@ impl UserShell {
                 .collect(),
             search_path: search_path.filter(|it| it.is_absolute()).collect(),
         }
+    }
+
+    /// The rules for the user's own files. `None` if the working directory does not exist.
+    pub(crate) fn selector(&self) -> Option<FileSelector> {
+        FileSelector::in_directory(&self.working_directory, self.home.as_deref())
     }
 
     /// Whether the user has activated the environment at this path, which has no links.

@@ -77,7 +77,7 @@ fn items(plan: &JobReadyToSign) -> Vec<String> {
 }
 
 #[test]
-fn symlinks_are_followed_and_broken_ones_are_skipped() {
+fn symlinks_are_followed_unless_they_are_broken_or_leave_the_project() {
     let base = temp_dir_with(&["in/run-7/a.txt"]);
     let elsewhere = temp_dir_with(&["far/b.txt"]);
     let inside = base.path().join("in");
@@ -87,21 +87,25 @@ fn symlinks_are_followed_and_broken_ones_are_skipped() {
     let plan = parse_valid_task(&base, "inputs.d = { dir = \"in\" }");
     assert_eq!(
         input_files(&plan),
-        ["data/b.txt", "latest/a.txt", "one.txt", "run-7/a.txt"]
+        ["latest/a.txt", "one.txt", "run-7/a.txt"]
     );
-    assert!(plan.skipped.is_empty(), "{:?}", plan.skipped);
+    assert_eq!(
+        plan.files.skipped,
+        ["`in/data` is a link that leaves the project"]
+    );
 
+    fs::remove_file(inside.join("data")).unwrap();
     symlink("gone", inside.join(".#a.txt")).unwrap();
     symlink("knot", inside.join("knot")).unwrap();
     let _server = UnixListener::bind(inside.join("socket")).unwrap();
     let plan = parse_valid_task(&base, "inputs.d = { dir = \"in\" }");
-    assert_eq!(input_files(&plan).len(), 4);
+    assert_eq!(input_files(&plan).len(), 3);
     let skipped = [
         "`in/.#a.txt` is a broken symlink",
         "`in/knot` is a broken symlink",
         "`in/socket` is a socket",
     ];
-    assert_eq!(plan.skipped, skipped);
+    assert_eq!(plan.files.skipped, skipped);
 }
 
 #[test]
@@ -158,9 +162,11 @@ fn symlink_loops_terminate() {
         "{found:?}"
     );
     assert!(
-        plan.skipped.contains(&"`in/self` is a symlink loop".into()),
+        plan.files
+            .skipped
+            .contains(&"`in/self` is a symlink loop".into()),
         "{:?}",
-        plan.skipped
+        plan.files.skipped
     );
     let found = items(&parse_valid_task(
         &base,

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileContent, SYSTEM_FILES_MAX, SystemFile, WorkspaceCommand,
     WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
+    is_cache_name,
 };
 use swarm_protocol::{BlobRef, Hash};
 
@@ -69,6 +70,7 @@ pub(super) fn assemble(
     let mut warnings = environment.warnings.clone();
     warnings.extend(mem::take(&mut planner.warnings));
     let shares = planner.used_shares.iter();
+    let all_uses = task_uses.iter().chain([&common]);
     Ok(CapturedWorkspace {
         manifest: WorkspaceManifest {
             home: planner.home.clone(),
@@ -76,7 +78,13 @@ pub(super) fn assemble(
             variables: environment.variables.clone(),
             entries: assembler.common_entries,
             writable: paths_used_as(&common, PathUse::Writable).cloned().collect(),
+            read_only: all_uses
+                .flat_map(|it| paths_used_as(it, PathUse::ReadOnly))
+                .cloned()
+                .collect(),
             caches: mem::take(&mut planner.caches),
+            named_inputs: mem::take(&mut planner.named_inputs),
+            excludes: request.excludes.to_vec(),
             system_files,
             shared_checks: checks.job,
             ..WorkspaceManifest::new(planner.working_directory.clone(), environment.user.clone())
@@ -87,6 +95,7 @@ pub(super) fn assemble(
         excluded_paths: mem::take(&mut planner.excluded),
         shared_directories: shares.map(|it| local_path(it).to_owned()).collect(),
         programs: mem::take(&mut planner.programs),
+        truncated_file: planner.truncated_file.take(),
         warnings,
     })
 }
@@ -145,7 +154,7 @@ impl WorkspaceAssembler<'_, '_> {
                 shared.or_insert_with(|| file.entry.clone());
             }
         }
-        let mut command = |command: &CommandToCapture| {
+        let mut command = |command: &CommandToCapture| -> Result<_, CaptureError> {
             let stdin = command.stdin.as_deref();
             Ok(WorkspaceCommand {
                 sequence: command.sequence,
@@ -216,8 +225,13 @@ impl WorkspaceAssembler<'_, '_> {
                 pending.extend(route.filter(|it| *it != path && !is_in_share));
             }
             let is_file = matches!(file.entry.kind, EntryKind::File { .. });
+            let mut entry = file.entry.clone();
+            // Tools list their caches, and rebuild what is missing.
+            if entry.is_directory() && !is_in_share && path.file_name().is_some_and(is_cache_name) {
+                entry.kind = EntryKind::Directory(DirectoryListing::Complete);
+            }
             if !(is_in_share || is_file && path == mount_point) {
-                entries.insert(path, file.entry.clone());
+                entries.insert(path, entry);
             }
         }
     }

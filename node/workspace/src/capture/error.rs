@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use swarm_protocol::workspace::{SYSTEM_FILES_MAX, WorkspacePath};
 
 use super::WithheldReason;
+use crate::selector::IgnorePatternError;
 
 /// Why the files of a job cannot be captured.
 #[derive(Debug, thiserror::Error)]
@@ -14,8 +15,10 @@ pub enum CaptureError {
     MissingWorkingDirectory(PathBuf),
     #[error("tasks cannot run in the system directory `{0}`")]
     SystemWorkingDirectory(WorkspacePath),
-    #[error("the command uses `{name}`, which is not passed on to tasks ({reason})")]
+    #[error("{user} uses `{name}`, which is not passed on to tasks ({reason})")]
     Withheld {
+        /// `the command`, or the script with its path.
+        user: String,
         /// The name of a variable or of a bash function.
         name: String,
         reason: WithheldReason,
@@ -41,12 +44,8 @@ pub enum CaptureError {
         link: WorkspacePath,
         target: WorkspacePath,
     },
-    #[error("invalid pattern in {origin}")]
-    IgnorePattern {
-        /// The option or the file that has the pattern.
-        origin: String,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    #[error(transparent)]
+    IgnorePattern(#[from] IgnorePatternError),
     #[error("cannot read `{}`", path.display())]
     Read { path: PathBuf, source: io::Error },
 }
@@ -73,7 +72,7 @@ impl CaptureError {
                 "copy what the tasks need into the working directory"
             }
             Self::ProtectedInclude(_) => "name the files or subdirectories that the tasks need",
-            Self::IgnorePattern { .. } => "patterns have the syntax of `.gitignore`",
+            Self::IgnorePattern(_) => "patterns have the syntax of `.gitignore`",
             Self::LinkToCredential { .. } | Self::MissingInclude(_) | Self::Read { .. } => {
                 return None;
             }

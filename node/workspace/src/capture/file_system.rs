@@ -5,10 +5,9 @@
 //! - Every [`WorkspacePath`] here is physical: only its last component may be a symbolic link.
 
 use std::collections::HashMap;
-use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
@@ -19,9 +18,9 @@ use swarm_protocol::workspace::{
 };
 
 use super::stamps::{FileStamp, ObservedPaths, PathObservation};
+use crate::selector::SYMLINKS_MAX;
+pub(super) use crate::selector::local_path;
 
-/// Maximum number of symbolic links in one path, as on Linux.
-const SYMLINKS_MAX: usize = 40;
 /// Directories whose content describes the machine or the process that looks at it.
 const KERNEL_DIRECTORIES: [&[u8]; 3] = [b"dev", b"proc", b"sys"];
 const VERSION_CONTROL_NAMES: [&[u8]; 5] = [b".git", b".hg", b".svn", b".bzr", b".jj"];
@@ -195,6 +194,18 @@ impl LocalFileSystem {
         (!text.is_empty()).then_some(resolved)
     }
 
+    /// The symbolic links on the way to a path, each with what it leads to.
+    pub(super) fn links_of(
+        &mut self,
+        resolved: &ResolvedPath,
+    ) -> Vec<(WorkspacePath, WorkspacePath)> {
+        let follow = |detour: &WorkspacePath| {
+            self.file(detour).filter(|it| it.file_type.is_symlink())?;
+            Some((detour.clone(), self.follow(detour)?.path))
+        };
+        resolved.detours.iter().filter_map(follow).collect()
+    }
+
     /// Follows `path` if it is a symbolic link.
     pub(super) fn follow(&mut self, path: &WorkspacePath) -> Option<ResolvedPath> {
         self.resolve(&path.parent()?, path.file_name()?)
@@ -255,10 +266,6 @@ impl ResolvedPath {
     pub(super) fn route(&self) -> impl Iterator<Item = WorkspacePath> + '_ {
         self.detours.iter().chain([&self.path]).cloned()
     }
-}
-
-pub(super) fn local_path(path: &WorkspacePath) -> &Path {
-    Path::new(OsStr::from_bytes(path.as_bytes()))
 }
 
 /// Whether a path was removed, as opposed to being out of the user's reach.

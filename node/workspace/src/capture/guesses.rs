@@ -4,10 +4,7 @@
 //!
 //! Invariant: a guess never sends a credential or makes it writable.
 
-use swarm_protocol::workspace::WorkspacePath;
-
 use super::file_system::ResolvedPath;
-use super::ignore_rules::is_credential;
 use super::plan::WorkspacePlanner;
 
 /// The characters that separate paths in lists and in program text.
@@ -27,20 +24,7 @@ impl WorkspacePlanner<'_> {
     pub(super) fn leads_to_credential(&self, resolved: &ResolvedPath) -> bool {
         resolved
             .route()
-            .any(|path| self.is_within_credential(&path))
-    }
-
-    pub(super) fn is_within_credential(&self, path: &WorkspacePath) -> bool {
-        self.own_ancestors(path).any(|it| is_credential(&it))
-    }
-
-    /// The path and its ancestors, except for those that contain the working directory.
-    pub(super) fn own_ancestors(
-        &self,
-        path: &WorkspacePath,
-    ) -> impl Iterator<Item = WorkspacePath> {
-        path.ancestors()
-            .take_while(|it| !self.working_directory.starts_with(it))
+            .any(|path| self.selector.is_within_credential(&path))
     }
 }
 

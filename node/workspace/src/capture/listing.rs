@@ -10,8 +10,8 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::CaptureError;
 use super::file_system::DirectoryKind;
-use super::ignore_rules::is_credential;
-use super::plan::{PathUse, WorkspacePlanner, is_temporary_directory};
+use super::plan::{PathUse, WorkspacePlanner};
+use crate::selector::{WithheldFileReason, is_temporary_directory};
 
 /// Maximum number of listed entries, besides the children of the working directory. Each costs a
 /// placeholder and a watch in every sandbox.
@@ -139,14 +139,27 @@ impl WorkspacePlanner<'_> {
         };
         walk.visited.insert(directory.clone());
         walk.remaining_entries -= if is_free { 0 } else { children.len() };
-        self.common.insert(listed);
+        // Programs would find their settings and fail to read them, so the home directory is partial.
+        let is_home = self.home.as_ref() == Some(directory) && !is_free;
+        if !is_home {
+            self.common.insert(listed);
+        }
         for (path, file) in children {
+            if self.home.as_ref() == Some(directory)
+                && path.file_name().is_some_and(|it| it.starts_with(b"."))
+            {
+                continue;
+            }
+            if is_home {
+                self.common.insert((PathUse::Visible, path.clone()));
+            }
             let is_directory = file.file_type.is_dir();
             let is_withheld = budget.is_none() || self.is_withheld(&path, is_directory)?;
             let budget = budget.filter(|_| !is_withheld);
             if is_directory {
                 match self.file_system.directory_kind(&path) {
                     DirectoryKind::VersionControl => walk.version_control.push(path),
+                    DirectoryKind::Cache => {}
                     _ => walk.pending.push_back((path, budget)),
                 }
             } else if let Some(budget) = budget.filter(|_| file.file_type.is_file()) {
@@ -173,15 +186,11 @@ impl WorkspacePlanner<'_> {
         path: &WorkspacePath,
         is_directory: bool,
     ) -> Result<bool, CaptureError> {
-        let is_home = self.home.as_ref() == Some(path);
-        if is_home || is_credential(path) {
-            return Ok(true);
-        }
-        let is_excluded = self.ignore_rules.matches(path, is_directory)?;
-        if is_excluded {
+        let reason = self.selector.withholds_entry(path, is_directory, None)?;
+        if reason == Some(WithheldFileReason::Excluded) {
             self.excluded.insert(path.clone());
         }
-        Ok(is_excluded)
+        Ok(reason.is_some() || self.home.as_ref() == Some(path))
     }
 
     /// Naming a directory does not override what withholds it or a directory around it.
@@ -194,7 +203,10 @@ impl WorkspacePlanner<'_> {
                 break;
             }
             let kind = self.file_system.directory_kind(&ancestor);
-            if kind == DirectoryKind::VersionControl || self.is_withheld(&ancestor, true)? {
+            let reason = self.selector.withholds_entry(&ancestor, true, None)?;
+            let is_withheld = reason != Some(WithheldFileReason::HiddenInHome)
+                && self.is_withheld(&ancestor, true)?;
+            if kind == DirectoryKind::VersionControl || is_withheld {
                 return Ok(None);
             }
         }

@@ -6,8 +6,8 @@
 //! Invariants:
 //! - The result passes [`WorkspaceManifest::check`] and [`WorkspaceManifest::check_task`].
 //! - What is left out is a placeholder or lies in a partial directory, so that a task that needs it
-//!   fails. Caches are the exception, and so are the hidden files of the home directory, apart from
-//!   the configuration that `user_configuration` recognizes.
+//!   fails. The caches that are known by name are the exception, and appear empty.
+//! - [`crate::selector`] decides what may be sent.
 //!
 //! `shell` reads the lines; `tasks`, `named`, `writable`, `programs`, `shared` and `listing` fill
 //! in the `plan`; `hashing` and `assemble` turn it into the result. For function calls, `session`
@@ -22,12 +22,12 @@ mod error;
 mod file_system;
 mod guesses;
 mod hashing;
-mod ignore_rules;
 mod listing;
 mod named;
 mod packing;
 mod plan;
 mod programs;
+mod scripts;
 mod session;
 mod shared;
 mod shell;
@@ -41,6 +41,7 @@ mod writable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::{
@@ -54,13 +55,13 @@ pub use self::environment::{
     is_credential_variable,
 };
 pub use self::error::CaptureError;
-pub use self::ignore_rules::is_credential;
 pub use self::listing::{
     LISTED_ENTRIES_MAX, UNNAMED_BYTES_MAX, UNNAMED_FILES_MAX, WORKING_DIRECTORY_ENTRIES_MAX,
 };
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};
 pub use self::programs::InvokedPrograms;
 pub use self::session::{CallCaptureError, CallWorkspace, CallerContext, CaptureSession};
+use self::shell::ShellEnvironment;
 pub use self::shell::{ScriptReferences, script_references};
 use self::stamps::HashCache;
 pub use self::tasks::{SHARED_NAMED_BYTES_MAX, SHARED_NAMED_FILES_MAX};
@@ -137,6 +138,8 @@ pub struct CapturedWorkspace {
     pub shared_directories: Vec<PathBuf>,
     /// The programs that the lines start, including those that the workspace sends.
     pub programs: InvokedPrograms,
+    /// The first file that a line truncates with `>`.
+    pub truncated_file: Option<String>,
     /// Messages for the user, without the `warning:` prefix. Includes the environment's.
     pub warnings: Vec<String>,
 }
@@ -199,6 +202,16 @@ impl CapturedWorkspace {
 }
 
 impl CaptureRequest<'_> {
+    fn shell_environment(&self) -> ShellEnvironment<'_> {
+        let variables = self.environment.variables.iter();
+        let home = self.environment.home.as_ref();
+        ShellEnvironment {
+            variables: variables.map(|it| (it.0.as_str(), it.1.as_str())).collect(),
+            home: home.map(|it| it.as_os_str().as_bytes()),
+            working_directory: self.working_directory.as_os_str().as_bytes(),
+        }
+    }
+
     /// The value that tasks have for an environment variable.
     fn variable(&self, name: &str) -> Option<&str> {
         let mut variables = self.environment.variables.iter();

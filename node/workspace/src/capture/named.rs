@@ -11,9 +11,12 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::CaptureError;
 use super::file_system::{DirectoryKind, ResolvedPath, is_kernel_path, names_with_prefix};
 use super::guesses::{option_value, path_tokens};
-use super::ignore_rules::is_credential;
-use super::plan::{PathUse, PathUses, WorkspacePlanner, is_temporary_directory};
+use super::plan::{PathUse, PathUses, WorkspacePlanner};
+use super::scripts::ScriptKind;
 use super::shell::{SUBSTITUTED_DESCRIPTOR_MIN, ShellPattern, ShellWord, UNKNOWN, WordRole};
+use crate::selector::{
+    NamedPath, WithheldFileReason, is_temporary_directory, named_credential_warning,
+};
 
 /// Extensions of scripts, which tend to load the files beside them.
 const SCRIPT_EXTENSIONS: &str = "awk bash jl js lua m mjs php pl py r R rb sh tcl ts";
@@ -26,14 +29,6 @@ const INDEX_EXTENSIONS: [(&str, &[&str]); 6] = [
     ("fna", &["dict"]),
     ("shp", &["cpg", "dbf", "prj", "shx"]),
 ];
-
-/// How much of a directory is sent, besides what ignore patterns leave out.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TreeContent {
-    /// Everything but credentials that links lead to outside it. `tar` needs `.env` and `.git`.
-    Complete,
-    WithoutCredentials,
-}
 
 impl WorkspacePlanner<'_> {
     pub(super) fn add_word(
@@ -56,8 +51,13 @@ impl WorkspacePlanner<'_> {
         if word.role == WordRole::ShellScript {
             if let Some(script) = self.file_system.resolve(&base, &text) {
                 self.report_program_file(&script);
+                self.check_script_variables(&script, ScriptKind::Shell)?;
             }
             return Ok(());
+        }
+        if word.role == WordRole::Overwritten && !text.starts_with(b"/dev/") {
+            self.truncated_file
+                .get_or_insert_with(|| String::from_utf8_lossy(&text).into_owned());
         }
         if let WordRole::Measured { is_recursive } = role {
             let path_use = match is_recursive {
@@ -117,7 +117,7 @@ impl WorkspacePlanner<'_> {
             return Err(CaptureError::SystemDirectory(resolved.path));
         }
         if resolved.is_directory() && !self.is_protected(&resolved.path) {
-            self.add_tree(&resolved.path, TreeContent::Complete, uses)?;
+            self.add_tree(&resolved.path, uses)?;
         }
         let paths = resolved.link.iter().chain([&resolved.path]);
         let paths = paths.filter(|path| !self.is_protected(path));
@@ -133,6 +133,7 @@ impl WorkspacePlanner<'_> {
             let resolved = self.file_system.resolve(&self.working_directory, text);
             let resolved = resolved.filter(|it| it.file.is_some());
             let resolved = resolved.ok_or_else(|| CaptureError::MissingInclude(include.clone()))?;
+            self.check_named_credential(&resolved, true)?;
             let is_system_path = resolved.path.mount_point().is_none();
             if resolved.is_directory() && is_system_path {
                 return Err(CaptureError::SystemDirectory(resolved.path));
@@ -144,7 +145,7 @@ impl WorkspacePlanner<'_> {
             if resolved.is_fifo() {
                 return Err(CaptureError::Pipe(resolved.path));
             } else if resolved.is_directory() {
-                self.add_tree(&resolved.path, TreeContent::WithoutCredentials, &mut uses)?;
+                self.add_tree(&resolved.path, &mut uses)?;
             } else if is_system_path {
                 self.add_system_file(&resolved)?;
             } else if resolved.is_file() {
@@ -169,12 +170,16 @@ impl WorkspacePlanner<'_> {
         if is_guess && (resolved.file.is_none() || self.is_protected(path) && !resolved.is_file()) {
             return Ok(());
         }
-        self.check_links_to_credentials(resolved)?;
+        let is_read = role != WordRole::Overwritten && self.offered_share_of(path).is_none();
+        self.check_named_credential(resolved, is_read && (resolved.is_file() || !is_guess))?;
         let is_substituted = descriptor_number(path) >= Some(SUBSTITUTED_DESCRIPTOR_MIN);
         if !is_guess && (is_substituted || resolved.is_fifo()) {
             return Err(CaptureError::Pipe(path.clone()));
         }
         uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
+        if role == WordRole::Program {
+            self.check_script_variables(resolved, ScriptKind::Executable)?;
+        }
         if role == WordRole::Program && self.report_program_file(resolved) {
             self.add_virtual_environment(resolved, uses);
             return Ok(());
@@ -218,42 +223,53 @@ impl WorkspacePlanner<'_> {
         // A missing path may be the prefix of an index, as in `bowtie2 -x ref/genome`.
         if !is_redirection {
             for named in resolved.link.iter().chain([path]) {
-                self.add_sidecars(named, uses)?;
+                self.add_sidecars(named, path, uses)?;
             }
         }
         Ok(())
     }
 
-    /// Rejects a credential that the user reached through a link with a harmless name, such as one
-    /// in a cloned repository, unless `--include` names the credential.
-    fn check_links_to_credentials(&mut self, resolved: &ResolvedPath) -> Result<(), CaptureError> {
-        if resolved.file.is_none() || !self.is_within_credential(&resolved.path) {
+    /// Warns about a credential that `is_sent`. Rejects one that the user has reached through a link
+    /// with a harmless name, unless `--include` names the credential itself.
+    fn check_named_credential(
+        &mut self,
+        resolved: &ResolvedPath,
+        is_sent: bool,
+    ) -> Result<(), CaptureError> {
+        if resolved.file.is_none() {
             return Ok(());
         }
-        for include in self.request.includes {
-            let text = include.as_os_str().as_bytes();
-            let included = self.file_system.resolve(&self.working_directory, text);
-            if included.is_some_and(|it| it.path == resolved.path) {
-                return Ok(());
-            }
-        }
-        // Links in system directories are the administrator's.
-        let links = resolved
-            .detours
-            .iter()
-            .filter(|it| it.mount_point().is_some());
-        for link in links {
-            let target = self.file_system.follow(link);
-            if !self.is_within_credential(link)
-                && target.is_some_and(|it| self.is_within_credential(&it.path))
+        match self.classify(resolved) {
+            NamedPath::Credential
+                if is_sent && self.virtual_environment_of(&resolved.path).is_none() =>
             {
-                return Err(CaptureError::LinkToCredential {
-                    link: link.clone(),
-                    target: resolved.path.clone(),
-                });
+                let shown = resolved.link.as_ref().unwrap_or(&resolved.path);
+                let shown = shown.display_from(&self.working_directory);
+                self.warnings.insert(named_credential_warning(&shown));
             }
+            NamedPath::DisguisedCredential { link, target }
+                if !self.is_included_credential(&target) =>
+            {
+                return Err(CaptureError::LinkToCredential { link, target });
+            }
+            _ => {}
         }
         Ok(())
+    }
+
+    fn is_included_credential(&mut self, path: &WorkspacePath) -> bool {
+        self.request.includes.iter().any(|include| {
+            let included = self
+                .file_system
+                .resolve(&self.working_directory, include.as_os_str().as_bytes());
+            included
+                .is_some_and(|it| it.path == *path && self.classify(&it) == NamedPath::Credential)
+        })
+    }
+
+    fn classify(&mut self, resolved: &ResolvedPath) -> NamedPath {
+        let links = self.file_system.links_of(resolved);
+        self.selector.classify_named(&links, &resolved.path)
     }
 
     fn add_path(
@@ -341,9 +357,11 @@ impl WorkspacePlanner<'_> {
         }
     }
 
+    /// Adds the files that belong to the named `path`, which leads to `named_target`.
     fn add_sidecars(
         &mut self,
         path: &WorkspacePath,
+        named_target: &WorkspacePath,
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
@@ -358,12 +376,19 @@ impl WorkspacePlanner<'_> {
             sidecars.extend(indexes.map(|index| [stem, b".", index.as_bytes()].concat()));
         }
         let sidecars = sidecars.iter().filter_map(|it| directory.join(it).ok());
-        for sidecar in sidecars.filter(|it| !is_credential(it)) {
+        for sidecar in sidecars {
             let target = self.file_system.follow(&sidecar);
             let Some(target) = target.filter(ResolvedPath::is_file) else {
                 continue;
             };
-            if !self.leads_to_credential(&target) && !self.is_ignored(&sidecar)? {
+            let is_near = target.link.is_none()
+                || self.selector.is_in_project(&target.path)
+                || target.path.parent() == named_target.parent();
+            let is_sent = is_near
+                && !self.leads_to_credential(&target)
+                && !self.is_withheld_sidecar(&sidecar, path)?
+                && !self.is_withheld_sidecar(&target.path, named_target)?;
+            if is_sent {
                 self.send_target(&sidecar, PathUse::Sidecar, uses);
             } else {
                 uses.insert((PathUse::Visible, sidecar));
@@ -372,25 +397,33 @@ impl WorkspacePlanner<'_> {
         Ok(())
     }
 
-    /// Whether a pattern matches the file or a directory around it.
-    fn is_ignored(&mut self, file: &WorkspacePath) -> Result<bool, CaptureError> {
-        for path in Vec::from_iter(self.own_ancestors(file)) {
-            if self.ignore_rules.matches(&path, path != *file)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    /// The sidecar of a file in a hidden directory of the home directory is as much named as that.
+    fn is_withheld_sidecar(
+        &mut self,
+        sidecar: &WorkspacePath,
+        named: &WorkspacePath,
+    ) -> Result<bool, CaptureError> {
+        let Some(withheld) = self.selector.withheld_ancestor(sidecar, false)? else {
+            return Ok(false);
+        };
+        let is_in_same_hidden_directory = withheld.parent() == self.home
+            && withheld.file_name().is_some_and(|it| it.starts_with(b"."))
+            && named.starts_with(&withheld);
+        Ok(!is_in_same_hidden_directory
+            || self
+                .selector
+                .withholds_entry(sidecar, false, None)?
+                .is_some())
     }
 
-    /// Sends a directory with everything in it that is neither ignored nor withheld by `content`.
+    /// Sends a named directory. What the selector withholds in it becomes a placeholder.
     pub(super) fn add_tree(
         &mut self,
         root: &WorkspacePath,
-        content: TreeContent,
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let mut pending = vec![(root.clone(), false)];
-        while let Some((directory, is_ignored)) = pending.pop() {
+        while let Some((directory, is_withheld)) = pending.pop() {
             if self.use_share(&directory) {
                 continue;
             }
@@ -398,19 +431,22 @@ impl WorkspacePlanner<'_> {
             uses.insert((PathUse::Listed, directory));
             for (path, file) in children {
                 let is_directory = file.file_type.is_dir();
-                let is_ignored = is_ignored
-                    || (content != TreeContent::Complete && is_credential(&path))
-                    || self.ignore_rules.matches(&path, is_directory)?;
+                let reason = self
+                    .selector
+                    .withholds_entry(&path, is_directory, Some(root))?;
+                let is_withheld = is_withheld || reason.is_some();
                 if is_directory {
-                    let kind = self.file_system.directory_kind(&path);
-                    if kind != DirectoryKind::VirtualEnvironment {
-                        pending.push((path, is_ignored));
-                    }
-                } else if file.file_type.is_file() && !is_ignored {
+                    let is_listed = reason != Some(WithheldFileReason::HiddenInHome)
+                        && !matches!(
+                            self.file_system.directory_kind(&path),
+                            DirectoryKind::VirtualEnvironment | DirectoryKind::Cache
+                        );
+                    pending.extend(is_listed.then_some((path, is_withheld)));
+                } else if file.file_type.is_file() && !is_withheld {
                     self.send(path, PathUse::Sent, uses);
                 } else if file.file_type.is_symlink()
-                    && !is_ignored
-                    && self.follows_link(&path, root, content)
+                    && !is_withheld
+                    && self.follows_link(&path, root)?
                 {
                     self.send_target(&path, PathUse::Sent, uses);
                 }
@@ -424,16 +460,16 @@ impl WorkspacePlanner<'_> {
         &mut self,
         link: &WorkspacePath,
         root: &WorkspacePath,
-        content: TreeContent,
-    ) -> bool {
-        let Some(target) = self.file_system.follow(link) else {
-            return false;
+    ) -> Result<bool, CaptureError> {
+        let Some(target) = self.file_system.follow(link).filter(ResolvedPath::is_file) else {
+            return Ok(false);
         };
-        match content {
-            TreeContent::Complete if target.path.starts_with(root) => true,
-            TreeContent::Complete => !self.is_within_credential(&target.path),
-            TreeContent::WithoutCredentials => !self.leads_to_credential(&target),
-        }
+        // A file in a shared directory is used in place, and not sent.
+        Ok(self.offered_share_of(&target.path).is_some()
+            || self
+                .selector
+                .withholds_link_target(&target.path, false, root)?
+                .is_none())
     }
 
     /// Returns the matches relative to `base`, and lists the directories that bash reads for them.

@@ -10,12 +10,8 @@ use std::rc::Rc;
 use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
 use super::file_system::{DirectoryKind, LocalFile, LocalFileSystem, is_gone};
-use super::ignore_rules::IgnoreRules;
 use super::{CaptureError, CaptureRequest, InvokedPrograms};
-
-/// Directories that every sandbox has for itself. macOS links them to `/private`.
-const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
-    [b"/tmp", b"/var/tmp", b"/private/tmp", b"/private/var/tmp"];
+use crate::selector::{FileSelector, is_temporary_directory};
 
 /// Why a workspace has a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,6 +33,8 @@ pub(super) enum PathUse {
     /// A path in a shared directory to which output is redirected.
     WrittenInPlace,
     Writable,
+    /// The hidden target of a named link.
+    ReadOnly,
     Appended,
     Item,
     /// A directory for which the line prints the disk usage of everything inside it.
@@ -52,7 +50,7 @@ pub(super) type PathUses = BTreeSet<(PathUse, WorkspacePath)>;
 pub(super) struct WorkspacePlanner<'a> {
     pub request: &'a CaptureRequest<'a>,
     pub file_system: LocalFileSystem,
-    pub ignore_rules: IgnoreRules,
+    pub selector: FileSelector,
     pub working_directory: WorkspacePath,
     pub home: Option<WorkspacePath>,
     /// What every task needs.
@@ -69,6 +67,11 @@ pub(super) struct WorkspacePlanner<'a> {
     pub caches: BTreeSet<WorkspacePath>,
     /// The listed paths that the user has excluded.
     pub excluded: BTreeSet<WorkspacePath>,
+    /// The sent files that all tasks name.
+    pub named_inputs: BTreeSet<WorkspacePath>,
+    /// The shell scripts whose variables have been checked.
+    pub checked_scripts: BTreeSet<WorkspacePath>,
+    pub truncated_file: Option<String>,
     pub programs: InvokedPrograms,
     pub warnings: BTreeSet<String>,
 }
@@ -99,7 +102,11 @@ impl<'a> WorkspacePlanner<'a> {
         let mut planner = Self {
             request,
             file_system,
-            ignore_rules: IgnoreRules::new(&start.path, request.excludes)?,
+            selector: FileSelector::new(
+                &start.path,
+                home.as_ref().map(|it| &it.path),
+                request.excludes,
+            )?,
             working_directory: start.path.clone(),
             home: home.as_ref().map(|it| it.path.clone()),
             common: PathUses::new(),
@@ -110,6 +117,9 @@ impl<'a> WorkspacePlanner<'a> {
             system_files: BTreeMap::new(),
             caches: BTreeSet::new(),
             excluded: BTreeSet::new(),
+            named_inputs: BTreeSet::new(),
+            checked_scripts: BTreeSet::new(),
+            truncated_file: None,
             programs: InvokedPrograms::default(),
             warnings: BTreeSet::new(),
         };
@@ -135,24 +145,19 @@ impl<'a> WorkspacePlanner<'a> {
 
     /// Whether small files of the working directory are sent although no line names them.
     pub(super) fn sends_unnamed_files(&self) -> bool {
-        !self.is_home_or_above(&self.working_directory)
+        self.selector.project().is_some()
     }
 
-    /// The children that a complete listing of `directory` has: not caches, and not the hidden
-    /// files of the home directory. Returns `None` if it is unreadable or has more than
-    /// `count_max` names.
+    /// The children of `directory`, apart from the trash. Returns `None` if it is unreadable or has
+    /// more than `count_max` names.
     pub(super) fn children(
         &mut self,
         directory: &WorkspacePath,
         count_max: usize,
     ) -> Option<Vec<(WorkspacePath, Rc<LocalFile>)>> {
         let names = self.file_system.names_up_to(directory, count_max)?;
-        let is_home = self.home.as_ref() == Some(directory);
         let mut children = Vec::with_capacity(names.len());
-        for name in names
-            .iter()
-            .filter(|it| !(is_home && it.starts_with(b".") || is_trash_name(it)))
-        {
+        for name in names.iter().filter(|it| !is_trash_name(it)) {
             let path = directory.join(name).ok()?;
             // A directory that can be read but not searched has names without metadata.
             let Some(file) = self.file_system.file(&path) else {
@@ -164,10 +169,9 @@ impl<'a> WorkspacePlanner<'a> {
             let is_cache = file.file_type.is_dir()
                 && self.file_system.directory_kind(&path) == DirectoryKind::Cache;
             if is_cache {
-                self.note_cache(path);
-            } else {
-                children.push((path, file));
+                self.note_cache(path.clone());
             }
+            children.push((path, file));
         }
         Some(children)
     }
@@ -179,10 +183,6 @@ impl<'a> WorkspacePlanner<'a> {
             self.caches.insert(directory);
         }
     }
-}
-
-pub(super) fn is_temporary_directory(directory: &WorkspacePath) -> bool {
-    TEMPORARY_DIRECTORIES.contains(&directory.as_bytes())
 }
 
 /// The paths that have this use.

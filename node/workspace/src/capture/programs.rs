@@ -11,6 +11,7 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::file_system::{ResolvedPath, local_path};
 use super::plan::{PathUses, WorkspacePlanner};
+use super::scripts::ScriptKind;
 use super::shell::{self, LineAnalysis, PATH_DIRECTORIES, ShellEnvironment, UNKNOWN, WordRole};
 use super::{CaptureError, SoftwareSource};
 
@@ -81,7 +82,11 @@ impl WorkspacePlanner<'_> {
         is_required: bool,
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
-        if let Some(program) = self.find_program(name)
+        let found = self.find_program(name);
+        if let Some(program) = &found {
+            self.check_script_variables(program, ScriptKind::Executable)?;
+        }
+        if let Some(program) = found
             && (found_at(&program).starts_with(&self.working_directory)
                 || self.offered_share_of(&program.path).is_some())
             && !self.is_from_environment(&program)
@@ -127,7 +132,7 @@ impl WorkspacePlanner<'_> {
         })
     }
 
-    fn is_from_environment(&self, program: &ResolvedPath) -> bool {
+    pub(super) fn is_from_environment(&self, program: &ResolvedPath) -> bool {
         let path = found_at(program);
         match self.request.software {
             SoftwareSource::Image => true,
@@ -158,7 +163,7 @@ fn found_at(program: &ResolvedPath) -> &WorkspacePath {
     program.link.as_ref().unwrap_or(&program.path)
 }
 
-fn executed_paths(analysis: &LineAnalysis) -> impl Iterator<Item = String> {
+pub(super) fn executed_paths(analysis: &LineAnalysis) -> impl Iterator<Item = String> {
     let words = analysis.words.iter();
     let words = words.filter(|it| matches!(it.role, WordRole::Program | WordRole::ShellScript));
     let paths = words.map(|word| word.pattern.literal());
@@ -175,7 +180,7 @@ fn is_local_file(path: &str) -> bool {
 
 /// What a shell would read of an executable file: all of a shell script, and only the interpreter
 /// of another script.
-fn shell_code(file: &[u8]) -> &[u8] {
+pub(super) fn shell_code(file: &[u8]) -> &[u8] {
     let Some(script) = file.strip_prefix(b"#!") else {
         return if file.contains(&0) { &[] } else { file };
     };

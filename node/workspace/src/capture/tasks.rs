@@ -40,13 +40,7 @@ impl WorkspacePlanner<'_> {
     /// Returns what each task needs besides [`Self::common`].
     pub(super) fn plan_tasks(&mut self) -> Result<Vec<PathUses>, CaptureError> {
         let request = self.request;
-        let variables = request.environment.variables.iter();
-        let home = request.environment.home.as_ref();
-        let environment = ShellEnvironment {
-            variables: variables.map(|it| (it.0.as_str(), it.1.as_str())).collect(),
-            home: home.map(|it| it.as_os_str().as_bytes()),
-            working_directory: request.working_directory.as_os_str().as_bytes(),
-        };
+        let environment = request.shell_environment();
         let mut table = ReferenceTable::default();
         let mut references_by_task = Vec::with_capacity(request.tasks.len());
         for commands in &request.tasks {
@@ -60,6 +54,9 @@ impl WorkspacePlanner<'_> {
         }
         let mut tasks = self.distribute(table.uses, &references_by_task);
         self.share_repeated_uses(&mut tasks);
+        self.named_inputs = paths_used_as(&self.common, PathUse::Sent)
+            .cloned()
+            .collect();
         self.share_tiny_files(&tasks);
         Ok(tasks)
     }
@@ -100,6 +97,7 @@ impl WorkspacePlanner<'_> {
         match variables.chain(functions).next() {
             None => Ok(()),
             Some((name, reason)) => Err(CaptureError::Withheld {
+                user: "the command".to_owned(),
                 name: name.clone(),
                 reason,
             }),

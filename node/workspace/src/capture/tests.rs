@@ -38,7 +38,8 @@ fn named_files_and_sidecars_go_only_to_their_task() {
     captured.assert_sees(0, "sent", "a.bam a.bai a.bam.md5 ref.fa notes");
     captured.assert_sees(0, "placeholder", "b.bam huge");
     captured.assert_sees(1, "placeholder", "a.bam a.bai");
-    captured.assert_sees(1, "complete", ". ..");
+    captured.assert_sees(1, "complete", ".");
+    captured.assert_sees(1, "partial", "..");
     assert_eq!(captured.workspace.tasks[1].entries.len(), 1);
     assert_eq!(
         captured.workspace.tasks[1].items,
@@ -86,9 +87,10 @@ fn directory_item_is_sent_in_full_except_for_what_is_ignored() {
     submitter.excludes.push("*.log".to_owned());
     fs::write(submitter.local(".swarmignore"), "*.tmp").unwrap();
     let captured = submitter.run("true", &["d"]);
-    captured.assert_sees(0, "sent", "d/.env d/sub/x");
-    captured.assert_sees(0, "placeholder", "d/y.tmp d/z.log");
-    captured.assert_sees(0, "absent", "d/__pycache__");
+    captured.assert_sees(0, "sent", "d/sub/x");
+    captured.assert_sees(0, "placeholder", "d/.env d/y.tmp d/z.log");
+    captured.assert_sees(0, "complete", "d/__pycache__");
+    captured.assert_sees(0, "absent", "d/__pycache__/c");
 }
 
 #[test]
@@ -101,7 +103,7 @@ fn credentials_repositories_environments_and_caches_have_no_content() {
     captured.assert_sees(0, "absent", "../.bashrc");
     assert_eq!(captured.scope("target/log"), WriteScope::Result);
     let unnamed = submitter.run("make", &["1"]);
-    unnamed.assert_sees(0, "absent", "target");
+    unnamed.assert_sees(0, "partial", "target");
     assert_eq!(unnamed.scope("target/log"), WriteScope::Scratch);
 }
 
@@ -316,18 +318,18 @@ fn link_with_a_harmless_name_does_not_send_a_credential() {
 }
 
 #[test]
-fn directory_gives_away_credentials_only_as_the_item_of_a_trusted_node() {
+fn credential_in_a_named_directory_is_sent_only_under_its_own_name() {
     let files = "d/x d/.env d/.aws/credentials d/.git/config ../.ssh/id_rsa ../outside";
     let mut submitter = TestSubmitter::with_files(&Vec::from_iter(files.split(' ')));
     symlink("../../.ssh/id_rsa", submitter.local("d/key")).unwrap();
     symlink("../../outside", submitter.local("d/link")).unwrap();
-    let trusted = submitter.run("ls {}", &["d"]);
-    trusted.assert_sees(
+    let item = submitter.run("ls {}", &["d"]);
+    item.assert_sees(0, "sent", "d/x d/.git/config");
+    item.assert_sees(
         0,
-        "sent",
-        "d/.env d/.aws/credentials d/.git/config ../outside",
+        "placeholder",
+        "d/.env d/.aws/credentials ../.ssh/id_rsa ../outside",
     );
-    trusted.assert_sees(0, "placeholder", "../.ssh/id_rsa");
 
     submitter.includes.push(".".into());
     let included = submitter.run("true", &["1"]);
@@ -337,6 +339,82 @@ fn directory_gives_away_credentials_only_as_the_item_of_a_trusted_node() {
         .extend(["d/.env".into(), "d/.aws".into()]);
     let by_name = submitter.run("true", &["1"]);
     by_name.assert_sees(0, "sent", "d/.env d/.aws/credentials");
+}
+
+#[test]
+fn named_link_does_not_make_a_hidden_target_writable() {
+    let submitter = TestSubmitter::with_files(&["../.bashrc", "../.config/gh/hosts", "../data/x"]);
+    let links = [
+        ("a", "../.bashrc"),
+        ("b", "../.config/gh/hosts"),
+        ("c", "../.config/gh"),
+        ("d", "../data/x"),
+    ];
+    for (link, target) in links {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    let captured = submitter.run("tool a b c/new d", &["1"]);
+    for path in ["../.bashrc", "../.config/gh/hosts", "../.config/gh/new"] {
+        assert_eq!(captured.scope(path), WriteScope::Forbidden, "{path}");
+    }
+    assert_eq!(captured.scope("../data/x"), WriteScope::Result);
+}
+
+#[test]
+fn linked_sidecar_is_sent_only_from_beside_the_named_file() {
+    let submitter = TestSubmitter::with_files(&["a", "../private", "../data/b", "../data/index"]);
+    for (link, target) in [
+        ("a.idx", "../private"),
+        ("b", "../data/b"),
+        ("b.idx", "../data/index"),
+    ] {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    let captured = submitter.run("tool a b", &["1"]);
+    captured.assert_sees(0, "placeholder", "../private");
+    captured.assert_sees(0, "sent", "../data/index");
+}
+
+#[test]
+fn wildcard_in_the_home_directory_lists_its_hidden_files_too() {
+    let submitter = TestSubmitter::with_files(&["../a.txt", "../.profile", "../.local/x"]);
+    let captured = submitter.run("cat ../*.txt", &["1"]);
+    captured.assert_sees(0, "complete", "..");
+    captured.assert_sees(0, "placeholder", "../.profile");
+    captured.assert_sees(0, "partial", "../.local");
+}
+
+#[test]
+fn script_that_expands_a_withheld_variable_is_reported() {
+    let mut submitter = TestSubmitter::with_files(&[]);
+    let withheld = [
+        ("PASSWORD", WithheldReason::CredentialName),
+        ("DISPLAY", WithheldReason::Local),
+    ];
+    submitter
+        .environment
+        .withheld
+        .extend(withheld.map(|(name, reason)| (name.to_owned(), reason)));
+    for (name, text) in [
+        ("seal", "#!/bin/sh\nenc -p \"$PASSWORD\"\n"),
+        ("outer", "#!/bin/bash\n./seal\n"),
+        ("own", "#!/bin/sh\nPASSWORD=x\nenc $PASSWORD $DISPLAY\n"),
+        ("perl", "#!/usr/bin/perl\nprint $PASSWORD;\n"),
+    ] {
+        fs::write(submitter.local(name), text).unwrap();
+    }
+    for line in ["./seal", "bash seal", ". ./seal", "./outer"] {
+        let error = submitter.capture(line, &["1"]).unwrap_err().to_string();
+        assert!(
+            error.starts_with("the script `seal` uses `PASSWORD`"),
+            "{line}: {error}"
+        );
+    }
+    let warnings = submitter.run("./own; ./perl", &["1"]).workspace.warnings;
+    assert!(
+        matches!(&warnings[..], [it] if it.contains("`own` uses `DISPLAY`")),
+        "{warnings:?}"
+    );
 }
 
 #[test]

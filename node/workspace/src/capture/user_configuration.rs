@@ -6,8 +6,8 @@
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::is_credential;
 use super::plan::{PathUse, WorkspacePlanner};
+use crate::selector::is_credential;
 
 /// What follows `.NAME` in the names of configuration files, besides a dot and an extension.
 const NAME_SUFFIXES: [&str; 5] = ["", "rc", "config", "environ", "profile"];

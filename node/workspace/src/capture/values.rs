@@ -11,7 +11,6 @@ use std::path::{Component, Path};
 
 use super::CaptureError;
 use super::file_system::{DirectoryKind, ResolvedPath};
-use super::named::TreeContent;
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::shell::WordRole;
 
@@ -98,7 +97,7 @@ impl WorkspacePlanner<'_> {
             && resolved.is_directory()
             && self.file_system.directory_kind(path) != DirectoryKind::VirtualEnvironment
         {
-            self.add_tree(path, TreeContent::WithoutCredentials, uses)?;
+            self.add_tree(path, uses)?;
         }
         if is_item && resolved.file.is_some() {
             let paths = resolved.link.iter().chain([path]);

@@ -8,6 +8,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::file_system::{DirectoryKind, ResolvedPath};
 use super::named::split_extension;
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
+use crate::selector::guarded_file;
 
 /// What tools append to the name of a file that they compress, back up or index.
 const DERIVED_SUFFIXES: [&str; 12] = [
@@ -19,7 +20,15 @@ impl WorkspacePlanner<'_> {
         let path = &resolved.path;
         let missing = path.ancestors();
         let missing = missing.take_while(|it| self.file_system.file(it).is_none());
-        match missing.last() {
+        let first_missing = missing.last();
+        let links = self.file_system.links_of(resolved);
+        match first_missing {
+            // A link in a cloned repository must not let a task change `~/.bashrc`.
+            _ if self.selector.is_hidden_behind(&links) => {
+                if !self.is_writable_anyway(path) {
+                    uses.insert((PathUse::ReadOnly, path.clone()));
+                }
+            }
             // A word such as sed's `/pattern/d`. No task can create a mount point.
             Some(first) if first.mount_point().is_none_or(|it| it == first) => {}
             Some(first) if first != *path => self.grant(first, uses),
@@ -38,7 +47,11 @@ impl WorkspacePlanner<'_> {
         let (Some(directory), Some(name)) = (file.parent(), file.file_name()) else {
             return;
         };
-        let is_guarded = self.is_protected(&directory) || self.is_within_credential(&directory);
+        if guarded_file(file).is_some() {
+            self.grant(file.clone(), uses);
+        }
+        let is_guarded =
+            self.is_protected(&directory) || self.selector.is_within_credential(&directory);
         if directory == self.working_directory || !is_guarded {
             return self.grant(directory, uses);
         }
@@ -46,7 +59,7 @@ impl WorkspacePlanner<'_> {
         let stem = split_extension(name).map(|(stem, _)| stem);
         let names = derived.iter().map(Vec::as_slice).chain(stem).chain([name]);
         for path in names.filter_map(|name| directory.join(name).ok()) {
-            if path != *file && self.is_within_credential(&path) {
+            if path != *file && self.selector.is_within_credential(&path) {
                 continue;
             }
             let existing = self.file_system.file(&path);
@@ -59,10 +72,14 @@ impl WorkspacePlanner<'_> {
 
     /// Makes `path` and everything below it writable, unless it already is or must not be.
     fn grant(&mut self, path: WorkspacePath, uses: &mut PathUses) {
-        let is_inside = path.starts_with(&self.working_directory);
-        if !self.is_protected(&path) && (!is_inside || self.is_scratch(&path)) {
+        let is_needed = !self.is_writable_anyway(&path) || guarded_file(&path).is_some();
+        if is_needed && !self.is_protected(&path) {
             uses.insert((PathUse::Writable, path));
         }
+    }
+
+    fn is_writable_anyway(&mut self, path: &WorkspacePath) -> bool {
+        path.starts_with(&self.working_directory) && !self.is_scratch(path)
     }
 
     /// Whether a path in the working directory would be scratch space if no line named it.

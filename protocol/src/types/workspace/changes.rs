@@ -34,11 +34,13 @@ pub struct WorkspaceReport {
     /// followed by the removal of each of its entries.
     #[serde(skip_serializing_if = "is_default")]
     pub changes: Vec<FileChange>,
-    /// How the task's result differs from a local run's. If any of them
-    /// [discards the result](WorkspaceViolation::discards_result), there are no changes and no
-    /// standard output.
+    /// How the task's result differs from a local run's. With any of them, there are no changes and
+    /// no standard output.
     #[serde(skip_serializing_if = "is_default")]
     pub violations: Vec<WorkspaceViolation>,
+    /// Whether the command was started again, on the files of a checkpoint.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_restarted: bool,
     /// When the task started, by the clock of the node's file system. A modification time between
     /// this and `finished` means "now", which a client translates to its own clock.
     pub started: FileTime,
@@ -106,6 +108,9 @@ pub enum FileChangeKind {
     Link { source: WorkspacePath },
     /// A new directory.
     CreateDirectory,
+    /// The [cache](super::WorkspaceManifest::is_cache) that was at `source`, with the contents that
+    /// the task did not see.
+    MovedCache { source: WorkspacePath },
     /// A symbolic link.
     Symlink { target: ByteBuf },
     /// The same file or directory, with another mode or modification time. A directory whose time
@@ -124,6 +129,11 @@ pub enum WorkspaceViolation {
     ListedPartialDirectory(WorkspacePath),
     /// The task changed a path whose [scope](super::WriteScope) is forbidden.
     ForbiddenWrite(WorkspacePath),
+    /// The task removed or replaced the file at `path`, whose content is left only in scratch space.
+    MovedToScratch {
+        path: WorkspacePath,
+        destination: WorkspacePath,
+    },
     /// The task tried to reach the network, to which it has no access.
     NetworkAttempt,
     /// The task left a socket, FIFO or device, which cannot be delivered.
@@ -181,11 +191,6 @@ impl FileChange {
 }
 
 impl WorkspaceViolation {
-    /// Whether the task's files and standard output may be wrong, rather than merely incomplete.
-    pub const fn discards_result(&self) -> bool {
-        !matches!(self, Self::SpecialFile(_))
-    }
-
     /// Describes what the task did, as in "read `a.fa`, which was not sent (3 GiB)". Paths are
     /// relative to `working_directory` where possible.
     pub fn describe(&self, working_directory: &WorkspacePath) -> String {
@@ -203,6 +208,11 @@ impl WorkspaceViolation {
             Self::ForbiddenWrite(path) => format!(
                 "changed `{}`, which is outside the working directory and not named in the command",
                 show(path)
+            ),
+            Self::MovedToScratch { path, destination } => format!(
+                "moved `{}` to `{}`, where files are temporary and not delivered",
+                show(path),
+                show(destination)
             ),
             Self::NetworkAttempt => "tried to use the network, to which it has no access".into(),
             Self::SpecialFile(path) => format!(

@@ -78,8 +78,17 @@ pub struct WorkspaceManifest {
     pub packs: Vec<Hash>,
     /// Paths outside the working directory at or below which every task may write results.
     pub writable: BTreeSet<WorkspacePath>,
-    /// Directories with a `CACHEDIR.TAG`, which are scratch space.
+    /// Paths at or below which a change is an error, although they may look like scratch space.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: BTreeSet<WorkspacePath>,
+    /// Directories with a `CACHEDIR.TAG`, whose contents are scratch space.
     pub caches: BTreeSet<WorkspacePath>,
+    /// The sent files that all tasks name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub named_inputs: BTreeSet<WorkspacePath>,
+    /// The job's patterns for files that are not sent, with the syntax of `.gitignore`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub excludes: Vec<String>,
     /// Read-only files in system directories.
     pub system_files: Vec<SystemFile>,
     /// What a node must find in the job's shared directories before it runs any task.
@@ -161,7 +170,7 @@ pub enum FileContent {
 /// Whether the workspace has all children of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryListing {
-    /// Every child is an entry, except for caches.
+    /// Every child is an entry. A cache that is known by its name counts as empty.
     Complete,
     /// Children may be missing, so a task that lists, moves or removes the directory fails.
     Partial,
@@ -291,7 +300,10 @@ impl WorkspaceManifest {
             entries: WorkspaceEntries::new(),
             packs: Vec::new(),
             writable: BTreeSet::new(),
+            read_only: BTreeSet::new(),
             caches: BTreeSet::new(),
+            named_inputs: BTreeSet::new(),
+            excludes: Vec::new(),
             system_files: Vec::new(),
             shared_checks: Vec::new(),
             attempts_max: 1,
@@ -324,6 +336,9 @@ impl WorkspaceManifest {
             if is_named || ancestor == self.working_directory || is_derived() {
                 return WriteScope::Result;
             }
+            if self.read_only.contains(&ancestor) {
+                break;
+            }
             if self.is_scratch_root(&ancestor, path) {
                 return WriteScope::Scratch;
             }
@@ -333,6 +348,11 @@ impl WorkspaceManifest {
             }
         }
         WriteScope::Forbidden
+    }
+
+    /// Whether a directory at this path is a cache, by its name or by its tag.
+    pub fn is_cache(&self, path: &WorkspacePath) -> bool {
+        path.file_name().is_some_and(is_cache_name) || self.caches.contains(path)
     }
 
     /// Whether a path such as `/tmp/part_aa` starts with a named one, as in `split x /tmp/part_`.
@@ -346,8 +366,8 @@ impl WorkspaceManifest {
     /// Whether `ancestor` makes `path`, which is at or below it, scratch space.
     fn is_scratch_root(&self, ancestor: &WorkspacePath, path: &WorkspacePath) -> bool {
         let name = ancestor.file_name().unwrap_or_default();
-        if is_temporary_directory(ancestor) || is_cache_name(name) || self.caches.contains(ancestor)
-        {
+        // A cache itself can be moved and removed like any directory.
+        if is_temporary_directory(ancestor) || (ancestor != path && self.is_cache(ancestor)) {
             return true;
         }
         let is_hidden_in_home = name.starts_with(b".") && ancestor.parent() == self.home;
@@ -480,7 +500,7 @@ impl HaltCondition {
     }
 }
 
-/// Whether a directory with this name is a cache, which is neither sent nor delivered.
+/// Whether a directory with this name is a cache, whose contents are neither sent nor delivered.
 pub fn is_cache_name(name: &[u8]) -> bool {
     CACHE_NAMES.iter().any(|it| it.as_bytes() == name)
 }

@@ -167,6 +167,7 @@ def deliver(
         "task": task_index,
         "changes": record["changes"],
         "holders": record["holders"],
+        "is_success": record["state"] == "done",
         "appended": encode_all(appended),
         "attached_in": attached_in and encode(attached_in),
     }

@@ -32,6 +32,8 @@ const SETGID: u32 = 0o2000;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct TaskPlan {
     pub(super) key: ResultKey,
+    /// If the task has succeeded, the short id of its job.
+    pub(super) succeeded_in: Option<String>,
     /// First, because they need disk space and can be undone.
     pub(super) appends: Vec<AppendStep>,
     pub(super) preparations: Vec<PreparationStep>,
@@ -65,6 +67,11 @@ pub(super) enum PreparationStep {
     },
     /// Removes a file in whose place the task created a directory.
     Evict(RemovalStep),
+    /// Renames a cache directory with everything in it.
+    MoveCache {
+        from: WorkspacePath,
+        path: WorkspacePath,
+    },
 }
 
 /// Renames a temporary file to its path.
@@ -115,6 +122,7 @@ impl TaskPlan {
     pub(super) const fn new(key: ResultKey) -> Self {
         Self {
             key,
+            succeeded_in: None,
             appends: Vec::new(),
             preparations: Vec::new(),
             placements: Vec::new(),
@@ -150,6 +158,7 @@ impl TaskPlan {
     fn created_paths(&self) -> impl Iterator<Item = &WorkspacePath> {
         let prepared = self.preparations.iter().map(|step| match step {
             PreparationStep::CreateDirectory { path, .. }
+            | PreparationStep::MoveCache { path, .. }
             | PreparationStep::Evict(RemovalStep { path, .. }) => path,
         });
         let placements = self.placements.iter().chain(&self.late_placements);
@@ -361,6 +370,27 @@ impl ChangeApplier {
                     undo.directories.push(path);
                 }
             }
+            PreparationStep::MoveCache { from, path } => {
+                let status = self.tree.status(from).map_err(ApplyError::at(from))?;
+                if let Some(FileStatus { inode, .. }) = status.filter(FileStatus::is_directory) {
+                    undo.is_irreversible = true;
+                    self.log(
+                        context,
+                        path,
+                        RecordedChange::MovedDirectory {
+                            from: from.clone(),
+                            inode,
+                        },
+                    )?;
+                    let moved = self.tree.rename(from, path);
+                    self.tree.forget_directories();
+                    if let Err(error) = moved
+                        && self.manifest.caches.contains(from)
+                    {
+                        self.report(context.key, from, ProblemKind::NotMoved(error.to_string()))?;
+                    }
+                }
+            }
             PreparationStep::Evict(removal) => {
                 let path = &removal.path;
                 let status = self.tree.status(path).map_err(ApplyError::at(path))?;
@@ -527,13 +557,16 @@ impl ChangeApplier {
             .map(|cause| ProblemKind::NotRemoved(cause.to_string())))
     }
 
-    /// Removes a directory that is empty except for caches, whose contents tasks do not see.
+    /// Removes a cache, or a directory that is empty except for caches, which may be newer than the job.
     fn remove_directory(
         &mut self,
         context: &PlanContext<'_>,
         path: &WorkspacePath,
         status: FileStatus,
     ) -> Result<Option<ProblemKind>, ApplyError> {
+        if self.cache_status(path).is_some() {
+            return self.remove_cache(context, path, status);
+        }
         let not_empty =
             ProblemKind::Conflict(ConflictCause::NotEmpty, ConflictResolution::NotRemoved);
         let mut caches = Vec::new();
@@ -547,14 +580,7 @@ impl ChangeApplier {
             caches.push(cache);
         }
         for (status, cache) in caches {
-            // A tag says that a directory can be rebuilt, but not how long that takes.
-            let is_only_copy = !is_cache_name(cache.file_name().unwrap_or_default());
-            let file = ObsoleteFile {
-                status,
-                is_only_copy,
-            };
-            let problem = self.move_to_trash(context, &cache, status, &file)?;
-            self.tree.forget_directories();
+            let problem = self.remove_cache(context, &cache, status)?;
             if problem.is_some() {
                 return Ok(problem);
             }
@@ -572,6 +598,27 @@ impl ChangeApplier {
                 io::ErrorKind::DirectoryNotEmpty => not_empty,
                 _ => ProblemKind::NotRemoved(error.to_string()),
             }))
+    }
+
+    fn remove_cache(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: FileStatus,
+    ) -> Result<Option<ProblemKind>, ApplyError> {
+        // A tag says that a directory can be rebuilt, but not how long that takes.
+        let is_only_copy = !is_cache_name(path.file_name().unwrap_or_default());
+        let problem = self.move_to_trash(
+            context,
+            path,
+            status,
+            &ObsoleteFile {
+                status,
+                is_only_copy,
+            },
+        );
+        self.tree.forget_directories();
+        problem
     }
 
     /// Returns `None` unless `path` is a cache directory without results.

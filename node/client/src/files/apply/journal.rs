@@ -56,6 +56,13 @@ pub(super) enum JournalRecord {
     Finished(ResultKey),
 }
 
+/// The latest successful result of a task that has been applied.
+pub(super) struct AppliedSuccess {
+    /// The short id of its job. Retries share the journal of the original job.
+    pub(super) job: String,
+    pub(super) problems: Vec<ApplyProblem>,
+}
+
 pub(super) struct Journal {
     pub(super) path: PathBuf,
     file: File,
@@ -64,6 +71,8 @@ pub(super) struct Journal {
     id: String,
     unfinished: BTreeMap<ResultKey, (Arc<TaskPlan>, Vec<ApplyProblem>)>,
     finished: BTreeMap<ResultKey, Vec<ApplyProblem>>,
+    /// By task index and subdirectory.
+    successes: BTreeMap<(u32, Option<String>), AppliedSuccess>,
     claims: BTreeMap<WorkspacePath, PathClaim>,
     staging_directories: BTreeSet<WorkspacePath>,
 }
@@ -107,6 +116,7 @@ impl Journal {
             id: identity.to_hex()[..12].to_owned(),
             unfinished: BTreeMap::new(),
             finished: BTreeMap::new(),
+            successes: BTreeMap::new(),
             claims: BTreeMap::new(),
             staging_directories: BTreeSet::new(),
         };
@@ -173,6 +183,12 @@ impl Journal {
         self.finished.get(key).map(Vec::as_slice)
     }
 
+    /// The applied success of the task to which a result belongs.
+    pub(super) fn success_of(&self, key: &ResultKey) -> Option<&AppliedSuccess> {
+        self.successes
+            .get(&(key.task_index, key.subdirectory.clone()))
+    }
+
     /// The problems so far of an unfinished plan.
     pub(super) fn problems(&self, key: &ResultKey) -> &[ApplyProblem] {
         self.unfinished.get(key).map_or(&[], |(_, it)| it)
@@ -234,6 +250,14 @@ impl Journal {
             JournalRecord::Finished(key) => {
                 if let Some((plan, problems)) = self.unfinished.remove(&key) {
                     self.claims.extend(plan.claims.iter().cloned());
+                    if let Some(job) = plan.succeeded_in.clone() {
+                        let success = AppliedSuccess {
+                            job,
+                            problems: problems.clone(),
+                        };
+                        self.successes
+                            .insert((key.task_index, key.subdirectory.clone()), success);
+                    }
                     self.finished.insert(key, problems);
                 }
             }

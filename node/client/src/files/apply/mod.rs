@@ -14,11 +14,13 @@
 
 mod commit;
 mod error;
+mod inputs;
 mod journal;
 mod layout;
 mod originals;
 mod overwrite;
 mod plan;
+mod policy;
 mod problem;
 mod staging;
 #[cfg(test)]
@@ -39,6 +41,7 @@ use swarm_protocol::workspace::{
 
 use self::commit::TaskPlan;
 pub use self::error::ApplyError;
+use self::inputs::InputMonitor;
 pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
@@ -84,6 +87,10 @@ pub struct TaskChanges<'a> {
     /// The rest of the archive after [`WorkspaceReport::read_header`]. It is read to its end before anything is
     /// changed, so it may verify the hash there.
     pub content: Box<dyn Read + Send + 'a>,
+    /// Whether the task has succeeded, after which its other results are not applied.
+    pub is_success: bool,
+    /// Whether the result was taken over from an earlier job, instead of being computed again.
+    pub is_reused: bool,
     /// A directory in the working directory that receives all of the task's files (`--on-all`).
     /// Nothing outside it is changed.
     pub subdirectory: Option<String>,
@@ -109,6 +116,8 @@ pub struct ApplySummary {
     pub files_removed: u64,
     /// Removals that were not applied because the task has a [`TaskChanges::subdirectory`].
     pub removals_ignored: u64,
+    /// The new files that are executable or hidden, formatted for the user.
+    pub notable_files: Vec<String>,
     /// Whether an original is missing from the trash.
     pub has_lost_originals: bool,
     /// The directory that received paths outside the working directory, if there were any.
@@ -125,6 +134,7 @@ pub struct ChangeApplier {
     syncs: PendingSyncs,
     trash: SharedTrash,
     delivery: DeliveryRecord,
+    inputs: InputMonitor,
     warnings: Vec<String>,
     summary: ApplySummary,
 }
@@ -175,6 +185,7 @@ impl ChangeApplier {
             staging,
             trash: Arc::clone(&options.trash),
             delivery,
+            inputs: InputMonitor::default(),
             warnings: Vec::new(),
             journal,
             tree: FileTree::default(),
@@ -259,7 +270,12 @@ impl ChangeApplier {
             if self.depends_on(&group, &key, &result) {
                 self.commit_group(std::mem::take(&mut group), &mut outcomes);
             }
-            if let Some(problems) = self.journal.problems_if_applied(&key) {
+            let applied = self.journal.problems_if_applied(&key);
+            // After a partition, a task has a result from each side. Only `swarm retry` replaces a success.
+            let earlier_success = self.journal.success_of(&key);
+            let earlier_success =
+                earlier_success.filter(|it| result.is_reused || it.job == self.delivery.job.id);
+            if let Some(problems) = applied.or(earlier_success.map(|it| &it.problems[..])) {
                 let problems = problems.to_vec();
                 outcomes.insert(position, Ok(AppliedChanges { problems }));
             } else if let Some(plan) = self.journal.unfinished_plan(&key) {
@@ -290,8 +306,8 @@ impl ChangeApplier {
     }
 
     /// What has been done since [`Self::open`].
-    pub fn summary(&self) -> ApplySummary {
-        self.summary.clone()
+    pub const fn summary(&self) -> &ApplySummary {
+        &self.summary
     }
 
     /// Whether planning `result` needs to see the effects of a plan in `group`.
@@ -305,7 +321,9 @@ impl ChangeApplier {
             let target = self.layout.redirect(&change.path, subdirectory);
             let target = target.and_then(|path| self.layout.locate(&path));
             let source = match &change.kind {
-                FileChangeKind::Link { source } => self.layout.locate(source).ok(),
+                FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } => {
+                    self.layout.locate(source).ok()
+                }
                 _ => None,
             };
             let needs_children = change.kind != FileChangeKind::CreateDirectory;

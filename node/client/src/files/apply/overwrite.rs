@@ -21,7 +21,7 @@ use super::problem::ConflictCause;
 use super::{ApplyError, ChangeApplier, interruption_point};
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
-use crate::files::tree::{FileStatus, FileTree, contains_at};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
 
 /// Copies a temporary file into the file at its path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -146,14 +146,24 @@ pub(super) fn is_shared(tree: &mut FileTree, path: &WorkspacePath) -> bool {
     let opened = tree.open(path, OFlags::RDONLY);
     let opened = opened.or_else(|_| tree.open(path, OFlags::WRONLY));
     opened.is_ok_and(|file| {
-        file.metadata().is_ok_and(|it| it.nlink() > 1) || is_open_elsewhere(&file)
+        file.metadata().is_ok_and(|it| it.nlink() > 1) || refuses_lease(&file, libc::F_WRLCK)
     })
 }
 
-/// Linux grants a write lease only on a file that has no other open descriptor.
+/// Whether some process is known to have a regular file open for writing.
+pub(super) fn is_open_for_writing(tree: &mut FileTree, path: &WorkspacePath) -> bool {
+    let is_file = |status: FileStatus| status.kind == LocalFileKind::Regular;
+    tree.status(path).is_ok_and(|it| it.is_some_and(is_file))
+        && tree
+            .open(path, OFlags::RDONLY)
+            .is_ok_and(|file| refuses_lease(&file, libc::F_RDLCK))
+}
+
+/// Linux grants a write lease only on a file that has no other open descriptor, and a read lease
+/// only on one that nobody can write to.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "rustix has no interface to leases")]
-fn is_open_elsewhere(file: &File) -> bool {
+fn refuses_lease(file: &File, lease: impl Into<libc::c_int>) -> bool {
     use std::os::fd::AsRawFd;
 
     /// The `libc` crate lacks this command.
@@ -168,12 +178,12 @@ fn is_open_elsewhere(file: &File) -> bool {
     };
     // Opening a leased file signals the holder. SIGIO would kill it, whereas SIGURG is ignored.
     let leased = control(F_SETSIG, libc::SIGURG)
-        .and_then(|()| control(libc::F_SETLEASE, libc::F_WRLCK))
+        .and_then(|()| control(libc::F_SETLEASE, lease.into()))
         .and_then(|()| control(libc::F_SETLEASE, libc::F_UNLCK));
     leased.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 #[cfg(not(target_os = "linux"))]
-const fn is_open_elsewhere(_file: &File) -> bool {
+fn refuses_lease(_file: &File, _lease: impl Into<libc::c_int>) -> bool {
     false
 }

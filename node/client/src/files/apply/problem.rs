@@ -24,6 +24,10 @@ pub(super) enum ProblemKind {
     },
     /// A removal, or the move to the trash, failed with this message.
     NotRemoved(String),
+    /// Moving a cache directory failed with this message.
+    NotMoved(String),
+    /// The task removed a file to which a local process writes, so none of its changes were applied.
+    OpenForWriting,
     /// This many removals, starting with the path, were skipped because of another problem.
     RemovalsSkipped(usize),
     /// Something deleted the temporary file of an interrupted delivery.
@@ -73,6 +77,14 @@ pub(super) enum Refusal {
     Unmappable,
     #[error("it would remove or replace the directory that receives the results")]
     ReplacesDestination,
+    #[error("it is a git hook that the command does not name")]
+    GitHook,
+    #[error("it decides which files are sent, and the command does not name it")]
+    IgnoreFile,
+    #[error("it is a link to a path outside the working directory that the command does not name")]
+    LinkLeavesProject,
+    #[error("later jobs would send an excluded file or a credential under that name")]
+    ExposesWithheldFile,
 }
 
 impl ApplyProblem {
@@ -83,7 +95,10 @@ impl ApplyProblem {
 
     /// Whether the user or another task has changed the same path.
     pub const fn is_conflict(&self) -> bool {
-        matches!(self.kind, ProblemKind::Conflict(..))
+        matches!(
+            self.kind,
+            ProblemKind::Conflict(..) | ProblemKind::OpenForWriting
+        )
     }
 
     /// What the user can do about the problem.
@@ -92,6 +107,15 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::Unmappable) => "attach on the submitting machine",
             ProblemKind::Refused(Refusal::ReplacesDestination) => {
                 "use a command that leaves its working directory in place"
+            }
+            ProblemKind::Refused(Refusal::GitHook | Refusal::IgnoreFile) => {
+                "if the change is intended, pass the path to the task as an argument"
+            }
+            ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::ExposesWithheldFile) => {
+                "if that is intended, pass the original's path to the task as an argument"
+            }
+            ProblemKind::OpenForWriting => {
+                "stop the program that uses the file and run the command again, or get the task's files with `swarm attach --to DIR`"
             }
             ProblemKind::Refused(_) => {
                 "the node that ran the task is faulty or malicious; exclude it with `--where`"
@@ -105,7 +129,7 @@ impl ApplyProblem {
             ProblemKind::Conflict(_, ConflictResolution::AppendedBytesKeptAs(_)) => {
                 "append those bytes to the file yourself"
             }
-            ProblemKind::Conflict(..) | ProblemKind::NotRemoved(_) => {
+            ProblemKind::Conflict(..) | ProblemKind::NotRemoved(_) | ProblemKind::NotMoved(_) => {
                 "check the path, and make the change yourself if you still want it"
             }
             ProblemKind::MissingOriginal { .. } => {
@@ -134,6 +158,11 @@ impl fmt::Display for ApplyProblem {
                 "`{path}` was not delivered, because the submitted `{source}` is not available here"
             ),
             ProblemKind::NotRemoved(cause) => write!(f, "cannot remove `{path}`: {cause}"),
+            ProblemKind::NotMoved(cause) => write!(f, "cannot move `{path}`: {cause}"),
+            ProblemKind::OpenForWriting => write!(
+                f,
+                "conflict: the task removed `{path}`, which a program here has open for writing; none of its changes were applied"
+            ),
             ProblemKind::RemovalsSkipped(1) => {
                 write!(f, "`{path}` was kept, although the task removed it")
             }

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::time::SystemTime;
 
 use super::*;
 use crate::files::fixture::{
@@ -168,7 +169,8 @@ fn hostile_report_changes_nothing() {
 
 #[test]
 fn symlink_of_another_task_is_not_followed() {
-    let run = TestRun::new();
+    let mut run = TestRun::new();
+    run.task.writable.insert(run.path("../victim"));
     fs::create_dir(run.root.join("victim")).unwrap();
     let first = run.result(0).symlink("out", "../victim");
     let second = run.result(1).directory("out").write("out/x", "1");
@@ -462,6 +464,148 @@ fn overwrite_that_fills_the_disk_is_finished_later() {
     fs::remove_file(run.local("filler")).unwrap();
     assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
     assert!(run.files() == [format!("a={text}"), format!("b={text}")]);
+}
+
+#[test]
+fn success_replaces_a_failure_and_only_a_retry_replaces_a_success() {
+    let run = TestRun::new();
+    let result = |text, is_success| TestResult {
+        is_success,
+        ..run.result(0).write("out", text)
+    };
+    for (text, is_success, expected) in [
+        ("1", false, "1"),
+        ("2", true, "2"),
+        ("3", true, "2"),
+        ("4", false, "2"),
+    ] {
+        assert_eq!(run.apply(&[&result(text, is_success)]), NO_PROBLEMS);
+        assert_eq!(run.files(), [format!("out={expected}")]);
+    }
+
+    let mut options = run.options();
+    options.job.id = "retry".to_owned();
+    let mut applier = ChangeApplier::open(Arc::new(run.manifest.clone()), options).unwrap();
+    let (reused, computed) = (result("5", true), result("6", true));
+    applier.apply(vec![TaskChanges {
+        is_reused: true,
+        ..reused.changes()
+    }]);
+    assert_eq!(run.files(), ["out=2"]);
+    applier.apply(vec![computed.changes()]);
+    assert_eq!(run.files(), ["out=6"]);
+}
+
+#[test]
+fn results_of_an_edited_input_are_older_than_the_edit() {
+    for is_named_by_all in [false, true] {
+        let mut run = TestRun::new().sent("in", "old").sent("touched", "same");
+        let inputs = [run.path("in"), run.path("touched")].into();
+        match is_named_by_all {
+            true => run.manifest.named_inputs = inputs,
+            false => run.task.shared_inputs = inputs,
+        }
+        fs::write(run.local("in"), "newer").unwrap();
+        File::open(run.local("touched"))
+            .unwrap()
+            .set_modified(SystemTime::UNIX_EPOCH)
+            .unwrap();
+
+        let mut applier = run.open();
+        applier.apply(vec![run.result(0).write("out", "old").changes()]);
+        let warnings = applier.take_warnings();
+        assert!(
+            matches!(&warnings[..], [it] if it.starts_with("`in` has changed")),
+            "{warnings:?}"
+        );
+        let time = |name| fs::metadata(run.local(name)).unwrap().modified().unwrap();
+        assert!(SystemTime::UNIX_EPOCH < time("out") && time("out") < time("in"));
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn file_that_is_open_for_writing_can_be_moved_but_not_removed() {
+    let run = TestRun::new()
+        .sent("db", "1")
+        .sent("wal", "2")
+        .sent("read", "3");
+    let _writer = File::options().append(true).open(run.local("wal")).unwrap();
+    let _reader = File::open(run.local("read")).unwrap();
+    let problems = run.apply(&[&run.result(0).overwrite("db", "12").remove("wal")]);
+    assert!(problems[0].contains("open for writing"), "{problems:?}");
+    assert_eq!(run.files(), ["db=1", "read=3", "wal=2"]);
+
+    let result = run
+        .result(1)
+        .link("wal.1", "wal")
+        .remove("wal")
+        .remove("read");
+    assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+}
+
+#[test]
+fn hooks_and_ignore_files_change_only_if_they_are_named() {
+    let run = TestRun::new()
+        .sent(".git/hooks/a.sample", "")
+        .sent(".swarmignore", "x");
+    let mut run = run.sent(".git/modules/m/hooks/a", "").sent("d/x", "");
+    for result in [
+        run.result(0).write(".git/hooks/pre-commit", "x"),
+        run.result(1).write(".git/modules/m/hooks/a", "x"),
+        run.result(2)
+            .symlink(".git/hooks", "../d")
+            .remove(".git/hooks/a.sample"),
+        run.result(3).remove(".swarmignore"),
+        run.result(4).write("d/.swarmignore", "!x"),
+    ] {
+        let problems = run.apply(&[&result]);
+        assert!(problems[0].contains("does not name"), "{problems:?}");
+    }
+    let created = run.result(5).directory("d/.git").directory("d/.git/hooks");
+    assert_eq!(
+        run.apply(&[&created.write("d/.git/hooks/pre-commit", "x")]),
+        NO_PROBLEMS
+    );
+
+    run.task.writable.insert(run.path(".git/hooks"));
+    let mut applier = run.open();
+    let named = run
+        .result(6)
+        .write(".git/hooks/pre-commit", "x")
+        .write(".git/config", "");
+    assert_eq!(problems(applier.apply(vec![named.changes()])), NO_PROBLEMS);
+    assert!(applier.take_warnings()[0].contains("`.git/config`"));
+}
+
+#[test]
+fn result_cannot_make_a_later_run_send_a_private_file() {
+    let run = TestRun::new()
+        .sent(".swarmignore", "diary*")
+        .placeholder("d/diary", "1");
+    let run = run.placeholder("d/.env", "2").sent("../named", "3");
+    fs::write(run.root.join("private"), "4").unwrap();
+    let start = || run.result(0);
+    let private = run.root.join("private").display().to_string();
+    for hostile in [
+        start().link("a", "d/diary"),
+        start().link("d/a", "d/.env").remove("d/.env"),
+        start().symlink("a", "d/diary"),
+        start().symlink("a", "../private"),
+        start().symlink("a", &private),
+        start().symlink("a", ".").symlink("b", "a/../private"),
+        start().symlink("a", "later/../private"),
+        start().symlink("a", "/"),
+    ] {
+        let problems = run.apply(&[&hostile]);
+        assert!(problems[0].contains("refused"), "{problems:?}");
+    }
+    let links = start()
+        .symlink("a", "../named")
+        .symlink("b", "/bin/sh")
+        .symlink("c", "missing");
+    let harmless = links.link("diary.old", "d/diary").symlink("loop", "loop");
+    assert_eq!(run.apply(&[&harmless]), NO_PROBLEMS);
 }
 
 #[test]

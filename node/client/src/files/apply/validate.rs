@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WORKSPACE_PATH_BYTES_MAX, WorkspaceEntry,
-    WorkspaceManifest, WorkspacePath, WorkspaceViolation, WriteScope,
+    WorkspaceManifest, WorkspacePath, WriteScope,
 };
 
 use super::TaskChanges;
@@ -30,10 +30,7 @@ impl<'a> ReportValidator<'a, '_> {
     /// Returns one element for each change, which is `None` in scratch space.
     pub(super) fn validate(&self) -> Result<Vec<Option<AcceptedChange<'a>>>, ApplyProblem> {
         let report = self.result.report;
-        let is_discarded = report
-            .violations
-            .iter()
-            .any(WorkspaceViolation::discards_result);
+        let is_discarded = !report.violations.is_empty();
         let mut earlier = BTreeMap::new();
         let mut accepted = Vec::with_capacity(report.changes.len());
         for change in &report.changes {
@@ -94,6 +91,15 @@ impl<'a> ReportValidator<'a, '_> {
             FileChangeKind::Remove | FileChangeKind::Metadata => self.entry(&change.path).is_some(),
             FileChangeKind::Append { .. } => {
                 matches!(content(&change.path), Some(FileContent::Sent(_)))
+            }
+            FileChangeKind::MovedCache { source } => {
+                // Under another name, a cache without a tag would be sent with the next job.
+                let stays_cache = self.manifest.caches.contains(source)
+                    || source.file_name() == change.path.file_name();
+                stays_cache
+                    && self.manifest.is_cache(source)
+                    && self.scope(source) == WriteScope::Result
+                    && self.entry(source).is_some_and(WorkspaceEntry::is_directory)
             }
             FileChangeKind::Link { source } => {
                 self.layout.locate(source)?;

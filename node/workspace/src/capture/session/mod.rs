@@ -238,7 +238,7 @@ impl WorkspacePlanner<'_> {
     }
 
     fn into_observed_paths(mut self) -> ObservedPaths {
-        for path in self.ignore_rules.examined_files() {
+        for path in self.selector.examined_files() {
             // The stamp of a listed directory tells that it still lacks the file.
             let is_listed = path
                 .parent()

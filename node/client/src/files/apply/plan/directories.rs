@@ -42,6 +42,21 @@ impl TaskPlanner<'_> {
         self.add_directory(&change.target, place, Some(change))
     }
 
+    /// Plans to move a cache. Elsewhere than in place, there is none.
+    pub(super) fn plan_cache_move(
+        &mut self,
+        change: &AcceptedChange<'_>,
+        source: &WorkspacePath,
+    ) -> Result<(), ApplyError> {
+        if self.is_in_place() && self.result.subdirectory.is_none() {
+            let (from, path) = (source.clone(), self.place(&change.target)?.path);
+            self.plan
+                .preparations
+                .push(PreparationStep::MoveCache { from, path });
+        }
+        Ok(())
+    }
+
     /// Plans a change to a directory that receives the results, of which only the time may be set.
     pub(super) fn plan_protected_directory(&mut self, accepted: &AcceptedChange<'_>) {
         let (change, path) = (accepted.change, &accepted.target);

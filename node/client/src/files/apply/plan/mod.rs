@@ -61,7 +61,11 @@ impl ChangeApplier {
             layout: &self.layout,
             result,
         };
-        let changes = match validator.validate() {
+        let accepted = validator.validate().and_then(|changes| {
+            self.check_policy(&manifest, result, &changes)?;
+            Ok(changes)
+        });
+        let changes = match accepted {
             Ok(changes) => changes,
             Err(refusal) => {
                 // A refusal is final, so it must not be the effect of a corrupted download.
@@ -70,9 +74,17 @@ impl ChangeApplier {
                 return Ok(plan);
             }
         };
+        plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         self.make_room(&changes);
+        let now = self.journal.file_time_now()?;
+        // Tools such as `make` must see that the results are older than an input that was edited.
+        let edited = self.check_inputs(result.task, result.report);
+        let before_edit = edited.map(|time| FileTime {
+            seconds: time.seconds.saturating_sub(1),
+            ..time
+        });
         let mut planner = TaskPlanner {
-            now: self.journal.file_time_now()?,
+            now: before_edit.map_or(now, |time| time.min(now)),
             applier: self,
             manifest: &manifest,
             result,
@@ -172,10 +184,17 @@ impl TaskPlanner<'_> {
             FileChangeKind::Link { source } => self.plan_link(change, source)?,
             FileChangeKind::Symlink { target } => self.plan_symlink(change, target)?,
             FileChangeKind::CreateDirectory => self.plan_directory(change)?,
+            FileChangeKind::MovedCache { source } => self.plan_cache_move(change, source)?,
             FileChangeKind::Metadata => self.plan_metadata(change)?,
             FileChangeKind::Remove => return Ok(()),
         }
         let layout = &self.applier.layout;
+        if is_notable(change) {
+            self.applier
+                .summary
+                .notable_files
+                .push(layout.display(&change.target));
+        }
         if let Some(outside) = layout.outside_directory(&change.change.path, subdirectory) {
             self.applier.summary.outside = Some(as_std_path(&outside).to_owned());
         }
@@ -391,6 +410,21 @@ impl TaskPlanner<'_> {
         let unused = self.applier.tree.unused_path(path, suffix);
         unused.map_err(ApplyError::at(path))
     }
+}
+
+/// Whether a change creates something that the user may overlook, or run later.
+fn is_notable(
+    AcceptedChange {
+        change, baseline, ..
+    }: &AcceptedChange<'_>,
+) -> bool {
+    let is_hidden = change
+        .path
+        .file_name()
+        .is_some_and(|it| it.starts_with(b"."));
+    let is_program =
+        matches!(change.kind, FileChangeKind::Write { .. }) && change.mode & 0o111 != 0;
+    baseline.is_none() && (is_hidden || is_program)
 }
 
 /// The permission bits that a change may set.

@@ -78,7 +78,9 @@ fn read_footprint(report: WorkspaceReport, mut contents: impl Read) -> Option<Ta
             FileChangeKind::Append { .. } | FileChangeKind::Metadata | FileChangeKind::Remove => {
                 usage.opened.insert(change.path);
             }
-            FileChangeKind::Link { source } => _ = usage.opened.insert(source),
+            FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } => {
+                _ = usage.opened.insert(source)
+            }
             FileChangeKind::CreateDirectory | FileChangeKind::Symlink { .. } => {}
         }
     }

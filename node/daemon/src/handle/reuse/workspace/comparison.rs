@@ -242,7 +242,10 @@ impl<'a> WorkspaceComparison<'a> {
                 .flatten()
                 .any(|it| it.ignored.contains(&ancestor))
         };
-        path.components().any(|name| name == GIT_DIRECTORY) || path.ancestors().any(is_listed)
+        let is_cache = self.new.manifest.is_cache(path) || self.earlier.manifest.is_cache(path);
+        is_cache
+            || path.components().any(|name| name == GIT_DIRECTORY)
+            || path.ancestors().any(is_listed)
     }
 }
 

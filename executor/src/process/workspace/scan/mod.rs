@@ -3,6 +3,9 @@
 //! Invariant: the bytes of a placeholder are never reported as content. A placeholder is recognized
 //! by its inode, wherever the task has moved or linked it.
 
+mod caches;
+mod scratch;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Read as _};
 use std::ops::RangeInclusive;
@@ -41,8 +44,8 @@ struct WorkspaceScanner<'a> {
     /// Whether changes in scratch space are reported like results.
     includes_scratch: bool,
     is_cancelled: &'a dyn Fn() -> bool,
-    /// By inode, the hash of as many bytes as the original file had.
-    prefix_hashes: HashMap<u64, Hash>,
+    /// The hashes of the first bytes of files, by inode and number of bytes.
+    prefix_hashes: HashMap<(u64, u64), Hash>,
     /// When the task ran, by the file system's clock.
     run_time: RangeInclusive<FileTime>,
     changes: BTreeMap<WorkspacePath, FileChange>,
@@ -60,15 +63,18 @@ struct OriginalFile {
 }
 
 /// Finds the changes that the task has made. Its processes must have exited or be suspended.
+/// `has_output` tells whether it has written to standard output.
 pub(super) fn scan(
     tree: &mut WorkspaceTree,
     run_time: RangeInclusive<FileTime>,
+    has_output: bool,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<ScanResult, WorkspaceError> {
     let events = tree.take_task_events()?;
     let is_reusable = tree.finish_task(&events);
     let mut scanner = WorkspaceScanner::new(tree, &events, run_time, is_cancelled);
-    scanner.run(&events.modified)?;
+    scanner.run(&events.modified, has_output)?;
+    scanner.report_moves_to_scratch(&events.modified)?;
 
     // A placeholder that was moved or linked into a kept cache would outlive its watch.
     if scanner.accesses.has_relinked_placeholder() {
@@ -97,7 +103,7 @@ pub(super) fn scan_for_checkpoint(
     };
     let mut scanner = WorkspaceScanner::new(tree, events, any_time, &|| false);
     scanner.includes_scratch = true;
-    scanner.run(&events.modified)?;
+    scanner.run(&events.modified, true)?;
     Ok(ScanResult {
         changes: scanner.changes.into_values().collect(),
         violations: scanner.violations,
@@ -125,12 +131,14 @@ impl<'a> WorkspaceScanner<'a> {
         }
     }
 
-    fn run(&mut self, modified: &ModifiedPaths) -> Result<(), WorkspaceError> {
+    fn run(&mut self, modified: &ModifiedPaths, has_output: bool) -> Result<(), WorkspaceError> {
         if self.accesses.has_overflowed() {
             return Err(WorkspaceError::InotifyOverflow);
         }
-        self.report_reads();
-        self.compare_all(modified)
+        self.compare_all(modified)?;
+        let discarded = self.settle_removed_caches(has_output);
+        self.report_reads(&discarded);
+        Ok(())
     }
 
     fn write_scope(&self, path: &WorkspacePath, is_directory: bool) -> WriteScope {
@@ -140,14 +148,14 @@ impl<'a> WorkspaceScanner<'a> {
         }
     }
 
-    fn report_reads(&mut self) {
+    fn report_reads(&mut self, excused: &BTreeSet<WorkspacePath>) {
         let read_paths: BTreeSet<_> = self
             .accesses
             .read_watches()
             .filter_map(|watch| self.tree.paths_by_watch.get(&watch).cloned())
             .collect();
-        for path in read_paths {
-            self.report_unsent(path);
+        for path in read_paths.difference(excused) {
+            self.report_unsent(path.clone());
         }
     }
 
@@ -163,12 +171,11 @@ impl<'a> WorkspaceScanner<'a> {
     }
 
     fn report(&mut self, violation: WorkspaceViolation) {
-        // Whether the result is discarded must not depend on which violations come first.
-        let is_decisive =
-            violation.discards_result() && !self.violations.iter().any(|it| it.discards_result());
-        if self.violations.len() < VIOLATIONS_MAX || is_decisive {
-            self.violations.insert(violation);
+        if self.violations.len() >= VIOLATIONS_MAX {
+            // The first in order are the files that were not sent, which often cause the others.
+            self.violations.pop_last();
         }
+        self.violations.insert(violation);
     }
 
     fn compare_all(&mut self, modified: &ModifiedPaths) -> Result<(), WorkspaceError> {
@@ -237,6 +244,9 @@ impl<'a> WorkspaceScanner<'a> {
             return Ok(false);
         };
         if now.file_type.is_dir() {
+            if !before.is_some_and(|it| it.is_dir()) && self.record_moved_cache(path, now)? {
+                return Ok(false);
+            }
             return Ok(self.compare_directory(path, before, now));
         }
         self.record_removal(path, false);
@@ -367,13 +377,13 @@ impl<'a> WorkspaceScanner<'a> {
 
     /// Hashes the first `len` bytes of a file, once however many links it has.
     fn hash_prefix(&mut self, path: &WorkspacePath, inode: u64, len: u64) -> io::Result<Hash> {
-        if let Some(hash) = self.prefix_hashes.get(&inode) {
+        if let Some(hash) = self.prefix_hashes.get(&(inode, len)) {
             return Ok(*hash);
         }
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(self.tree.root.open_file(path)?.take(len))?;
         let hash = Hash::from_bytes(*hasher.finalize().as_bytes());
-        self.prefix_hashes.insert(inode, hash);
+        self.prefix_hashes.insert((inode, len), hash);
         Ok(hash)
     }
 
@@ -420,10 +430,11 @@ impl<'a> WorkspaceScanner<'a> {
             let kind = self.tree.entry(&path).map(|entry| &entry.kind);
             let is_directory = matches!(kind, Some(EntryKind::Directory(_)));
             let is_partial = kind == Some(&EntryKind::Directory(DirectoryListing::Partial));
-            if self.write_scope(&path, is_directory) == WriteScope::Scratch {
+            let is_cache = self.is_deliverable_cache(&path);
+            if !is_cache && self.write_scope(&path, is_directory) == WriteScope::Scratch {
                 continue;
             }
-            if is_partial {
+            if is_partial && !is_cache {
                 self.report_unsent(path);
             } else if is_gone || path != *top {
                 self.record(&path, FileChangeKind::Remove, 0, FileTime::default());

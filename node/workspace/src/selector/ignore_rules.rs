@@ -1,16 +1,15 @@
 //! Which files keep their content on the submitter's machine: `.swarmignore`, `--exclude`, and
-//! names that usually hold credentials. Such files are still listed, as placeholders.
+//! names that usually hold credentials.
 
 use std::collections::HashMap;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::CaptureError;
-use super::file_system::local_path;
+use super::local_path;
 
 /// The file whose patterns apply to its directory and everything below.
-const IGNORE_FILE_NAME: &str = ".swarmignore";
+pub(super) const IGNORE_FILE_NAME: &str = ".swarmignore";
 /// Files and directories that usually hold credentials.
 const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-credentials .gnupg \
     .htpasswd .kube .my.cnf .netrc .npmrc .pgpass .pypirc .Renviron .s3cfg .secrets .ssh \
@@ -18,7 +17,17 @@ const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-crede
 const CREDENTIAL_SUFFIXES: [&str; 7] =
     [".env", ".jks", ".key", ".keystore", ".p12", ".pem", ".pfx"];
 
+/// A pattern that cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid pattern in {origin}")]
+pub struct IgnorePatternError {
+    /// The option or the file that has the pattern.
+    origin: String,
+    source: Box<dyn std::error::Error + Send + Sync>,
+}
+
 pub(super) struct IgnoreRules {
+    working_directory: WorkspacePath,
     excludes: Gitignore,
     /// The ignore file of each directory that has been examined.
     files: HashMap<WorkspacePath, Option<Gitignore>>,
@@ -29,8 +38,8 @@ impl IgnoreRules {
     pub(super) fn new(
         working_directory: &WorkspacePath,
         excludes: &[String],
-    ) -> Result<Self, CaptureError> {
-        let invalid = |source: ignore::Error| CaptureError::IgnorePattern {
+    ) -> Result<Self, IgnorePatternError> {
+        let invalid = |source: ignore::Error| IgnorePatternError {
             origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
@@ -42,6 +51,7 @@ impl IgnoreRules {
         }
         Ok(Self {
             excludes: builder.build().map_err(invalid)?,
+            working_directory: working_directory.clone(),
             files: HashMap::new(),
         })
     }
@@ -52,29 +62,37 @@ impl IgnoreRules {
         directories.filter_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok())
     }
 
-    /// Whether a pattern matches the path itself. Callers track ignored ancestors.
+    /// Whether a pattern matches the path itself, and not also the directory that the user has `named`.
+    /// Callers track ignored ancestors.
     pub(super) fn matches(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,
-    ) -> Result<bool, CaptureError> {
-        let mut verdict = self
-            .excludes
-            .matched(local_path(path), is_directory)
-            .map(drop);
+        named: Option<&WorkspacePath>,
+    ) -> Result<bool, IgnorePatternError> {
+        let verdict = |patterns: &Gitignore, anchor: &WorkspacePath| {
+            let matched = patterns.matched(local_path(path), is_directory);
+            let pattern = matched.inner()?.original();
+            let below_anchor = named.filter(|it| !anchor.starts_with(it));
+            let of_named = below_anchor.map(|it| patterns.matched(local_path(it), true));
+            let is_overridden =
+                of_named.is_some_and(|it| it.inner().is_some_and(|it| it.original() == pattern));
+            (!is_overridden).then(|| matched.is_ignore())
+        };
+        if let Some(is_ignored) = verdict(&self.excludes, &self.working_directory) {
+            return Ok(is_ignored);
+        }
         for directory in path.ancestors().skip(1) {
-            if !verdict.is_none() {
-                break;
-            }
             if !self.files.contains_key(&directory) {
                 let patterns = read_ignore_file(&directory)?;
                 self.files.insert(directory.clone(), patterns);
             }
-            if let Some(patterns) = &self.files[&directory] {
-                verdict = patterns.matched(local_path(path), is_directory).map(drop);
+            let patterns = self.files[&directory].as_ref();
+            if let Some(is_ignored) = patterns.and_then(|it| verdict(it, &directory)) {
+                return Ok(is_ignored);
             }
         }
-        Ok(verdict.is_ignore())
+        Ok(false)
     }
 }
 
@@ -87,14 +105,14 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
         || name.starts_with(b".env.")
 }
 
-fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, CaptureError> {
+fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
     if !path.is_file() {
         return Ok(None);
     }
     match Gitignore::new(&path) {
         (patterns, None) => Ok(Some(patterns)),
-        (_, Some(source)) => Err(CaptureError::IgnorePattern {
+        (_, Some(source)) => Err(IgnorePatternError {
             origin: format!("`{}`", path.display()),
             source: source.into(),
         }),

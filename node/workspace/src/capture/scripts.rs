@@ -1,0 +1,84 @@
+//! Looks in the user's shell scripts for variables that tasks do not get.
+//!
+//! A shell expands a missing variable to nothing, so a script would carry on with an empty password.
+
+use std::fs;
+
+use super::file_system::{ResolvedPath, local_path};
+use super::plan::WorkspacePlanner;
+use super::programs::{executed_paths, shell_code};
+use super::{CaptureError, WithheldReason, shell};
+
+/// Larger files are programs or self-extracting archives, rather than scripts that users write.
+const SCRIPT_BYTES_MAX: u64 = 1_000_000;
+
+/// How a line runs a file.
+#[derive(Clone, Copy)]
+pub(super) enum ScriptKind {
+    /// It passes the file to a shell.
+    Shell,
+    /// The file's first line says what it is.
+    Executable,
+}
+
+impl WorkspacePlanner<'_> {
+    /// Fails if a script, or one that it runs by its path, expands a withheld credential, and warns
+    /// about other withheld variables. Installed programs are not examined.
+    pub(super) fn check_script_variables(
+        &mut self,
+        script: &ResolvedPath,
+        kind: ScriptKind,
+    ) -> Result<(), CaptureError> {
+        let is_small = script.is_file()
+            && script
+                .file
+                .as_ref()
+                .is_some_and(|it| it.len() <= SCRIPT_BYTES_MAX);
+        let is_own = is_small
+            && script.path.mount_point().is_some()
+            && self.virtual_environment_of(&script.path).is_none()
+            && !(self.uses_submitters_software() && self.is_from_environment(script));
+        if !is_own || !self.checked_scripts.insert(script.path.clone()) {
+            return Ok(());
+        }
+        // A task that cannot read the script fails anyway.
+        let text = fs::read(local_path(&script.path)).unwrap_or_default();
+        let code = match kind {
+            ScriptKind::Shell => &text,
+            ScriptKind::Executable => shell_code(&text),
+        };
+        let analysis = shell::analyze(code, &self.request.shell_environment());
+        let user = format!(
+            "the script `{}`",
+            script.path.display_from(&self.working_directory)
+        );
+        for name in &analysis.unset_variables {
+            match self.request.environment.withheld.get(name) {
+                Some(
+                    &reason @ (WithheldReason::CredentialName | WithheldReason::CredentialValue),
+                ) => {
+                    return Err(CaptureError::Withheld {
+                        user,
+                        name: name.clone(),
+                        reason,
+                    });
+                }
+                Some(reason) => {
+                    self.warnings.insert(format!(
+                        "{user} uses `{name}`, which is not passed on to tasks ({reason})"
+                    ));
+                }
+                None => {}
+            }
+        }
+        for path in executed_paths(&analysis) {
+            if let Some(nested) = self
+                .file_system
+                .resolve(&self.working_directory, path.as_bytes())
+            {
+                self.check_script_variables(&nested, ScriptKind::Executable)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,348 @@
+//! Decides which of the user's files may leave this machine, for commands, job files and Python.
+//!
+//! The *project* is the working directory and what is below it. A path is judged by its real
+//! location, so every [`WorkspacePath`] here has no symbolic link before its last component.
+//!
+//! | A path that is | Is sent |
+//! |---|---|
+//! | named | yes, but a credential not through a link with a harmless name |
+//! | inside a named directory | unless it is excluded or a credential |
+//! | in the project | likewise, within a budget that `capture` keeps |
+//! | behind a link that leaves the project | only if the link or its target is named |
+
+mod ignore_rules;
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
+
+use self::ignore_rules::{IGNORE_FILE_NAME, IgnoreRules};
+pub use self::ignore_rules::{IgnorePatternError, is_credential};
+
+/// Directories that every sandbox has for itself. macOS links them to `/private`.
+const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
+    [b"/tmp", b"/var/tmp", b"/private/tmp", b"/private/var/tmp"];
+/// Maximum number of symbolic links in one path, as on Linux.
+pub const SYMLINKS_MAX: usize = 40;
+
+/// The rules of one job. Reads `.swarmignore` files as it needs them.
+pub struct FileSelector {
+    working_directory: WorkspacePath,
+    home: Option<WorkspacePath>,
+    ignore_rules: IgnoreRules,
+}
+
+/// Why a file that the user has not named stays on this machine. Displayed as a predicate, such as
+/// "is excluded".
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WithheldFileReason {
+    Credential,
+    Excluded,
+    /// It is among the originals that `swarm undo` restores.
+    Trash,
+    /// It is one of the home directory's hidden files, where programs keep their state and secrets.
+    HiddenInHome,
+    LinkLeavesProject,
+}
+
+/// What naming a path means.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NamedPath {
+    Ordinary,
+    /// It is sent with a warning.
+    Credential,
+    /// A link with a harmless name, such as one in a cloned repository, leads to a credential.
+    DisguisedCredential {
+        link: WorkspacePath,
+        target: WorkspacePath,
+    },
+}
+
+/// A file whose change affects what happens on this machine after the job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GuardedFile {
+    GitHook,
+    GitConfiguration,
+    IgnoreFile,
+}
+
+impl FileSelector {
+    /// Creates the selector for a job in `working_directory`, at which the `excludes` are anchored.
+    ///
+    /// # Errors
+    ///
+    /// If one of the `excludes` lacks the syntax of `.gitignore`.
+    pub fn new(
+        working_directory: &WorkspacePath,
+        home: Option<&WorkspacePath>,
+        excludes: &[String],
+    ) -> Result<Self, IgnorePatternError> {
+        Ok(Self {
+            ignore_rules: IgnoreRules::new(working_directory, excludes)?,
+            working_directory: working_directory.clone(),
+            home: home.cloned(),
+        })
+    }
+
+    /// Like [`Self::new`] without patterns, for paths that may lead through links. Returns `None` if
+    /// the working directory does not exist.
+    pub fn in_directory(working_directory: &Path, home: Option<&Path>) -> Option<Self> {
+        Self::new(
+            &real_path(working_directory)?,
+            home.and_then(real_path).as_ref(),
+            &[],
+        )
+        .ok()
+    }
+
+    /// The working directory, unless that is the home directory, above it, or for temporary files.
+    pub fn project(&self) -> Option<&WorkspacePath> {
+        let directory = &self.working_directory;
+        let contains_home = self
+            .home
+            .as_ref()
+            .is_some_and(|it| it.starts_with(directory));
+        (!contains_home && !is_temporary_directory(directory)).then_some(directory)
+    }
+
+    pub fn is_in_project(&self, path: &WorkspacePath) -> bool {
+        self.project().is_some_and(|it| path.starts_with(it))
+    }
+
+    /// Judges a named path that leads to `target`. `links` has each link on the way with its own target.
+    pub fn classify_named(
+        &self,
+        links: &[(WorkspacePath, WorkspacePath)],
+        target: &WorkspacePath,
+    ) -> NamedPath {
+        let is_credential = |path: &WorkspacePath| self.is_within_credential(path);
+        match disguising_link(links, is_credential) {
+            Some(link) if is_credential(target) => NamedPath::DisguisedCredential {
+                link: link.clone(),
+                target: target.clone(),
+            },
+            _ if is_credential(target) || links.iter().any(|(link, _)| is_credential(link)) => {
+                NamedPath::Credential
+            }
+            _ => NamedPath::Ordinary,
+        }
+    }
+
+    /// Like [`Self::classify_named`], for an absolute path whose links are examined now.
+    pub fn classify_named_path(&self, path: &Path) -> NamedPath {
+        let (mut links, mut pending) = (Vec::new(), vec![path.to_owned()]);
+        while let Some(path) = pending.pop().filter(|_| links.len() <= SYMLINKS_MAX) {
+            for link in path.ancestors() {
+                if let Ok(text) = link.read_link()
+                    && let Some(pair) = real_location(link).zip(real_path(link))
+                {
+                    pending.extend(link.parent().map(|directory| directory.join(text)));
+                    links.push(pair);
+                }
+            }
+        }
+        real_path(path).map_or(NamedPath::Ordinary, |it| self.classify_named(&links, &it))
+    }
+
+    /// Whether one of the `links` is visible, but leads to something hidden.
+    pub fn is_hidden_behind(&self, links: &[(WorkspacePath, WorkspacePath)]) -> bool {
+        disguising_link(links, |path| {
+            self.own_ancestors(path).any(|it| is_hidden(&it))
+        })
+        .is_some()
+    }
+
+    /// Judges one entry on its own, during a walk of the project or of the directory that is `named`.
+    ///
+    /// # Errors
+    ///
+    /// If an ignore file is invalid. The same holds for the following methods.
+    pub fn withholds_entry(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        Ok(if is_credential(path) {
+            Some(WithheldFileReason::Credential)
+        } else if path.file_name().is_some_and(is_trash_name) {
+            Some(WithheldFileReason::Trash)
+        } else if is_hidden(path) && path.parent() == self.home {
+            Some(WithheldFileReason::HiddenInHome)
+        } else {
+            let is_excluded = self.ignore_rules.matches(path, is_directory, named)?;
+            is_excluded.then_some(WithheldFileReason::Excluded)
+        })
+    }
+
+    /// Judges what a link in the directory that is `named` leads to.
+    pub fn withholds_link_target(
+        &mut self,
+        target: &WorkspacePath,
+        is_directory: bool,
+        named: &WorkspacePath,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        let is_inside = target.starts_with(named);
+        let withheld = self.find_withheld(target, is_directory, is_inside.then_some(named))?;
+        let leaves_project = !is_inside && !self.is_in_project(target);
+        Ok(withheld
+            .map(|(_, reason)| reason)
+            .or(leaves_project.then_some(WithheldFileReason::LinkLeavesProject)))
+    }
+
+    /// Judges a file or directory that a walk of the directory `named` has found, where both paths
+    /// are absolute and may lead through links. The walk must skip the directories that are withheld.
+    pub fn withholds_found_path(
+        &mut self,
+        path: &Path,
+        named: &Path,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        let (Some(location), Some(named)) = (real_location(path), real_path(named)) else {
+            return Ok(None);
+        };
+        let is_directory = path.is_dir();
+        let own = self.withholds_entry(&location, is_directory, Some(&named))?;
+        match path.is_symlink().then(|| real_path(path)).flatten() {
+            Some(target) if own.is_none() => {
+                self.withholds_link_target(&target, is_directory, &named)
+            }
+            _ => Ok(own),
+        }
+    }
+
+    /// The outermost of a path and the directories around it that is withheld unless it is named.
+    pub fn withheld_ancestor(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
+        Ok(self
+            .find_withheld(path, is_directory, None)?
+            .map(|(path, _)| path))
+    }
+
+    /// Whether a path is a credential or lies inside one that does not contain the working directory.
+    pub fn is_within_credential(&self, path: &WorkspacePath) -> bool {
+        self.own_ancestors(path).any(|it| is_credential(&it))
+    }
+
+    /// The ignore files that have been looked for, whether or not they exist.
+    pub(crate) fn examined_files(&self) -> impl Iterator<Item = WorkspacePath> {
+        self.ignore_rules.examined_files()
+    }
+
+    fn find_withheld(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> Result<Option<(WorkspacePath, WithheldFileReason)>, IgnorePatternError> {
+        let ancestors: Vec<_> = match named {
+            Some(named) => path.ancestors().take_while(|it| it != named).collect(),
+            None => self.own_ancestors(path).collect(),
+        };
+        for ancestor in ancestors.into_iter().rev() {
+            if let Some(reason) =
+                self.withholds_entry(&ancestor, is_directory || ancestor != *path, named)?
+            {
+                return Ok(Some((ancestor, reason)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The path and its ancestors, except for those that contain the working directory.
+    fn own_ancestors(&self, path: &WorkspacePath) -> impl Iterator<Item = WorkspacePath> {
+        path.ancestors()
+            .take_while(|it| !self.working_directory.starts_with(it))
+    }
+}
+
+impl fmt::Display for WithheldFileReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Credential => "may hold credentials",
+            Self::Excluded => "is excluded",
+            Self::Trash => "is swarm's trash",
+            Self::HiddenInHome => "is a hidden file of the home directory",
+            Self::LinkLeavesProject => "is a link that leaves the project",
+        })
+    }
+}
+
+/// The warning about a credential that is sent, for its path as the user knows it.
+pub fn named_credential_warning(shown_path: &str) -> String {
+    format!("`{shown_path}` may hold credentials, and is sent because it is named")
+}
+
+/// What a path is, with the repository or directory to which it belongs.
+pub fn guarded_file(path: &WorkspacePath) -> Option<(GuardedFile, WorkspacePath)> {
+    // The file system may ignore case.
+    let is_named = |path: &WorkspacePath, name: &str| {
+        path.file_name()
+            .is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    if is_named(path, IGNORE_FILE_NAME) {
+        return Some((GuardedFile::IgnoreFile, path.parent()?));
+    }
+    let repository = path.ancestors().skip(1).find(|it| is_named(it, ".git"))?;
+    // A submodule's repository is below `.git/modules`.
+    let is_at_top = |it: &WorkspacePath| {
+        let ancestors = it.ancestors().skip(1).take_while(|it| *it != repository);
+        ancestors
+            .last()
+            .is_none_or(|first| is_named(&first, "modules"))
+    };
+    let mut inside = path.ancestors().take_while(|it| *it != repository);
+    let guard = if inside.any(|it| is_named(&it, "hooks") && is_at_top(&it)) {
+        (!path.as_bytes().ends_with(b".sample")).then_some(GuardedFile::GitHook)
+    } else {
+        let is_configuration = ["config", "config.worktree", "commondir"]
+            .iter()
+            .any(|it| is_named(path, it));
+        (is_configuration && is_at_top(path)).then_some(GuardedFile::GitConfiguration)
+    };
+    Some((guard?, repository))
+}
+
+/// The first link without `has_property` whose target has it. Links in system directories are the
+/// administrator's.
+fn disguising_link(
+    links: &[(WorkspacePath, WorkspacePath)],
+    has_property: impl Fn(&WorkspacePath) -> bool,
+) -> Option<&WorkspacePath> {
+    let mut own_links = links
+        .iter()
+        .filter(|(link, _)| link.mount_point().is_some());
+    own_links
+        .find_map(|(link, target)| (!has_property(link) && has_property(target)).then_some(link))
+}
+
+pub(crate) fn is_temporary_directory(directory: &WorkspacePath) -> bool {
+    TEMPORARY_DIRECTORIES.contains(&directory.as_bytes())
+}
+
+pub(crate) fn local_path(path: &WorkspacePath) -> &Path {
+    Path::new(OsStr::from_bytes(path.as_bytes()))
+}
+
+fn is_hidden(path: &WorkspacePath) -> bool {
+    path.file_name().is_some_and(|it| it.starts_with(b"."))
+}
+
+/// Where a path leads.
+fn real_path(path: &Path) -> Option<WorkspacePath> {
+    to_workspace_path(path.canonicalize().ok()?)
+}
+
+/// Where a path is, without following its last component.
+fn real_location(path: &Path) -> Option<WorkspacePath> {
+    to_workspace_path(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
+}
+
+fn to_workspace_path(path: PathBuf) -> Option<WorkspacePath> {
+    WorkspacePath::new(path.as_os_str().as_bytes()).ok()
+}
