@@ -5,12 +5,13 @@
 
 mod interpreters;
 mod metadata;
+mod project;
 mod specifier;
 #[cfg(test)]
 mod tests;
 
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
@@ -41,6 +42,10 @@ pub enum ScriptEnvironmentError {
     },
     #[error("`{script}` has settings in `[tool.uv]`, but uv is not installed")]
     NeedsUv { script: PathBuf },
+    #[error(
+        "`{configuration}` names a package index, but swarm reads no configuration from the project"
+    )]
+    ProjectIndex { configuration: PathBuf },
     #[error("cannot install the dependencies of `{script}`")]
     Install {
         script: PathBuf,
@@ -93,6 +98,10 @@ pub fn script_interpreter(
     if metadata.dependencies.is_empty() {
         return Ok(Some(python.executable));
     }
+    // A public package may have the name of a private one.
+    if let Some(configuration) = project::find_index_configuration(shell) {
+        return Err(ScriptEnvironmentError::ProjectIndex { configuration });
+    }
     if !may_install {
         on_start(&format!(
             "would install {}",
@@ -120,6 +129,9 @@ impl ScriptEnvironmentError {
                 "install a matching version on this machine, for example with `uv python install`"
             }
             Self::NeedsUv { .. } => "install uv on this machine; the other nodes do not need it",
+            Self::ProjectIndex { .. } => {
+                "install the dependencies into a virtual environment, activate it, and run the script with `python SCRIPT`"
+            }
             Self::Install { .. } => {
                 "check the script's `dependencies`, and that uv or pip is installed"
             }
@@ -211,7 +223,11 @@ impl ScriptEnvironment<'_> {
         let mut install = self.command(uv, &arguments);
         install.arg(interpreter);
         match self.metadata.uv_settings() {
-            Some(_) => install.arg("-r").arg(self.script),
+            Some(_) => install.arg("-r").arg(
+                path::absolute(self.script)
+                    .as_deref()
+                    .unwrap_or(self.script),
+            ),
             None => install.arg("--").args(&self.metadata.dependencies),
         };
         run_tool(&mut install).map(drop)
@@ -245,6 +261,8 @@ impl ScriptEnvironment<'_> {
     fn command(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.args(arguments).env("PATH", self.search_path);
+        // uv looks for configuration in its working directory and above.
+        command.current_dir("/");
         // pip would skip the dependencies that it finds there.
         command.env_remove("PYTHONPATH");
         command
