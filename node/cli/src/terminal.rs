@@ -4,6 +4,7 @@ use std::fs::Permissions;
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use indicatif::WeakProgressBar;
@@ -27,6 +28,7 @@ static TERMINAL: LazyLock<Arc<TerminalFrontend>> = LazyLock::new(Arc::default);
 struct TerminalFrontend {
     job_progress: Mutex<JobProgressState>,
     latest_transfer: Mutex<WeakProgressBar>,
+    hides_progress: AtomicBool,
 }
 
 #[derive(Default)]
@@ -48,6 +50,13 @@ struct TerminalOutput {
 /// Returns the front end of this process.
 pub(crate) fn frontend() -> Arc<dyn Frontend> {
     TERMINAL.clone()
+}
+
+/// Leaves out notes about progress unless standard error is a terminal. Tasks write to it too, so a
+/// note would change the result of `2>&1 | grep`.
+pub(crate) fn show_progress_only_on_terminal() {
+    let is_hidden = !TERMINAL.is_interactive(OutputStream::Stderr);
+    TERMINAL.hides_progress.store(is_hidden, Ordering::Relaxed);
 }
 
 /// Opens the standard streams for the output of tasks. Unless it `is_raw`, control characters are
@@ -108,7 +117,8 @@ impl OutputSink for TerminalOutput {
 impl Frontend for TerminalFrontend {
     fn notify(&self, notice: Notice) {
         let prefix = match notice.level {
-            NoticeLevel::Info => "",
+            NoticeLevel::Progress if self.hides_progress.load(Ordering::Relaxed) => return,
+            NoticeLevel::Progress | NoticeLevel::Info => "",
             NoticeLevel::Warning => "warning: ",
             NoticeLevel::Error => "error: ",
         };

@@ -67,6 +67,8 @@ pub struct Notice {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoticeLevel {
+    /// Says what takes long, and may be left out where nobody watches.
+    Progress,
     Info,
     Warning,
     /// The operation continues, but will fail in the end.
@@ -100,6 +102,11 @@ impl dyn Frontend + '_ {
     /// Shows a plain message.
     pub fn info(&self, text: impl Into<String>) {
         self.notify(Notice::new(NoticeLevel::Info, text));
+    }
+
+    /// Says what takes long.
+    pub fn progress(&self, text: impl Into<String>) {
+        self.notify(Notice::new(NoticeLevel::Progress, text));
     }
 
     /// Shows a warning.

@@ -275,7 +275,7 @@ fn show_progress(bar: &OnceCell<Box<dyn TransferProgress>>, progress: CapturePro
     match progress {
         CaptureProgress::Planned { files, bytes } if bytes > ANNOUNCED_BYTES_MIN => {
             let files = pluralize(files, "file");
-            stderr_line!("sending {files} of {}", format_bytes(bytes));
+            terminal::frontend().progress(format!("sending {files} of {}", format_bytes(bytes)));
             let bar = bar.get_or_init(|| terminal::frontend().start_transfer(1, bytes));
             bar.describe("reading files");
         }

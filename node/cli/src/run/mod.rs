@@ -37,6 +37,7 @@ use self::target::RunTarget;
 use crate::args::{GlobalArgs, RunArgs};
 use crate::interrupts::InterruptListener;
 use crate::node::CliNodeConnection;
+use crate::terminal;
 use crate::wait::abort_on_interrupt;
 
 /// A job of commands that is ready to be submitted.
@@ -49,6 +50,9 @@ struct PreparedCommandJob {
 /// Runs the `swarm run` command.
 pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiError> {
     program::reject_non_commands(args)?;
+    if !(args.parallel.output().progress || args.parallel.dry_run) {
+        terminal::show_progress_only_on_terminal();
+    }
     let target = RunTarget::discover(global, args).await?;
     let Some(job) = prepare(args, &target)? else {
         return Ok(());

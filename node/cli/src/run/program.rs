@@ -51,7 +51,7 @@ pub(super) fn with_interpreter(
 /// dependencies, unless they are cached or this is a dry run.
 fn python_for(script: &str, args: &RunArgs, shell: &SubmitterShell) -> Result<String, ApiError> {
     let may_install = !args.parallel.dry_run;
-    let on_start = |message: &str| stderr_line!("{}", sanitize(message));
+    let on_start = |message: &str| terminal::frontend().progress(sanitize(message));
     let python = script_interpreter(
         script.as_ref(),
         &shell.user_shell(),

@@ -114,7 +114,7 @@ pub(super) fn add_downloads(
     // This erases the progress bar.
     drop(client);
     let bytes = format_bytes(files.values().map(|file| file.blob.len).sum());
-    stderr_line!("fetched {count} of {bytes}; {explanation}");
+    terminal::frontend().progress(format!("fetched {count} of {bytes}; {explanation}"));
     let added = workspace.add_downloads(files);
     added.map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))
 }

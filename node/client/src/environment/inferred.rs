@@ -126,7 +126,7 @@ pub fn activate_conda(
     variables: &mut Vec<(OsString, OsString)>,
 ) -> Result<CondaActivation, ApiError> {
     let specification = base_directory.join(text::expand_tilde(specification.into()));
-    let on_start = |message: &str| frontend.info(sanitize(message));
+    let on_start = |message: &str| frontend.progress(sanitize(message));
     let shell = UserShell::new(base_directory, variables);
     let activation = create_conda_prefix(
         &specification,
@@ -197,7 +197,7 @@ fn show_progress(
         PackProgress::Planned { bytes, .. } => {
             if bytes > ANNOUNCED_BYTES_MIN {
                 let size = format_bytes(bytes);
-                frontend.info(format!("packing {size} of installed software"));
+                frontend.progress(format!("packing {size} of installed software"));
             }
             transfer.add_work(bytes);
             transfer.describe("packing programs");

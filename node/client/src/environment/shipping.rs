@@ -47,7 +47,7 @@ pub async fn upload_job_blobs(
             it.id != local_node && it.state == NodeState::Alive && runs_commands(it, false)
         });
         if let Some(message) = environment.describe_shipment(&nodes, &new_blobs) {
-            client.frontend.info(message);
+            client.frontend.progress(message);
         }
     }
     upload(client, &missing, growth).await

@@ -107,7 +107,8 @@ class HelperProcess:
             reply: dict[str, Any] = json.loads(line)
             if not (notice := reply.get("notice")):
                 return reply
-            prefix = "" if notice["level"] == "info" else f"{notice['level']}: "
+            is_plain = notice["level"] in ("progress", "info")
+            prefix = "" if is_plain else f"{notice['level']}: "
             print_message(with_hint(prefix + notice["text"], notice))
         raise Error(
             f"`{self._command[0]} workspace-helper` exited with status {self._child.wait()}\n"
