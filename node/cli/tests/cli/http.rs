@@ -195,6 +195,8 @@ fn requests_require_a_valid_token_with_sufficient_scope() {
         "DELETE /v1/jobs/any",
         "POST /v1/prune",
         "POST /v1/jobs/any/delivered",
+        "GET /v1/jobs/any/spec",
+        "GET /v1/blobs/00",
     ] {
         assert_eq!(status(&read_only, line), 403, "{line}");
     }

@@ -259,6 +259,13 @@ impl HttpAuthMiddlewareState {
             )
             .into_response();
         }
+        if token.read_only && reveals_inputs(request.uri().path()) {
+            return forbidden(
+                "this token is read-only: it cannot read blobs or job specifications, which hold files and variables",
+                "run `swarm token new` to create another token",
+            )
+            .into_response();
+        }
         request.extensions_mut().insert(token);
         next.run(request).await
     }
@@ -390,6 +397,12 @@ fn header_str(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&s
 fn bearer_token(authorization: &str) -> Option<&str> {
     let (scheme, token) = authorization.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
+
+/// Whether the route serves the content of any blob, or the whole specification of a job.
+fn reveals_inputs(path: &str) -> bool {
+    let segments = Vec::from_iter(path.split('/').skip(1));
+    matches!(segments[..], ["v1", "blobs", _] | ["v1", "jobs", _, "spec"])
 }
 
 fn is_read_only(method: &Method) -> bool {
