@@ -86,10 +86,13 @@ pub(super) fn resolve_task(
     match diagnostics.ok_or_record(inputs::resolve_outputs(&task.outputs)) {
         // By default, a command's outputs are all files it leaves in its working directory.
         Some(outputs) if outputs.is_empty() && matches!(task.program, TaskProgram::Command(_)) => {
-            task.declared_outputs = vec![task.name.with_value(OutputFileSpec {
+            let optional = |pattern| OutputFileSpec {
                 required: false,
-                ..OutputFileSpec::required("*")
-            })];
+                ..OutputFileSpec::required(pattern)
+            };
+            task.declared_outputs = ["*", ".*"]
+                .map(|it| task.name.with_value(optional(it)))
+                .into();
         }
         Some(outputs) => task.declared_outputs = outputs,
         None => task.invalid_keys.push("outputs"),

@@ -246,8 +246,8 @@ impl<R: Read> Read for CancellableReader<'_, R> {
     }
 }
 
-/// Recursively lists a directory's files with their sizes, or `None` for symlinks and special
-/// files. Unmodified inputs are skipped.
+/// Recursively lists a directory's files with their sizes, or `None` for symlinks, special
+/// files and empty directories. Unmodified inputs are skipped.
 fn list_files(
     parent: &File,
     prefix: &str,
@@ -260,7 +260,9 @@ fn list_files(
         let inner = open_entry(parent, &name).and_then(|inner| Ok((inner.metadata()?, inner)));
         match inner {
             Ok((metadata, inner)) if metadata.is_dir() && path.len() <= FILE_PATH_BYTES_MAX => {
+                let is_empty = entry_names(&inner).is_ok_and(|mut names| names.next().is_none());
                 list_files(&inner, &format!("{path}/"), added_inputs, listing);
+                listing.extend(is_empty.then_some((path, None)));
             }
             Ok((metadata, _)) if metadata.is_file() && name.to_str().is_ok() => {
                 let is_unmodified_input = input_mtime.is_some_and(|input_mtime| {

@@ -133,11 +133,11 @@ fn command_has_generous_default_limits_unless_overridden() {
             stage.outputs,
         )
     };
-    let all_files = OutputFileSpec {
+    let all_files = ["*", ".*"].map(|pattern| OutputFileSpec {
         required: false,
-        ..OutputFileSpec::required("*")
-    };
-    assert_eq!(read(""), (366 * 86_400_000, None, vec![all_files]));
+        ..OutputFileSpec::required(pattern)
+    });
+    assert_eq!(read(""), (366 * 86_400_000, None, all_files.into()));
     let explicit = read("timeout = \"2h\"\nresources.memory = \"1GiB\"\noutputs = [\"pages/\"]");
     assert_eq!(
         explicit,
