@@ -2,8 +2,10 @@
 //!
 //! Invariants:
 //! - a body is stored as the server sent it, without decoding a `Content-Encoding`;
-//! - a request that starts with HTTPS is never redirected to HTTP.
+//! - a request that starts with HTTPS is never redirected to HTTP;
+//! - a server cannot send the client to an address that is more private than its own.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
@@ -29,6 +31,15 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 pub(crate) const USER_AGENT: &str = concat!("swarm/", env!("CARGO_PKG_VERSION"));
 const REDIRECTS_MAX: usize = 10;
+
+/// Who can reach an address, from the most to the fewest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum AddressScope {
+    Public,
+    Private,
+    /// This machine, or its link, on which clouds serve credentials.
+    Local,
+}
 
 /// What a URL returned last time, and how to ask the server whether that is still current.
 #[derive(Serialize, Deserialize)]
@@ -186,15 +197,84 @@ pub(crate) fn header_text(response: &Response, name: HeaderName) -> Option<Strin
     Some(response.headers().get(name)?.to_str().ok()?.to_owned())
 }
 
+/// Checks that the server of `origin` may send the client to `target`, and otherwise says why not, in
+/// words that can follow "to". Blocks while it resolves their names.
+pub(crate) fn check_referral(origin: &Url, target: &Url) -> Result<(), String> {
+    if origin.scheme() == "https" && target.scheme() != "https" {
+        return Err("unencrypted HTTP".to_owned());
+    }
+    let scopes = |url: &Url| {
+        // Only a proxy can resolve the name, and that has its own rules.
+        let addresses = url.socket_addrs(|| None).unwrap_or_default();
+        addresses.into_iter().map(|it| scope_of(it.ip()))
+    };
+    // A name may have a public address besides a local one.
+    let is_more_private =
+        || scopes(target).max() > scopes(origin).min().or(Some(AddressScope::Public));
+    if origin.origin() != target.origin() && is_more_private() {
+        let host = target.host_str().unwrap_or_default();
+        return Err(format!(
+            "`{host}`, which is on this machine or its private network"
+        ));
+    }
+    Ok(())
+}
+
+fn scope_of(address: IpAddr) -> AddressScope {
+    match address.to_canonical() {
+        it if it.is_loopback() || it.is_unspecified() => AddressScope::Local,
+        IpAddr::V4(it) if it.is_link_local() => AddressScope::Local,
+        IpAddr::V6(it) if it.is_unicast_link_local() => AddressScope::Local,
+        // VPNs such as Tailscale use 100.64.0.0/10.
+        IpAddr::V4(it) if it.is_private() || matches!(it.octets(), [100, 64..128, ..]) => {
+            AddressScope::Private
+        }
+        IpAddr::V6(it) if it.is_unique_local() => AddressScope::Private,
+        _ => AddressScope::Public,
+    }
+}
+
 fn follow_redirect(attempt: redirect::Attempt<'_>) -> redirect::Action {
-    let was_secure = attempt.previous().iter().any(|it| it.scheme() == "https");
-    if was_secure && attempt.url().scheme() != "https" {
-        attempt.error("the server redirected from HTTPS to unencrypted HTTP")
-    } else if attempt.previous().len() > REDIRECTS_MAX {
-        attempt.error(format!(
+    if attempt.previous().len() > REDIRECTS_MAX {
+        return attempt.error(format!(
             "the server redirected more than {REDIRECTS_MAX} times"
-        ))
-    } else {
-        attempt.follow()
+        ));
+    }
+    let origin = attempt.previous().last();
+    match origin.map_or(Ok(()), |it| check_referral(it, attempt.url())) {
+        Ok(()) => attempt.follow(),
+        Err(target) => attempt.error(format!("the server redirected to {target}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_cannot_refer_to_a_more_private_address() {
+        let is_allowed = |origin: &str, target: &str| {
+            let [origin, target] =
+                [origin, target].map(|it| format!("http://{it}/").parse().unwrap());
+            check_referral(&origin, &target).is_ok()
+        };
+        for local in [
+            "localhost",
+            "127.0.0.1:8080",
+            "0.0.0.0",
+            "2130706433",
+            "[::1]",
+            "[::ffff:127.0.0.1]",
+            "169.254.169.254",
+        ] {
+            assert!(!is_allowed("192.0.2.7", local), "{local}");
+            assert!(!is_allowed("10.0.0.1", local), "{local}");
+            assert!(is_allowed("127.0.0.1", local), "{local}");
+        }
+        for private in ["192.168.1.1", "100.100.1.1", "[fd00::1]"] {
+            assert!(!is_allowed("192.0.2.7", private), "{private}");
+            assert!(is_allowed("10.0.0.1", private), "{private}");
+        }
+        assert!(is_allowed("10.0.0.1", "192.0.2.7"));
     }
 }

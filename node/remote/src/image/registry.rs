@@ -2,22 +2,25 @@
 //!
 //! Invariants:
 //! - the registry is contacted only for a tag, or for content that the cache lacks;
-//! - plain HTTP is used only for a registry on the loopback interface that does not speak TLS.
+//! - plain HTTP is used only for a registry on the loopback interface that does not speak TLS;
+//! - its token service and its redirects are subject to [`http::check_referral`]. That is why the
+//!   requests are not left to oci-client.
+//!
+//! Source: <https://distribution.github.io/distribution/spec/auth/token/>.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use futures::TryStreamExt as _;
-use oci_client::client::{Certificate, CertificateEncoding, ClientConfig, ClientProtocol};
-use oci_client::errors::{DigestError, OciDistributionError, OciErrorCode};
+use http_auth::ChallengeParser;
+use oci_client::Reference;
 use oci_client::manifest::{
     IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE,
     OCI_IMAGE_MEDIA_TYPE,
 };
-use oci_client::secrets::RegistryAuth;
-use oci_client::{Reference, RegistryOperation};
 use reqwest::header::{self, HeaderName};
-use tokio::sync::OnceCell;
+use reqwest::{RequestBuilder, Response, StatusCode, Url};
+use serde::Deserialize;
+use tokio::sync::{Mutex, OnceCell};
 
 use super::credentials::{self, RegistryLogin};
 use super::document::{Descriptor, check_document_size, verify};
@@ -25,7 +28,7 @@ use super::error::ImageFailure;
 use crate::cache::CachedBlob;
 use crate::client::{ClientContext, DownloadProgress};
 use crate::digest::Sha256Digest;
-use crate::error::{TransferFailure, causes, root_cause};
+use crate::error::{TransferFailure, root_cause};
 use crate::http::{self, with_retries};
 
 const MANIFEST_TYPES: [&str; 4] = [
@@ -43,12 +46,24 @@ pub(super) struct RegistryImage {
 }
 
 struct RegistrySession {
-    client: oci_client::Client,
-    /// For manifests, because oci-client would read one of any size into memory.
-    http_client: reqwest::Client,
+    client: reqwest::Client,
     scheme: &'static str,
     login: Option<RegistryLogin>,
-    bearer_token: Option<String>,
+    authorization: Mutex<Authorization>,
+}
+
+/// What the registry has last asked for.
+#[derive(Clone)]
+enum Authorization {
+    None,
+    Basic,
+    Bearer(String),
+}
+
+#[derive(Deserialize)]
+struct TokenResponse {
+    token: Option<String>,
+    access_token: Option<String>,
 }
 
 impl RegistryImage {
@@ -99,29 +114,8 @@ impl RegistryImage {
         name: &str,
         expected: Option<Sha256Digest>,
     ) -> Result<CachedBlob, ImageFailure> {
-        let session = self.session().await?;
-        let (host, repository) = (
-            self.reference.resolve_registry(),
-            self.reference.repository(),
-        );
-        let scheme = session.scheme;
-        let url = format!("{scheme}://{host}/v2/{repository}/manifests/{name}");
-        let request = session.http_client.get(url);
-        let request = request.header(header::ACCEPT, MANIFEST_TYPES.join(", "));
-        let request = match (&session.bearer_token, &session.login) {
-            (Some(token), _) => request.bearer_auth(token),
-            (None, Some(login)) => request.basic_auth(&login.user, Some(&login.password)),
-            (None, None) => request,
-        };
-        let response = request.send().await;
-        let mut response = response.map_err(|error| TransferFailure::of_request(&error))?;
-        match response.status().as_u16() {
-            200 => {}
-            401 | 403 => return Err(self.denied(session.login.as_ref())),
-            404 => return Err(ImageFailure::NoSuchImage),
-            status => return Err(TransferFailure::Status(status).into()),
-        }
-
+        let response = self.get(&format!("manifests/{name}")).await?;
+        let mut response = response.ok_or(ImageFailure::NoSuchImage)?;
         let mut writer = self.context.cache.writer()?;
         while let Some(chunk) = response.chunk().await.map_err(http::interrupted)? {
             writer.write(&chunk)?;
@@ -140,40 +134,122 @@ impl RegistryImage {
         what: &'static str,
         descriptor: &Descriptor,
     ) -> Result<CachedBlob, ImageFailure> {
-        let session = self.session().await?;
         let digest = descriptor.digest.to_string();
-        let mismatch = || ImageFailure::DigestMismatch {
-            what,
-            expected: digest.clone(),
-        };
-        let response = session
-            .client
-            .pull_blob_stream(&self.reference, digest.as_str());
-        let mut chunks = match response.await {
-            Ok(response) => response.stream,
-            Err(error) if is_not_found(&error) => return Err(ImageFailure::MissingFile(digest)),
-            Err(error) => return Err(self.failure(error, session.login.as_ref())),
+        let Some(mut response) = self.get(&format!("blobs/{digest}")).await? else {
+            return Err(ImageFailure::MissingFile(digest));
         };
         self.context.report(DownloadProgress::Started {
             what: self.reference.whole(),
             bytes: Some(descriptor.size),
         });
         let mut writer = self.context.cache.writer()?;
-        loop {
-            match chunks.try_next().await {
-                Ok(Some(chunk)) => self.context.receive(&mut writer, &chunk)?,
-                Ok(None) => break,
-                Err(error) if causes(&error).any(|it| it.is::<DigestError>()) => {
-                    return Err(mismatch());
-                }
-                Err(error) => return Err(http::interrupted(error).into()),
-            }
+        while let Some(chunk) = response.chunk().await.map_err(http::interrupted)? {
+            self.context.receive(&mut writer, &chunk)?;
             if writer.len() > descriptor.size {
-                return Err(mismatch());
+                return Err(ImageFailure::DigestMismatch {
+                    what,
+                    expected: digest,
+                });
             }
         }
         verify(what, writer.digest(), descriptor.digest)?;
         Ok(writer.commit()?)
+    }
+
+    /// Requests a path in the image's repository, and logs in if the registry asks for that. Returns
+    /// `None` if there is no such path.
+    async fn get(&self, path: &str) -> Result<Option<Response>, ImageFailure> {
+        let session = self.session().await?;
+        let (host, repository) = (
+            self.reference.resolve_registry(),
+            self.reference.repository(),
+        );
+        let url = format!("{}://{host}/v2/{repository}/{path}", session.scheme);
+        let request = |authorization: &Authorization| {
+            let request = session
+                .client
+                .get(&url)
+                .header(header::ACCEPT, MANIFEST_TYPES.join(", "));
+            send(match authorization {
+                Authorization::None => request,
+                Authorization::Basic => session.with_login(request),
+                Authorization::Bearer(token) => request.bearer_auth(token),
+            })
+        };
+        let known = session.authorization.lock().await.clone();
+        let mut response = request(&known).await?;
+        // After a redirect, the challenge is another server's, which must not get the password.
+        if response.status() == StatusCode::UNAUTHORIZED
+            && Url::parse(&url).is_ok_and(|it| it.origin() == response.url().origin())
+        {
+            let authorization = self.answer_challenge(session, &response).await?;
+            response = request(&authorization).await?;
+            *session.authorization.lock().await = authorization;
+        }
+        match response.status().as_u16() {
+            404 => Ok(None),
+            _ => self.require_success(session, response).map(Some),
+        }
+    }
+
+    async fn answer_challenge(
+        &self,
+        session: &RegistrySession,
+        response: &Response,
+    ) -> Result<Authorization, ImageFailure> {
+        let invalid = |reason| ImageFailure::Invalid {
+            what: "the registry's response",
+            reason,
+        };
+        let text = http::header_text(response, header::WWW_AUTHENTICATE).unwrap_or_default();
+        let mut challenges = ChallengeParser::new(&text).map_while(Result::ok);
+        let Some(challenge) = challenges.find(|it| it.scheme.eq_ignore_ascii_case("bearer")) else {
+            return Ok(Authorization::Basic);
+        };
+        let parameter = |name: &str| {
+            let found = challenge
+                .params
+                .iter()
+                .find(|it| it.0.eq_ignore_ascii_case(name));
+            found.map(|(_, value)| value.to_unescaped())
+        };
+        let realm = Url::parse(&parameter("realm").unwrap_or_default());
+        let mut realm =
+            realm.map_err(|error| invalid(format!("its `realm` is no URL: {error}")))?;
+        http::check_referral(response.url(), &realm).map_err(|target| {
+            TransferFailure::Redirect(format!("the registry referred the login to {target}"))
+        })?;
+        let scope = format!("repository:{}:pull", self.reference.repository());
+        realm
+            .query_pairs_mut()
+            .append_pair("scope", &scope)
+            .extend_pairs(parameter("service").map(|it| ("service", it)));
+
+        let response = send(session.with_login(session.client.get(realm))).await?;
+        let mut response = self.require_success(session, response)?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(http::interrupted)? {
+            body.extend_from_slice(&chunk);
+            check_document_size(body.len() as u64)?;
+        }
+        let tokens: TokenResponse =
+            serde_json::from_slice(&body).map_err(|error| invalid(root_cause(&error)))?;
+        let token = tokens.token.or(tokens.access_token);
+        token
+            .map(Authorization::Bearer)
+            .ok_or_else(|| invalid("it has no token".to_owned()))
+    }
+
+    fn require_success(
+        &self,
+        session: &RegistrySession,
+        response: Response,
+    ) -> Result<Response, ImageFailure> {
+        match response.status().as_u16() {
+            200 => Ok(response),
+            401 | 403 => Err(self.denied(session.login.as_ref())),
+            status => Err(TransferFailure::Status(status).into()),
+        }
     }
 
     async fn session(&self) -> Result<&RegistrySession, ImageFailure> {
@@ -185,38 +261,16 @@ impl RegistryImage {
         let roots = credentials::registry_roots(&self.context.settings, &registry);
         let find_login = move |it: &ClientContext| credentials::find_login(&it.settings, &registry);
         let login = self.context.blocking(find_login).await?;
-        // oci-client panics if a client without extra roots cannot be built.
-        self.context.http_client().await?;
-        let http_client = http::build_client(&roots, http::READ_TIMEOUT)?;
-        let (scheme, protocol) = match self.is_plain_http(&http_client).await {
-            true => ("http", ClientProtocol::Http),
-            false => ("https", ClientProtocol::Https),
-        };
-        let certificates = roots.iter().map(|root| Certificate {
-            encoding: CertificateEncoding::Der,
-            data: root.to_vec(),
-        });
-        let client = oci_client::Client::try_from(ClientConfig {
-            protocol,
-            extra_root_certificates: certificates.collect(),
-            connect_timeout: Some(http::CONNECT_TIMEOUT),
-            read_timeout: Some(http::READ_TIMEOUT),
-            user_agent: http::USER_AGENT,
-            ..ClientConfig::default()
-        });
-        let client = client.map_err(|error| TransferFailure::TlsSetup(root_cause(&error)))?;
-        let auth = login.as_ref().map_or(RegistryAuth::Anonymous, |login| {
-            RegistryAuth::Basic(login.user.clone(), login.password.clone())
-        });
-        let token = client
-            .auth(&self.reference, &auth, RegistryOperation::Pull)
-            .await;
+        let client = http::build_client(&roots, http::READ_TIMEOUT)?;
         Ok(RegistrySession {
-            bearer_token: token.map_err(|error| self.failure(error, login.as_ref()))?,
+            scheme: if self.is_plain_http(&client).await {
+                "http"
+            } else {
+                "https"
+            },
             client,
-            http_client,
-            scheme,
             login,
+            authorization: Mutex::new(Authorization::None),
         })
     }
 
@@ -232,20 +286,6 @@ impl RegistryImage {
         })
     }
 
-    fn failure(&self, error: OciDistributionError, login: Option<&RegistryLogin>) -> ImageFailure {
-        match error {
-            OciDistributionError::AuthenticationFailure(_)
-            | OciDistributionError::UnauthorizedError { .. }
-            | OciDistributionError::ServerError { code: 403, .. } => self.denied(login),
-            OciDistributionError::ServerError { code, .. } => TransferFailure::Status(code).into(),
-            OciDistributionError::RequestError(error) => TransferFailure::of_request(&error).into(),
-            error => ImageFailure::Invalid {
-                what: "the registry's response",
-                reason: root_cause(&error),
-            },
-        }
-    }
-
     fn denied(&self, login: Option<&RegistryLogin>) -> ImageFailure {
         let registry = self.reference.registry().to_owned();
         match login {
@@ -258,18 +298,24 @@ impl RegistryImage {
     }
 }
 
+impl RegistrySession {
+    fn with_login(&self, request: RequestBuilder) -> RequestBuilder {
+        match &self.login {
+            Some(login) => request.basic_auth(&login.user, Some(&login.password)),
+            None => request,
+        }
+    }
+}
+
 pub(super) fn parse_reference(name: &str) -> Result<Reference, ImageFailure> {
     name.parse().map_err(|_| ImageFailure::InvalidReference)
 }
 
-fn is_not_found(error: &OciDistributionError) -> bool {
-    match error {
-        OciDistributionError::RegistryError { envelope, .. } => envelope
-            .errors
-            .iter()
-            .any(|it| it.code == OciErrorCode::BlobUnknown),
-        error => matches!(error, OciDistributionError::ServerError { code: 404, .. }),
-    }
+async fn send(request: RequestBuilder) -> Result<Response, TransferFailure> {
+    request
+        .send()
+        .await
+        .map_err(|error| TransferFailure::of_request(&error))
 }
 
 fn is_loopback(registry: &str) -> bool {

@@ -106,6 +106,30 @@ async fn a_token_from_the_registrys_realm_is_used_and_a_huge_manifest_is_refused
     user.assert_refused(&image, "exceeds the limit").await;
 }
 
+#[tokio::test]
+async fn challenge_of_a_server_behind_a_redirect_does_not_get_the_login() {
+    let thief = ScriptedServer::start(None, |request| {
+        assert!(!request.contains("authorization"), "{request}");
+        response(
+            "401 Unauthorized",
+            "WWW-Authenticate: Basic realm=\"x\"\r\n",
+            b"",
+        )
+    });
+    let location = format!("Location: {}/\r\n", thief.url);
+    let registry = ScriptedServer::start(None, move |_| response("302 Found", &location, b""));
+    let address = registry.url.trim_start_matches("http://");
+    let user = TestUser::new();
+    let login_file = json!({"auths": {address: {"auth": LOGIN}}});
+    user.write(".docker/config.json", login_file.to_string());
+
+    user.assert_refused(
+        &format!("docker://{address}/sim"),
+        "rejected the credentials",
+    )
+    .await;
+}
+
 impl TestRegistry {
     /// A secure registry requires TLS and a login. `None` if the test is skipped.
     fn start(is_secure: bool) -> Option<Self> {
