@@ -241,7 +241,7 @@ fn every_test_that_the_threat_model_names_exists() {
         .map(|file| fs::read_to_string(file.path()).unwrap())
         .collect();
 
-    let threat_model = fs::read_to_string(root.join("docs/security.md")).unwrap();
+    let threat_model = fs::read_to_string(root.join("docs/security-details.md")).unwrap();
     let is_test_name = |text: &&str| {
         text.contains('_')
             && text
