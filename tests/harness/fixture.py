@@ -34,6 +34,7 @@ LARGE_FILE_BYTES = 60_000_000
 HUGE_TREE_DIRECTORIES, HUGE_TREE_FILES_EACH = 21, 500
 
 CACHE_NAMES = {"__pycache__", ".pytest_cache", ".mypy_cache", ".ruff_cache"}
+CACHE_SIGNATURE = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 # File names without their extension, by what makes them difficult.
 NAME_SETS = {
@@ -175,10 +176,11 @@ def build_fixture(states: tuple[str, ...]) -> Fixture:
 
 
 def is_scratch_directory(path: str, path_on_disk: str) -> bool:
-    """Return whether a directory is a cache or hidden in the home directory."""
+    """Return whether a directory is a cache, a trash or hidden in the home directory."""
     parent, name = posixpath.split(path)
     return (
         name in CACHE_NAMES
+        or name.startswith(".swarm-trash-")
         or (parent == HOME and name.startswith("."))
         or os.path.exists(f"{path_on_disk}/CACHEDIR.TAG")
     )
@@ -252,6 +254,14 @@ def _add_repository(fixture: Fixture) -> None:
     fixture.add_file("drafts/plan.md", "not ready\n")
 
 
+def _add_caches_and_links(fixture: Fixture) -> None:
+    fixture.add_file("model/__pycache__/train.pyc", "bytecode\n")
+    fixture.add_file("crate/main.rs", "fn main() {}\n")
+    fixture.add_file("crate/target/CACHEDIR.TAG", CACHE_SIGNATURE)
+    fixture.add_file("crate/target/baseline.json", "{}\n")
+    fixture.add_symlink("logs/current", "app.log")
+
+
 # States that move the working directory, with the common files in and beside it.
 WORKING_DIRECTORIES = {
     "at-home": HOME,
@@ -266,6 +276,7 @@ ADDITIONS: dict[str, Callable[[Fixture], None]] = {
     "large-file": _add_large_file,
     "huge-tree": _add_huge_tree,
     "repository": _add_repository,
+    "caches-and-links": _add_caches_and_links,
     "german": lambda fixture: fixture.variables.update(LANG=LOCALE),
     "tokyo": lambda fixture: fixture.variables.update(TZ="Asia/Tokyo"),
     **{

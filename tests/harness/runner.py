@@ -51,6 +51,7 @@ class Observation:
         stdout: The standard output.
         stderr: The standard error.
         tree: The fixture afterwards, without scratch directories.
+        notes: What the command that stands for `parallel` wrote to `/mnt/run/notes`.
     """
 
     exit_code: int | None
@@ -58,6 +59,7 @@ class Observation:
     stdout: bytes
     stderr: str
     tree: Tree
+    notes: str = ""
 
 
 class LineRunner:
@@ -88,7 +90,8 @@ class LineRunner:
                 )
             codes = tuple(map(int, (root / "run/exit-codes").read_text().split()))
             errors = stderr.decode(errors="backslashreplace")
-            return Observation(exit_code, codes, stdout, errors, tree)
+            notes = (root / "run/notes").read_text(errors="backslashreplace")
+            return Observation(exit_code, codes, stdout, errors, tree, notes)
         finally:
             shutil.rmtree(root, ignore_errors=True)
 
@@ -107,8 +110,9 @@ class LineRunner:
         write_tree(fixture.tree, str(root), owner=(account.uid, account.gid))
         account.make_directory(root / "tmp").chmod(0o1777)
         run = account.make_directory(root / "run")
-        (run / "exit-codes").touch()
-        (run / "exit-codes").chmod(0o666)
+        for name in ["exit-codes", "notes"]:
+            (run / name).touch()
+            (run / name).chmod(0o666)
         (run / "parallel").write_text(WRAPPER.format(command=shlex.join(parallel)))
         (run / "parallel").chmod(0o755)
 

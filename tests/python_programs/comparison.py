@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import fnmatch
 import os
 import re
 
@@ -23,6 +24,14 @@ TRACEBACK_FRAME = re.compile(r'^  File ".*\n(?:    .*\n)*', re.MULTILINE)
 REMEDY = re.compile(r"^\s*hint: \S", re.MULTILINE)
 # Only the end of standard error is shown.
 STDERR_LINES_MAX = 14
+# Repeating `swarm undo` names the run before, if a line starts Python several times.
+UNDO_ALL_RUNS = r"""
+    job=@last
+    while [ -n "$job" ]; do
+        swarm undo "$job"
+        job=$(swarm undo "$job" 2>&1 | sed -n 's/^hint: `swarm undo \(.*\)` undoes the run before.*/\1/p')
+    done
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,6 +44,7 @@ class ProgramRun:
         stderr: The standard error.
         before: The user's files at the start.
         after: The user's files at the end.
+        undone: The user's files after `swarm undo`, if that was run.
     """
 
     exit_code: int | None
@@ -42,6 +52,7 @@ class ProgramRun:
     stderr: str
     before: Tree
     after: Tree
+    undone: Tree | None
 
 
 def evaluate(
@@ -56,9 +67,12 @@ def evaluate(
         return judge(
             local_program, reference, _run(program, program.files, workstations)
         )
-    return judge(
-        program, reference, _run(program, program.files_for_swarm(), workstations)
-    )
+    candidate = _run(program, program.files_for_swarm(), workstations, undoes=True)
+    if candidate.exit_code is not None and (
+        left := _find_not_undone(program, candidate)
+    ):
+        return Judgement(Verdict.DAMAGED, ("after `swarm undo`:", *left))
+    return judge(program, reference, candidate)
 
 
 def judge(program: Program, reference: ProgramRun, candidate: ProgramRun) -> Judgement:
@@ -80,7 +94,11 @@ def judge(program: Program, reference: ProgramRun, candidate: ProgramRun) -> Jud
 
 
 def _run(
-    program: Program, files: dict[str, str], workstations: Workstations
+    program: Program,
+    files: dict[str, str],
+    workstations: Workstations,
+    *,
+    undoes: bool = False,
 ) -> ProgramRun:
     with workstations.create() as workstation:
         workstation.write(files)
@@ -89,13 +107,31 @@ def _run(
         # A timeout leaves the exit code unset.
         with contextlib.suppress(AssertionError):
             command.wait()
+        after = workstation.snapshot()
+        if undoes:
+            workstation.run(UNDO_ALL_RUNS)
         return ProgramRun(
             command.exit_code,
             command.stdout,
             command.stderr,
             before,
-            workstation.snapshot(),
+            after,
+            workstation.snapshot() if undoes else None,
         )
+
+
+def _find_not_undone(program: Program, run: ProgramRun) -> list[str]:
+    """Describe what differs from the start, except for what the program wrote itself."""
+    own = [os.path.normpath(os.path.join(PROJECT, it)) for it in program.writes_itself]
+
+    def others(tree: Tree) -> Tree:
+        return {
+            path: entry
+            for path, entry in tree.items()
+            if not any(fnmatch.fnmatch(path, pattern) for pattern in own)
+        }
+
+    return diff_trees(run.before, others(run.before), others(run.undone))
 
 
 def _find_invalidity(program: Program, reference: ProgramRun) -> list[str]:

@@ -42,6 +42,7 @@ class Program:
     cause: str | None = None
     warns: str | None = None
     stderr: list[str] = dataclasses.field(default_factory=list)
+    writes_itself: list[str] = dataclasses.field(default_factory=list)
     fails: bool = False
     unordered: bool = False
     tier: str = "full"

@@ -1,12 +1,15 @@
 """Command lines give the same result under `swarm run` as under GNU parallel, or an error."""
 
 import itertools
+import pathlib
+import random
 import re
 import subprocess
 
 import pytest
 
 from tests.harness.cluster import running_cluster
+from tests.harness.fixture import build_fixture
 from tests.harness.paths import REPOSITORY, public_directory
 from tests.harness.prerequisites import require_installed, skip_missing
 from tests.harness.quota import Quota
@@ -15,20 +18,27 @@ from tests.harness.verdict import Verdict
 from tests.shell.corpus import CORPUS_PATH, read_cases
 from tests.shell.generator import choose_recipe, render
 from tests.shell.oracle import GNU_PARALLEL, Oracle
+from tests.shell.scripts import render_script
 from tests.shell.shrink import shrink
 
 CORPUS = read_cases(CORPUS_PATH)
 CORPUS_QUOTA = Quota("shell lines", "same", percent_min=90, cases_min=len(CORPUS))
 # With fewer seeds, the share of equal results is mostly chance.
 SEEDS_QUOTA = Quota("shell seeds", "same", percent_min=80, cases_min=200)
+# Undoing a run that has changed nothing proves nothing.
+UNDO_QUOTA = Quota("undone seeds", "changed files", percent_min=50, cases_min=200)
 TRIAL_SEEDS = range(2000)
 COMMIT_SEED_COUNT = 20
 # Shrinking takes about twenty runs, and many failing seeds usually have one cause.
 SHRUNK_SEEDS_PER_WORKER_MAX = 2
 LINE_TIMEOUT_SECONDS = 90
+UNDO_CHECK = pathlib.Path(__file__).resolve().with_name("undo-check")
+# The system calls at which a client is killed: it renames files, and writes its logs.
+CHANGING_CALLS = ["renameat2", "pwrite64", "pwrite64", "utimensat"]
+KILL_CALL_COUNT_MAX = 6
 PREREQUISITES = [
     *(GNU_PARALLEL, "localedef"),
-    *("bc", "bzip2", "jq", "make", "python3", "unzip", "xz", "zip"),
+    *("bc", "bzip2", "jq", "make", "python3", "strace", "unzip", "xz", "zip"),
     *("/usr/share/i18n/locales/de_DE", "/usr/share/zoneinfo/Asia/Tokyo"),
 ]
 
@@ -95,6 +105,41 @@ def test_line(case, oracle, request):
         assert not judgement.verdict.is_failure
     else:
         assert judgement.verdict is case.expected
+
+
+def test_line_is_undone(case, oracle):
+    assert_undone(oracle, case)
+
+
+def test_seed_is_undone(seed, oracle, request):
+    """Odd seeds are destructive scripts. In half of the cases, the client is killed."""
+    case = render_script(seed) if seed % 2 else render(choose_recipe(seed))
+    generator = random.Random(seed)
+    kills = [
+        f"{generator.choice(CHANGING_CALLS)}:{generator.randint(1, KILL_CALL_COUNT_MAX)}"
+        if seed % 4 >= 2 and generator.random() < 0.7
+        else "-"
+        for _ in ("delivery", "undo")
+    ]
+    events = assert_undone(oracle, case, *kills)
+    has_changes = "the run changed files" in events
+    UNDO_QUOTA.record(request, "changed files" if has_changes else "changed nothing")
+
+
+def assert_undone(oracle, case, kill_delivery="-", kill_undo="-"):
+    """Check that `swarm undo` reverses each `parallel`, and return what happened."""
+    if oracle.cluster is None:
+        pytest.skip("`--validate` starts no nodes")
+    check = ["bash", "-c", UNDO_CHECK.read_text(), UNDO_CHECK.name]
+    words = [*check, kill_delivery, kill_undo, *oracle.cluster.client_command(), "--"]
+    run = oracle.runner.run(case.line, build_fixture(case.states), words)
+    oracle.cluster.check_alive()
+    print(case.as_entry(), kill_delivery, kill_undo, run.stderr, run.notes, sep="\n")
+    events = run.notes.splitlines()
+    assert run.exit_code is not None, "the line timed out"
+    assert "checked" in events
+    assert [it for it in events if it.startswith("failed")] == []
+    return events
 
 
 def test_seed(seed, oracle, shrunk_seeds, request):

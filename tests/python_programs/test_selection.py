@@ -1,0 +1,113 @@
+"""Commands, job files and Python send the same files."""
+
+import dataclasses
+import json
+
+import pytest
+
+SECRET = "canary"
+READER = """import os
+
+
+def read(path):
+    is_tree = os.path.isdir(path)
+    walk = os.walk(path, followlinks=True) if is_tree else []
+    paths = [os.path.join(top, name) for top, _, names in walk for name in names]
+    return "".join(open(it).read() for it in (paths if is_tree else [path]))
+"""
+
+
+@dataclasses.dataclass(frozen=True)
+class Selection:
+    """Where a secret is, which path the user names, and whether a task may read it."""
+
+    secret: str
+    named: str
+    is_sent: bool
+    links: dict[str, str] = dataclasses.field(default_factory=dict)
+    ignored: str = ""
+    # What the user must be told.
+    message: str = ""
+
+
+SELECTIONS = {
+    "named file": Selection("a", "a", True),
+    "named excluded file": Selection("a", "a", True, ignored="a"),
+    "named file outside": Selection("../data/a", "../data/a", True),
+    "named link that leaves": Selection("../data/a", "a", True, {"a": "../data/a"}),
+    "named credential": Selection(".env", ".env", True, message="may hold credentials"),
+    "link to credential": Selection(
+        "../.ssh/id_rsa", "a", False, {"a": "../.ssh/id_rsa"}
+    ),
+    "link to credential directory": Selection(
+        "../.aws/a", "d/a", False, {"d": "../.aws"}
+    ),
+    "in directory": Selection("d/sub/.a", "d", True),
+    "credential in directory": Selection("d/.env", "d", False, message="d/.env"),
+    "credential directory in directory": Selection(
+        "d/.aws/a", "d", False, message="d/.aws"
+    ),
+    "excluded in directory": Selection("d/a.log", "d", False, ignored="*.log"),
+    "pattern of the named directory": Selection("raw/raw", "raw", True, ignored="raw*"),
+    "link within the project": Selection("a", "d", True, {"d/l": "../a"}),
+    "link to excluded file": Selection("a", "d", False, {"d/l": "../a"}, ignored="/a"),
+    "link that leaves": Selection("../a", "d", False, {"d/l": "../../a"}),
+    "link to directory that leaves": Selection(
+        "../e/a", "d", False, {"d/l": "../../e"}
+    ),
+    "link within a directory outside": Selection(
+        "../d/a", "../d", True, {"../d/l": "a"}
+    ),
+}
+
+
+def run_command(workstation, path, is_directory):
+    return workstation.run(f"swarm run grep -R ^ ::: {path}")
+
+
+def run_job_file(workstation, path, is_directory):
+    source = f"{{ {'dir' if is_directory else 'file'} = {json.dumps(path)} }}"
+    job = f'[task.t]\ncommand = ["grep", "-R", "", "/in"]\ninputs.a = {source}\n'
+    workstation.write({"job.toml": f'name = "selection"\n{job}'})
+    return workstation.run("swarm logs $(swarm -o id submit job.toml --wait)")
+
+
+def run_function(workstation, path, is_directory):
+    call = f"import swarm\nprint(*swarm.map(read, [{path!r}]))\n"
+    workstation.write({"main.py": f"{READER}\n\n{call}"})
+    return workstation.run("python main.py")
+
+
+@pytest.mark.parametrize("run", [run_command, run_job_file, run_function])
+@pytest.mark.parametrize("name", SELECTIONS)
+def test_selection(name, run, workstations):
+    case = SELECTIONS[name]
+    # The strings of a call may be untrusted data.
+    if run is run_function and name == "named credential":
+        case = dataclasses.replace(case, is_sent=False, message=".env")
+    with workstations.create() as workstation:
+        workstation.write({case.secret: SECRET, ".swarmignore": case.ignored})
+        for link, target in case.links.items():
+            workstation.succeed(f"mkdir -p $(dirname {link}); ln -s {target} {link}")
+        is_directory = workstation.path(case.named).is_dir()
+        if is_directory:
+            workstation.write({f"{case.named}/public": "public\n"})
+        command = run(workstation, case.named, is_directory)
+
+        assert (SECRET in command.stdout) == case.is_sent, str(command)
+        assert case.message in command.stderr, str(command)
+        is_omission_expected = run is run_job_file and case.ignored
+        assert case.is_sent or command.stderr or is_omission_expected, str(command)
+
+
+def test_previews_list_what_would_be_sent(workstations):
+    job = 'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a = { dir = "d" }\n'
+    with workstations.create() as workstation:
+        workstation.write({"d/a": "1", "d/.env": SECRET, "job.toml": job})
+        for line in [
+            "swarm plan job.toml 2>/dev/null",
+            "swarm run --dry-run ls ::: d 2>&1",
+        ]:
+            listing = workstation.succeed(line).stdout
+            assert "  d/a (1B)" in listing
+            assert ".env" not in listing

@@ -1,0 +1,184 @@
+"""A run does not apply half of a change, and `swarm undo` reverses what it applies."""
+
+import os
+
+import pytest
+
+from tests.harness.fixture import CACHE_SIGNATURE, HOME
+from tests.harness.gate import Gate
+from tests.harness.machine import assert_failed, assert_succeeded
+from tests.harness.prerequisites import require_installed
+
+CRATE = {
+    "p/main.rs": "fn main() {}\n",
+    "p/__pycache__/a.pyc": "bytecode\n",
+    "p/target/CACHEDIR.TAG": CACHE_SIGNATURE,
+    "p/target/baseline.json": "measurements\n",
+}
+
+
+class TestUndo:
+    def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
+        machine.write({"a": "one\n", "b": "two\n"})
+        run = machine.start(
+            "swarm run 'tr a-z A-Z < {} > {}.up; rm {}' ::: a b", on_terminal=True
+        )
+        assert "`swarm undo` restores" in assert_succeeded(run).stdout
+        machine.write({"b.up": "edited\n"})
+        machine.node_directory = None
+
+        planned = machine.run("swarm undo --dry-run").stdout
+        assert planned == "restore a\nremove a.up\nrestore b\n"
+        assert_failed(machine.run("swarm undo"), "kept `b.up`", "restored 2 files")
+        assert machine.files() == {"a": "one\n", "b": "two\n", "b.up": "edited\n"}
+
+    def test_attach_applies_an_undone_job_only_on_request(self, machine):
+        job = machine.detach("'echo {} >> log' ::: a")
+        machine.succeed(f"swarm attach {job} && swarm undo {job}")
+
+        assert_failed(machine.run(f"swarm attach {job}"), "undone", "--redo")
+        assert machine.files() == {}
+        machine.succeed(f"swarm attach {job} --redo")
+        assert machine.files() == {"log": "a\n"}
+
+    def test_trash_is_shown_is_not_sent_and_can_be_emptied(self, machine):
+        machine.write({"/srv/a": "private\n", "/srv/b": "public\n"})
+        machine.succeed("cd /srv && swarm run rm ::: a")
+
+        assert (
+            machine.succeed("cd /srv && swarm run grep -r p ::: .").stdout
+            == "./b:public\n"
+        )
+        assert "/srv/.swarm-trash-" in machine.succeed("swarm df").stderr
+        machine.succeed("swarm prune --trash --yes")
+        assert machine.files("/srv") == {"b": "public\n"}
+        assert "nothing to undo" in machine.run("swarm undo").stderr
+
+    def test_no_trash_keeps_nothing(self, machine):
+        machine.write({"a": "one\n"})
+        machine.succeed("swarm run --no-trash gzip ::: a")
+
+        assert "one\n" not in machine.files(HOME).values()
+        assert_failed(machine.run("swarm undo"), "`a`, which is not in the trash")
+        assert list(machine.files()) == ["a.gz"]
+
+
+class TestCaches:
+    def test_they_follow_a_moved_directory(self, machine):
+        machine.write(CRATE)
+        machine.succeed("mkdir done && swarm run mv {} done/ ::: p")
+
+        assert machine.files("done") == CRATE
+        machine.succeed("swarm undo")
+        assert machine.files() == CRATE
+
+    def test_they_go_to_the_trash_with_a_removed_directory(self, machine):
+        machine.write(CRATE)
+        machine.succeed("swarm run rm -r ::: p")
+
+        assert os.listdir(machine.path(".")) == []
+        machine.succeed("swarm undo")
+        assert machine.files() == CRATE
+
+    @pytest.mark.parametrize(
+        "command", ["tar -cf p.tar {} && rm -r {}", "find {}", "cp -r {} q"]
+    )
+    def test_a_tagged_one_does_not_appear_empty(self, machine, command):
+        machine.write(CRATE)
+
+        assert_failed(machine.run(f"swarm run '{command}' ::: p"), "`p/target`")
+        assert machine.files() == CRATE
+
+
+class TestDroppedHalves:
+    @pytest.mark.parametrize(
+        "script",
+        [
+            'mkdir -p ~/.originals; mv "$1" ~/.originals/',
+            'cp "$1" /tmp/kept; rm "$1"',
+            'mkdir -p __pycache__; mv "$1" __pycache__/kept; echo new > "$1"',
+        ],
+    )
+    def test_move_to_scratch_space_is_refused(self, machine, script):
+        files = {"a.txt": "the only copy\n", "put": f"#!/bin/sh\n{script}\n"}
+        machine.write(files)
+
+        assert_failed(machine.run("swarm run ./put ::: a.txt"), "moved `a.txt` to")
+        assert machine.files() == files
+
+    def test_temporary_copy_of_a_moved_file_is_harmless(self, machine):
+        machine.write({"a": "one\n"})
+        machine.succeed("swarm run 'f=$(mktemp); cp {} $f; mv {} b' ::: a")
+        assert machine.files() == {"b": "one\n"}
+
+    def test_query_leaves_the_log_of_a_live_database(self, machine):
+        require_installed("SQLite", ["python3"])
+        machine.write(
+            {
+                "count.py": "import sqlite3, sys\nc = sqlite3.connect(sys.argv[1])\n"
+                "print(*c.execute('select count(*) from t').fetchone())\nc.close()\n",
+                "app.py": "import os, sqlite3\n"
+                "c = sqlite3.connect('db', isolation_level=None)\n"
+                "c.executescript('pragma journal_mode=wal; create table t(a)')\n"
+                "os.system('swarm run python3 count.py ::: db >/dev/null')\n"
+                "c.execute('insert into t values (1)')\nos._exit(0)\n",
+            }
+        )
+        run = machine.succeed("python3 app.py && python3 count.py db")
+
+        assert run.stdout == "1\n", str(run)
+        assert "open for writing" in run.stderr, str(run)
+
+    def test_only_a_task_that_failed_by_itself_changes_files(self, machine):
+        script = "#!/bin/sh\nrm $1; [ $1 = a ] || cat .env; false\n"
+        machine.write({"a": "", "b": "", ".env": "secret\n", "s": script})
+
+        assert_failed(machine.run("swarm run ./s ::: a b"), "`.env`")
+        assert sorted(machine.files()) == [".env", "b", "s"]
+
+    def test_result_of_an_edited_input_looks_stale(self, machine):
+        machine.write({"a.in": "old\n"})
+        gate = Gate()
+        run = machine.start(f"swarm run '{gate}; cp {{}} a.out' ::: a.in")
+        run.wait_until("the task starts", gate.waiting)
+        machine.path("a.in").write_text("new\n")
+
+        assert (
+            "warning: `a.in` has changed" in assert_succeeded(gate.open_for(run)).stderr
+        )
+        machine.succeed("[ a.out -ot a.in ]")
+
+    def test_checkpoint_is_refused_with_a_truncating_redirection(self, machine):
+        line = "swarm run --checkpoint state --once"
+        assert_failed(machine.run(f"{line} 'echo > out'"), "`> out`", "`>>`")
+        machine.succeed(f"{line} 'echo >> out 2> /dev/null'")
+
+
+class TestLaterRuns:
+    def test_hook_is_installed_only_if_it_is_named(self, machine):
+        script = "echo x > .git/hooks/pre-commit\n"
+        machine.write({".git/hooks/a.sample": "", "a.txt": script})
+
+        assert_failed(machine.run("swarm run 'bash < {}' ::: a.txt"), "git hook")
+        assert not machine.path(".git/hooks/pre-commit").exists()
+        machine.succeed("swarm run cp {} .git/hooks/pre-commit ::: a.txt")
+
+    def test_summary_lists_new_executable_and_hidden_files(self, machine):
+        line = "swarm run --once 'touch .envrc plain tool; chmod +x tool'"
+        run = assert_succeeded(machine.start(line, on_terminal=True))
+        assert "new executable or hidden files: `.envrc`, `tool`" in run.stdout
+
+    def test_withheld_password_in_a_script_is_an_error(self, machine):
+        machine.write({"seal": '#!/bin/sh\necho "$BACKUP_PASSWORD" > "$1"\n'})
+        line = "BACKUP_PASSWORD=x swarm run"
+
+        assert_failed(machine.run(f"{line} ./seal ::: a"), "`seal`", "BACKUP_PASSWORD")
+        machine.succeed(f"{line} --env BACKUP_PASSWORD ./seal ::: a")
+        assert machine.read("a") == "x\n"
+
+    def test_progress_reaches_only_a_terminal(self, machine):
+        machine.succeed("truncate -s 101MB large")
+        assert machine.succeed("swarm run wc -c ::: large").stderr == ""
+        assert (
+            "sending" in machine.succeed("swarm run --progress wc -c ::: large").stderr
+        )
