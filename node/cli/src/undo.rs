@@ -47,7 +47,7 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
     let changes = pluralize(report.skipped.len() as u64, "change");
     Err(
         ApiError::new(ErrorCode::Failed, format!("{changes} cannot be undone"))
-            .hint("move the files that were kept out of the way, and run `swarm undo` again"),
+            .hint("once you have removed the causes, run `swarm undo` again to finish"),
     )
 }
 

@@ -53,7 +53,7 @@ pub struct UndoReport {
     pub was_undone: bool,
     /// With `was_undone`, the latest run in the same directory that can still be undone.
     pub earlier_job: Option<String>,
-    /// What has become of each path, apart from directories.
+    /// What has become of each file and cache.
     pub actions: BTreeMap<String, UndoAction>,
     /// A sentence for each change that was not reversed.
     pub skipped: Vec<String>,

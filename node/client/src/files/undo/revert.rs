@@ -37,6 +37,10 @@ pub(super) struct RunReverter<'a> {
     blocked_paths: HashSet<&'a WorkspacePath>,
     /// The moved files that could not go back, and therefore keep their new names.
     pinned_inodes: HashSet<u64>,
+    /// The inodes of the files that each task has moved.
+    moved_inodes: HashSet<(TaskResultId, u64)>,
+    /// The paths at which the run has found nothing.
+    created_paths: HashSet<&'a WorkspacePath>,
     report: UndoReport,
 }
 
@@ -58,6 +62,8 @@ enum SkipReason {
     Occupied(Option<WorkspacePath>),
     /// The file was moved, and has been edited, replaced or removed under its new name.
     MovedAndChanged,
+    /// The user has moved or removed the file or its directory.
+    Missing,
     NotEmpty,
     /// Another message has the reason.
     Consequence,
@@ -84,7 +90,17 @@ impl<'a> RunReverter<'a> {
             UndoRecord::Delivery(delivery) => Some(delivery.staging_prefix.as_str()),
             _ => None,
         });
+        let created_paths = entries.iter().filter_map(|entry| match &entry.record {
+            UndoRecord::Change { path, change, .. } => matches!(
+                **change,
+                RecordedChange::CreatedDirectory | RecordedChange::Placed { old: None, .. }
+            )
+            .then_some(path),
+            _ => None,
+        });
         Self {
+            created_paths: created_paths.collect(),
+            moved_inodes: HashSet::new(),
             log,
             entries,
             trash,
@@ -145,6 +161,7 @@ impl<'a> RunReverter<'a> {
                 OriginalFate::Kept(kept) => self.status(kept).is_ok_and(|it| it.is_some()),
                 OriginalFate::NotKept => false,
                 OriginalFate::Moved(staged) => {
+                    self.moved_inodes.insert((change.task, old.status.inode));
                     let new_paths = new_paths.get(&old.status.inode).into_iter().flatten();
                     self.link_moved_file(change, old, new_paths.copied().chain([staged]));
                     true
@@ -201,6 +218,15 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Consequence);
         }
         let current = self.status(change.path)?;
+        if let RecordedChange::Metadata { old, .. } = change.change
+            && self.moved_inodes.contains(&(change.task, old.inode))
+            && current.is_none_or(|it| it.inode != old.inode)
+        {
+            return Err(SkipReason::Consequence);
+        }
+        if current.is_none() && self.has_vanished(change)? {
+            return Err(SkipReason::Missing);
+        }
         match change.change {
             RecordedChange::Placed { new, old } => {
                 self.revert_placement(change, current, new, old.as_ref())
@@ -208,7 +234,7 @@ impl<'a> RunReverter<'a> {
             RecordedChange::Removed(old) => self.revert_removal(change, current, old),
             RecordedChange::CreatedDirectory => self.remove_directory(change, current),
             RecordedChange::RemovedDirectory { mode } => {
-                self.create_directory(change.path, current, *mode)
+                self.create_directory(change, current, *mode)
             }
             RecordedChange::MovedDirectory { from, inode } => {
                 self.move_directory(change.path, current, from, *inode)
@@ -227,6 +253,23 @@ impl<'a> RunReverter<'a> {
         }
     }
 
+    /// Whether the user has taken away a file that the run has changed, or a directory around it. The
+    /// change may live on under another name.
+    fn has_vanished(&mut self, change: &PendingChange<'_>) -> io::Result<bool> {
+        let mut outermost = change.path.clone();
+        for ancestor in change.path.ancestors().skip(1) {
+            if self.status(&ancestor)?.is_some() {
+                break;
+            }
+            outermost = ancestor;
+        }
+        let needs_file = matches!(
+            change.change,
+            RecordedChange::Appended { .. } | RecordedChange::Metadata { .. }
+        );
+        Ok((needs_file || outermost != *change.path) && !self.created_paths.contains(&outermost))
+    }
+
     fn revert_placement(
         &mut self,
         change: &PendingChange<'_>,
@@ -239,12 +282,15 @@ impl<'a> RunReverter<'a> {
         {
             return self.remove_spare_link(old);
         }
+        if self.pinned_inodes.contains(&new.inode) {
+            return Err(SkipReason::Consequence);
+        }
         if let Some(current) = current {
-            if !has_same_stamp(&current, new) {
+            // A copy of a moved file cannot go back, so it has to stay.
+            let is_copy =
+                current.inode != new.inode && self.moved_inodes.contains(&(change.task, new.inode));
+            if is_copy || !has_same_stamp(&current, new) || current.mode != new.mode {
                 return Err(SkipReason::Changed);
-            }
-            if self.pinned_inodes.contains(&current.inode) {
-                return Err(SkipReason::Consequence);
             }
         }
         let source = old.map(|old| self.find_original(change, old)).transpose()?;
@@ -310,9 +356,7 @@ impl<'a> RunReverter<'a> {
         if !self.simulate(path, Some(old.status)) {
             self.tree.rename(source, path)?;
         }
-        if !old.status.is_directory() {
-            self.note(path, UndoAction::Restored);
-        }
+        self.note(path, UndoAction::Restored);
         Ok(())
     }
 
@@ -375,23 +419,29 @@ impl<'a> RunReverter<'a> {
 
     fn create_directory(
         &mut self,
-        path: &WorkspacePath,
+        change: &PendingChange<'_>,
         current: Option<FileStatus>,
         mode: u32,
     ) -> StepResult {
-        if current.is_some_and(|it| !it.is_directory()) {
-            return Err(SkipReason::Occupied(None));
+        let path = change.path;
+        match current {
+            Some(current) if !current.is_directory() => return Err(SkipReason::Occupied(None)),
+            // The user has created it again, or it was never removed.
+            Some(_) if change.entry.state == RecordState::Pending => return Ok(()),
+            _ => {}
         }
         if self.is_dry_run() {
+            // Any directory will do as a stand-in.
+            let stand_in = self.tree.status(&WorkspacePath::root())?;
+            self.simulate(path, stand_in);
             return Ok(());
         }
         if current.is_none() {
+            self.log
+                .set_state(change.entry.offset, RecordState::Started)?;
             self.tree.create_directory(path, 0o700)?;
         }
-        if current.is_none_or(|it| it.mode != mode) {
-            self.tree.set_mode(path, mode)?;
-        }
-        Ok(())
+        Ok(self.tree.set_mode(path, mode)?)
     }
 
     fn move_directory(
@@ -639,14 +689,14 @@ impl<'a> RunReverter<'a> {
             self.pinned_inodes.insert(old.status.inode);
         }
         let in_trash = |kept: &WorkspacePath| format!("; the original is `{kept}`");
+        let original = match old.map(|old| &old.fate) {
+            Some(OriginalFate::Kept(kept)) => in_trash(kept),
+            _ => String::new(),
+        };
         let path = change.path.display_from(&self.base);
         self.report.skipped.push(match reason {
             SkipReason::Consequence => return,
             SkipReason::Changed => {
-                let original = match old.map(|old| &old.fate) {
-                    Some(OriginalFate::Kept(kept)) => in_trash(kept),
-                    _ => String::new(),
-                };
                 format!("kept `{path}`, which changed after the job{original}")
             }
             SkipReason::Occupied(kept) => {
@@ -658,8 +708,11 @@ impl<'a> RunReverter<'a> {
                     "cannot restore `{path}`, which was moved and has changed under its new name"
                 )
             }
+            SkipReason::Missing => {
+                format!("cannot undo the change to `{path}`, because it or its directory is no longer there{original}")
+            }
             SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
-            SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}"),
+            SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
         });
     }
 

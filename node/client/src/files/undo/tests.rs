@@ -139,6 +139,54 @@ fn move_onto_another_link_of_the_same_file_is_reversed() {
 }
 
 #[test]
+fn moved_file_stays_if_it_cannot_go_back_and_returns_when_it_can() {
+    let run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).link("b", "a").remove("a")]);
+    let aside = run.root.join("aside");
+    fs::rename(run.local("b"), &aside).unwrap();
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+
+    fs::copy(&aside, run.local("b")).unwrap();
+    let time = fs::metadata(&aside).unwrap().modified().unwrap();
+    File::open(run.local("b"))
+        .unwrap()
+        .set_modified(time)
+        .unwrap();
+    undo_latest(&run);
+    assert_eq!(run.files(), ["b=1"]);
+
+    fs::rename(&aside, run.local("b")).unwrap();
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=1"]);
+}
+
+#[test]
+fn change_in_a_renamed_directory_does_not_count_as_undone() {
+    let run = TestRun::new().sent("d/log", "0");
+    run.apply(&[&run.result(0).append("d/log", "1").write("d/new", "2")]);
+    fs::rename(run.local("d"), run.local("e")).unwrap();
+    assert_eq!(undo_latest(&run).skipped.len(), 2);
+
+    fs::rename(run.local("e"), run.local("d")).unwrap();
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["d/log=0"]);
+}
+
+#[test]
+fn later_change_of_a_mode_survives() {
+    let run = TestRun::new().sent("a", "1").sent("d/x", "2");
+    run.apply(&[&run.result(0).write("a", "x").remove("d").remove("d/x")]);
+    fs::create_dir(run.local("d")).unwrap();
+    for name in ["a", "d"] {
+        fs::set_permissions(run.local(name), fs::Permissions::from_mode(0o700)).unwrap();
+    }
+    undo_latest(&run);
+    for name in ["a", "d"] {
+        assert_eq!(fs::metadata(run.local(name)).unwrap().mode() & 0o777, 0o700);
+    }
+}
+
+#[test]
 fn what_an_undo_removes_is_in_the_trash() {
     let run = TestRun::new().sent("a", "1").sent("log", "0");
     let result = run.result(0).write("a", "x").write("new", "y");
@@ -274,7 +322,9 @@ fn trash_keeps_to_a_tenth_of_the_disk_and_drops_the_oldest_run_first() {
     for name in ["a", "b", "c"] {
         run = run.sent(name, &name.repeat(40 << 10));
         run.number += 1;
-        assert_eq!(run.apply(&[&run.result(0).remove(name)]), NO_PROBLEMS);
+        let mut applier = run.open();
+        applier.apply(vec![run.result(0).remove(name).changes()]);
+        assert_eq!(applier.take_warnings().len(), usize::from(name == "c"));
     }
     let names = Vec::from_iter(run.trashed_files().iter().map(|it| it[..1].to_owned()));
     assert_eq!(names, ["b", "c"]);
