@@ -42,6 +42,7 @@ SELECTIONS = {
     "link to credential directory": Selection(
         "../.aws/a", "d/a", False, {"d": "../.aws"}
     ),
+    "named link to excluded file": Selection("b", "a", False, {"a": "b"}, ignored="b"),
     "in directory": Selection("d/sub/.a", "d", True),
     "credential in directory": Selection("d/.env", "d", False, message="d/.env"),
     "credential directory in directory": Selection(
@@ -96,7 +97,7 @@ def test_selection(name, run, workstations):
 
         assert (SECRET in command.stdout) == case.is_sent, str(command)
         assert case.message in command.stderr, str(command)
-        is_omission_expected = run is run_job_file and case.ignored
+        is_omission_expected = run is run_job_file and is_directory and case.ignored
         assert case.is_sent or command.stderr or is_omission_expected, str(command)
 
 

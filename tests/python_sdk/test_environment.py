@@ -286,7 +286,7 @@ def test_credentials_in_a_package_are_not_shipped(
         return sorted(path.name for path in Path(vault.__path__[0]).rglob("*"))
 
     assert list(swarm.map(shipped_files, [0])) == [["__init__.py", "table.csv"]]
-    assert capsys.readouterr().err.count("may hold credentials") == 3
+    assert capsys.readouterr().err.count("is not shipped") == 3
 
 
 def test_placement_note_is_printed_when_it_changes(

@@ -75,6 +75,7 @@ class TestDelivery:
                 echo 'succeeded on a full disk'
             rm filler && cp -r . ../after-failure
             swarm attach @last && cp -r . ../after-attach
+            rm -rf ../after-*/.swarm-trash-*
         """
         disk = ["--perms", "0777", "--size", str(1 << 20), "--tmpfs", PROJECT]
         run = assert_succeeded(machine.start(script, mounts=disk))

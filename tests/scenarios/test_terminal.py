@@ -17,7 +17,7 @@ class TestTerminal:
         run = machine.start("swarm run gzip ::: a b c", on_terminal=True)
 
         screen = ESCAPE_SEQUENCE.sub("", assert_succeeded(run).stdout)
-        summary = r"^3 tasks on [123] machines?, 3 files written, 3 removed$"
+        summary = r"^3 tasks on [123] machines?, 3 files written, 3 removed; `swarm undo` "
         assert re.search(summary, screen.strip().splitlines()[-1])
         assert run.is_terminal_echoing()
         assert machine.succeed("swarm run gunzip ::: *.gz").stderr == ""
@@ -100,7 +100,7 @@ class TestOutput:
         machine.succeed("swarm run echo ::: apple banana")
         lines = machine.succeed("swarm show @last --tasks").stdout.splitlines()
 
-        for index, item in enumerate(["apple", "banana"]):
-            [row] = [line for line in lines if f"[{index}]" in line]
+        for number, item in enumerate(["apple", "banana"], start=1):
+            [row] = [line for line in lines if f"task {number}" in line]
             assert re.search(r"\bnode[123]\b", row)
             assert item in row

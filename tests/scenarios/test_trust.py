@@ -113,7 +113,7 @@ class TestHostileResults:
         gate = Gate()
         script = f"""#!/bin/bash
             case $1 in
-                plant) ln -s ../documents out ;;
+                plant) mkdir elsewhere; ln -s elsewhere out ;;
                 write) {gate}; mkdir out; echo evil | tee out/thesis.txt > out/new ;;
             esac
         """
@@ -122,6 +122,7 @@ class TestHostileResults:
         run.wait_until("the link arrives", machine.path("out").is_symlink)
 
         assert_failed(gate.open_for(run), "`out")
+        assert machine.files("elsewhere") == {}
         self.assert_nothing_escaped(machine)
 
     def run_forged(self, machine, script, name, forged):

@@ -20,7 +20,9 @@ pub fn capture_error(error: &CaptureError) -> ApiError {
         CaptureError::Withheld { name, reason, .. } if reason.can_be_passed() => {
             Some(Remedy::PassVariable(name.clone()))
         }
-        CaptureError::LinkToCredential { target, .. } => Some(Remedy::Include(target.to_string())),
+        CaptureError::LinkToWithheldFile { target, .. } => {
+            Some(Remedy::Include(target.to_string()))
+        }
         CaptureError::UnsentDiskUsage(directory) => Some(Remedy::Include(directory.clone())),
         _ => None,
     };

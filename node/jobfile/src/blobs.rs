@@ -151,7 +151,7 @@ impl<'a> JobBlobLoader<'a> {
     pub(super) fn new(base: &Path, options: &'a JobFileLoadOptions<'a>) -> Self {
         let base = std::path::absolute(base).unwrap_or_else(|_| base.to_owned());
         Self {
-            selector: (!options.confined).then(|| selector_for(&base)).flatten(),
+            selector: (!options.confined).then(|| selector_for(&base)),
             warnings: BTreeSet::new(),
             files: BTreeMap::new(),
             base,
@@ -305,15 +305,20 @@ impl<'a> JobBlobLoader<'a> {
         Ok((hash, len))
     }
 
-    /// Warns about a credential that the job file names, and rejects a link to one under another name.
+    /// Warns about a credential that the job file names, and rejects a link to a withheld file.
     fn check_named(
         &mut self,
         path: &Path,
         task_path: PathWithTaskName<'_>,
     ) -> Result<(), JobFileErrorWithSpan> {
-        match self.selector.as_ref().map(|it| it.classify_named_path(path)) {
-            Some(NamedPath::DisguisedCredential { target, .. }) => Err(task_path.error(format!(
-                "leads through a symbolic link to `{target}`, which looks like a credential; name that path to send it"
+        let named = self
+            .selector
+            .as_mut()
+            .map(|it| it.classify_named_path(path))
+            .transpose();
+        match named.map_err(|error| task_path.error(DirectoryWalkError::from(error).to_string()))? {
+            Some(NamedPath::Disguised { target, reason, .. }) => Err(task_path.error(format!(
+                "leads through a symbolic link to `{target}`, which {reason}; name that path to send it"
             ))),
             Some(NamedPath::Credential) => {
                 self.warnings.insert(named_credential_warning(task_path.path()?));
@@ -657,13 +662,13 @@ impl<'a> JobBlobLoader<'a> {
 }
 
 /// The project is the current directory if the job file is in it, and otherwise the job file's.
-fn selector_for(base: &Path) -> Option<FileSelector> {
+fn selector_for(base: &Path) -> FileSelector {
     let home = std::env::home_dir();
     let current = std::env::current_dir().ok();
     let current = current.filter(|it| base.canonicalize().is_ok_and(|base| base.starts_with(it)));
-    let of_current = current.and_then(|it| FileSelector::in_directory(&it, home.as_deref()));
+    let of_current = current.map(|it| FileSelector::in_directory(&it, home.as_deref()));
     let of_project = of_current.filter(|it| it.project().is_some());
-    of_project.or_else(|| FileSelector::in_directory(base, home.as_deref()))
+    of_project.unwrap_or_else(|| FileSelector::in_directory(base, home.as_deref()))
 }
 
 /// Checks that a list item can be passed as a command-line argument or environment variable.

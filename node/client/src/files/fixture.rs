@@ -160,7 +160,7 @@ impl TestRun {
         let full_id = Hash::of(&[self.number]).to_hex();
         ApplyOptions {
             destination: self.destination.clone(),
-            journal: self.root.join("journals").join(&full_id),
+            journal: self.root.join("state/journals").join(&full_id),
             trash: RunTrash::shared(self.trash(), &full_id, self.keeps_originals),
             job: DeliveredJob {
                 id: format!("job{}-{}", self.number, &full_id[..12]),
@@ -172,7 +172,7 @@ impl TestRun {
 
     /// The main root of the trash.
     pub(super) fn trash(&self) -> PathBuf {
-        self.root.join("trash")
+        self.root.join("state/trash")
     }
 
     /// The originals in all roots of the trash, as `NAME=CONTENT`.

@@ -408,7 +408,7 @@ impl PrefixCollector<'_> {
                 Some(WithheldFileReason::Credential)
             } else {
                 let paths = path.canonicalize().ok().zip(root.as_ref());
-                paths.and_then(|(source, root)| withholds_source(selector.as_mut()?, &source, root))
+                paths.and_then(|(source, root)| withholds_source(&mut selector, &source, root))
             };
             if let Some(reason) = reason {
                 self.contents.warnings.push(format!(

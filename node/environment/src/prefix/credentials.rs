@@ -33,7 +33,7 @@ pub fn withhold_files(
     source_root: Option<&Path>,
     shell: &UserShell,
 ) -> Vec<(PathBuf, WithheldFileReason)> {
-    let mut selector = source_root.and_then(|_| shell.selector());
+    let mut selector = shell.selector();
     let mut withheld = Vec::new();
     layer.entries.retain(|destination, entry| {
         let LayerEntry::Local(source) = entry else {
@@ -41,9 +41,7 @@ pub fn withhold_files(
         };
         let reason = match source_root {
             Some(_) if has_credential_name(destination) => Some(WithheldFileReason::Credential),
-            Some(root) => selector
-                .as_mut()
-                .and_then(|it| withholds_source(it, source, root)),
+            Some(root) => withholds_source(&mut selector, source, root),
             None => {
                 let is_linked = source != destination
                     && is_within_credential(source)

@@ -44,8 +44,8 @@ impl UserShell {
         }
     }
 
-    /// The rules for the user's own files. `None` if the working directory does not exist.
-    pub(crate) fn selector(&self) -> Option<FileSelector> {
+    /// The rules for the user's own files.
+    pub(crate) fn selector(&self) -> FileSelector {
         FileSelector::in_directory(&self.working_directory, self.home.as_deref())
     }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use swarm_protocol::workspace::{SYSTEM_FILES_MAX, WorkspacePath};
 
 use super::WithheldReason;
-use crate::selector::IgnorePatternError;
+use crate::selector::{IgnorePatternError, WithheldFileReason};
 
 /// Why the files of a job cannot be captured.
 #[derive(Debug, thiserror::Error)]
@@ -39,8 +39,9 @@ pub enum CaptureError {
     MissingInclude(PathBuf),
     #[error("cannot send all of `{0}`")]
     ProtectedInclude(WorkspacePath),
-    #[error("the symbolic link `{link}` leads to `{target}`, which looks like a credential")]
-    LinkToCredential {
+    #[error("the symbolic link `{link}` leads to `{target}`, which {reason}")]
+    LinkToWithheldFile {
+        reason: WithheldFileReason,
         link: WorkspacePath,
         target: WorkspacePath,
     },
@@ -73,7 +74,7 @@ impl CaptureError {
             }
             Self::ProtectedInclude(_) => "name the files or subdirectories that the tasks need",
             Self::IgnorePattern(_) => "patterns have the syntax of `.gitignore`",
-            Self::LinkToCredential { .. } | Self::MissingInclude(_) | Self::Read { .. } => {
+            Self::LinkToWithheldFile { .. } | Self::MissingInclude(_) | Self::Read { .. } => {
                 return None;
             }
         };

@@ -18,12 +18,11 @@ use swarm_protocol::workspace::{
 };
 
 use super::stamps::{FileStamp, ObservedPaths, PathObservation};
-use crate::selector::SYMLINKS_MAX;
 pub(super) use crate::selector::local_path;
+use crate::selector::{CACHE_TAG_NAME, SYMLINKS_MAX, is_version_control_name};
 
 /// Directories whose content describes the machine or the process that looks at it.
 const KERNEL_DIRECTORIES: [&[u8]; 3] = [b"dev", b"proc", b"sys"];
-const VERSION_CONTROL_NAMES: [&[u8]; 5] = [b".git", b".hg", b".svn", b".bzr", b".jj"];
 
 /// What is at a path.
 pub(super) struct LocalFile {
@@ -130,12 +129,12 @@ impl LocalFileSystem {
         }
         let name = directory.file_name().unwrap_or_default();
         let has = |child| local_path(directory).join(child).exists();
-        let kind = if VERSION_CONTROL_NAMES.contains(&name) {
+        let kind = if is_version_control_name(name) {
             DirectoryKind::VersionControl
         } else if has("pyvenv.cfg") || has("conda-meta") {
             // Before caches, because uv puts a `CACHEDIR.TAG` into its environments.
             DirectoryKind::VirtualEnvironment
-        } else if is_cache_name(name) || has("CACHEDIR.TAG") {
+        } else if is_cache_name(name) || has(CACHE_TAG_NAME) {
             DirectoryKind::Cache
         } else {
             DirectoryKind::Ordinary

@@ -2,10 +2,17 @@
 //!
 //! Items may be untrusted text, such as a downloaded list of URLs.
 //!
-//! Invariant: a guess never sends a credential or makes it writable.
+//! Invariants:
+//! - A guess never sends a credential or makes it writable.
+//! - A part of a file's name is no guess, since anybody may have chosen that name.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+
+use super::CaptureError;
 use super::file_system::ResolvedPath;
 use super::plan::WorkspacePlanner;
+use crate::selector::NamedPath;
 
 /// The characters that separate paths in lists and in program text.
 const TOKEN_DELIMITERS: &[u8] = b" \t\n,:;='\"`()[]{}<>|&@\\\0";
@@ -20,12 +27,29 @@ impl WorkspacePlanner<'_> {
         })
     }
 
-    /// Whether a path, or a link on the way to it, is a credential or lies inside one.
-    pub(super) fn leads_to_credential(&self, resolved: &ResolvedPath) -> bool {
-        resolved
+    /// Whether a path leads to a credential, or through a link to an excluded file.
+    pub(super) fn needs_own_name(&mut self, resolved: &ResolvedPath) -> Result<bool, CaptureError> {
+        let is_credential = resolved
             .route()
-            .any(|path| self.selector.is_within_credential(&path))
+            .any(|path| self.selector.is_within_credential(&path));
+        Ok(is_credential || self.classify(resolved)? != NamedPath::Ordinary)
     }
+
+    /// The items that are existing paths, but also look like lists of paths.
+    pub(super) fn ambiguous_items<'a>(&mut self, items: &'a [OsString]) -> Vec<&'a [u8]> {
+        let items = items.iter().map(|item| item.as_bytes());
+        let has_parts = |item: &&[u8]| guesses_in(item).next().is_some();
+        let exists = |item: &&[u8]| {
+            let resolved = self.file_system.resolve(&self.working_directory, item);
+            resolved.is_some_and(|it| it.file.is_some() || it.link.is_some())
+        };
+        items.filter(has_parts).filter(exists).collect()
+    }
+}
+
+/// The parts of a word that are guessed to be paths.
+pub(super) fn guesses_in(word: &[u8]) -> impl Iterator<Item = &[u8]> {
+    option_value(word).into_iter().chain(path_tokens(word))
 }
 
 /// The `PATH` in `--option=PATH`, `of=PATH` and `-oPATH`.

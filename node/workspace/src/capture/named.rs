@@ -31,9 +31,11 @@ const INDEX_EXTENSIONS: [(&str, &[&str]); 6] = [
 ];
 
 impl WorkspacePlanner<'_> {
+    /// `name_parts` are parts of the word that come from the name of an item, and so are no paths.
     pub(super) fn add_word(
         &mut self,
         word: &ShellWord,
+        name_parts: &[Vec<u8>],
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let text = word.pattern.literal();
@@ -84,11 +86,12 @@ impl WorkspacePlanner<'_> {
         if base != start {
             self.add_path(&start, &text, WordRole::Text, uses)?;
         }
+        let is_guess = |part: &&[u8]| !name_parts.iter().any(|it| it == part);
         if matches!(word.role, WordRole::Argument | WordRole::Text) {
-            if let Some(value) = option_value(&text) {
+            if let Some(value) = option_value(&text).filter(is_guess) {
                 self.add_guess(&base, value, role, uses)?;
             }
-            for token in path_tokens(&text) {
+            for token in path_tokens(&text).filter(is_guess) {
                 self.add_path(&base, token, WordRole::Text, uses)?;
             }
         }
@@ -133,7 +136,7 @@ impl WorkspacePlanner<'_> {
             let resolved = self.file_system.resolve(&self.working_directory, text);
             let resolved = resolved.filter(|it| it.file.is_some());
             let resolved = resolved.ok_or_else(|| CaptureError::MissingInclude(include.clone()))?;
-            self.check_named_credential(&resolved, true)?;
+            self.check_named(&resolved, true)?;
             let is_system_path = resolved.path.mount_point().is_none();
             if resolved.is_directory() && is_system_path {
                 return Err(CaptureError::SystemDirectory(resolved.path));
@@ -171,7 +174,7 @@ impl WorkspacePlanner<'_> {
             return Ok(());
         }
         let is_read = role != WordRole::Overwritten && self.offered_share_of(path).is_none();
-        self.check_named_credential(resolved, is_read && (resolved.is_file() || !is_guess))?;
+        self.check_named(resolved, is_read && (resolved.is_file() || !is_guess))?;
         let is_substituted = descriptor_number(path) >= Some(SUBSTITUTED_DESCRIPTOR_MIN);
         if !is_guess && (is_substituted || resolved.is_fifo()) {
             return Err(CaptureError::Pipe(path.clone()));
@@ -229,47 +232,59 @@ impl WorkspacePlanner<'_> {
         Ok(())
     }
 
-    /// Warns about a credential that `is_sent`. Rejects one that the user has reached through a link
-    /// with a harmless name, unless `--include` names the credential itself.
-    fn check_named_credential(
-        &mut self,
-        resolved: &ResolvedPath,
-        is_sent: bool,
-    ) -> Result<(), CaptureError> {
+    /// Warns about a credential that `is_sent`. Rejects a withheld file that the user has reached
+    /// through a link with a harmless name, unless `--include` names the file itself.
+    fn check_named(&mut self, resolved: &ResolvedPath, is_sent: bool) -> Result<(), CaptureError> {
         if resolved.file.is_none() {
             return Ok(());
         }
-        match self.classify(resolved) {
+        match self.classify(resolved)? {
             NamedPath::Credential
                 if is_sent && self.virtual_environment_of(&resolved.path).is_none() =>
             {
-                let shown = resolved.link.as_ref().unwrap_or(&resolved.path);
-                let shown = shown.display_from(&self.working_directory);
+                let shown = resolved.path.display_from(&self.working_directory);
                 self.warnings.insert(named_credential_warning(&shown));
             }
-            NamedPath::DisguisedCredential { link, target }
-                if !self.is_included_credential(&target) =>
+            NamedPath::Disguised {
+                reason,
+                link,
+                target,
+            } if (is_sent || reason == WithheldFileReason::Credential)
+                && !self.is_included(&target, reason) =>
             {
-                return Err(CaptureError::LinkToCredential { link, target });
+                return Err(CaptureError::LinkToWithheldFile {
+                    reason,
+                    link,
+                    target,
+                });
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn is_included_credential(&mut self, path: &WorkspacePath) -> bool {
+    /// Whether `--include` names a withheld path directly, or a directory around an excluded one.
+    fn is_included(&mut self, path: &WorkspacePath, reason: WithheldFileReason) -> bool {
         self.request.includes.iter().any(|include| {
             let included = self
                 .file_system
                 .resolve(&self.working_directory, include.as_os_str().as_bytes());
-            included
-                .is_some_and(|it| it.path == *path && self.classify(&it) == NamedPath::Credential)
+            included.is_some_and(|it| {
+                let is_around = reason == WithheldFileReason::Excluded
+                    && path.starts_with(&it.path)
+                    && matches!(
+                        self.selector.withholds_link_target(path, false, &it.path),
+                        Ok(None)
+                    );
+                (it.path == *path || is_around)
+                    && !matches!(self.classify(&it), Ok(NamedPath::Disguised { .. }))
+            })
         })
     }
 
-    fn classify(&mut self, resolved: &ResolvedPath) -> NamedPath {
+    pub(super) fn classify(&mut self, resolved: &ResolvedPath) -> Result<NamedPath, CaptureError> {
         let links = self.file_system.links_of(resolved);
-        self.selector.classify_named(&links, &resolved.path)
+        Ok(self.selector.classify_named(&links, &resolved.path)?)
     }
 
     fn add_path(
@@ -302,7 +317,7 @@ impl WorkspacePlanner<'_> {
         let Some((resolved, role)) = self.resolve_known_part(base, text, role) else {
             return Ok(());
         };
-        if !self.leads_to_credential(&resolved) {
+        if !self.needs_own_name(&resolved)? {
             return self.add_resolved(&resolved, role, uses);
         }
         if resolved.file.is_some() {
@@ -385,7 +400,7 @@ impl WorkspacePlanner<'_> {
                 || self.selector.is_in_project(&target.path)
                 || target.path.parent() == named_target.parent();
             let is_sent = is_near
-                && !self.leads_to_credential(&target)
+                && !self.needs_own_name(&target)?
                 && !self.is_withheld_sidecar(&sidecar, path)?
                 && !self.is_withheld_sidecar(&target.path, named_target)?;
             if is_sent {

@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use swarm_protocol::workspace::{CommandPart, WorkspacePath};
 
+use super::guesses::guesses_in;
 use super::plan::{PathUse, PathUses, WorkspacePlanner, paths_used_as};
 use super::programs::searched_programs;
 use super::shell::{self, LineAnalysis, ShellEnvironment, ShellWord, UNKNOWN};
@@ -23,10 +24,14 @@ pub const SHARED_NAMED_FILES_MAX: usize = 200;
 /// Something in a command that may refer to files.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum FileReference {
-    Word(ShellWord),
+    /// A word, and its parts that come from the name of an item.
+    Word(ShellWord, Vec<Vec<u8>>),
     Item(Vec<u8>),
     Value(PathValue),
-    Program { name: String, is_required: bool },
+    Program {
+        name: String,
+        is_required: bool,
+    },
 }
 
 /// What the distinct references of a job need.
@@ -62,7 +67,7 @@ impl WorkspacePlanner<'_> {
     }
 
     fn references(
-        &self,
+        &mut self,
         command: &CommandToCapture,
         environment: &ShellEnvironment<'_>,
     ) -> Result<Vec<FileReference>, CaptureError> {
@@ -83,7 +88,11 @@ impl WorkspacePlanner<'_> {
             is_required,
         });
         let mut references = Vec::from_iter(items.chain(programs));
-        references.extend(analysis.words.into_iter().map(FileReference::Word));
+        let ambiguous_items = self.ambiguous_items(&command.items);
+        references.extend(analysis.words.into_iter().map(|word| {
+            let name_parts = parts_of_items(&word, &ambiguous_items);
+            FileReference::Word(word, name_parts)
+        }));
         references.extend(command.values.iter().cloned().map(FileReference::Value));
         Ok(references)
     }
@@ -114,7 +123,7 @@ impl WorkspacePlanner<'_> {
         }
         let mut uses = PathUses::new();
         match &reference {
-            FileReference::Word(word) => self.add_word(word, &mut uses)?,
+            FileReference::Word(word, name_parts) => self.add_word(word, name_parts, &mut uses)?,
             FileReference::Item(item) => self.add_item(item, &mut uses)?,
             FileReference::Value(value) => self.add_value(value, &mut uses)?,
             FileReference::Program { name, is_required } => {
@@ -187,6 +196,19 @@ impl WorkspacePlanner<'_> {
             self.common.extend(sent);
         }
     }
+}
+
+/// The guesses in a word that occur within one of the `items`.
+fn parts_of_items(word: &ShellWord, items: &[&[u8]]) -> Vec<Vec<u8>> {
+    if items.is_empty() {
+        return Vec::new();
+    }
+    let is_within = |part: &[u8], item: &[u8]| {
+        part != item && !part.is_empty() && item.windows(part.len()).any(|it| it == part)
+    };
+    let text = word.pattern.literal();
+    let parts = guesses_in(&text).filter(|part| items.iter().any(|item| is_within(part, item)));
+    parts.map(<[u8]>::to_vec).collect()
 }
 
 /// Sends the sidecars, except for the old output of a line such as `gzip -c x > x.gz`.

@@ -303,7 +303,7 @@ fn link_with_a_harmless_name_does_not_send_a_credential() {
     ] {
         let error = submitter.capture(line, &[item]).err();
         assert!(
-            matches!(error, Some(CaptureError::LinkToCredential { .. })),
+            matches!(error, Some(CaptureError::LinkToWithheldFile { .. })),
             "{line}"
         );
     }
@@ -415,6 +415,21 @@ fn script_that_expands_a_withheld_variable_is_reported() {
         matches!(&warnings[..], [it] if it.contains("`own` uses `DISPLAY`")),
         "{warnings:?}"
     );
+}
+
+#[test]
+fn name_of_an_item_is_not_read_as_a_list_of_paths() {
+    let items = ["x,secret,.txt", "y=secret", "z,secret.txt", "d,../tax,.txt"];
+    let mut submitter = TestSubmitter::with_files(&[&items[..], &["secret", "../tax"]].concat());
+    submitter.excludes.push("secret".to_owned());
+    for item in items {
+        let stem = item.trim_end_matches(".txt");
+        let captured = submitter.run(&format!("tool '{{}}' '--out={stem}'"), &[item]);
+        captured.assert_sees(0, "placeholder", "secret ../tax");
+    }
+    submitter
+        .run("tool {}", &["a,secret"])
+        .assert_sees(0, "sent", "secret");
 }
 
 #[test]

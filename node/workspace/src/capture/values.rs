@@ -67,7 +67,7 @@ impl WorkspacePlanner<'_> {
         if self.leaves_missing_directory(&resolved) || (!is_argument && is_system_path) {
             return Ok(());
         }
-        if self.leads_to_credential(&resolved) {
+        if self.needs_own_name(&resolved)? {
             if resolved.file.is_some() {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             }

@@ -9,7 +9,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::local_path;
 
 /// The file whose patterns apply to its directory and everything below.
-pub(super) const IGNORE_FILE_NAME: &str = ".swarmignore";
+pub const IGNORE_FILE_NAME: &str = ".swarmignore";
 /// Files and directories that usually hold credentials.
 const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-credentials .gnupg \
     .htpasswd .kube .my.cnf .netrc .npmrc .pgpass .pypirc .Renviron .s3cfg .secrets .ssh \
@@ -17,9 +17,9 @@ const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-crede
 const CREDENTIAL_SUFFIXES: [&str; 7] =
     [".env", ".jks", ".key", ".keystore", ".p12", ".pem", ".pfx"];
 
-/// A pattern that cannot be parsed.
+/// A pattern that cannot be parsed, or an ignore file that cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid pattern in {origin}")]
+#[error("cannot use the patterns of {origin}")]
 pub struct IgnorePatternError {
     /// The option or the file that has the pattern.
     origin: String,
@@ -62,14 +62,16 @@ impl IgnoreRules {
         directories.filter_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok())
     }
 
-    /// Whether a pattern matches the path itself, and not also the directory that the user has `named`.
-    /// Callers track ignored ancestors.
-    pub(super) fn matches(
+    /// The directory whose patterns match the path itself, and not also the directory that the user has
+    /// `named`. Callers track ignored ancestors.
+    ///
+    /// Unlike in git, a negation applies only within its file. So no new file can lift an exclusion.
+    pub(super) fn excluding_directory(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,
         named: Option<&WorkspacePath>,
-    ) -> Result<bool, IgnorePatternError> {
+    ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
         let verdict = |patterns: &Gitignore, anchor: &WorkspacePath| {
             let matched = patterns.matched(local_path(path), is_directory);
             let pattern = matched.inner()?.original();
@@ -80,7 +82,7 @@ impl IgnoreRules {
             (!is_overridden).then(|| matched.is_ignore())
         };
         if let Some(is_ignored) = verdict(&self.excludes, &self.working_directory) {
-            return Ok(is_ignored);
+            return Ok(is_ignored.then(|| self.working_directory.clone()));
         }
         for directory in path.ancestors().skip(1) {
             if !self.files.contains_key(&directory) {
@@ -88,11 +90,11 @@ impl IgnoreRules {
                 self.files.insert(directory.clone(), patterns);
             }
             let patterns = self.files[&directory].as_ref();
-            if let Some(is_ignored) = patterns.and_then(|it| verdict(it, &directory)) {
-                return Ok(is_ignored);
+            if patterns.and_then(|it| verdict(it, &directory)) == Some(true) {
+                return Ok(Some(directory));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 }
 
@@ -107,7 +109,8 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
-    if !path.is_file() {
+    // A link that leads nowhere is an error, since it was meant to exclude something.
+    if !path.is_file() && !path.is_symlink() {
         return Ok(None);
     }
     match Gitignore::new(&path) {

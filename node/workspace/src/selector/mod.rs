@@ -5,7 +5,7 @@
 //!
 //! | A path that is | Is sent |
 //! |---|---|
-//! | named | yes, but a credential not through a link with a harmless name |
+//! | named | yes, but a credential or an excluded file not through a link with a harmless name |
 //! | inside a named directory | unless it is excluded or a credential |
 //! | in the project | likewise, within a budget that `capture` keeps |
 //! | behind a link that leaves the project | only if the link or its target is named |
@@ -19,12 +19,14 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
-use self::ignore_rules::{IGNORE_FILE_NAME, IgnoreRules};
-pub use self::ignore_rules::{IgnorePatternError, is_credential};
+use self::ignore_rules::IgnoreRules;
+pub use self::ignore_rules::{IGNORE_FILE_NAME, IgnorePatternError, is_credential};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
     [b"/tmp", b"/var/tmp", b"/private/tmp", b"/private/var/tmp"];
+const VERSION_CONTROL_NAMES: [&[u8]; 5] = [b".git", b".hg", b".svn", b".bzr", b".jj"];
+pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
 
@@ -54,8 +56,10 @@ pub enum NamedPath {
     Ordinary,
     /// It is sent with a warning.
     Credential,
-    /// A link with a harmless name, such as one in a cloned repository, leads to a credential.
-    DisguisedCredential {
+    /// A link with a harmless name, such as one in a cloned repository, leads to a credential or
+    /// an excluded file.
+    Disguised {
+        reason: WithheldFileReason,
         link: WorkspacePath,
         target: WorkspacePath,
     },
@@ -67,6 +71,8 @@ pub enum GuardedFile {
     GitHook,
     GitConfiguration,
     IgnoreFile,
+    /// It makes its directory scratch space, which is moved without a look at its contents.
+    CacheTag,
 }
 
 impl FileSelector {
@@ -87,15 +93,12 @@ impl FileSelector {
         })
     }
 
-    /// Like [`Self::new`] without patterns, for paths that may lead through links. Returns `None` if
-    /// the working directory does not exist.
-    pub fn in_directory(working_directory: &Path, home: Option<&Path>) -> Option<Self> {
-        Self::new(
-            &real_path(working_directory)?,
-            home.and_then(real_path).as_ref(),
-            &[],
-        )
-        .ok()
+    /// Like [`Self::new`] without patterns, for paths that may lead through links. Without a working
+    /// directory, there is no project.
+    pub fn in_directory(working_directory: &Path, home: Option<&Path>) -> Self {
+        let working_directory = real_path(working_directory).unwrap_or_else(WorkspacePath::root);
+        Self::new(&working_directory, home.and_then(real_path).as_ref(), &[])
+            .expect("there are no patterns")
     }
 
     /// The working directory, unless that is the home directory, above it, or for temporary files.
@@ -105,7 +108,8 @@ impl FileSelector {
             .home
             .as_ref()
             .is_some_and(|it| it.starts_with(directory));
-        (!contains_home && !is_temporary_directory(directory)).then_some(directory)
+        (!contains_home && !directory.is_root() && !is_temporary_directory(directory))
+            .then_some(directory)
     }
 
     pub fn is_in_project(&self, path: &WorkspacePath) -> bool {
@@ -113,38 +117,47 @@ impl FileSelector {
     }
 
     /// Judges a named path that leads to `target`. `links` has each link on the way with its own target.
+    ///
+    /// # Errors
+    ///
+    /// If an ignore file is invalid.
     pub fn classify_named(
-        &self,
+        &mut self,
         links: &[(WorkspacePath, WorkspacePath)],
         target: &WorkspacePath,
-    ) -> NamedPath {
+    ) -> Result<NamedPath, IgnorePatternError> {
+        let disguised = |link: &WorkspacePath, reason| NamedPath::Disguised {
+            reason,
+            link: link.clone(),
+            target: target.clone(),
+        };
         let is_credential = |path: &WorkspacePath| self.is_within_credential(path);
         match disguising_link(links, is_credential) {
-            Some(link) if is_credential(target) => NamedPath::DisguisedCredential {
-                link: link.clone(),
-                target: target.clone(),
-            },
-            _ if is_credential(target) || links.iter().any(|(link, _)| is_credential(link)) => {
-                NamedPath::Credential
+            Some(link) if is_credential(target) => {
+                return Ok(disguised(link, WithheldFileReason::Credential));
             }
-            _ => NamedPath::Ordinary,
+            _ if is_credential(target) || links.iter().any(|(link, _)| is_credential(link)) => {
+                return Ok(NamedPath::Credential);
+            }
+            _ => {}
         }
+        for (link, destination) in links
+            .iter()
+            .filter(|(link, _)| link.mount_point().is_some())
+        {
+            if self.is_excluded(destination)? && !self.is_excluded(link)? {
+                return Ok(disguised(link, WithheldFileReason::Excluded));
+            }
+        }
+        Ok(NamedPath::Ordinary)
     }
 
     /// Like [`Self::classify_named`], for an absolute path whose links are examined now.
-    pub fn classify_named_path(&self, path: &Path) -> NamedPath {
-        let (mut links, mut pending) = (Vec::new(), vec![path.to_owned()]);
-        while let Some(path) = pending.pop().filter(|_| links.len() <= SYMLINKS_MAX) {
-            for link in path.ancestors() {
-                if let Ok(text) = link.read_link()
-                    && let Some(pair) = real_location(link).zip(real_path(link))
-                {
-                    pending.extend(link.parent().map(|directory| directory.join(text)));
-                    links.push(pair);
-                }
-            }
+    pub fn classify_named_path(&mut self, path: &Path) -> Result<NamedPath, IgnorePatternError> {
+        match real_path(path) {
+            Some(target) => self.classify_named(&links_on_the_way(path), &target),
+            None => Ok(NamedPath::Ordinary),
         }
-        real_path(path).map_or(NamedPath::Ordinary, |it| self.classify_named(&links, &it))
     }
 
     /// Whether one of the `links` is visible, but leads to something hidden.
@@ -173,9 +186,21 @@ impl FileSelector {
         } else if is_hidden(path) && path.parent() == self.home {
             Some(WithheldFileReason::HiddenInHome)
         } else {
-            let is_excluded = self.ignore_rules.matches(path, is_directory, named)?;
-            is_excluded.then_some(WithheldFileReason::Excluded)
+            let anchor = self
+                .ignore_rules
+                .excluding_directory(path, is_directory, named)?;
+            anchor.map(|_| WithheldFileReason::Excluded)
         })
+    }
+
+    /// The directory whose patterns match the path itself.
+    pub fn excluding_directory(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
+        self.ignore_rules
+            .excluding_directory(path, is_directory, None)
     }
 
     /// Judges what a link in the directory that is `named` leads to.
@@ -234,6 +259,19 @@ impl FileSelector {
         self.ignore_rules.examined_files()
     }
 
+    /// Whether a pattern matches the path or a directory around it.
+    fn is_excluded(&mut self, path: &WorkspacePath) -> Result<bool, IgnorePatternError> {
+        for ancestor in Vec::from_iter(self.own_ancestors(path)) {
+            if self
+                .excluding_directory(&ancestor, local_path(&ancestor).is_dir())?
+                .is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn find_withheld(
         &mut self,
         path: &WorkspacePath,
@@ -278,6 +316,27 @@ pub fn named_credential_warning(shown_path: &str) -> String {
     format!("`{shown_path}` may hold credentials, and is sent because it is named")
 }
 
+/// Whether a directory with this name holds a repository, whose files are sent only if it is named.
+pub fn is_version_control_name(name: &[u8]) -> bool {
+    VERSION_CONTROL_NAMES.contains(&name)
+}
+
+/// The symbolic links that an absolute path leads through, each with what it leads to.
+pub fn links_on_the_way(path: &Path) -> Vec<(WorkspacePath, WorkspacePath)> {
+    let (mut links, mut pending) = (Vec::new(), vec![path.to_owned()]);
+    while let Some(path) = pending.pop().filter(|_| links.len() <= SYMLINKS_MAX) {
+        for link in path.ancestors() {
+            if let Ok(text) = link.read_link()
+                && let Some(pair) = real_location(link).zip(real_path(link))
+            {
+                pending.extend(link.parent().map(|directory| directory.join(text)));
+                links.push(pair);
+            }
+        }
+    }
+    links
+}
+
 /// What a path is, with the repository or directory to which it belongs.
 pub fn guarded_file(path: &WorkspacePath) -> Option<(GuardedFile, WorkspacePath)> {
     // The file system may ignore case.
@@ -287,6 +346,9 @@ pub fn guarded_file(path: &WorkspacePath) -> Option<(GuardedFile, WorkspacePath)
     };
     if is_named(path, IGNORE_FILE_NAME) {
         return Some((GuardedFile::IgnoreFile, path.parent()?));
+    }
+    if is_named(path, CACHE_TAG_NAME) {
+        return Some((GuardedFile::CacheTag, path.parent()?));
     }
     let repository = path.ancestors().skip(1).find(|it| is_named(it, ".git"))?;
     // A submodule's repository is below `.git/modules`.

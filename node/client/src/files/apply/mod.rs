@@ -33,6 +33,7 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use swarm_api::display::pluralize;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest, WorkspacePath,
@@ -46,6 +47,7 @@ pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
+use self::policy::PolicyContext;
 pub use self::problem::ApplyProblem;
 pub(super) use self::staging::STAGING_PREFIX;
 use self::staging::StagingArea;
@@ -135,6 +137,7 @@ pub struct ChangeApplier {
     trash: SharedTrash,
     delivery: DeliveryRecord,
     inputs: InputMonitor,
+    policy_context: PolicyContext,
     warnings: Vec<String>,
     summary: ApplySummary,
 }
@@ -157,9 +160,10 @@ impl ChangeApplier {
         manifest: Arc<WorkspaceManifest>,
         options: ApplyOptions,
     ) -> Result<Self, ApplyError> {
-        let applier = Self::open_without_expiry(manifest, &options)?;
+        let mut applier = Self::open_without_expiry(manifest, &options)?;
         journal::remove_expired(&options.journal);
-        trash::enforce_limits(options.trash.lock().main_root());
+        let evicted_runs = trash::enforce_limits(options.trash.lock().main_root());
+        applier.warn_about_evictions(evicted_runs);
         Ok(applier)
     }
 
@@ -179,7 +183,9 @@ impl ChangeApplier {
             staging_prefix: staging.prefix.clone(),
         };
         options.trash.lock().begin_batch(&delivery);
+        let policy_context = PolicyContext::new(&manifest, options.trash.lock().main_root());
         let mut applier = Self {
+            policy_context,
             manifest,
             layout,
             staging,
@@ -297,7 +303,16 @@ impl ChangeApplier {
         std::mem::take(&mut self.warnings)
     }
 
+    fn warn_about_evictions(&mut self, runs: u64) {
+        if runs > 0 {
+            let runs = pluralize(runs, "earlier run");
+            self.warnings.push(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
+        }
+    }
+
     fn end_batch(&mut self) {
+        let evicted_runs = self.trash.lock().take_evicted_runs();
+        self.warn_about_evictions(evicted_runs);
         if let Err(error) = self.trash.lock().end_batch() {
             self.warnings.push(format!(
                 "the undo log may not survive a power failure: {error}"

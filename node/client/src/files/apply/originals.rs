@@ -116,15 +116,15 @@ impl ChangeApplier {
                 match self.tree.rename(path, kept) {
                     Ok(()) => return Ok(()),
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                        return Err(error.into());
+                        return Err(KeepError::Remove(error));
                     }
                     Err(error) => self.give_up(path, file, error.into())?,
                 }
             }
         }
         match original.status.is_directory() {
-            true => Ok(std::fs::remove_dir_all(as_std_path(path))?),
-            false => Ok(self.tree.remove_file(path)?),
+            true => std::fs::remove_dir_all(as_std_path(path)).map_err(KeepError::Remove),
+            false => self.tree.remove_file(path).map_err(KeepError::Remove),
         }
     }
 

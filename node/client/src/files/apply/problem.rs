@@ -83,8 +83,14 @@ pub(super) enum Refusal {
     IgnoreFile,
     #[error("it is a link to a path outside the working directory that the command does not name")]
     LinkLeavesProject,
-    #[error("later jobs would send an excluded file or a credential under that name")]
+    #[error("later jobs would send a file under that name which stays on this machine now")]
     ExposesWithheldFile,
+    #[error("it is a link that forms a loop, or has `..` after another name")]
+    AmbiguousLink,
+    #[error("its name has a newline, so a later list of files could name other paths")]
+    NewlineInName,
+    #[error("swarm keeps its trash or its journals there")]
+    ReservedPath,
 }
 
 impl ApplyProblem {
@@ -113,6 +119,12 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::ExposesWithheldFile) => {
                 "if that is intended, pass the original's path to the task as an argument"
+            }
+            ProblemKind::Refused(Refusal::AmbiguousLink) => {
+                "give the link a direct target, for example with `ln -sr`"
+            }
+            ProblemKind::Refused(Refusal::NewlineInName | Refusal::ReservedPath) => {
+                "have the task use another name"
             }
             ProblemKind::OpenForWriting => {
                 "stop the program that uses the file and run the command again, or get the task's files with `swarm attach --to DIR`"

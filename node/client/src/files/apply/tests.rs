@@ -549,7 +549,10 @@ fn hooks_and_ignore_files_change_only_if_they_are_named() {
     let run = TestRun::new()
         .sent(".git/hooks/a.sample", "")
         .sent(".swarmignore", "x");
-    let mut run = run.sent(".git/modules/m/hooks/a", "").sent("d/x", "");
+    let run = run.sent(".git/modules/m/hooks/a", "").sent("d/x", "");
+    let mut run = run.sent("alias", "x").sent("d/.swarmignore", "");
+    fs::remove_file(run.local("d/.swarmignore")).unwrap();
+    symlink("../alias", run.local("d/.swarmignore")).unwrap();
     for result in [
         run.result(0).write(".git/hooks/pre-commit", "x"),
         run.result(1).write(".git/modules/m/hooks/a", "x"),
@@ -557,7 +560,9 @@ fn hooks_and_ignore_files_change_only_if_they_are_named() {
             .symlink(".git/hooks", "../d")
             .remove(".git/hooks/a.sample"),
         run.result(3).remove(".swarmignore"),
-        run.result(4).write("d/.swarmignore", "!x"),
+        run.result(4).directory(".swarmignore"),
+        run.result(7).write("d/CACHEDIR.TAG", ""),
+        run.result(8).write("alias", ""),
     ] {
         let problems = run.apply(&[&result]);
         assert!(problems[0].contains("does not name"), "{problems:?}");
@@ -581,9 +586,16 @@ fn hooks_and_ignore_files_change_only_if_they_are_named() {
 #[test]
 fn result_cannot_make_a_later_run_send_a_private_file() {
     let run = TestRun::new()
-        .sent(".swarmignore", "diary*")
+        .sent(".swarmignore", "diary*\n/e/anchored")
         .placeholder("d/diary", "1");
     let run = run.placeholder("d/.env", "2").sent("../named", "3");
+    let run = run
+        .placeholder("e/anchored", "5")
+        .placeholder(".git/config", "6");
+    let run = run
+        .sent("g/.swarmignore", "/own")
+        .placeholder("g/own", "7")
+        .placeholder("g/.env", "8");
     fs::write(run.root.join("private"), "4").unwrap();
     let start = || run.result(0);
     let private = run.root.join("private").display().to_string();
@@ -596,6 +608,23 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
         start().symlink("a", ".").symlink("b", "a/../private"),
         start().symlink("a", "later/../private"),
         start().symlink("a", "/"),
+        start().symlink("a", "/etc/passwd"),
+        start().symlink("a", "d/../home/anna/private"),
+        start().symlink("a.pem", "d/.env"),
+        start().link("diary.txt", "d/.env"),
+        start().link("a", ".git/config"),
+        start()
+            .link("a", "e/anchored")
+            .remove("e")
+            .remove("e/anchored"),
+        start()
+            .directory("f")
+            .link("f/anchored", "e/anchored")
+            .remove("e")
+            .remove("e/anchored"),
+        start().write("a\n.env", ""),
+        start().directory(".swarm-trash-0"),
+        start().directory("swarm-trash-a"),
     ] {
         let problems = run.apply(&[&hostile]);
         assert!(problems[0].contains("refused"), "{problems:?}");
@@ -604,8 +633,12 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
         .symlink("a", "../named")
         .symlink("b", "/bin/sh")
         .symlink("c", "missing");
-    let harmless = links.link("diary.old", "d/diary").symlink("loop", "loop");
-    assert_eq!(run.apply(&[&harmless]), NO_PROBLEMS);
+    let mut moved = links.directory("h").remove("g");
+    for name in [".swarmignore", "own", ".env"] {
+        let source = format!("g/{name}");
+        moved = moved.link(&format!("h/{name}"), &source).remove(&source);
+    }
+    assert_eq!(run.apply(&[&moved]), NO_PROBLEMS);
 }
 
 #[test]

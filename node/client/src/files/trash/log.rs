@@ -125,7 +125,7 @@ pub(in crate::files) enum OriginalFate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::files) enum RecordState {
     Pending = 0,
-    /// An undo has begun to change the file's content.
+    /// An undo has begun to change the file's content, or to create the directory.
     Started = 1,
     Undone = 2,
 }

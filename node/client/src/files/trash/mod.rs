@@ -64,6 +64,8 @@ struct RootAccount {
     /// The other runs that have files, oldest first, with their sizes in bytes.
     others: VecDeque<(RunDirectory, u64)>,
     others_bytes: u64,
+    /// How many of them have given way since the user was last told.
+    evicted_runs: u64,
     measured_at: Instant,
     /// Whether the run's directories have been prepared in this batch.
     is_in_use: bool,
@@ -92,6 +94,9 @@ pub(super) enum KeepError {
     NoRoom(u64),
     #[error("the trash is unusable: {0}")]
     Io(#[from] io::Error),
+    /// The file cannot leave its directory.
+    #[error(transparent)]
+    Remove(io::Error),
 }
 
 impl RunTrash {
@@ -135,6 +140,14 @@ impl RunTrash {
             account.is_in_use = false;
             account.measured_at.elapsed() < OTHER_RUNS_REFRESH_INTERVAL
         });
+    }
+
+    /// The number of other runs whose files have been deleted since the last call.
+    pub(super) fn take_evicted_runs(&mut self) -> u64 {
+        let accounts = self.accounts.values_mut();
+        accounts
+            .map(|it| std::mem::take(&mut it.evicted_runs))
+            .sum()
     }
 
     /// Makes the records of the batch durable.
@@ -319,6 +332,7 @@ impl RootAccount {
             own,
             others_bytes: others.iter().map(|(_, size)| size).sum(),
             others,
+            evicted_runs: 0,
             measured_at: Instant::now(),
             is_in_use: false,
         }
@@ -349,6 +363,7 @@ impl RootAccount {
         };
         run.evict(&[SENT_DIRECTORY, UNSENT_DIRECTORY]);
         self.others_bytes -= size;
+        self.evicted_runs += 1;
         true
     }
 }

@@ -32,6 +32,7 @@ const LAST_USE_NAME: &str = "last-use";
 const SIZE_NAME: &str = "size";
 /// The directory of the main root with the links to the others.
 const LINKS_DIRECTORY: &str = "other-mounts";
+const GIT_IGNORE_NAME: &str = ".gitignore";
 
 /// How much one of the user's trash directories holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,8 +93,7 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
         for run in runs.iter().filter(|_| !is_dry_run) {
             result = result.and(remove_tree(&run.path));
         }
-        // This fails unless the root is empty now.
-        if !is_dry_run && directory != main_root && fs::remove_dir(&directory).is_ok() {
+        if !is_dry_run && directory != main_root && remove_root_if_empty(&directory).is_ok() {
             let _dangling_links_are_harmless = fs::remove_file(link_to(main_root, &directory));
         }
         removed.push(TrashUsage {
@@ -106,8 +106,9 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
 }
 
 /// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
-/// again.
-pub(crate) fn enforce_limits(main_root: &Path) {
+/// again. Returns the number of runs that have lost their files before their time.
+pub(crate) fn enforce_limits(main_root: &Path) -> u64 {
+    let mut evicted_runs = 0;
     let _ = empty(main_root, TRASH_RETENTION, false);
     for root in all_roots(main_root) {
         let runs = list_runs(&root);
@@ -117,11 +118,13 @@ pub(crate) fn enforce_limits(main_root: &Path) {
             if DiskSpace::of(&root).is_ok_and(|space| held > space.trash_limit()) {
                 run.evict(&[SENT_DIRECTORY, UNSENT_DIRECTORY]);
                 held -= size;
+                evicted_runs += 1;
             } else {
                 break;
             }
         }
     }
+    evicted_runs
 }
 
 /// The runs in a root, oldest first.
@@ -271,6 +274,13 @@ fn link_to(main_root: &Path, root: &Path) -> PathBuf {
     main_root.join(LINKS_DIRECTORY).join(&name[..16])
 }
 
+fn remove_root_if_empty(root: &Path) -> io::Result<()> {
+    if list_runs(root).is_empty() {
+        let _usually_present = fs::remove_file(root.join(GIT_IGNORE_NAME));
+    }
+    fs::remove_dir(root)
+}
+
 fn create_root_in(parent: &Path) -> io::Result<PathBuf> {
     let root = parent.join(format!(".{TRASH_NAME_PREFIX}{}", geteuid().as_raw()));
     let modified = fs::metadata(parent)?.modified()?;
@@ -278,6 +288,8 @@ fn create_root_in(parent: &Path) -> io::Result<PathBuf> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => {
             created?;
+            // In a container, the mount is often a repository.
+            let _needs_disk_space = fs::write(root.join(GIT_IGNORE_NAME), "*\n");
             // The trash is no change to the user's directory.
             let _needs_ownership = File::open(parent).and_then(|it| it.set_modified(modified));
         }

@@ -1,0 +1,229 @@
+//! Refuses results whose changes are within a task's scope, but would do harm that no undo repairs:
+//! damage the trash, lose another program's writes, make git run a program, or make a later run send
+//! a private file.
+//!
+//! See also: `exposure` follows withheld files to their new names, and `symlinks` checks new links.
+
+mod exposure;
+mod symlinks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use swarm_protocol::workspace::{
+    EntryKind, FileChangeKind, WorkspaceManifest, WorkspacePath, WorkspaceTask, is_trash_name,
+};
+use swarm_workspace::selector::{
+    FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, links_on_the_way,
+};
+
+use super::overwrite::is_open_for_writing;
+use super::problem::{ApplyProblem, ProblemKind, Refusal};
+use super::validate::AcceptedChange;
+use super::{ChangeApplier, TaskChanges};
+use crate::files::tree::{FileTree, as_std_path, to_workspace_path};
+
+/// What the checks of all results of a run have in common.
+pub(super) struct PolicyContext {
+    /// The directory with the journals and the main root of the trash.
+    state_directory: Option<WorkspacePath>,
+    /// The devices and inodes of the ignore files, and of the links on the way to them.
+    ignore_files: BTreeSet<(u64, u64)>,
+}
+
+struct ResultPolicy<'a> {
+    context: &'a PolicyContext,
+    manifest: &'a WorkspaceManifest,
+    task: &'a WorkspaceTask,
+    changes: BTreeMap<&'a WorkspacePath, &'a FileChangeKind>,
+    /// The files that get another name.
+    link_sources: BTreeSet<&'a WorkspacePath>,
+    tree: &'a mut FileTree,
+    /// Whether workspace paths are local paths.
+    is_in_place: bool,
+    /// Created when a change needs it.
+    selector: Option<FileSelector>,
+}
+
+impl PolicyContext {
+    pub(super) fn new(manifest: &WorkspaceManifest, trash: &Path) -> Self {
+        let state_directory = trash.parent().and_then(|it| it.canonicalize().ok());
+        let is_ignore_file =
+            |path: &&WorkspacePath| path.file_name() == Some(IGNORE_FILE_NAME.as_bytes());
+        let listed = manifest
+            .entries
+            .keys()
+            .filter(is_ignore_file)
+            .map(|it| as_std_path(it).to_owned());
+        let above = as_std_path(&manifest.working_directory)
+            .ancestors()
+            .map(|it| it.join(IGNORE_FILE_NAME));
+        Self {
+            state_directory: state_directory.and_then(|it| to_workspace_path(&it).ok()),
+            ignore_files: listed
+                .chain(above)
+                .flat_map(|it| identities_behind(&it))
+                .collect(),
+        }
+    }
+}
+
+impl ChangeApplier {
+    /// Returns the problem because of which none of the `accepted` changes may be applied.
+    pub(super) fn check_policy(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        result: &TaskChanges<'_>,
+        accepted: &[Option<AcceptedChange<'_>>],
+    ) -> Result<(), ApplyProblem> {
+        let changes = || result.report.changes.iter();
+        let link_sources = changes().filter_map(|change| match &change.kind {
+            FileChangeKind::Link { source } => Some(source),
+            _ => None,
+        });
+        let mut policy = ResultPolicy {
+            context: &self.policy_context,
+            manifest,
+            task: result.task,
+            changes: changes().map(|it| (&it.path, &it.kind)).collect(),
+            link_sources: link_sources.collect(),
+            tree: &mut self.tree,
+            is_in_place: self.layout.is_in_place() && result.subdirectory.is_none(),
+            selector: None,
+        };
+        let mut warnings = Vec::new();
+        for change in accepted.iter().flatten() {
+            let problem = |kind| self.layout.problem(&change.target, kind);
+            if policy.removes_file_being_written(change) {
+                return Err(problem(ProblemKind::OpenForWriting));
+            }
+            policy
+                .check(change)
+                .map_err(|refusal| problem(ProblemKind::Refused(refusal)))?;
+            if policy.guard_of(change) == Some(GuardedFile::GitConfiguration) {
+                let path = self.layout.display(&change.target);
+                warnings.push(format!(
+                    "a task has changed `{path}`, which can make git run programs"
+                ));
+            }
+        }
+        self.warnings.append(&mut warnings);
+        Ok(())
+    }
+}
+
+impl ResultPolicy<'_> {
+    fn check(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
+        let (path, target) = (&accepted.change.path, &accepted.target);
+        let state_directory = self.context.state_directory.as_ref();
+        if target.components().any(is_trash_name)
+            || state_directory.is_some_and(|it| target.starts_with(it))
+        {
+            return Err(Refusal::ReservedPath);
+        }
+        match self.guard_of(accepted) {
+            Some(GuardedFile::GitHook) => return Err(Refusal::GitHook),
+            Some(GuardedFile::IgnoreFile | GuardedFile::CacheTag) => {
+                return Err(Refusal::IgnoreFile);
+            }
+            Some(GuardedFile::GitConfiguration) | None => {}
+        }
+        if self.is_aliased_ignore_file(accepted) {
+            return Err(Refusal::IgnoreFile);
+        }
+        if accepted.baseline.is_none() && self.introduces_newline(path) {
+            return Err(Refusal::NewlineInName);
+        }
+        match &accepted.change.kind {
+            FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } => {
+                self.check_new_name(source, path)
+            }
+            FileChangeKind::Symlink { target } => self.check_symlink(path, target),
+            _ => Ok(()),
+        }
+    }
+
+    fn removes_file_being_written(&mut self, accepted: &AcceptedChange<'_>) -> bool {
+        self.is_in_place
+            && accepted.change.kind == FileChangeKind::Remove
+            && accepted
+                .baseline
+                .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
+            && !self.link_sources.contains(&accepted.change.path)
+            && is_open_for_writing(self.tree, &accepted.target)
+    }
+
+    /// What the change would affect, unless the command names it, or the task creates or removes the
+    /// whole repository or directory.
+    fn guard_of(&mut self, accepted: &AcceptedChange<'_>) -> Option<GuardedFile> {
+        let (guard, owner) = guarded_file(&accepted.target)?;
+        let is_named = accepted
+            .change
+            .path
+            .ancestors()
+            .any(|path| self.is_granted(&path) && guarded_file(&path).is_some());
+        let mut exists = |path| self.tree.status(path).is_ok_and(|it| it.is_some());
+        let is_harmless = match guard {
+            // A new ignore file can only exclude more.
+            GuardedFile::IgnoreFile => !exists(&accepted.target),
+            GuardedFile::GitHook => {
+                accepted.change.kind == FileChangeKind::CreateDirectory && !exists(&accepted.target)
+            }
+            GuardedFile::CacheTag | GuardedFile::GitConfiguration => false,
+        };
+        (exists(&owner) && !(is_named || is_harmless || self.is_removed(&owner))).then_some(guard)
+    }
+
+    /// Whether an ignore file is a link to the changed file, as to `.gitignore`.
+    fn is_aliased_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
+        let is_alias = || {
+            let metadata = as_std_path(&accepted.target).symlink_metadata();
+            metadata.is_ok_and(|it| self.context.ignore_files.contains(&(it.dev(), it.ino())))
+        };
+        let path = &accepted.change.path;
+        !self.context.ignore_files.is_empty()
+            && guarded_file(path).is_none()
+            && !self.task.items.contains(path)
+            && !path
+                .parent()
+                .is_some_and(|it| self.is_removed(&it) && self.loses_ignore_file(&it))
+            && is_alias()
+    }
+
+    /// Whether the ignore file of a directory is removed with it, so that what it links to may be too.
+    fn loses_ignore_file(&self, directory: &WorkspacePath) -> bool {
+        directory
+            .join(IGNORE_FILE_NAME.as_bytes())
+            .is_ok_and(|it| self.is_removed(&it))
+    }
+
+    /// In a list such as that of `find`, the lines of such a name would become items of their own.
+    fn introduces_newline(&self, path: &WorkspacePath) -> bool {
+        let has_newline = |path: &WorkspacePath| path.as_bytes().contains(&b'\n');
+        let mut known = self.task.entries.keys().chain(self.manifest.entries.keys());
+        let is_in_command = || {
+            self.task
+                .commands
+                .iter()
+                .any(|it| it.render(1).contains(&b'\n'))
+        };
+        has_newline(path) && !is_in_command() && !known.any(has_newline)
+    }
+
+    fn is_granted(&self, path: &WorkspacePath) -> bool {
+        self.task.writable.contains(path) || self.manifest.writable.contains(path)
+    }
+
+    fn is_removed(&self, path: &WorkspacePath) -> bool {
+        self.changes.get(path) == Some(&&FileChangeKind::Remove)
+    }
+}
+
+/// The device and inode of the file that `path` leads to, and of each symbolic link on the way.
+fn identities_behind(path: &Path) -> Vec<(u64, u64)> {
+    let links = links_on_the_way(path).into_iter();
+    let links = links.map(|(link, _)| as_std_path(&link).symlink_metadata());
+    let all = links.chain([path.metadata()]).flatten();
+    all.map(|it| (it.dev(), it.ino())).collect()
+}

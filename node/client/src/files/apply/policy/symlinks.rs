@@ -1,0 +1,148 @@
+//! Checks where a task's symbolic links lead, since a later run that names one sends its target.
+
+use std::fs::File;
+use std::io::Read as _;
+
+use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
+use swarm_workspace::selector::SYMLINKS_MAX;
+
+use super::ResultPolicy;
+use crate::files::apply::problem::Refusal;
+use crate::files::tree::{LocalFileKind, as_std_path};
+
+/// The top-level directories that hold nothing but software.
+const SOFTWARE_DIRECTORIES: [&[u8]; 5] = [b"bin", b"lib", b"lib64", b"sbin", b"usr"];
+/// How ELF and Mach-O programs start.
+const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
+
+impl ResultPolicy<'_> {
+    pub(super) fn check_symlink(
+        &mut self,
+        path: &WorkspacePath,
+        target: &[u8],
+    ) -> Result<(), Refusal> {
+        let destination = self.resolve(path, target);
+        if self.is_users_own_link(path, target, destination.as_ref()) {
+            return Ok(());
+        }
+        // A later task could replace a directory by a link, which changes the meaning of `..` after it.
+        let mut after_first_name = components(target).skip_while(|it| *it == b"..");
+        if after_first_name.any(|it| it == b"..") && !self.leaves_only_working_directory(target) {
+            return Err(Refusal::AmbiguousLink);
+        }
+        let destination = destination.ok_or(Refusal::AmbiguousLink)?;
+        let is_written = matches!(
+            self.changes.get(&destination),
+            Some(FileChangeKind::Write { .. })
+        );
+        if is_written || self.is_sent(&destination) || self.task.items.contains(&destination) {
+            return Ok(());
+        }
+        if !self.is_in_project(&destination) {
+            let is_allowed = self.is_granted(&destination) || is_software(&destination);
+            return is_allowed.then_some(()).ok_or(Refusal::LinkLeavesProject);
+        }
+        let is_exposed = self.is_in_place
+            && self
+                .withheld_ancestors(&destination)
+                .iter()
+                .any(|it| !path.starts_with(it));
+        (!is_exposed)
+            .then_some(())
+            .ok_or(Refusal::ExposesWithheldFile)
+    }
+
+    /// Whether a target is like `$PWD/../data`.
+    fn leaves_only_working_directory(&self, target: &[u8]) -> bool {
+        let rest = target.strip_prefix(self.manifest.working_directory.as_bytes());
+        rest.filter(|it| it.starts_with(b"/")).is_some_and(|rest| {
+            components(rest)
+                .skip_while(|it| *it == b"..")
+                .all(|it| it != b"..")
+        })
+    }
+
+    /// Whether the task has only touched, moved or copied a link of the user, which leads where it did.
+    fn is_users_own_link(
+        &mut self,
+        path: &WorkspacePath,
+        target: &[u8],
+        destination: Option<&WorkspacePath>,
+    ) -> bool {
+        let entries = self.task.entries.iter().chain(&self.manifest.entries);
+        let mut originals = entries.filter(|(original, entry)| {
+            matches!(&entry.kind, EntryKind::Symlink(it) if **it == *target)
+                && original.file_name() == path.file_name()
+        });
+        originals.any(|(original, _)| self.resolve(original, target).as_ref() == destination)
+    }
+
+    /// Where a link at `path` will lead once the result is applied. `None` for a loop or too long a path.
+    fn resolve(&mut self, path: &WorkspacePath, target: &[u8]) -> Option<WorkspacePath> {
+        let mut position = path.parent()?;
+        let mut pending = Vec::new();
+        let mut next_target = Some(target.to_vec());
+        for _ in 0..=SYMLINKS_MAX {
+            let Some(target) = next_target.take() else {
+                return Some(position);
+            };
+            if target.starts_with(b"/") {
+                position = WorkspacePath::root();
+            }
+            pending.extend(components(&target).rev().map(<[u8]>::to_vec));
+            while next_target.is_none()
+                && let Some(name) = pending.pop()
+            {
+                if name == b".." {
+                    position = position.parent().unwrap_or_else(WorkspacePath::root);
+                    continue;
+                }
+                let child = position.join(&name).ok()?;
+                next_target = self.link_target(&child);
+                if next_target.is_none() {
+                    position = child;
+                }
+            }
+        }
+        None
+    }
+
+    fn link_target(&mut self, path: &WorkspacePath) -> Option<Vec<u8>> {
+        match self.changes.get(path) {
+            Some(FileChangeKind::Symlink { target }) => Some(target.to_vec()),
+            // A removal may be skipped, and then the user's link stays.
+            None | Some(FileChangeKind::Remove | FileChangeKind::Metadata) if self.is_in_place => {
+                self.tree
+                    .status(path)
+                    .ok()?
+                    .filter(|it| it.kind == LocalFileKind::Symlink)?;
+                self.tree.read_link(path).ok()
+            }
+            _ => None,
+        }
+    }
+}
+
+fn components(target: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    let names = target.split(|byte| *byte == b'/');
+    names.filter(|it| !matches!(*it, b"" | b"."))
+}
+
+/// Whether a path is `/dev/null`, belongs to the system's software, or is a compiled program such as
+/// the interpreter of a new virtual environment.
+fn is_software(path: &WorkspacePath) -> bool {
+    let local = as_std_path(path);
+    let is_program = || {
+        let mut signature = [0; 4];
+        let read = File::open(local).and_then(|mut it| it.read_exact(&mut signature));
+        read.is_ok() && PROGRAM_SIGNATURES.contains(&signature)
+    };
+    let is_in_system = path.mount_point().is_none()
+        && path
+            .components()
+            .next()
+            .is_some_and(|it| SOFTWARE_DIRECTORIES.contains(&it));
+    path.as_bytes() == b"/dev/null"
+        || is_in_system
+        || (local.parent().is_some_and(|it| it.ends_with("bin")) && local.is_file() && is_program())
+}
