@@ -51,6 +51,8 @@ pub(super) enum JournalRecord {
     Planned(Box<TaskPlan>),
     /// A step of an unfinished plan ran into a problem.
     Problem(ResultKey, ApplyProblem),
+    /// An unfinished plan has kept the original of this file, and may have begun to overwrite it.
+    Overwriting(ResultKey, WorkspacePath),
     /// The plan's steps were undone.
     RolledBack(ResultKey),
     Finished(ResultKey),
@@ -73,6 +75,7 @@ pub(super) struct Journal {
     finished: BTreeMap<ResultKey, Vec<ApplyProblem>>,
     /// By task index and subdirectory.
     successes: BTreeMap<(u32, Option<String>), AppliedSuccess>,
+    overwriting: BTreeSet<(ResultKey, WorkspacePath)>,
     claims: BTreeMap<WorkspacePath, PathClaim>,
     staging_directories: BTreeSet<WorkspacePath>,
 }
@@ -117,6 +120,7 @@ impl Journal {
             unfinished: BTreeMap::new(),
             finished: BTreeMap::new(),
             successes: BTreeMap::new(),
+            overwriting: BTreeSet::new(),
             claims: BTreeMap::new(),
             staging_directories: BTreeSet::new(),
         };
@@ -194,6 +198,10 @@ impl Journal {
         self.unfinished.get(key).map_or(&[], |(_, it)| it)
     }
 
+    pub(super) fn has_begun_overwrite(&self, key: &ResultKey, path: &WorkspacePath) -> bool {
+        self.overwriting.contains(&(key.clone(), path.clone()))
+    }
+
     pub(super) fn unfinished_plan(&self, key: &ResultKey) -> Option<Arc<TaskPlan>> {
         self.unfinished.get(key).map(|(plan, _)| Arc::clone(plan))
     }
@@ -246,6 +254,7 @@ impl Journal {
                     problems.push(problem);
                 }
             }
+            JournalRecord::Overwriting(key, path) => drop(self.overwriting.insert((key, path))),
             JournalRecord::RolledBack(key) => drop(self.unfinished.remove(&key)),
             JournalRecord::Finished(key) => {
                 if let Some((plan, problems)) = self.unfinished.remove(&key) {

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use super::commit::{ObsoleteFile, append_counting};
+use super::journal::JournalRecord;
 use super::originals::PlanContext;
 use super::problem::ConflictCause;
 use super::{ApplyError, ChangeApplier, interruption_point};
@@ -47,15 +48,24 @@ impl ChangeApplier {
             return Ok(Some(ConflictCause::MissingLocally));
         };
         let staged = self.tree.open(&step.staged, OFlags::RDONLY).map_err(&at)?;
-        if status.is_unchanged_since(&original.status) {
+        // Size and time do not tell, since a task may keep both.
+        let has_begun = self.journal.has_begun_overwrite(context.key, path);
+        let looks_unchanged = status.is_unchanged_since(&original.status);
+        if !has_begun && looks_unchanged {
             let Ok(old) = self.copy_original(context, step, status) else {
                 return Ok(Some(ConflictCause::TrashFailed));
             };
             let staged = step.staged.clone();
             self.log(context, path, RecordedChange::Overwritten { old, staged })?;
-        } else if !self
-            .is_partly_overwritten(step, &status, &staged)
-            .map_err(&at)?
+            self.journal.record(JournalRecord::Overwriting(
+                context.key.clone(),
+                path.clone(),
+            ))?;
+        } else if !has_begun
+            || !(looks_unchanged
+                || self
+                    .is_partly_overwritten(step, &status, &staged)
+                    .map_err(&at)?)
         {
             return Ok(Some(ConflictCause::ChangedLocally));
         }

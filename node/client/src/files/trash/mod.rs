@@ -245,7 +245,16 @@ impl RunTrash {
         });
         // Another process may have evicted the directory at any time.
         roots::create_private(&directory)?;
-        let identity = (task, path, status.inode, status.len, status.modified);
+        // What an undo takes away may have the size and time of the original.
+        let is_from_undo = purpose == TrashPurpose::Undo;
+        let identity = (
+            task,
+            path,
+            status.inode,
+            status.len,
+            status.modified,
+            is_from_undo,
+        );
         let unique = Hash::of(&codec::encode(&identity)).to_hex();
         let name = path.file_name().unwrap_or_default();
         let kept = to_workspace_path(&directory)?.join(name);

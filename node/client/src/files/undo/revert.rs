@@ -168,7 +168,9 @@ impl<'a> RunReverter<'a> {
                 }
             };
             let current = self.status(change.path).ok().flatten();
-            if !is_available && !current.is_some_and(|it| is_same_file(&it, &old.status)) {
+            let is_in_place = change.written.is_none()
+                && current.is_some_and(|it| is_same_file(&it, &old.status));
+            if !is_available && !is_in_place {
                 is_incomplete = true;
                 let path = change.path.display_from(&self.base);
                 self.report.skipped.push(format!(
@@ -451,7 +453,14 @@ impl<'a> RunReverter<'a> {
         from: &WorkspacePath,
         inode: u64,
     ) -> StepResult {
-        if current.is_some_and(|it| it.inode == inode) && !self.simulate(path, None) {
+        if self.status(from)?.is_some_and(|it| it.inode == inode) {
+            return Ok(());
+        }
+        if current.is_none_or(|it| it.inode != inode) {
+            return Err(current.map_or(SkipReason::Missing, |_| SkipReason::Changed));
+        }
+        self.note(from, UndoAction::Restored);
+        if !self.simulate(path, None) {
             self.tree.rename(path, from)?;
             self.tree.forget_directories();
         }
@@ -499,7 +508,9 @@ impl<'a> RunReverter<'a> {
         staged: &WorkspacePath,
     ) -> StepResult {
         let path = change.path;
-        if let Some(current) = current.filter(|it| it.is_unchanged_since(&old.status)) {
+        if let Some(current) = current.filter(|it| it.is_unchanged_since(&old.status))
+            && self.has_original_content(change, &current, old)?
+        {
             // The delivery makes a read-only file writable for a moment.
             if current.mode == old.status.mode | 0o200
                 && change.written.is_none()
@@ -539,6 +550,21 @@ impl<'a> RunReverter<'a> {
         }
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// A task may have kept the size and the time of a file that it has overwritten.
+    fn has_original_content(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: &FileStatus,
+        old: &Original,
+    ) -> io::Result<bool> {
+        match &old.fate {
+            OriginalFate::Kept(kept) if self.status(kept)?.is_some() => {
+                self.continues_with(change.path, current, 0, kept)
+            }
+            _ => Ok(change.written.is_none()),
+        }
     }
 
     /// Whether all of the file after `offset` is the start of the file at `source`.

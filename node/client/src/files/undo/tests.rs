@@ -187,6 +187,41 @@ fn later_change_of_a_mode_survives() {
 }
 
 #[test]
+fn overwrite_that_keeps_size_and_time_is_undone_wherever_it_is_interrupted() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "old");
+        fs::hard_link(run.local("a"), run.local("b")).unwrap();
+        let before = snapshot(&run);
+        let mut result = run.result(0).overwrite("a", "new");
+        result.entries[0].0.modified = run.manifest.entries[&run.path("a")].modified;
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
+        assert_eq!(run.apply(&[&result]), NO_PROBLEMS, "point {points}");
+
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert_eq!(snapshot(&run), before, "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn edit_that_looks_like_the_start_of_an_overwrite_loses_no_version() {
+    for points in 0.. {
+        let run = TestRun::new().placeholder("a", "original");
+        fs::hard_link(run.local("a"), run.local("b")).unwrap();
+        let result = run.result(0).overwrite("a", "newer");
+        if run_until_point(points, || run.apply(&[&result])) {
+            break;
+        }
+        fs::write(run.local("a"), "new").unwrap();
+        run.apply(&[&result]);
+        let is_kept = run.files()[0] == "a=new" || run.trashed_files() == ["a=original"];
+        assert!(is_kept, "point {points}");
+    }
+}
+
+#[test]
 fn what_an_undo_removes_is_in_the_trash() {
     let run = TestRun::new().sent("a", "1").sent("log", "0");
     let result = run.result(0).write("a", "x").write("new", "y");
