@@ -84,6 +84,7 @@ pub(super) fn assemble(
                 .collect(),
             caches: mem::take(&mut planner.caches),
             named_inputs: mem::take(&mut planner.named_inputs),
+            named_paths: mem::take(&mut planner.named_paths),
             excludes: request.excludes.to_vec(),
             system_files,
             shared_checks: checks.job,

@@ -87,7 +87,11 @@ impl WorkspacePlanner<'_> {
             self.add_path(&start, &text, WordRole::Text, uses)?;
         }
         let is_guess = |part: &&[u8]| !name_parts.iter().any(|it| it == part);
-        if matches!(word.role, WordRole::Argument | WordRole::Text) {
+        let is_file_name = self
+            .file_system
+            .resolve(&base, &text)
+            .is_some_and(|it| it.file.is_some());
+        if matches!(word.role, WordRole::Argument | WordRole::Text) && !is_file_name {
             if let Some(value) = option_value(&text).filter(is_guess) {
                 self.add_guess(&base, value, role, uses)?;
             }
@@ -195,6 +199,17 @@ impl WorkspacePlanner<'_> {
             }
             return Ok(());
         }
+        let is_named = match resolved.is_directory() {
+            true => {
+                !self.is_protected(path)
+                    && !self.working_directory.starts_with(path)
+                    && !self.selector.is_within_credential(path)
+            }
+            false => resolved.is_file() && path.mount_point().is_none(),
+        };
+        if is_named && role == WordRole::Argument {
+            self.named_paths.insert(path.clone());
+        }
         let is_misplaced = resolved.is_file() && path.mount_point().as_ref() == Some(path);
         if path.mount_point().is_none() || is_misplaced {
             return self.add_system_path(resolved, role);
@@ -219,7 +234,9 @@ impl WorkspacePlanner<'_> {
             uses.insert((PathUse::Output, path.clone()));
         } else if resolved.is_file() {
             self.send(path.clone(), PathUse::Sent, uses);
-            if role == WordRole::Program || is_script(path) {
+            if role == WordRole::Program
+                || (is_script(path) && resolved.link.as_ref().is_none_or(is_script))
+            {
                 self.named_directories.extend(path.parent());
             }
         }

@@ -69,6 +69,8 @@ pub(super) struct WorkspacePlanner<'a> {
     pub excluded: BTreeSet<WorkspacePath>,
     /// The sent files that all tasks name.
     pub named_inputs: BTreeSet<WorkspacePath>,
+    /// The directories and system files that arguments name.
+    pub named_paths: BTreeSet<WorkspacePath>,
     /// The shell scripts whose variables have been checked.
     pub checked_scripts: BTreeSet<WorkspacePath>,
     pub truncated_file: Option<String>,
@@ -118,6 +120,7 @@ impl<'a> WorkspacePlanner<'a> {
             caches: BTreeSet::new(),
             excluded: BTreeSet::new(),
             named_inputs: BTreeSet::new(),
+            named_paths: BTreeSet::new(),
             checked_scripts: BTreeSet::new(),
             truncated_file: None,
             programs: InvokedPrograms::default(),

@@ -145,7 +145,11 @@ impl FileSelector {
             .iter()
             .filter(|(link, _)| link.mount_point().is_some())
         {
-            if self.is_excluded(destination)? && !self.is_excluded(link)? {
+            // An excluded directory, such as `node_modules`, may have links among its own files.
+            if self
+                .excluded_ancestor(destination)?
+                .is_some_and(|it| !link.starts_with(&it))
+            {
                 return Ok(disguised(link, WithheldFileReason::Excluded));
             }
         }
@@ -259,17 +263,20 @@ impl FileSelector {
         self.ignore_rules.examined_files()
     }
 
-    /// Whether a pattern matches the path or a directory around it.
-    fn is_excluded(&mut self, path: &WorkspacePath) -> Result<bool, IgnorePatternError> {
+    /// The innermost of a path and the directories around it that a pattern matches.
+    fn excluded_ancestor(
+        &mut self,
+        path: &WorkspacePath,
+    ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
         for ancestor in Vec::from_iter(self.own_ancestors(path)) {
             if self
                 .excluding_directory(&ancestor, local_path(&ancestor).is_dir())?
                 .is_some()
             {
-                return Ok(true);
+                return Ok(Some(ancestor));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     fn find_withheld(

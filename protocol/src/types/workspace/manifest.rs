@@ -86,6 +86,9 @@ pub struct WorkspaceManifest {
     /// The sent files that all tasks name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub named_inputs: BTreeSet<WorkspacePath>,
+    /// The directories and system files that arguments of the commands name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub named_paths: BTreeSet<WorkspacePath>,
     /// The job's patterns for files that are not sent, with the syntax of `.gitignore`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub excludes: Vec<String>,
@@ -303,6 +306,7 @@ impl WorkspaceManifest {
             read_only: BTreeSet::new(),
             caches: BTreeSet::new(),
             named_inputs: BTreeSet::new(),
+            named_paths: BTreeSet::new(),
             excludes: Vec::new(),
             system_files: Vec::new(),
             shared_checks: Vec::new(),

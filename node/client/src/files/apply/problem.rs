@@ -85,10 +85,14 @@ pub(super) enum Refusal {
     LinkLeavesProject,
     #[error("later jobs would send a file under that name which stays on this machine now")]
     ExposesWithheldFile,
-    #[error("it is a link that forms a loop, or has `..` after another name")]
+    #[error(
+        "it is a link that forms a loop, leads to a directory around it, or has `..` after another name"
+    )]
     AmbiguousLink,
-    #[error("its name has a newline, so a later list of files could name other paths")]
-    NewlineInName,
+    #[error(
+        "its name has a newline or starts with `:::`, so a later list of files could name other paths"
+    )]
+    SeparatorInName,
     #[error("swarm keeps its trash or its journals there")]
     ReservedPath,
 }
@@ -123,7 +127,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::AmbiguousLink) => {
                 "give the link a direct target, for example with `ln -sr`"
             }
-            ProblemKind::Refused(Refusal::NewlineInName | Refusal::ReservedPath) => {
+            ProblemKind::Refused(Refusal::SeparatorInName | Refusal::ReservedPath) => {
                 "have the task use another name"
             }
             ProblemKind::OpenForWriting => {

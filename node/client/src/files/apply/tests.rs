@@ -170,7 +170,7 @@ fn hostile_report_changes_nothing() {
 #[test]
 fn symlink_of_another_task_is_not_followed() {
     let mut run = TestRun::new();
-    run.task.writable.insert(run.path("../victim"));
+    run.task.items.insert(run.path("../victim"));
     fs::create_dir(run.root.join("victim")).unwrap();
     let first = run.result(0).symlink("out", "../victim");
     let second = run.result(1).directory("out").write("out/x", "1");
@@ -623,6 +623,14 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
             .remove("e")
             .remove("e/anchored"),
         start().write("a\n.env", ""),
+        start().write("::::", ""),
+        start().symlink("a", "."),
+        start().link(".git/a.txt", ".git/config"),
+        start()
+            .directory("diary.d")
+            .link("diary.d/diary", "d/diary")
+            .remove("d")
+            .remove("d/diary"),
         start().directory(".swarm-trash-0"),
         start().directory("swarm-trash-a"),
     ] {

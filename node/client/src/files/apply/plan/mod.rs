@@ -8,6 +8,7 @@
 mod directories;
 mod files;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use swarm_protocol::workspace::{
     FileChange, FileChangeKind, FileTime, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
 };
+use swarm_workspace::selector::IGNORE_FILE_NAME;
 
 use self::directories::DirectoryPlace;
 use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
@@ -155,7 +157,15 @@ impl TaskPlanner<'_> {
         for change in accepted().filter(|it| it.change.kind == FileChangeKind::Remove) {
             self.plan_removal(change)?;
         }
-        self.plan.removals.sort_by(|a, b| b.path.cmp(&a.path));
+        // An ignore file goes just before its directory, in case an excluded file cannot be removed.
+        self.plan.removals.sort_by_cached_key(|step| {
+            let is_ignore_file = step.path.file_name() == Some(IGNORE_FILE_NAME.as_bytes());
+            let directory = step.path.parent().filter(|_| is_ignore_file);
+            Reverse((
+                directory.unwrap_or_else(|| step.path.clone()),
+                is_ignore_file,
+            ))
+        });
         if !self.plan.problems.is_empty() {
             // The removals will be skipped.
             let claims = &mut self.plan.claims;

@@ -6,13 +6,18 @@
 //! Invariant: a withheld file or directory changes its path only together with the directory that
 //! contains it, and only if it is still withheld afterwards.
 
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Component;
+
 use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath,
 };
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_version_control_name};
+use walkdir::WalkDir;
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
+use crate::files::tree::{as_std_path, to_workspace_path};
 
 impl ResultPolicy<'_> {
     /// Checks that the file or cache at `source` may also be, or move to, `path`.
@@ -24,17 +29,57 @@ impl ResultPolicy<'_> {
         if !self.is_in_place || self.is_sent(source) {
             return Ok(());
         }
-        let is_named = source.ancestors().any(|it| self.task.items.contains(&it));
-        let enters_project = !is_named && !self.is_in_project(source) && self.is_in_project(path);
+        // Outside the project, every file is private unless it is named.
+        let is_private =
+            !self.is_in_project(source) && !source.ancestors().any(|it| self.is_named(&it));
+        let stays_out_of_reach = source.file_name() == path.file_name()
+            && !self.is_in_project(path)
+            && path.parent().as_ref() != Some(&self.manifest.working_directory);
         let withheld = self.withheld_ancestors(source);
-        let mut stays_withheld = |it: &WorkspacePath| {
-            (it != source && path.starts_with(it))
-                || self.moves_with_its_directory(it, source, path)
-        };
-        match !enters_project && withheld.iter().all(&mut stays_withheld) {
+        let stays_withheld = withheld
+            .iter()
+            .all(|it| self.moves_with_its_directory(it, source, path));
+        match stays_withheld && (!is_private || stays_out_of_reach) {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
         }
+    }
+
+    /// Checks the contents of a cache too, which the task did not have to list.
+    pub(super) fn check_moved_cache(
+        &mut self,
+        source: &WorkspacePath,
+        path: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        if !self.is_in_place {
+            return Ok(());
+        }
+        self.check_new_name(source, path)?;
+        self.moved_caches.push(source.clone());
+        let (old_root, new_root) = (as_std_path(source), as_std_path(path));
+        let entries = WalkDir::new(old_root).follow_root_links(false).min_depth(1);
+        for entry in entries.into_iter().flatten() {
+            let moved = new_root.join(entry.path().strip_prefix(old_root).unwrap_or(entry.path()));
+            let [old, new] = [entry.path(), &moved]
+                .map(|it| to_workspace_path(it).map_err(|_| Refusal::Unmappable));
+            let (old, new) = (old?, new?);
+            if self.is_withheld(&old, entry.file_type().is_dir(), None) {
+                self.check_new_name(&old, &new)?;
+            }
+            // Only a link that climbs out of the cache changes its meaning.
+            if entry.path_is_symlink()
+                && let Ok(target) = entry.path().read_link()
+                && target.is_relative()
+                && target
+                    .components()
+                    .filter(|it| *it == Component::ParentDir)
+                    .count()
+                    >= entry.depth()
+            {
+                self.check_symlink(&new, target.as_os_str().as_bytes())?;
+            }
+        }
+        Ok(())
     }
 
     /// Those of a path and the directories around it whose content is sent only if they are named.
@@ -46,7 +91,7 @@ impl ResultPolicy<'_> {
         let mut withheld: Vec<_> = ancestors.collect();
         withheld.retain(|it| {
             let is_directory = it != path || self.is_local_directory(it);
-            !self.task.items.contains(it) && self.is_withheld(it, is_directory)
+            !self.is_named(it) && self.is_withheld(it, is_directory, None)
         });
         withheld
     }
@@ -64,14 +109,8 @@ impl ResultPolicy<'_> {
         )
     }
 
-    pub(super) fn is_in_project(&self, path: &WorkspacePath) -> bool {
-        let is_hidden_in_home = |it: WorkspacePath| {
-            !self.manifest.working_directory.starts_with(&it)
-                && it.parent() == self.manifest.home
-                && it.file_name().is_some_and(|name| name.starts_with(b"."))
-        };
-        path.starts_with(&self.manifest.working_directory)
-            && !path.ancestors().any(is_hidden_in_home)
+    pub(super) fn is_in_project(&mut self, path: &WorkspacePath) -> bool {
+        self.selector().is_some_and(|it| it.is_in_project(path))
     }
 
     /// Whether `source` gets to `path` because the directory around `withheld` is moved.
@@ -89,34 +128,56 @@ impl ResultPolicy<'_> {
             return false;
         }
         let is_directory = withheld != source || self.is_local_directory(source);
-        if self.is_withheld(&new_path, is_directory) {
+        // After a conflict, the file or a directory around it would get another name.
+        let directories = Vec::from_iter(new_path.ancestors().skip(1));
+        let is_obstructed = self.local_status(&directories[0]).is_some()
+            || directories
+                .iter()
+                .any(|it| self.local_status(it).is_some_and(|it| !it.is_directory()));
+        if is_obstructed {
+            return false;
+        }
+        // A later run may name any of these directories, which turns off the patterns that match it.
+        if directories
+            .iter()
+            .all(|named| self.is_withheld(&new_path, is_directory, Some(named)))
+        {
             return true;
         }
         // The ignore file that matches it arrives together with the other files.
         let anchor = self
             .selector()
             .and_then(|it| it.excluding_directory(withheld, is_directory).ok()?);
-        let ignore_file =
-            |directory: WorkspacePath| directory.join(IGNORE_FILE_NAME.as_bytes()).ok();
-        let old = anchor.clone().and_then(ignore_file);
-        let new = anchor.as_ref().and_then(moved).and_then(ignore_file);
-        old.zip(new).is_some_and(|(source, new)| {
-            self.changes.get(&new) == Some(&&FileChangeKind::Link { source })
-        })
+        let Some((old, new)) = anchor.clone().zip(anchor.as_ref().and_then(moved)) else {
+            return false;
+        };
+        let change_at = |name: &[u8]| self.changes.get(&new.join(name).ok()?).copied();
+        let is_moved = |name: &[u8]| matches!(change_at(name), Some(FileChangeKind::Link { source }) if old.join(name).is_ok_and(|it| it == *source));
+        let name = IGNORE_FILE_NAME.as_bytes();
+        let old_target = as_std_path(&old).join(IGNORE_FILE_NAME).read_link();
+        match (change_at(name), old_target) {
+            (Some(FileChangeKind::Symlink { target }), Ok(old_target)) => {
+                old_target.as_os_str().as_bytes() == &target[..] && is_moved(target)
+            }
+            _ => is_moved(name),
+        }
     }
 
-    fn is_withheld(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
+    fn is_withheld(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> bool {
         let selected = self
             .selector()
-            .map(|it| it.withholds_entry(path, is_directory, None));
+            .map(|it| it.withholds_entry(path, is_directory, named));
         // An ignore file that has become invalid may be meant to match.
         path.file_name().is_some_and(is_version_control_name) || !matches!(selected, Some(Ok(None)))
     }
 
     fn is_local_directory(&mut self, path: &WorkspacePath) -> bool {
-        self.tree
-            .status(path)
-            .is_ok_and(|it| it.is_some_and(|it| it.is_directory()))
+        self.local_status(path).is_some_and(|it| it.is_directory())
     }
 
     fn selector(&mut self) -> Option<&mut FileSelector> {

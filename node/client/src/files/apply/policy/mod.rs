@@ -22,12 +22,12 @@ use super::overwrite::is_open_for_writing;
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::validate::AcceptedChange;
 use super::{ChangeApplier, TaskChanges};
-use crate::files::tree::{FileTree, as_std_path, to_workspace_path};
+use crate::files::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
 
 /// What the checks of all results of a run have in common.
 pub(super) struct PolicyContext {
-    /// The directory with the journals and the main root of the trash.
-    state_directory: Option<WorkspacePath>,
+    /// The directory with the journals and the main root of the trash, and the links on the way to it.
+    reserved_paths: Vec<WorkspacePath>,
     /// The devices and inodes of the ignore files, and of the links on the way to them.
     ignore_files: BTreeSet<(u64, u64)>,
 }
@@ -39,6 +39,8 @@ struct ResultPolicy<'a> {
     changes: BTreeMap<&'a WorkspacePath, &'a FileChangeKind>,
     /// The files that get another name.
     link_sources: BTreeSet<&'a WorkspacePath>,
+    /// The caches that have been moved with everything in them.
+    moved_caches: Vec<WorkspacePath>,
     tree: &'a mut FileTree,
     /// Whether workspace paths are local paths.
     is_in_place: bool,
@@ -49,6 +51,7 @@ struct ResultPolicy<'a> {
 impl PolicyContext {
     pub(super) fn new(manifest: &WorkspaceManifest, trash: &Path) -> Self {
         let state_directory = trash.parent().and_then(|it| it.canonicalize().ok());
+        let links = links_on_the_way(trash).into_iter().map(|(link, _)| link);
         let is_ignore_file =
             |path: &&WorkspacePath| path.file_name() == Some(IGNORE_FILE_NAME.as_bytes());
         let listed = manifest
@@ -60,7 +63,9 @@ impl PolicyContext {
             .ancestors()
             .map(|it| it.join(IGNORE_FILE_NAME));
         Self {
-            state_directory: state_directory.and_then(|it| to_workspace_path(&it).ok()),
+            reserved_paths: links
+                .chain(state_directory.and_then(|it| to_workspace_path(&it).ok()))
+                .collect(),
             ignore_files: listed
                 .chain(above)
                 .flat_map(|it| identities_behind(&it))
@@ -88,6 +93,7 @@ impl ChangeApplier {
             task: result.task,
             changes: changes().map(|it| (&it.path, &it.kind)).collect(),
             link_sources: link_sources.collect(),
+            moved_caches: Vec::new(),
             tree: &mut self.tree,
             is_in_place: self.layout.is_in_place() && result.subdirectory.is_none(),
             selector: None,
@@ -116,10 +122,8 @@ impl ChangeApplier {
 impl ResultPolicy<'_> {
     fn check(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, target) = (&accepted.change.path, &accepted.target);
-        let state_directory = self.context.state_directory.as_ref();
-        if target.components().any(is_trash_name)
-            || state_directory.is_some_and(|it| target.starts_with(it))
-        {
+        let mut reserved = self.context.reserved_paths.iter();
+        if target.components().any(is_trash_name) || reserved.any(|it| target.starts_with(it)) {
             return Err(Refusal::ReservedPath);
         }
         match self.guard_of(accepted) {
@@ -132,13 +136,12 @@ impl ResultPolicy<'_> {
         if self.is_aliased_ignore_file(accepted) {
             return Err(Refusal::IgnoreFile);
         }
-        if accepted.baseline.is_none() && self.introduces_newline(path) {
-            return Err(Refusal::NewlineInName);
+        if accepted.baseline.is_none() && self.introduces_separator(path) {
+            return Err(Refusal::SeparatorInName);
         }
         match &accepted.change.kind {
-            FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } => {
-                self.check_new_name(source, path)
-            }
+            FileChangeKind::Link { source } => self.check_new_name(source, path),
+            FileChangeKind::MovedCache { source } => self.check_moved_cache(source, path),
             FileChangeKind::Symlink { target } => self.check_symlink(path, target),
             _ => Ok(()),
         }
@@ -198,17 +201,13 @@ impl ResultPolicy<'_> {
             .is_ok_and(|it| self.is_removed(&it))
     }
 
-    /// In a list such as that of `find`, the lines of such a name would become items of their own.
-    fn introduces_newline(&self, path: &WorkspacePath) -> bool {
+    /// Among the words of a wildcard, `::::` makes the next file a list of items. In a list such as that
+    /// of `find`, the lines of a name become items of their own.
+    fn introduces_separator(&self, path: &WorkspacePath) -> bool {
         let has_newline = |path: &WorkspacePath| path.as_bytes().contains(&b'\n');
         let mut known = self.task.entries.keys().chain(self.manifest.entries.keys());
-        let is_in_command = || {
-            self.task
-                .commands
-                .iter()
-                .any(|it| it.render(1).contains(&b'\n'))
-        };
-        has_newline(path) && !is_in_command() && !known.any(has_newline)
+        path.file_name().is_some_and(|it| it.starts_with(b":::"))
+            || (has_newline(path) && !known.any(has_newline))
     }
 
     fn is_granted(&self, path: &WorkspacePath) -> bool {
@@ -217,6 +216,16 @@ impl ResultPolicy<'_> {
 
     fn is_removed(&self, path: &WorkspacePath) -> bool {
         self.changes.get(path) == Some(&&FileChangeKind::Remove)
+            || self.moved_caches.iter().any(|it| path.starts_with(it))
+    }
+
+    /// Whether an item or a word of the command is this very path.
+    fn is_named(&self, path: &WorkspacePath) -> bool {
+        self.task.items.contains(path) || self.manifest.named_paths.contains(path)
+    }
+
+    fn local_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {
+        self.tree.status(path).ok()?
     }
 }
 

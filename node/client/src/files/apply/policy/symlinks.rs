@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read as _;
 
-use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
+use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath, WriteScope};
 use swarm_workspace::selector::SYMLINKS_MAX;
 
 use super::ResultPolicy;
@@ -15,13 +15,19 @@ const SOFTWARE_DIRECTORIES: [&[u8]; 5] = [b"bin", b"lib", b"lib64", b"sbin", b"u
 /// How ELF and Mach-O programs start.
 const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TreeState {
+    BeforeResult,
+    AfterResult,
+}
+
 impl ResultPolicy<'_> {
     pub(super) fn check_symlink(
         &mut self,
         path: &WorkspacePath,
         target: &[u8],
     ) -> Result<(), Refusal> {
-        let destination = self.resolve(path, target);
+        let destination = self.resolve(path, target, TreeState::AfterResult);
         if self.is_users_own_link(path, target, destination.as_ref()) {
             return Ok(());
         }
@@ -31,25 +37,28 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AmbiguousLink);
         }
         let destination = destination.ok_or(Refusal::AmbiguousLink)?;
-        let is_written = matches!(
-            self.changes.get(&destination),
-            Some(FileChangeKind::Write { .. })
-        );
-        if is_written || self.is_sent(&destination) || self.task.items.contains(&destination) {
+        if path.starts_with(&destination) && !self.is_named(&destination) {
+            return Err(Refusal::AmbiguousLink);
+        }
+        let is_new = match self.changes.get(&destination) {
+            Some(FileChangeKind::Write { .. }) => true,
+            Some(FileChangeKind::CreateDirectory) => self.local_status(&destination).is_none(),
+            _ => false,
+        };
+        if is_new || self.is_sent(&destination) || self.is_named(&destination) {
             return Ok(());
         }
-        if !self.is_in_project(&destination) {
-            let is_allowed = self.is_granted(&destination) || is_software(&destination);
-            return is_allowed.then_some(()).ok_or(Refusal::LinkLeavesProject);
+        let is_dangling = self.local_status(&destination).is_none();
+        if self.is_in_project(&destination) {
+            let is_exposed = self.is_in_place && !self.withheld_ancestors(&destination).is_empty();
+            return (!is_exposed)
+                .then_some(())
+                .ok_or(Refusal::ExposesWithheldFile);
         }
-        let is_exposed = self.is_in_place
-            && self
-                .withheld_ancestors(&destination)
-                .iter()
-                .any(|it| !path.starts_with(it));
-        (!is_exposed)
-            .then_some(())
-            .ok_or(Refusal::ExposesWithheldFile)
+        let takes_results =
+            self.manifest.write_scope(self.task, &destination) == WriteScope::Result;
+        let is_allowed = (is_dangling && takes_results) || is_software(&destination);
+        is_allowed.then_some(()).ok_or(Refusal::LinkLeavesProject)
     }
 
     /// Whether a target is like `$PWD/../data`.
@@ -74,11 +83,20 @@ impl ResultPolicy<'_> {
             matches!(&entry.kind, EntryKind::Symlink(it) if **it == *target)
                 && original.file_name() == path.file_name()
         });
-        originals.any(|(original, _)| self.resolve(original, target).as_ref() == destination)
+        originals.any(|(original, _)| {
+            self.resolve(original, target, TreeState::BeforeResult)
+                .as_ref()
+                == destination
+        })
     }
 
-    /// Where a link at `path` will lead once the result is applied. `None` for a loop or too long a path.
-    fn resolve(&mut self, path: &WorkspacePath, target: &[u8]) -> Option<WorkspacePath> {
+    /// Where a link at `path` leads. `None` for a loop or too long a path.
+    fn resolve(
+        &mut self,
+        path: &WorkspacePath,
+        target: &[u8],
+        state: TreeState,
+    ) -> Option<WorkspacePath> {
         let mut position = path.parent()?;
         let mut pending = Vec::new();
         let mut next_target = Some(target.to_vec());
@@ -98,7 +116,7 @@ impl ResultPolicy<'_> {
                     continue;
                 }
                 let child = position.join(&name).ok()?;
-                next_target = self.link_target(&child);
+                next_target = self.link_target(&child, state);
                 if next_target.is_none() {
                     position = child;
                 }
@@ -107,8 +125,12 @@ impl ResultPolicy<'_> {
         None
     }
 
-    fn link_target(&mut self, path: &WorkspacePath) -> Option<Vec<u8>> {
-        match self.changes.get(path) {
+    fn link_target(&mut self, path: &WorkspacePath, state: TreeState) -> Option<Vec<u8>> {
+        match self
+            .changes
+            .get(path)
+            .filter(|_| state == TreeState::AfterResult)
+        {
             Some(FileChangeKind::Symlink { target }) => Some(target.to_vec()),
             // A removal may be skipped, and then the user's link stays.
             None | Some(FileChangeKind::Remove | FileChangeKind::Metadata) if self.is_in_place => {
@@ -128,7 +150,7 @@ fn components(target: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     names.filter(|it| !matches!(*it, b"" | b"."))
 }
 
-/// Whether a path is `/dev/null`, belongs to the system's software, or is a compiled program such as
+/// Whether a path is `/dev/null`, belongs to the system's software, or is an installed program such as
 /// the interpreter of a new virtual environment.
 fn is_software(path: &WorkspacePath) -> bool {
     let local = as_std_path(path);
@@ -144,5 +166,9 @@ fn is_software(path: &WorkspacePath) -> bool {
             .is_some_and(|it| SOFTWARE_DIRECTORIES.contains(&it));
     path.as_bytes() == b"/dev/null"
         || is_in_system
-        || (local.parent().is_some_and(|it| it.ends_with("bin")) && local.is_file() && is_program())
+        || (local
+            .parent()
+            .is_some_and(|it| it.ends_with("bin") && it.with_file_name("lib").is_dir())
+            && local.is_file()
+            && is_program())
 }
