@@ -62,7 +62,7 @@ impl IgnoreRules {
         directories.filter_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok())
     }
 
-    /// The directory whose patterns match the path itself, and not also the directory that the user has
+    /// The outermost directory whose patterns match the path itself, and not also the directory that the user has
     /// `named`. Callers track ignored ancestors.
     ///
     /// Unlike in git, a negation applies only within its file. So no new file can lift an exclusion.
@@ -84,7 +84,7 @@ impl IgnoreRules {
         if let Some(is_ignored) = verdict(&self.excludes, &self.working_directory) {
             return Ok(is_ignored.then(|| self.working_directory.clone()));
         }
-        for directory in path.ancestors().skip(1) {
+        for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
             if !self.files.contains_key(&directory) {
                 let patterns = read_ignore_file(&directory)?;
                 self.files.insert(directory.clone(), patterns);
@@ -113,18 +113,27 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, Igno
     if !path.is_file() && !path.is_symlink() {
         return Ok(None);
     }
-    match Gitignore::new(&path) {
-        (patterns, None) => Ok(Some(patterns)),
-        (_, Some(source)) => Err(IgnorePatternError {
-            origin: format!("`{}`", path.display()),
-            source: source.into(),
-        }),
-    }
+    let failed = |source| IgnorePatternError {
+        origin: format!("`{}`", path.display()),
+        source,
+    };
+    // `Gitignore::new` would take an unreadable file for an empty one.
+    let mut builder = GitignoreBuilder::new(local_path(directory));
+    let patterns = builder.add(&path).map_or_else(|| builder.build(), Err);
+    patterns.map(Some).map_err(|error| failed(error.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ignore_file_that_cannot_be_read_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("missing", directory.path().join(IGNORE_FILE_NAME)).unwrap();
+        let path = WorkspacePath::new(directory.path().to_str().unwrap()).unwrap();
+        assert!(read_ignore_file(&path).is_err());
+    }
 
     #[test]
     fn credential_files_are_told_from_similar_ones() {

@@ -26,6 +26,8 @@ pub use self::ignore_rules::{IGNORE_FILE_NAME, IgnorePatternError, is_credential
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
     [b"/tmp", b"/var/tmp", b"/private/tmp", b"/private/var/tmp"];
 const VERSION_CONTROL_NAMES: [&[u8]; 5] = [b".git", b".hg", b".svn", b".bzr", b".jj"];
+/// Starts the name of each temporary file of a delivery, which may be a link to a withheld file.
+pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
@@ -43,7 +45,7 @@ pub struct FileSelector {
 pub enum WithheldFileReason {
     Credential,
     Excluded,
-    /// It is among the originals that `swarm undo` restores.
+    /// It is among the originals that `swarm undo` restores, or is being delivered.
     Trash,
     /// It is one of the home directory's hidden files, where programs keep their state and secrets.
     HiddenInHome,
@@ -185,7 +187,7 @@ impl FileSelector {
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
         Ok(if is_credential(path) {
             Some(WithheldFileReason::Credential)
-        } else if path.file_name().is_some_and(is_trash_name) {
+        } else if path.file_name().is_some_and(is_reserved_name) {
             Some(WithheldFileReason::Trash)
         } else if is_hidden(path) && path.parent() == self.home {
             Some(WithheldFileReason::HiddenInHome)
@@ -197,7 +199,7 @@ impl FileSelector {
         })
     }
 
-    /// The directory whose patterns match the path itself.
+    /// The outermost directory whose patterns match the path itself.
     pub fn excluding_directory(
         &mut self,
         path: &WorkspacePath,
@@ -233,7 +235,8 @@ impl FileSelector {
             return Ok(None);
         };
         let is_directory = path.is_dir();
-        let own = self.withholds_entry(&location, is_directory, Some(&named))?;
+        let around = location.starts_with(&named).then_some(&named);
+        let own = self.withholds_entry(&location, is_directory, around)?;
         match path.is_symlink().then(|| real_path(path)).flatten() {
             Some(target) if own.is_none() => {
                 self.withholds_link_target(&target, is_directory, &named)
@@ -311,7 +314,7 @@ impl fmt::Display for WithheldFileReason {
         f.write_str(match self {
             Self::Credential => "may hold credentials",
             Self::Excluded => "is excluded",
-            Self::Trash => "is swarm's trash",
+            Self::Trash => "is swarm's trash or one of its temporary files",
             Self::HiddenInHome => "is a hidden file of the home directory",
             Self::LinkLeavesProject => "is a link that leaves the project",
         })
@@ -321,6 +324,11 @@ impl fmt::Display for WithheldFileReason {
 /// The warning about a credential that is sent, for its path as the user knows it.
 pub fn named_credential_warning(shown_path: &str) -> String {
     format!("`{shown_path}` may hold credentials, and is sent because it is named")
+}
+
+/// Whether a name is that of a trash, or of a temporary file of a delivery.
+pub fn is_reserved_name(name: &[u8]) -> bool {
+    is_trash_name(name) || name.starts_with(STAGING_PREFIX.as_bytes())
 }
 
 /// Whether a directory with this name holds a repository, whose files are sent only if it is named.

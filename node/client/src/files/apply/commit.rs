@@ -46,6 +46,8 @@ pub(super) struct TaskPlan {
     pub(super) late_placements: Vec<PlacementStep>,
     /// Parents come before their children, and are processed after them.
     pub(super) metadata: Vec<MetadataStep>,
+    /// For each temporary hard link, the file from which it was made.
+    pub(super) link_sources: Vec<(WorkspacePath, WorkspacePath)>,
     pub(super) claims: Vec<(WorkspacePath, PathClaim)>,
     pub(super) problems: Vec<ApplyProblem>,
 }
@@ -130,6 +132,7 @@ impl TaskPlan {
             removals: Vec::new(),
             late_placements: Vec::new(),
             metadata: Vec::new(),
+            link_sources: Vec::new(),
             claims: Vec::new(),
             problems: Vec::new(),
         }

@@ -13,6 +13,8 @@ use crate::files::tree::to_workspace_path;
 
 /// The longest file name that common file systems accept, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 255;
+/// What stands between a name and a task's number in the name of a conflict copy.
+pub(super) const CONFLICT_INFIX: &str = ".swarm-conflict-";
 /// The subdirectory that receives paths outside the working directory.
 const OUTSIDE_NAME: &[u8] = b"swarm-outside";
 
@@ -140,7 +142,7 @@ pub(in crate::files) fn with_suffix(
 
 /// The suffix of a task's version of a file in a conflict.
 pub(super) fn conflict_suffix(task_index: u32) -> String {
-    format!(".swarm-conflict-{}", task_number(task_index))
+    format!("{CONFLICT_INFIX}{}", task_number(task_index))
 }
 
 /// The suffix of a file with the bytes that a task could not append.

@@ -49,7 +49,6 @@ use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
 use self::policy::PolicyContext;
 pub use self::problem::ApplyProblem;
-pub(super) use self::staging::STAGING_PREFIX;
 use self::staging::StagingArea;
 use self::version::FileVersion;
 use super::trash::log::DeliveryRecord;

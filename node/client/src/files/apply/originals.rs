@@ -2,7 +2,7 @@
 //!
 //! Invariant: an original that exists nowhere else is given up only if the user turned the trash off.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
@@ -19,8 +19,8 @@ use crate::files::tree::{FileStatus, as_std_path};
 pub(super) struct PlanContext<'a> {
     pub(super) key: &'a ResultKey,
     id: TaskResultId,
-    /// The temporary files by inode. An original with such an inode is being moved.
-    staged: HashMap<u64, &'a WorkspacePath>,
+    /// The temporary link of each original that is being moved.
+    staged: HashMap<&'a WorkspacePath, &'a WorkspacePath>,
 }
 
 impl ChangeApplier {
@@ -35,10 +35,15 @@ impl ChangeApplier {
             .iter()
             .chain(&plan.late_placements)
             .filter(adds_name);
+        let placed = HashSet::<_>::from_iter(placements.map(|step| &step.staged));
+        let links = plan
+            .link_sources
+            .iter()
+            .filter(|(staged, _)| placed.contains(staged));
         PlanContext {
             key: &plan.key,
             id: TaskResultId(id),
-            staged: placements.map(|step| (step.inode, &step.staged)).collect(),
+            staged: links.map(|(staged, source)| (source, staged)).collect(),
         }
     }
 
@@ -75,10 +80,7 @@ impl ChangeApplier {
         file: &ObsoleteFile,
     ) -> Result<Original, KeepError> {
         // The user may have deleted the temporary link while the delivery was interrupted.
-        let staged = context
-            .staged
-            .get(&status.inode)
-            .filter(|_| status.links > 1);
+        let staged = context.staged.get(path).filter(|_| status.links > 1);
         let fate = match staged {
             Some(staged) => OriginalFate::Moved((*staged).clone()),
             None => {

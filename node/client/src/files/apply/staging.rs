@@ -10,14 +10,17 @@ use std::time::SystemTime;
 
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::STAGING_PREFIX;
 
 use super::commit::TaskPlan;
 use super::journal::{Journal, JournalRecord};
 use super::{ApplyError, ChangeApplier};
+use crate::files::trash::TrashPurpose;
+use crate::files::trash::log::TaskResultId;
 use crate::files::tree::COPY_BUFFER_BYTES;
 
-/// Starts the name of every temporary file.
-pub(in crate::files) const STAGING_PREFIX: &str = ".swarm-tmp-";
+/// Ends the name of a temporary hard link, which may become the only name of a user's file.
+const LINK_SUFFIX: &str = ".link";
 
 pub(super) struct StagingArea {
     /// Starts the names of this run's temporary files.
@@ -25,6 +28,15 @@ pub(super) struct StagingArea {
     /// Starts at the time in nanoseconds, so that names differ from those of earlier processes.
     next_number: u128,
     buffer: Vec<u8>,
+}
+
+/// What a temporary file is.
+#[derive(Clone, Copy)]
+pub(super) enum StagedKind {
+    /// What a task has written.
+    Content,
+    /// Another name of one of the user's files.
+    HardLink,
 }
 
 /// Which side of a copy failed.
@@ -48,12 +60,17 @@ impl StagingArea {
         &mut self,
         journal: &mut Journal,
         directory: &WorkspacePath,
+        kind: StagedKind,
     ) -> Result<WorkspacePath, ApplyError> {
         if !journal.staging_directories().contains(directory) {
             journal.record(JournalRecord::Staging(directory.clone()))?;
         }
         self.next_number += 1;
-        let name = format!("{}{:x}", self.prefix, self.next_number);
+        let suffix = match kind {
+            StagedKind::Content => "",
+            StagedKind::HardLink => LINK_SUFFIX,
+        };
+        let name = format!("{}{:x}{suffix}", self.prefix, self.next_number);
         let path = directory.join(name.as_bytes()).map_err(io::Error::other);
         path.map_err(ApplyError::at(directory))
     }
@@ -87,12 +104,12 @@ impl ChangeApplier {
         let plans = unfinished.iter().map(AsRef::as_ref);
         let needed: BTreeSet<_> = plans.flat_map(TaskPlan::staged_files).collect();
         let mut is_swept = needed.is_empty();
-        for directory in self.journal.staging_directories() {
+        for directory in &self.journal.staging_directories().clone() {
             // The user may have removed the directory since.
             let mut names = self.tree.list(directory).unwrap_or_default();
             names.retain(|name| name.starts_with(self.staging.prefix.as_bytes()));
             for path in names.iter().filter_map(|name| directory.join(name).ok()) {
-                is_swept &= !needed.contains(&path) && self.tree.remove_file(&path).is_ok();
+                is_swept &= !needed.contains(&path) && self.remove_temporary_file(&path).is_ok();
             }
         }
         if is_swept {
@@ -101,10 +118,32 @@ impl ChangeApplier {
         Ok(())
     }
 
+    /// The last name of a user's file goes to the trash instead.
+    fn remove_temporary_file(&mut self, path: &WorkspacePath) -> io::Result<()> {
+        let is_link = path.as_bytes().ends_with(LINK_SUFFIX.as_bytes());
+        let status = is_link
+            .then(|| self.tree.status(path))
+            .transpose()?
+            .flatten();
+        let Some(status) = status.filter(|it| it.links == 1) else {
+            return self.tree.remove_file(path);
+        };
+        let kept =
+            self.trash
+                .lock()
+                .allot(TaskResultId(0), path, &status, TrashPurpose::UnsentOriginal);
+        let kept = kept.map_err(io::Error::other)?;
+        self.tree.rename(path, &kept)?;
+        self.warnings.push(format!(
+            "a file that an interrupted delivery was moving is now `{kept}`"
+        ));
+        Ok(())
+    }
+
     /// Removes temporary files. Any that remain are removed when the journal is next opened.
     pub(super) fn discard<'a>(&mut self, staged: impl IntoIterator<Item = &'a WorkspacePath>) {
         for path in staged {
-            let _ = self.tree.remove_file(path);
+            let _ = self.remove_temporary_file(path);
         }
     }
 }

@@ -624,6 +624,11 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
             .remove("e/anchored"),
         start().write("a\n.env", ""),
         start().write("::::", ""),
+        start().write(".swarm-tmp-0-0", ""),
+        TestResult {
+            subdirectory: Some("node".into()),
+            ..start().link("a", "d/.env")
+        },
         start().symlink("a", "."),
         start().link(".git/a.txt", ".git/config"),
         start()

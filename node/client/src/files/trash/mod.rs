@@ -21,13 +21,14 @@ use parking_lot::Mutex;
 use swarm_api::display::format_bytes;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath, is_trash_name};
 use swarm_protocol::{Hash, codec};
+use swarm_workspace::selector::STAGING_PREFIX;
 
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
 pub(crate) use self::roots::enforce_limits;
 use self::roots::{DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, UNSENT_DIRECTORY};
 pub use self::roots::{TrashUsage, empty, measure};
-use super::apply::{STAGING_PREFIX, with_suffix};
+use super::apply::with_suffix;
 use super::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
 
 /// How long the sizes of other runs are trusted, which other processes may change.

@@ -11,7 +11,7 @@ mod revert;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::TryLockError;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -107,8 +107,7 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     if matches!(run.log.file.try_lock(), Err(TryLockError::WouldBlock)) {
         return Err(UndoError::Busy(name));
     }
-    let has_changes = run.entries.iter().any(is_change);
-    let was_undone = has_changes && !run.has_pending_changes();
+    let was_undone = !run.has_pending_changes();
     if !was_undone && !request.is_dry_run {
         let journals: Vec<_> = run
             .deliveries()
@@ -157,18 +156,41 @@ fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
         None => as_std_path(&delivery.directory) == request.directory,
     };
     let mut latest = None;
+    let mut first_match: Option<(String, LoggedRun)> = None;
     for directory in runs_newest_first(request.trash) {
         let run = LoggedRun::read(&directory)?;
-        if run.deliveries().any(is_wanted) {
-            return Ok(run);
+        let wanted_job = run
+            .deliveries()
+            .find(|it| is_wanted(it))
+            .map(|it| it.job.full_id.clone());
+        match (wanted_job, &first_match) {
+            (Some(_), _) if !run.entries.iter().any(is_change) => {
+                // It has at most left temporary files, and must not hide the run before it.
+                if run.is_idle() {
+                    run.revert(request)?;
+                }
+                continue;
+            }
+            (Some(job), None) if request.job.is_some() && !run.has_pending_changes() => {
+                // The job may have been delivered to another directory too.
+                first_match = Some((job, run));
+                continue;
+            }
+            (Some(_), None) => return Ok(run),
+            (Some(job), Some((first, _))) if job == *first && run.has_pending_changes() => {
+                return Ok(run);
+            }
+            _ => {}
         }
         let describe = |it: &DeliveryRecord| (it.job.id.clone(), as_std_path(&it.directory).into());
         latest = latest.or_else(|| run.deliveries().last().map(describe));
     }
-    Err(match request.job {
-        Some(reference) => UndoError::UnknownJob(sanitize(reference)),
-        None => UndoError::NoRunHere { latest },
-    })
+    first_match
+        .map(|(_, run)| run)
+        .ok_or_else(|| match request.job {
+            Some(reference) => UndoError::UnknownJob(sanitize(reference)),
+            None => UndoError::NoRunHere { latest },
+        })
 }
 
 fn latest_pending_job(request: &UndoRequest<'_>) -> Option<String> {
@@ -225,6 +247,14 @@ impl LoggedRun {
         self.entries.iter().filter_map(|entry| match &entry.record {
             UndoRecord::Delivery(delivery) => Some(delivery),
             _ => None,
+        })
+    }
+
+    /// Whether no process is delivering the run.
+    fn is_idle(&self) -> bool {
+        self.deliveries().all(|delivery| {
+            let journal = File::open(as_std_path(&delivery.journal));
+            !journal.is_ok_and(|it| matches!(it.try_lock(), Err(TryLockError::WouldBlock)))
         })
     }
 

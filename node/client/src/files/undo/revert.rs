@@ -9,6 +9,7 @@ use std::io::{self, Seek as _, SeekFrom};
 
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_workspace::selector::IGNORE_FILE_NAME;
 
 use super::{UndoAction, UndoReport};
 use crate::files::apply::interruption_point;
@@ -163,7 +164,15 @@ impl<'a> RunReverter<'a> {
                 OriginalFate::Moved(staged) => {
                     self.moved_inodes.insert((change.task, old.status.inode));
                     let new_paths = new_paths.get(&old.status.inode).into_iter().flatten();
-                    self.link_moved_file(change, old, new_paths.copied().chain([staged]));
+                    let linked =
+                        self.link_moved_file(change, old, new_paths.copied().chain([staged]));
+                    if let Err(error) = linked {
+                        is_incomplete = true;
+                        let path = change.path.display_from(&self.base);
+                        self.report
+                            .skipped
+                            .push(format!("cannot move `{path}` back: {error}"));
+                    }
                     true
                 }
             };
@@ -186,7 +195,7 @@ impl<'a> RunReverter<'a> {
         change: &PendingChange<'_>,
         old: &Original,
         mut candidates: impl Iterator<Item = &'b WorkspacePath>,
-    ) {
+    ) -> io::Result<()> {
         let is_file = |status: FileStatus| status.inode == old.status.inode;
         let holder =
             candidates.find(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
@@ -194,16 +203,18 @@ impl<'a> RunReverter<'a> {
         if self.is_dry_run() {
             self.moved_files
                 .extend(holder.map(|holder| (key, holder.clone())));
-            return;
+            return Ok(());
         }
         let allotted = self
             .trash
             .allot(change.task, change.path, &old.status, TrashPurpose::Undo);
-        let Ok(link) = allotted else { return };
-        let exists = self.status(&link).is_ok_and(|it| it.is_some());
-        if exists || holder.is_some_and(|holder| self.tree.hard_link(holder, &link).is_ok()) {
-            self.moved_files.insert(key, link);
+        let link = allotted.map_err(io::Error::other)?;
+        if self.status(&link)?.is_none() {
+            let Some(holder) = holder else { return Ok(()) };
+            self.tree.hard_link(holder, &link)?;
         }
+        self.moved_files.insert(key, link);
+        Ok(())
     }
 
     fn revert(&mut self, change: &PendingChange<'_>) -> StepResult {
@@ -284,7 +295,15 @@ impl<'a> RunReverter<'a> {
         {
             return self.remove_spare_link(old);
         }
-        if self.pinned_inodes.contains(&new.inode) {
+        // A file that has to stay must not lose its exclusion.
+        let is_needed_ignore_file = change.path.file_name() == Some(IGNORE_FILE_NAME.as_bytes())
+            && old.is_none()
+            && change.path.parent().is_some_and(|directory| {
+                self.blocked_paths
+                    .iter()
+                    .any(|it| it.starts_with(&directory))
+            });
+        if is_needed_ignore_file || self.pinned_inodes.contains(&new.inode) {
             return Err(SkipReason::Consequence);
         }
         if let Some(current) = current {
@@ -494,6 +513,10 @@ impl<'a> RunReverter<'a> {
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
             file.set_len(old.len)?;
+            // Writing to a file clears its setuid and setgid bits.
+            if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
+                self.tree.set_mode(path, old.mode)?;
+            }
             self.tree.set_modified(path, old.modified)?;
         }
         self.note(path, UndoAction::Restored);
@@ -547,6 +570,10 @@ impl<'a> RunReverter<'a> {
             file.sync_data()?;
             self.tree.set_mode(path, old.status.mode)?;
             self.tree.set_modified(path, old.status.modified)?;
+            // Otherwise a later delivery of the same result would mistake the copy for its own.
+            self.log
+                .set_state(change.entry.offset, RecordState::Undone)?;
+            self.tree.remove_file(&kept)?;
         }
         self.note(path, UndoAction::Restored);
         Ok(())

@@ -222,6 +222,43 @@ fn edit_that_looks_like_the_start_of_an_overwrite_loses_no_version() {
 }
 
 #[test]
+fn interrupted_swap_and_undo_and_a_new_delivery_lose_no_file() {
+    for (delivery_points, undo_points) in (0..16).flat_map(|it| (0..4).map(move |undo| (it, undo)))
+    {
+        let run = TestRun::new()
+            .placeholder("a", "first")
+            .placeholder("b", "second");
+        let result = run.result(0).link("a", "b").link("b", "a");
+        run_until_point(delivery_points, || run.apply(&[&result]));
+        run_until_point(undo_points, || try_undo(&run, None, false));
+        let options = ApplyOptions {
+            redo: true,
+            ..run.options()
+        };
+        let mut applier = ChangeApplier::open(Arc::new(run.manifest.clone()), options).unwrap();
+        applier.apply(vec![result.changes()]);
+
+        let everything = [run.files(), run.trashed_files()].concat().join(" ");
+        assert!(
+            everything.contains("=first") && everything.contains("=second"),
+            "{everything}"
+        );
+    }
+}
+
+#[test]
+fn run_without_changes_does_not_hide_the_one_before() {
+    let mut run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    run.number = 1;
+    fs::write(run.local("same"), "2").unwrap();
+    run.apply(&[&run.result(0).write("same", "2")]);
+
+    undo_latest(&run);
+    assert_eq!(run.files(), ["a=1", "same=2"]);
+}
+
+#[test]
 fn what_an_undo_removes_is_in_the_trash() {
     let run = TestRun::new().sent("a", "1").sent("log", "0");
     let result = run.result(0).write("a", "x").write("new", "y");

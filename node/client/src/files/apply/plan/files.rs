@@ -20,7 +20,7 @@ use crate::files::apply::commit::{AppendStep, MetadataStep, PlacementStep, Remov
 use crate::files::apply::layout::{appended_suffix, conflict_suffix};
 use crate::files::apply::overwrite::{OverwriteStep, is_shared};
 use crate::files::apply::problem::{ConflictCause, ConflictResolution, ProblemKind};
-use crate::files::apply::staging::CopyError;
+use crate::files::apply::staging::{CopyError, StagedKind};
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion, starts_with};
 use crate::files::tree::{FileStatus, LocalFileKind};
@@ -152,7 +152,7 @@ impl TaskPlanner<'_> {
         target: &ByteBuf,
     ) -> Result<(), ApplyError> {
         let place = self.place(&change.target)?;
-        let path = self.reserve(&place)?;
+        let path = self.reserve(&place, StagedKind::Content)?;
         let modified = self.local_time(change.change.modified);
         let tree = &mut self.applier.tree;
         let created = tree.symlink(target, &path);
@@ -217,6 +217,11 @@ impl TaskPlanner<'_> {
         };
         let is_hard_link = local.is_some_and(|status| status.inode == staged.inode);
         let inode = Some(staged.inode);
+        if let (true, OriginalFile::Local(source, _)) = (is_hard_link, &original) {
+            self.plan
+                .link_sources
+                .push((staged.path.clone(), source.clone()));
+        }
         let path = self.deliver(accepted, &place, staged, ClaimedEffect::Wrote(version))?;
         if is_hard_link && local.is_some_and(|it| (it.mode, it.modified) != (mode, modified)) {
             self.plan.metadata.push(MetadataStep {
@@ -405,7 +410,7 @@ impl TaskPlanner<'_> {
         let (OriginalFile::Local(local, _), true) = (original, may_change_source) else {
             return Ok(None);
         };
-        let path = self.reserve(place)?;
+        let path = self.reserve(place, StagedKind::HardLink)?;
         let linked = self.applier.tree.hard_link(local, &path);
         Ok(linked.ok().map(|()| path))
     }
@@ -437,7 +442,7 @@ impl TaskPlanner<'_> {
         modified: FileTime,
     ) -> Result<StagedFile, ApplyError> {
         let at = ApplyError::at(&place.path);
-        let path = self.reserve(place)?;
+        let path = self.reserve(place, StagedKind::Content)?;
         let applier = &mut *self.applier;
         let mut file = applier.tree.create(&path).map_err(&at)?;
         let (len, hash) = match applier.staging.copy(content, &mut file) {
@@ -451,7 +456,11 @@ impl TaskPlanner<'_> {
         self.describe(path, FileVersion::Hashed { len, hash })
     }
 
-    fn reserve(&mut self, place: &FilePlace) -> Result<WorkspacePath, ApplyError> {
+    fn reserve(
+        &mut self,
+        place: &FilePlace,
+        kind: StagedKind,
+    ) -> Result<WorkspacePath, ApplyError> {
         let applier = &mut *self.applier;
         let directory = &place.staging_directory;
         let logged = applier
@@ -459,7 +468,9 @@ impl TaskPlanner<'_> {
             .lock()
             .log_directory(&mut applier.tree, directory);
         logged.map_err(ApplyError::UndoLog)?;
-        let path = applier.staging.reserve(&mut applier.journal, directory)?;
+        let path = applier
+            .staging
+            .reserve(&mut applier.journal, directory, kind)?;
         self.temporary_files.push(path.clone());
         Ok(path)
     }

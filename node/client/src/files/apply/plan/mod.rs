@@ -157,6 +157,10 @@ impl TaskPlanner<'_> {
         for change in accepted().filter(|it| it.change.kind == FileChangeKind::Remove) {
             self.plan_removal(change)?;
         }
+        // An ignore file arrives before what it excludes, and an undo takes it away afterwards.
+        self.plan
+            .placements
+            .sort_by_key(|step| step.path.file_name() != Some(IGNORE_FILE_NAME.as_bytes()));
         // An ignore file goes just before its directory, in case an excluded file cannot be removed.
         self.plan.removals.sort_by_cached_key(|step| {
             let is_ignore_file = step.path.file_name() == Some(IGNORE_FILE_NAME.as_bytes());

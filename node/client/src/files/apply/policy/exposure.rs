@@ -6,6 +6,7 @@
 //! Invariant: a withheld file or directory changes its path only together with the directory that
 //! contains it, and only if it is still withheld afterwards.
 
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Component;
 
@@ -16,6 +17,7 @@ use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_version_contr
 use walkdir::WalkDir;
 
 use super::ResultPolicy;
+use crate::files::apply::layout::CONFLICT_INFIX;
 use crate::files::apply::problem::Refusal;
 use crate::files::tree::{as_std_path, to_workspace_path};
 
@@ -32,14 +34,16 @@ impl ResultPolicy<'_> {
         // Outside the project, every file is private unless it is named.
         let is_private =
             !self.is_in_project(source) && !source.ancestors().any(|it| self.is_named(&it));
-        let stays_out_of_reach = source.file_name() == path.file_name()
-            && !self.is_in_project(path)
-            && path.parent().as_ref() != Some(&self.manifest.working_directory);
         let withheld = self.withheld_ancestors(source);
-        let stays_withheld = withheld
-            .iter()
-            .all(|it| self.moves_with_its_directory(it, source, path));
-        match stays_withheld && (!is_private || stays_out_of_reach) {
+        let mut stays_withheld = |it: &WorkspacePath| {
+            let is_renamed_as_named = it != source
+                && self.is_named(it)
+                && self.is_removed(it)
+                && counterpart(it, source, path).is_some();
+            !self.is_redirected
+                && (is_renamed_as_named || self.moves_with_its_directory(it, source, path))
+        };
+        match !is_private && withheld.iter().all(&mut stays_withheld) {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
         }
@@ -51,14 +55,33 @@ impl ResultPolicy<'_> {
         source: &WorkspacePath,
         path: &WorkspacePath,
     ) -> Result<(), Refusal> {
-        if !self.is_in_place {
+        if self.is_redirected {
             return Ok(());
+        }
+        if self
+            .context
+            .reserved_paths
+            .iter()
+            .any(|it| it.starts_with(source))
+        {
+            return Err(Refusal::ReservedPath);
         }
         self.check_new_name(source, path)?;
         self.moved_caches.push(source.clone());
         let (old_root, new_root) = (as_std_path(source), as_std_path(path));
         let entries = WalkDir::new(old_root).follow_root_links(false).min_depth(1);
-        for entry in entries.into_iter().flatten() {
+        for entry in entries {
+            // What cannot be listed cannot be checked. The user may have removed the whole cache.
+            let entry = match entry {
+                Err(error)
+                    if error
+                        .io_error()
+                        .is_some_and(|it| it.kind() == io::ErrorKind::NotFound) =>
+                {
+                    continue;
+                }
+                entry => entry.map_err(|_| Refusal::ExposesWithheldFile)?,
+            };
             let moved = new_root.join(entry.path().strip_prefix(old_root).unwrap_or(entry.path()));
             let [old, new] = [entry.path(), &moved]
                 .map(|it| to_workspace_path(it).map_err(|_| Refusal::Unmappable));
@@ -91,7 +114,7 @@ impl ResultPolicy<'_> {
         let mut withheld: Vec<_> = ancestors.collect();
         withheld.retain(|it| {
             let is_directory = it != path || self.is_local_directory(it);
-            !self.is_named(it) && self.is_withheld(it, is_directory, None)
+            !self.task.items.contains(it) && self.is_withheld(it, is_directory, None)
         });
         withheld
     }
@@ -131,28 +154,33 @@ impl ResultPolicy<'_> {
         // After a conflict, the file or a directory around it would get another name.
         let directories = Vec::from_iter(new_path.ancestors().skip(1));
         let is_obstructed = self.local_status(&directories[0]).is_some()
-            || directories
-                .iter()
-                .any(|it| self.local_status(it).is_some_and(|it| !it.is_directory()));
+            || directories.iter().any(|it| {
+                let is_conflict_copy = String::from_utf8_lossy(it.file_name().unwrap_or_default())
+                    .contains(CONFLICT_INFIX);
+                is_conflict_copy || self.local_status(it).is_some_and(|it| !it.is_directory())
+            });
         if is_obstructed {
             return false;
         }
         // A later run may name any of these directories, which turns off the patterns that match it.
-        if directories
-            .iter()
-            .all(|named| self.is_withheld(&new_path, is_directory, Some(named)))
+        let anchor = self.excluding_directory(withheld, is_directory);
+        // Another ignore file may be one that a task has written, and can change again.
+        if anchor == self.excluding_directory(&new_path, is_directory)
+            && directories
+                .iter()
+                .all(|named| self.is_withheld(&new_path, is_directory, Some(named)))
         {
             return true;
         }
         // The ignore file that matches it arrives together with the other files.
-        let anchor = self
-            .selector()
-            .and_then(|it| it.excluding_directory(withheld, is_directory).ok()?);
         let Some((old, new)) = anchor.clone().zip(anchor.as_ref().and_then(moved)) else {
             return false;
         };
         let change_at = |name: &[u8]| self.changes.get(&new.join(name).ok()?).copied();
-        let is_moved = |name: &[u8]| matches!(change_at(name), Some(FileChangeKind::Link { source }) if old.join(name).is_ok_and(|it| it == *source));
+        let is_moved = |name: &[u8]| {
+            old.join(name)
+                .is_ok_and(|source| change_at(name) == Some(&FileChangeKind::Link { source }))
+        };
         let name = IGNORE_FILE_NAME.as_bytes();
         let old_target = as_std_path(&old).join(IGNORE_FILE_NAME).read_link();
         match (change_at(name), old_target) {
@@ -176,6 +204,16 @@ impl ResultPolicy<'_> {
         path.file_name().is_some_and(is_version_control_name) || !matches!(selected, Some(Ok(None)))
     }
 
+    fn excluding_directory(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Option<WorkspacePath> {
+        self.selector()?
+            .excluding_directory(path, is_directory)
+            .ok()?
+    }
+
     fn is_local_directory(&mut self, path: &WorkspacePath) -> bool {
         self.local_status(path).is_some_and(|it| it.is_directory())
     }
@@ -186,7 +224,7 @@ impl ResultPolicy<'_> {
             self.selector = FileSelector::new(
                 &manifest.working_directory,
                 manifest.home.as_ref(),
-                &manifest.excludes,
+                self.excludes,
             )
             .ok();
         }

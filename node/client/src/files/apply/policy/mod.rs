@@ -12,10 +12,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileChangeKind, WorkspaceManifest, WorkspacePath, WorkspaceTask, is_trash_name,
+    EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
 };
 use swarm_workspace::selector::{
-    FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, links_on_the_way,
+    FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_reserved_name, links_on_the_way,
 };
 
 use super::overwrite::is_open_for_writing;
@@ -42,8 +42,12 @@ struct ResultPolicy<'a> {
     /// The caches that have been moved with everything in them.
     moved_caches: Vec<WorkspacePath>,
     tree: &'a mut FileTree,
-    /// Whether workspace paths are local paths.
+    /// Whether workspace paths are local paths, so that a result can draw on unsent files.
     is_in_place: bool,
+    /// Whether changes go elsewhere than to their workspace paths.
+    is_redirected: bool,
+    /// The job's own patterns, or none: a later run may have other options.
+    excludes: &'a [String],
     /// Created when a change needs it.
     selector: Option<FileSelector>,
 }
@@ -95,7 +99,9 @@ impl ChangeApplier {
             link_sources: link_sources.collect(),
             moved_caches: Vec::new(),
             tree: &mut self.tree,
-            is_in_place: self.layout.is_in_place() && result.subdirectory.is_none(),
+            is_in_place: self.layout.is_in_place(),
+            is_redirected: !self.layout.is_in_place() || result.subdirectory.is_some(),
+            excludes: &[],
             selector: None,
         };
         let mut warnings = Vec::new();
@@ -114,6 +120,16 @@ impl ChangeApplier {
                 ));
             }
         }
+        if !manifest.excludes.is_empty() {
+            (policy.excludes, policy.selector) = (&manifest.excludes, None);
+            for change in accepted.iter().flatten() {
+                let refused = |refusal| {
+                    self.layout
+                        .problem(&change.target, ProblemKind::Refused(refusal))
+                };
+                policy.check_exposure(change).map_err(refused)?;
+            }
+        }
         self.warnings.append(&mut warnings);
         Ok(())
     }
@@ -122,8 +138,17 @@ impl ChangeApplier {
 impl ResultPolicy<'_> {
     fn check(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, target) = (&accepted.change.path, &accepted.target);
-        let mut reserved = self.context.reserved_paths.iter();
-        if target.components().any(is_trash_name) || reserved.any(|it| target.starts_with(it)) {
+        let takes_away = matches!(
+            accepted.change.kind,
+            FileChangeKind::Remove | FileChangeKind::Write { .. } | FileChangeKind::Symlink { .. }
+        );
+        let is_affected = |reserved: &WorkspacePath| {
+            target.starts_with(reserved) || (takes_away && reserved.starts_with(target))
+        };
+        // Removing a directory removes the temporary files that a task has seen in it.
+        let has_reserved_name = accepted.change.kind != FileChangeKind::Remove
+            && target.components().any(is_reserved_name);
+        if has_reserved_name || self.context.reserved_paths.iter().any(is_affected) {
             return Err(Refusal::ReservedPath);
         }
         match self.guard_of(accepted) {
@@ -139,16 +164,34 @@ impl ResultPolicy<'_> {
         if accepted.baseline.is_none() && self.introduces_separator(path) {
             return Err(Refusal::SeparatorInName);
         }
+        self.check_exposure(accepted)
+    }
+
+    fn check_exposure(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
+        let (path, local) = (&accepted.change.path, &accepted.target);
         match &accepted.change.kind {
-            FileChangeKind::Link { source } => self.check_new_name(source, path),
+            FileChangeKind::Link { source } => self.check_new_name(source, local),
+            // With `--on-all`, the machine's directory receives a copy.
+            FileChangeKind::Metadata
+                if self.is_redirected
+                    && !self
+                        .manifest
+                        .entry(self.task, path)
+                        .is_some_and(WorkspaceEntry::is_directory) =>
+            {
+                self.check_new_name(path, local)
+            }
             FileChangeKind::MovedCache { source } => self.check_moved_cache(source, path),
-            FileChangeKind::Symlink { target } => self.check_symlink(path, target),
+            FileChangeKind::Symlink { target } => {
+                self.check_symlink(path, target)?;
+                self.check_redirected_symlink(path, local, target)
+            }
             _ => Ok(()),
         }
     }
 
     fn removes_file_being_written(&mut self, accepted: &AcceptedChange<'_>) -> bool {
-        self.is_in_place
+        !self.is_redirected
             && accepted.change.kind == FileChangeKind::Remove
             && accepted
                 .baseline
@@ -187,7 +230,6 @@ impl ResultPolicy<'_> {
         let path = &accepted.change.path;
         !self.context.ignore_files.is_empty()
             && guarded_file(path).is_none()
-            && !self.task.items.contains(path)
             && !path
                 .parent()
                 .is_some_and(|it| self.is_removed(&it) && self.loses_ignore_file(&it))

@@ -1,9 +1,11 @@
 //! Checks where a task's symbolic links lead, since a later run that names one sends its target.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt as _;
 
-use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath, WriteScope};
+use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
 use swarm_workspace::selector::SYMLINKS_MAX;
 
 use super::ResultPolicy;
@@ -40,25 +42,42 @@ impl ResultPolicy<'_> {
         if path.starts_with(&destination) && !self.is_named(&destination) {
             return Err(Refusal::AmbiguousLink);
         }
-        let is_new = match self.changes.get(&destination) {
-            Some(FileChangeKind::Write { .. }) => true,
-            Some(FileChangeKind::CreateDirectory) => self.local_status(&destination).is_none(),
-            _ => false,
-        };
+        // After a conflict, the user's file would be behind the link.
+        let is_new = matches!(
+            self.changes.get(&destination),
+            Some(FileChangeKind::Write { .. } | FileChangeKind::CreateDirectory)
+        ) && !(self.is_in_place && self.local_status(&destination).is_some());
         if is_new || self.is_sent(&destination) || self.is_named(&destination) {
             return Ok(());
         }
-        let is_dangling = self.local_status(&destination).is_none();
         if self.is_in_project(&destination) {
             let is_exposed = self.is_in_place && !self.withheld_ancestors(&destination).is_empty();
             return (!is_exposed)
                 .then_some(())
                 .ok_or(Refusal::ExposesWithheldFile);
         }
-        let takes_results =
-            self.manifest.write_scope(self.task, &destination) == WriteScope::Result;
-        let is_allowed = (is_dangling && takes_results) || is_software(&destination);
-        is_allowed.then_some(()).ok_or(Refusal::LinkLeavesProject)
+        is_software(&destination)
+            .then_some(())
+            .ok_or(Refusal::LinkLeavesProject)
+    }
+
+    /// In another directory, a relative link must not lead to a file that is there by chance.
+    pub(super) fn check_redirected_symlink(
+        &mut self,
+        path: &WorkspacePath,
+        local: &WorkspacePath,
+        target: &[u8],
+    ) -> Result<(), Refusal> {
+        if !self.is_redirected || target.starts_with(b"/") {
+            return Ok(());
+        }
+        let meant = self.resolve(path, target, TreeState::AfterResult);
+        let is_delivered =
+            meant.is_some_and(|it| self.is_sent(&it) || self.changes.contains_key(&it));
+        let actual = as_std_path(local).with_file_name(OsStr::from_bytes(target));
+        (is_delivered || !actual.exists())
+            .then_some(())
+            .ok_or(Refusal::LinkLeavesProject)
     }
 
     /// Whether a target is like `$PWD/../data`.
@@ -84,9 +103,19 @@ impl ResultPolicy<'_> {
                 && original.file_name() == path.file_name()
         });
         originals.any(|(original, _)| {
-            self.resolve(original, target, TreeState::BeforeResult)
-                .as_ref()
-                == destination
+            let is_in_reach =
+                self.is_in_project(original) || original.ancestors().any(|it| self.is_named(&it));
+            let is_visible = original == path
+                || (is_in_reach
+                    && self
+                        .withheld_ancestors(original)
+                        .iter()
+                        .all(|it| self.is_removed(it)));
+            is_visible
+                && self
+                    .resolve(original, target, TreeState::BeforeResult)
+                    .as_ref()
+                    == destination
         })
     }
 
