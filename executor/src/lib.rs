@@ -28,11 +28,11 @@ pub use links::{link_temporarily, relative_to_host_dir};
 pub use priority::TaskPriority;
 pub use process::{
     AllowCommandsFlag, BlobLocator, ChangeArchive, CheckpointOptions, CheckpointStore,
-    EnvironmentSetupError, LIMIT_CHECK_INTERVAL, MemoryReservation, NativeCommandAttempt,
-    OfferedCommands, PackIndex, ParseAllowCommandsError, PersistentWorker, ProcessBackend,
-    ProcessBackendOptions, ProcessReuseMode, SandboxHostMount, SandboxUnavailable,
+    EnvironmentSetupError, LIMIT_CHECK_INTERVAL, LiveAccessLog, MemoryReservation,
+    NativeCommandAttempt, OfferedCommands, PackIndex, ParseAllowCommandsError, PersistentWorker,
+    ProcessBackend, ProcessBackendOptions, ProcessReuseMode, SandboxHostMount, SandboxUnavailable,
     SandboxedProgram, TASK_INPUTS_MOUNT, WORKER_DIRECTORY, WorkspaceDefinition, WorkspaceError,
-    WorkspaceProgram, has_memory_cgroup, probe_sandbox,
+    WorkspaceProgram, has_memory_cgroup, probe_sandbox, probe_tracing,
 };
 pub use scratch::ScratchDir;
 pub use task::{CaptureFileRegion, CapturedStreamSize, FinishedTask, TaskInvocation, TaskStdin};

@@ -8,6 +8,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use swarm_executor::{
@@ -18,16 +19,18 @@ use swarm_executor::{
 };
 use swarm_layers::{DiskQuota, LayerCache, LayerCacheOptions};
 use swarm_protocol::workspace::{
-    CommandPart, DirectoryListing, EntryKind, FileChangeKind, FileContent, FileTime, HaltCondition,
+    AccessKinds, CommandPart, DirectoryListing, EntryKind, FileChangeKind, FileContent, FileTime, HaltCondition,
     SharedPathCheck, SystemFile, WorkspaceCommand, WorkspaceEntry, WorkspaceManifest,
     WorkspacePath, WorkspaceReport, WorkspaceTask, WorkspaceUser, WorkspaceViolation,
 };
 use swarm_protocol::{
-    AttemptLimits, AttemptStatus, BlobRef, EnvironmentManifest, EnvironmentRoot, Hash,
+    AttemptLimits, AttemptStatus, BlobRef, EnvironmentManifest, EnvironmentRoot, FreezerState, Hash,
 };
 use tempfile::TempDir;
 
 const WORK: &str = "/home/anna/work";
+/// Longer than the interval at which a supervisor looks at the state.
+const PAUSE_INTERVAL: Duration = Duration::from_millis(110);
 const PLACEHOLDER_BYTES: u64 = 3 << 30;
 const SUBMITTED_AT: FileTime = FileTime {
     seconds: 1_500_000_000,
@@ -50,6 +53,78 @@ fn command_has_the_submitters_directory_identity_and_variables() {
     );
     assert_eq!(ran.status, AttemptStatus::Exited(0));
     assert!(ran.changes.is_empty(), "{:?}", ran.changes);
+}
+
+#[test]
+fn log_has_each_kind_of_access_under_its_real_path() {
+    let Some(mut slot) = TestSlot::new() else {
+        return;
+    };
+    slot.manifest.is_reusable = true;
+    let ran = slot.run(
+        "ln -s sub link; cd link; cat b.txt; [ -e ../a.txt ]; echo *; [ -r missing/x ]; cd -P ..; \
+         echo 1 >> log; flock 3 3>> locked; echo 2 > new; cat new; mv new moved; \
+         printf '#!/home/anna/tool -x' > script; chmod +x script; ./script; echo > /home/anna/out/f",
+    );
+    let log = ran.report.accesses.unwrap();
+    let created_by_append = AccessKinds::APPENDED | AccessKinds::CREATED;
+    for (name, kinds) in [
+        ("sub/b.txt", AccessKinds::READ),
+        ("a.txt", AccessKinds::INSPECTED),
+        ("sub/missing/x", AccessKinds::LOOKED_UP),
+        ("log", created_by_append),
+        ("locked", created_by_append | AccessKinds::LOCKED),
+        ("new", AccessKinds::WRITTEN),
+    ] {
+        assert_eq!(log.kinds(&path(name)), kinds, "{name}");
+    }
+    assert!(log.kinds(&path("sub")).contains(AccessKinds::LISTED));
+    let outside = |text| log.kinds(&WorkspacePath::new(text).unwrap());
+    assert!(outside("/home/anna/tool").contains(AccessKinds::READ));
+    assert_eq!(outside("/home/anna/out"), AccessKinds::LOOKED_UP);
+}
+
+#[test]
+fn log_leaves_out_what_the_workspace_describes() {
+    let Some(mut slot) = TestSlot::new() else {
+        return;
+    };
+    let ran = slot.run("cat a.txt missing partial/x; echo > /tmp/own; cat /tmp/own; true");
+    let log = ran.report.accesses.unwrap();
+    assert_eq!(Vec::from_iter(log.paths.into_keys()), [path("partial/x")]);
+    assert_eq!(slot.run("true").report.accesses, Some(Default::default()));
+}
+
+#[test]
+fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
+    const STORM: &str = r#"
+        trap : USR1 ALRM
+        (while kill -USR1 $$ && kill -STOP $$ && kill -ALRM $$ && kill -CONT $$ && kill -WINCH $$; do :; done) 2>/dev/null &
+        for i in {1..3000}; do [ -e a.txt ] && [ ! -e none ] && read -r word < a.txt || echo wrong; done
+        for i in {1..30}; do (exit $i); echo -n "$? "; done
+        kill $!; kill -CONT $$; until wait; do :; done
+        for signal in TERM KILL SEGV TRAP; do sh -c "kill -$signal \$\$"; echo -n "$? "; done 2>/dev/null
+        sh -c 'kill -STOP $$; echo resumed' &
+        until grep -q '^State:.[tT]' /proc/$!/status && grep -q STOP /proc/$!/cmdline; do :; done
+        while kill -CONT $! 2>/dev/null; do :; done"#;
+
+    let outcomes = [true, false].map(|is_traced| {
+        let mut slot = TestSlot::new()?;
+        slot.shell = slot.shell.clone().with_tracing(is_traced);
+        slot.is_paused_often = true;
+        let storm = slot.run(STORM);
+        assert_eq!(storm.report.accesses.is_some(), is_traced);
+        slot.run_max = Duration::from_secs(3);
+        let timeout = slot.run("trap 'echo saved > f; exit' TERM; while :; do [ -e a.txt ]; done");
+        Some((storm.status, storm.stdout, timeout.status, timeout.changes))
+    });
+    let [Some(traced), Some(untraced)] = outcomes else {
+        return;
+    };
+    assert_eq!(traced, untraced);
+    assert!(traced.1.ends_with("30 143 137 139 133 resumed\n"), "{traced:?}");
+    assert!(traced.1.starts_with("1 2 3 "), "{traced:?}");
+    assert_eq!((traced.2, traced.3), (AttemptStatus::TimedOut, vec!["f: write saved\n".to_owned()]));
 }
 
 #[test]
@@ -464,6 +539,8 @@ struct TestSlot {
     worker: Option<PersistentWorker>,
     sandboxes_started: usize,
     /// Holds the blobs, named by hash, and the sandboxes.
+    /// Whether the next tasks are frozen and thawed all the time.
+    is_paused_often: bool,
     dir: TempDir,
 }
 
@@ -503,11 +580,12 @@ impl TestSlot {
         };
         let mut slot = Self {
             manifest: WorkspaceManifest::new(WorkspacePath::new(WORK).unwrap(), user),
-            shell: offered.get("bash", false).unwrap(),
+            shell: offered.get("bash", false).unwrap().with_tracing(true),
             run_max: Duration::from_secs(120),
             definition: None,
             worker: None,
             sandboxes_started: 0,
+ is_paused_often: false,
             dir: tempfile::tempdir().unwrap(),
         };
         let absolute = |text: &str| WorkspacePath::new(text).unwrap();
@@ -553,7 +631,7 @@ impl TestSlot {
             .get_shipped(&shell.parse().unwrap(), false)
             .unwrap()
             .with_environment(manifest, &layers.unwrap(), &cache, Some(&self.manifest))
-            .unwrap();
+            .unwrap().with_tracing(true);
     }
 
     fn set_variable(&mut self, name: &str, value: &str) {
@@ -624,9 +702,21 @@ impl TestSlot {
             checkpoints: None,
         };
         let mut backend = ProcessBackend::new(options, mode, dir).unwrap();
-        let result = backend
-            .run(vec![invocation], &mut IgnoredProgress)?
-            .remove(0);
+        let attempt = backend.cancel_handle();
+        let (finished, is_finished) = mpsc::channel::<()>();
+        let pause_often = move || {
+            for state in [FreezerState::Frozen, FreezerState::Thawed, FreezerState::Thawed].into_iter().cycle() {
+                attempt.set_freezer_state(state);
+                if is_finished.recv_timeout(PAUSE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        };
+        let pauses = self.is_paused_often.then(|| std::thread::spawn(pause_often));
+        let result = backend.run(vec![invocation], &mut IgnoredProgress);
+        drop(finished);
+        pauses.into_iter().for_each(|it| it.join().unwrap());
+        let result = result?.remove(0);
         Ok(FinishedTestTask::read(result))
     }
 }

@@ -17,7 +17,9 @@ class TestTerminal:
         run = machine.start("swarm run gzip ::: a b c", on_terminal=True)
 
         screen = ESCAPE_SEQUENCE.sub("", assert_succeeded(run).stdout)
-        summary = r"^3 tasks on [123] machines?, 3 files written, 3 removed; `swarm undo` "
+        summary = (
+            r"^3 tasks on [123] machines?, 3 files written, 3 removed; `swarm undo` "
+        )
         assert re.search(summary, screen.strip().splitlines()[-1])
         assert run.is_terminal_echoing()
         assert machine.succeed("swarm run gunzip ::: *.gz").stderr == ""

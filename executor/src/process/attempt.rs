@@ -331,7 +331,11 @@ impl NativeCommandAttempt {
                 )?
                 .and_then(identity)
                 .err();
-            self.finish(&mut processes, sinks, forced_status, limits)
+            let finished = self.finish(&mut processes, sinks, forced_status, limits)?;
+            match &processes.network {
+                Some(network) => network.fail_if_attempted(finished),
+                None => Ok(finished),
+            }
         })
     }
 

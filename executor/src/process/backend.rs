@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_protocol::{AttemptLimits, EnvName, EnvValue};
+use swarm_protocol::{AttemptLimits, AttemptStatus, EnvName, EnvValue};
 
 use super::attempt::{NativeCommandAttempt, ProcessLimits};
 use super::checkpoint::{
@@ -141,7 +141,7 @@ impl<'a> ProcessBackend<'a> {
                 worker,
                 definition,
                 blobs,
-            } => launcher.run_in_workspace(worker, definition, blobs)?,
+            } => launcher.run_in_workspace(worker, definition, blobs, progress)?,
         };
         if !finished.status.is_success() && changes.is_none() {
             check_sandbox(&files[1]).map_err(io::Error::other)?;
@@ -284,13 +284,13 @@ impl TaskLauncher<'_> {
         if worker.is_running()
             && let Some(finished) = worker.run_task(&request, self.attempt, self.output, &limits)?
         {
-            return fail_if_program_missing(finished, &dirs);
+            return check_worker_task(worker, finished);
         }
         // A surviving process could replace the mount points that the new command relies on.
         worker.stop();
         worker.start(self.command_line(&dirs)?)?;
         let finished = worker.run_task(&request, self.attempt, self.output, &limits)?;
-        fail_if_program_missing(finished.expect("a new worker has no earlier task"), &dirs)
+        check_worker_task(worker, finished.expect("a new worker has no earlier task"))
     }
 
     fn run_in_workspace(
@@ -298,6 +298,7 @@ impl TaskLauncher<'_> {
         worker: &mut PersistentWorker,
         definition: &Arc<WorkspaceDefinition>,
         blobs: &BlobLocator<'_>,
+        progress: &mut dyn BatchProgressListener,
     ) -> Result<(FinishedTask, Option<ChangeArchive>), TaskBatchExecutionError> {
         let dirs = Arc::clone(&worker.dirs);
         let runner = WorkspaceTaskRunner {
@@ -312,6 +313,7 @@ impl TaskLauncher<'_> {
             attempt: self.attempt,
             blobs,
             output: self.output,
+            on_live_accesses: &mut |log| progress.on_live_accesses(log),
             checkpointer: None,
         };
         runner
@@ -352,6 +354,20 @@ impl TaskLauncher<'_> {
             ..ProcessLimits::for_task(limits, *run_max, dirs, has_disk_space)
         }
     }
+}
+
+fn check_worker_task(
+    worker: &mut PersistentWorker,
+    mut finished: FinishedTask,
+) -> io::Result<FinishedTask> {
+    if let Some(network) = &worker.network {
+        finished = network.fail_if_attempted(finished)?;
+    }
+    // The worker may remember that the network is unreachable, and not try again.
+    if finished.status == AttemptStatus::NetworkAttempt {
+        worker.stop();
+    }
+    fail_if_program_missing(finished, &worker.dirs)
 }
 
 fn open_stdin(input: &TaskStdin, dir: &Path) -> io::Result<Option<File>> {

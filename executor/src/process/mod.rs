@@ -9,6 +9,7 @@
 //! - `host_files` protects root-owned files if the node runs as root.
 //! - `processes` starts, signals and kills the processes of a sandbox.
 //! - `attempt` supervises one command until it exits; `usage` and `cgroup` measure and limit it.
+//! - `trace` records the paths that a command uses, and `network` its attempts to connect.
 //! - `checkpoint` saves the files of a running command, and restores them.
 //! - `persistent_worker` runs many tasks in one process, which `suspension` pauses between tasks.
 //! - `workspace` runs command lines or a persistent worker in a copy of the submitter's directory.
@@ -29,9 +30,10 @@ mod environment;
 mod host_directories;
 #[cfg(target_os = "linux")]
 mod host_files;
+mod network;
 mod persistent_worker;
-#[cfg_attr(not(target_os = "linux"), path = "processes_stub.rs")]
 mod proc_file;
+#[cfg_attr(not(target_os = "linux"), path = "processes_stub.rs")]
 mod processes;
 mod sandbox;
 #[cfg(target_os = "linux")]
@@ -40,6 +42,7 @@ mod suspension;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
+mod trace;
 mod usage;
 mod workspace;
 
@@ -56,7 +59,7 @@ use swarm_layers::system_fingerprint;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{
     ANY_COMMAND, Argument, AttemptStatus, COMMAND_LABEL_PREFIX, ExecutableName, NETWORK_LABEL,
-    SYSTEM_LABEL,
+    SYSTEM_LABEL, TRACING_LABEL,
 };
 
 pub use self::allowed::{AllowCommandsFlag, ParseAllowCommandsError};
@@ -73,10 +76,11 @@ pub use self::host_directories::SandboxHostMount;
 use self::host_directories::resolve;
 pub use self::persistent_worker::PersistentWorker;
 use self::sandbox::{AttemptDirs, Sandbox};
-pub use self::sandbox::{SandboxUnavailable, TASK_INPUTS_MOUNT, probe_sandbox};
+pub use self::sandbox::{SandboxUnavailable, TASK_INPUTS_MOUNT, probe_sandbox, probe_tracing};
+use self::trace::AccessRecorder;
 pub use self::workspace::{
-    BlobLocator, ChangeArchive, PackIndex, WORKER_DIRECTORY, WorkspaceDefinition, WorkspaceError,
-    WorkspaceProgram,
+    BlobLocator, ChangeArchive, LiveAccessLog, PackIndex, WORKER_DIRECTORY, WorkspaceDefinition,
+    WorkspaceError, WorkspaceProgram,
 };
 use crate::TaskPriority;
 
@@ -111,6 +115,10 @@ pub struct SandboxedProgram {
     path: PathBuf,
     /// Whether the program may use the host network.
     network: bool,
+    /// Whether the paths that it uses in a workspace are recorded.
+    is_traced: bool,
+    /// Whether it may try to use a network that it does not have.
+    is_offline: bool,
     priority: TaskPriority,
     /// Shared host directories to mount in the sandbox.
     pub shared_dirs: Vec<SandboxHostMount>,
@@ -133,11 +141,19 @@ impl OfferedCommands {
             };
         }
         match Sandbox::find() {
-            Ok(sandbox) => Self {
-                sandbox: Some(sandbox),
-                network,
-                shared_dirs: Vec::new(),
-            },
+            Ok(sandbox) => {
+                if let Some(reason) = &sandbox.tracing_failure {
+                    tracing::warn!(
+                        "this node cannot trace commands, so of `swarm run` and Python it runs only \
+                         jobs with `--no-trace`: {reason}"
+                    );
+                }
+                Self {
+                    sandbox: Some(sandbox),
+                    network,
+                    shared_dirs: Vec::new(),
+                }
+            }
             Err(error) => {
                 let cause = error
                     .source()
@@ -203,6 +219,13 @@ impl OfferedCommands {
             ));
             labels.push((SYSTEM_LABEL.to_owned(), system_fingerprint()));
         }
+        if self
+            .sandbox
+            .as_ref()
+            .is_some_and(|it| it.tracing_failure.is_none())
+        {
+            labels.push((TRACING_LABEL.to_owned(), String::new()));
+        }
         if self.network {
             labels.push((NETWORK_LABEL.to_owned(), String::new()));
         }
@@ -232,6 +255,8 @@ impl SandboxedProgram {
             sandbox: Arc::clone(sandbox),
             path,
             network,
+            is_traced: false,
+            is_offline: false,
             priority: TaskPriority::Normal,
             shared_dirs: Vec::new(),
             environment: None,
@@ -244,6 +269,17 @@ impl SandboxedProgram {
             shared_dirs,
             ..self
         }
+    }
+
+    /// Sets whether the paths that the program uses in a workspace are recorded.
+    pub fn with_tracing(self, is_traced: bool) -> Self {
+        Self { is_traced, ..self }
+    }
+
+    /// Sets whether the program is meant to carry on without the network. Otherwise an attempt to
+    /// reach that fails its task.
+    pub fn with_offline(self, is_offline: bool) -> Self {
+        Self { is_offline, ..self }
     }
 
     /// Sets the priority of the program's processes.
@@ -259,7 +295,7 @@ impl SandboxedProgram {
     /// Parses the version from the output of `--version`. Returns an empty string if there is none.
     pub fn version(&self) -> String {
         let output = self
-            .probe(&[Argument::from_static("--version")])
+            .probe(&[Argument::from_static("--version")], None)
             .map_or_else(|_| String::new(), |(_, output)| output);
         parse_version(&output).unwrap_or_default().to_owned()
     }
@@ -285,7 +321,11 @@ impl SandboxedProgram {
     }
 
     /// Runs the program briefly, and returns its status and its combined stdout and stderr.
-    fn probe(&self, args: &[Argument]) -> io::Result<(AttemptStatus, String)> {
+    fn probe(
+        &self,
+        args: &[Argument],
+        recorder: Option<Arc<AccessRecorder>>,
+    ) -> io::Result<(AttemptStatus, String)> {
         let dir = tempfile::tempdir()?;
         let dirs = AttemptDirs::create(dir.path(), None, None)?;
         let capture_files = create_capture_files(dir.path())?;
@@ -293,7 +333,9 @@ impl SandboxedProgram {
             run_max: PROBE_TIMEOUT,
             ..ProcessLimits::for_probe(&dirs)
         };
-        let command = self.command(&dirs, args, &[], &[], limits.memory_bytes_max)?;
+        let mut command = self.command(&dirs, args, &[], &[], limits.memory_bytes_max)?;
+        command.recorder = recorder;
+        command.forbids_network = false;
         let finished =
             NativeCommandAttempt::default().run(command, None, &capture_files, &limits)?;
         let output = |name| fs::read_to_string(dir.path().join(name)).unwrap_or_default();

@@ -37,6 +37,7 @@ use swarm_protocol::AttemptStatus;
 use super::attempt::{
     NativeCommandAttempt, OutputPipeCopier, ProcessLimits, capture_output, checkpointed_pipes,
 };
+use super::network::NetworkMonitor;
 use super::processes::{SandboxCommand, SandboxProcesses, poll_readable};
 use super::suspension::ProcessSuspendMethod;
 use super::workspace::WorkspaceState;
@@ -53,6 +54,8 @@ pub struct PersistentWorker {
     running: Option<PersistentWorkerProcess>,
     /// Set if the worker runs in a workspace, once that has been created.
     pub(super) workspace: Option<WorkspaceState>,
+    /// Set if the latest process may not try to use the network, also after it has exited.
+    pub(super) network: Option<Arc<NetworkMonitor>>,
     pub(crate) dirs: Arc<AttemptDirs>,
     _shared_inputs: Option<ScratchDir>,
     _scratch_dir: ScratchDir,
@@ -95,6 +98,7 @@ impl PersistentWorker {
         Ok(Self {
             running: None,
             workspace: None,
+            network: None,
             dirs,
             _shared_inputs: shared_inputs,
             _scratch_dir: scratch_dir,
@@ -174,6 +178,7 @@ impl PersistentWorker {
         let mut processes = result_receiver.recv().map_err(io::Error::other)??;
         let output_pipes = processes.take_output_pipes();
         let task_pipe = processes.bwrap.stdin.take().expect("stdin is piped");
+        self.network = processes.network.take();
         processes.release_start_gate();
         self.running = Some(PersistentWorkerProcess {
             processes,

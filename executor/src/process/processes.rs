@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -25,7 +26,9 @@ use serde::Deserialize;
 use swarm_protocol::{EnvName, EnvValue};
 
 use super::cgroup::Cgroup;
+use super::network::NetworkMonitor;
 use super::sandbox::SetuidPolicy;
+use super::trace::{AccessRecorder, SandboxTracer};
 use super::{THREADS_MAX, seccomp, usage};
 use crate::priority::{self, TaskPriority};
 use crate::spawning::spawn;
@@ -41,6 +44,13 @@ const RESPONSE_FD: i32 = 3;
 pub(crate) struct SandboxCommand {
     pub(super) command: Command,
     pub(super) priority: TaskPriority,
+    /// Set to trace the command.
+    pub(super) recorder: Option<Arc<AccessRecorder>>,
+    /// Whether attempts to reach the network are detected.
+    pub(super) forbids_network: bool,
+    set_id_bits: SetuidPolicy,
+    /// Receives the seccomp filter.
+    filter: File,
     info: PipeReader,
     start_gate: PipeWriter,
 }
@@ -55,12 +65,14 @@ struct BwrapInfo {
 pub(super) struct SandboxProcesses {
     /// The bubblewrap process outside the sandbox. It exits with the command's exit status.
     pub(super) bwrap: Child,
+    pub(super) network: Option<Arc<NetworkMonitor>>,
     bwrap_pidfd: OwnedFd,
     init_pid: Pid,
     init_pidfd: OwnedFd,
     /// Closing this pipe lets the command start.
     start_gate: Option<PipeWriter>,
     cgroup: Option<Cgroup>,
+    tracer: Option<SandboxTracer>,
     priority: TaskPriority,
     /// Whether the command's session has its final priority.
     is_session_lowered: AtomicBool,
@@ -72,10 +84,11 @@ impl SandboxCommand {
         let ((info, info_writer), (gate_reader, start_gate)) = (pipe()?, pipe()?);
         let mut command = Command::new(bwrap);
         command.env_clear();
+        let filter = File::from(memfd_create("filter", MemfdFlags::CLOEXEC)?);
         let child_fds = [
             dup_to_high_fd(info_writer)?,
             dup_to_high_fd(gate_reader)?,
-            dup_to_high_fd(seccomp::build_filter(set_id_bits)?)?,
+            dup_to_high_fd(&filter)?,
         ];
         for (option, file) in ["--info-fd", "--block-fd", "--seccomp"]
             .into_iter()
@@ -87,6 +100,10 @@ impl SandboxCommand {
         Ok(Self {
             command,
             priority: TaskPriority::Normal,
+            recorder: None,
+            forbids_network: false,
+            set_id_bits,
+            filter,
             info,
             start_gate,
         })
@@ -158,13 +175,29 @@ impl SandboxCommand {
         let Self {
             mut command,
             priority,
+            recorder,
+            forbids_network,
+            set_id_bits,
+            mut filter,
             info,
             start_gate,
         } = self;
+        filter.write_all(&seccomp::build_filter(set_id_bits, recorder.is_some()))?;
+        filter.rewind()?;
         let bwrap = spawn(&mut command)?;
         drop(command); // closes the child's ends of the pipes
         let (init_pid, init_pidfd, bwrap_pidfd, cgroup) = match attach(&bwrap, info) {
             Ok(attached) => attached,
+            Err(error) => return Err(abort_startup(bwrap, error)),
+        };
+        let observe = || {
+            let init = init_pid.as_raw_nonzero().get().unsigned_abs();
+            let network = forbids_network.then(|| NetworkMonitor::open(init, recorder.clone()));
+            let tracer = recorder.map(|it| SandboxTracer::attach(init_pid, it));
+            Ok((network.transpose()?.map(Arc::new), tracer.transpose()?))
+        };
+        let (network, tracer) = match observe() {
+            Ok(observers) => observers,
             Err(error) => return Err(abort_startup(bwrap, error)),
         };
         if priority == TaskPriority::Low {
@@ -178,6 +211,8 @@ impl SandboxCommand {
             init_pidfd,
             start_gate: Some(start_gate),
             cgroup,
+            tracer,
+            network,
             priority,
             is_session_lowered: AtomicBool::new(false),
         })
@@ -286,6 +321,11 @@ impl SandboxProcesses {
     /// [`Cgroup::memory_bytes`].
     pub(super) fn memory_bytes(&self, limit_bytes: u64) -> Option<u64> {
         self.cgroup.as_ref()?.memory_bytes(limit_bytes)
+    }
+
+    /// Whether a process may be stopped only until the tracer has looked at it.
+    pub(super) fn is_tracer_busy(&self) -> bool {
+        self.tracer.as_ref().is_some_and(|it| !it.is_idle())
     }
 
     /// The sandbox's cgroup, if the node can create cgroups.

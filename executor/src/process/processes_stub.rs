@@ -19,11 +19,14 @@ use super::sandbox::SetuidPolicy;
 pub(crate) struct SandboxCommand {
     pub(super) command: Command,
     pub(super) priority: crate::TaskPriority,
+    pub(super) forbids_network: bool,
+    pub(super) recorder: Option<std::sync::Arc<super::trace::AccessRecorder>>,
     never: Infallible,
 }
 
 pub(super) struct SandboxProcesses {
     pub(super) bwrap: Child,
+    pub(super) network: Option<std::sync::Arc<super::network::NetworkMonitor>>,
     never: Infallible,
 }
 
@@ -63,6 +66,10 @@ impl SandboxProcesses {
     }
 
     pub(super) fn memory_bytes(&self, _limit_bytes: u64) -> Option<u64> {
+        match self.never {}
+    }
+
+    pub(super) fn is_tracer_busy(&self) -> bool {
         match self.never {}
     }
 

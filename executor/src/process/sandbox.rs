@@ -24,6 +24,7 @@ use super::environment::EnvironmentMountKind;
 #[cfg(target_os = "linux")]
 use super::host_files;
 use super::processes::SandboxCommand;
+use super::trace::AccessRecorder;
 use super::{SYSTEM_BIN_DIRS, SandboxHostMount, SandboxedProgram};
 use crate::spawning::spawn;
 
@@ -137,8 +138,13 @@ pub fn probe_sandbox() -> Result<(), SandboxUnavailable> {
     Sandbox::find().map(drop)
 }
 
+/// Returns why commands cannot be traced on this machine, if the sandbox works but that does not.
+pub fn probe_tracing() -> Option<String> {
+    Sandbox::find().ok()?.tracing_failure.clone()
+}
+
 /// The bubblewrap executable and the features that it supports.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Sandbox {
     bwrap: PathBuf,
     /// Whether bubblewrap can prevent commands from creating user namespaces.
@@ -146,6 +152,8 @@ pub(crate) struct Sandbox {
     /// Whether bubblewrap can mount a directory by descriptor (`--bind-fd`). Requires version 0.10
     /// or a distribution backport.
     supports_bind_fd: bool,
+    /// Why commands cannot be traced, if they cannot.
+    pub(super) tracing_failure: Option<String>,
 }
 
 /// Whether a command may give files the setuid or setgid bit.
@@ -237,27 +245,39 @@ impl Sandbox {
             bwrap: bwrap.clone(),
             can_disable_userns: true,
             supports_bind_fd,
+            tracing_failure: None,
         };
         strict.verify().or_else(|_| {
             Self {
                 bwrap,
                 can_disable_userns: false,
                 supports_bind_fd,
+                tracing_failure: None,
             }
             .verify()
         })
     }
 
-    fn verify(self) -> Result<Arc<Self>, SandboxUnavailable> {
-        let sandbox = Arc::new(self);
-        match SandboxedProgram::new(&sandbox, "/usr/bin/true".into(), false)
-            .probe(&[])
-            .map_err(|error| SandboxUnavailable::Refused(error.to_string()))?
+    fn verify(mut self) -> Result<Arc<Self>, SandboxUnavailable> {
+        let recorder = Arc::new(AccessRecorder::default());
+        self.tracing_failure = self.run_probe(Some(Arc::clone(&recorder))).err();
+        if self.tracing_failure.is_some() {
+            self.run_probe(None).map_err(SandboxUnavailable::Refused)?;
+        } else if recorder.log(|_, _| false).is_incomplete {
+            self.tracing_failure = Some("the memory of their processes is unreadable".to_owned());
+        }
+        Ok(Arc::new(self))
+    }
+
+    /// Runs a program that does nothing. The error is the message of its failure.
+    fn run_probe(&self, recorder: Option<Arc<AccessRecorder>>) -> Result<(), String> {
+        let program = SandboxedProgram::new(&Arc::new(self.clone()), "/usr/bin/true".into(), false);
+        match program
+            .probe(&[], recorder)
+            .map_err(|error| error.to_string())?
         {
-            (AttemptStatus::Exited(0), _) => Ok(sandbox),
-            (_, output) => Err(SandboxUnavailable::Refused(
-                output.trim().chars().take(300).collect(),
-            )),
+            (AttemptStatus::Exited(0), _) => Ok(()),
+            (_, output) => Err(output.trim().chars().take(300).collect()),
         }
     }
 
@@ -349,6 +369,7 @@ impl SandboxedProgram {
         };
         let mut sandboxed = self.sandbox.base_command(set_id_bits)?;
         sandboxed.priority = self.priority;
+        sandboxed.forbids_network = !(self.network || self.is_offline);
         let command = &mut sandboxed.command;
         match self.shipped_system() {
             Some(environment) => environment.mount_system(command),

@@ -1,15 +1,11 @@
-//! The seccomp filter for commands, which denies system calls whose effects no namespace confines.
+//! The seccomp filter for commands, which denies system calls whose effects no namespace confines,
+//! and stops those that a tracer observes.
 //!
 //! Invariant: the rules also apply to 32-bit programs. The filter is assembled by hand for that
 //! reason: `seccompiler` supports one architecture per filter, and kills programs of any other.
 
-use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
-use std::os::fd::OwnedFd;
-
-use rustix::fs::{MemfdFlags, memfd_create};
-
 use super::sandbox::SetuidPolicy;
+use super::trace::syscalls::{LOCK_COMMANDS, SyscallWidth, TracedCall};
 
 // Offsets in `seccomp_data`. Each argument has 8 bytes, of which the rules read the lower half.
 const NUMBER_OFFSET: u32 = 0;
@@ -18,11 +14,12 @@ const ARGUMENTS_OFFSET: u32 = 16;
 // Classic BPF opcodes.
 const LOAD: u16 = 0x20;
 const AND: u16 = 0x54;
+const JUMP: u16 = 0x05;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_ANY_BIT: u16 = 0x45;
 const RETURN: u16 = 0x06;
 /// The bit that is set in the system call numbers of the x32 ABI.
-const X32_BIT: u32 = 0x4000_0000;
+pub(super) const X32_BIT: u32 = 0x4000_0000;
 /// The flags with which `open` uses its mode argument: `O_CREAT` and `__O_TMPFILE`.
 const CREATING_FLAGS: u32 =
     (libc::O_CREAT | (libc::O_TMPFILE & !libc::O_DIRECTORY)).cast_unsigned();
@@ -55,7 +52,7 @@ struct SyscallAbi {
 
 /// `AUDIT_ARCH_X86_64`.
 #[cfg(target_arch = "x86_64")]
-const NATIVE_ARCHITECTURE: u32 = 0xC000_003E;
+pub(super) const NATIVE_ARCHITECTURE: u32 = 0xC000_003E;
 /// x86-64 and i386.
 #[cfg(target_arch = "x86_64")]
 const ABIS: [SyscallAbi; 2] = [
@@ -89,7 +86,7 @@ const ABIS: [SyscallAbi; 2] = [
 
 /// `AUDIT_ARCH_AARCH64`.
 #[cfg(not(target_arch = "x86_64"))]
-const NATIVE_ARCHITECTURE: u32 = 0xC000_00B7;
+pub(super) const NATIVE_ARCHITECTURE: u32 = 0xC000_00B7;
 /// AArch64 and 32-bit Arm.
 #[cfg(not(target_arch = "x86_64"))]
 const ABIS: [SyscallAbi; 2] = [
@@ -140,14 +137,19 @@ enum SyscallArgCondition {
 /// not, and the operand.
 type BpfInstruction = (u16, u8, u8, u32);
 
-/// Builds the BPF program and returns it in a memfd for bubblewrap's `--seccomp`.
-pub(super) fn build_filter(set_id_bits: SetuidPolicy) -> io::Result<OwnedFd> {
-    let [native, compat] = ABIS.map(|abi| abi.compile(set_id_bits));
-    let skip_native =
-        u8::try_from(native.len()).expect("the filter has about a hundred instructions");
+/// Builds the BPF program for bubblewrap's `--seccomp`.
+pub(super) fn build_filter(set_id_bits: SetuidPolicy, is_traced: bool) -> Vec<u8> {
+    let [native, compat] = [SyscallWidth::Native, SyscallWidth::Compat32].map(|width| {
+        let program = ABIS[width as usize].compile(set_id_bits);
+        match is_traced {
+            true => trace_allowed_calls(program, width),
+            false => program,
+        }
+    });
     let dispatch = vec![
         (LOAD, 0, 0, ARCHITECTURE_OFFSET),
-        (JUMP_IF_EQUAL, 0, skip_native, NATIVE_ARCHITECTURE),
+        (JUMP_IF_EQUAL, 1, 0, NATIVE_ARCHITECTURE),
+        (JUMP, 0, 0, native.len() as u32),
     ];
     let mut bytes = Vec::new();
     for (opcode, if_true, if_false, operand) in [dispatch, native, compat].concat() {
@@ -155,10 +157,42 @@ pub(super) fn build_filter(set_id_bits: SetuidPolicy) -> io::Result<OwnedFd> {
         bytes.extend([if_true, if_false]);
         bytes.extend(operand.to_ne_bytes());
     }
-    let mut file = File::from(memfd_create("filter", MemfdFlags::CLOEXEC)?);
-    file.write_all(&bytes)?;
-    file.rewind()?;
-    Ok(file.into())
+    bytes
+}
+
+/// Extends a program, so that the calls which it allows stop for the tracer if they are of interest.
+fn trace_allowed_calls(
+    mut program: Vec<BpfInstruction>,
+    width: SyscallWidth,
+) -> Vec<BpfInstruction> {
+    const ALLOW: BpfInstruction = (RETURN, 0, 0, libc::SECCOMP_RET_ALLOW);
+    const TRACE: BpfInstruction = (RETURN, 0, 0, libc::SECCOMP_RET_TRACE);
+    let load_argument = |position: u32| (LOAD, 0, 0, ARGUMENTS_OFFSET + 8 * position);
+
+    for (following, instruction) in (0..).zip(program.iter_mut().rev()) {
+        if *instruction == ALLOW {
+            *instruction = (JUMP, 0, 0, following);
+        }
+    }
+    program.extend([(LOAD, 0, 0, NUMBER_OFFSET), (AND, 0, 0, !X32_BIT)]);
+    for (number, call) in width.traced_calls() {
+        let body = match call {
+            TracedCall::FileControl => {
+                let tests = LOCK_COMMANDS.map(|command| [(JUMP_IF_EQUAL, 0, 1, command), TRACE]);
+                [&[load_argument(1)], tests.as_flattened(), &[ALLOW]].concat()
+            }
+            // With only this flag it stands for `fstat`, which follows nearly every `open`.
+            TracedCall::StatAt => {
+                let is_fstat = (JUMP_IF_EQUAL, 0, 1, libc::AT_EMPTY_PATH.cast_unsigned());
+                vec![load_argument(3), is_fstat, ALLOW, TRACE]
+            }
+            _ => vec![TRACE],
+        };
+        program.push((JUMP_IF_EQUAL, 0, body.len() as u8, number));
+        program.extend(body);
+    }
+    program.push(ALLOW);
+    program
 }
 
 impl SyscallAbi {

@@ -131,8 +131,13 @@ pub(super) fn is_suspended(processes: &SandboxProcesses) -> bool {
             .filter_map(|thread| read_proc_file::<Stat>(thread.path().join("stat")))
             .all(|stat| matches!(stat.state, 'T' | 't' | 'Z' | 'X'))
     };
-    processes.cgroup().is_some_and(Cgroup::is_frozen)
-        || usage::sandbox_pids(processes.init_pid()).is_ok_and(|pids| pids.iter().all(is_stopped))
+    let are_all_stopped = || {
+        processes.cgroup().is_some_and(Cgroup::is_frozen)
+            || usage::sandbox_pids(processes.init_pid())
+                .is_ok_and(|pids| pids.iter().all(is_stopped))
+    };
+    // A thread that the tracer resumes still makes its system call.
+    are_all_stopped() && !processes.is_tracer_busy() && are_all_stopped()
 }
 
 /// Returns whether the cgroup froze before the timeout.

@@ -13,6 +13,12 @@ use swarm_protocol::AttemptStatus;
 pub enum Remedy {
     /// Send this file or directory.
     Include(String),
+    /// Send all of these paths, or have the tasks run without them.
+    IncludeOrOmit(Vec<String>),
+    /// Allow the network, or accept that tasks carry on without it.
+    AllowNetwork,
+    /// Run the tasks without recording the paths that they use.
+    DisableTracing,
     /// Name this path in the command or call, which lets tasks write to it.
     NamePath(String),
     /// Ship this program.
@@ -32,6 +38,7 @@ impl Remedy {
     pub fn for_status(status: &AttemptStatus) -> Option<Self> {
         match status {
             AttemptStatus::MissingProgram(name) => Some(Self::ShipProgram(name.clone())),
+            AttemptStatus::NetworkAttempt => Some(Self::AllowNetwork),
             AttemptStatus::OutOfMemory => Some(Self::RaiseMemory),
             AttemptStatus::TimedOut => Some(Self::RaiseTimeout),
             _ => None,

@@ -14,6 +14,7 @@ use http::Method;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_bytes::ByteBuf;
+use swarm_protocol::workspace::ContinuationRequest;
 use swarm_protocol::{Hash, JobSpec, codec};
 
 use crate::client::{LocalApiClient, percent_encode};
@@ -21,10 +22,11 @@ use crate::view::{
     ApiTokenListEntry, BlobAvailability, BlobHashes, BlobInfo, BlobListEntry, ChangeLabelsRequest,
     CreateApiTokenRequest, CreatedApiToken, DrainResponse, GcReport, InviteRequest, InviteResponse,
     JobDataStatus, JobDetail, JobDiskUsageEntry, JobListEntry, JobRemovalReport, JobRetryScope,
-    JobStatusExplanation, ListResponse, LogChunkResponse, MakeSwarmInviteOnlyResponse,
-    NodeDiskUsageEntry, NodeListEntry, NodeRemovalResponse, NodeStatus, PruneJobsRequest,
-    PublishModuleRequest, PublishedModuleInfo, RepeatTasksRequest, RevokeInvitesResponse,
-    RunningTask, StageReuse, StateChangeEventView, SubmitResponse, TaskRangeListEntry, parse_hash,
+    JobStatusExplanation, ListResponse, LiveAccessesResponse, LogChunkResponse,
+    MakeSwarmInviteOnlyResponse, NodeDiskUsageEntry, NodeListEntry, NodeRemovalResponse,
+    NodeStatus, PruneJobsRequest, PublishModuleRequest, PublishedModuleInfo, RepeatTasksRequest,
+    RevokeInvitesResponse, RunningTask, StageReuse, StateChangeEventView, SubmitResponse,
+    TaskRangeListEntry, parse_hash,
 };
 #[cfg(doc)]
 use crate::view::{BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX};
@@ -93,6 +95,7 @@ impl RemoteNodeClient {
         cancel(id: &str) -> JobDetail = POST "/v1/jobs/{id}/cancel";
         running(id: &str, stage: u16, from: u32) -> ListResponse<RunningTask> = GET "/v1/jobs/{id}/running?stage={stage}&from={from}";
         log_chunk(id: &str, stage: u16, task: u32, stdout: u64, stderr: u64) -> LogChunkResponse = GET "/v1/jobs/{id}/live-output?stage={stage}&task={task}&stdout={stdout}&stderr={stderr}";
+        live_accesses(id: &str, stage: u16, task: u32) -> LiveAccessesResponse = GET "/v1/jobs/{id}/live-accesses?stage={stage}&task={task}";
         modules(name: &str) -> ListResponse<PublishedModuleInfo> = GET "/v1/modules?name={name}";
         module(reference: &str) -> PublishedModuleInfo = GET "/v1/modules/{reference}";
         yank(version: &str) -> ListResponse<PublishedModuleInfo> = POST "/v1/modules/{version}/yank";
@@ -200,6 +203,18 @@ impl RemoteNodeClient {
                 CBOR,
                 spec.map(codec::encode).unwrap_or_default(),
             )
+            .await
+    }
+
+    /// `POST /v1/jobs/{id}/continue`: runs some tasks of a finished job again, with more files.
+    pub async fn continue_job(
+        &self,
+        id: &str,
+        request: &ContinuationRequest,
+    ) -> Result<SubmitResponse, ApiError> {
+        let path = format!("/v1/jobs/{}/continue", percent_encode(id));
+        self.0
+            .request_json(Method::POST, &path, CBOR, codec::encode(request))
             .await
     }
 

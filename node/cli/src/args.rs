@@ -762,6 +762,13 @@ pub(super) struct RunArgs {
     /// (repeatable)
     #[arg(long, value_name = "GLOB", help_heading = INPUT_HEADING)]
     pub(super) exclude: Vec<String>,
+    /// Let tasks find nothing at this path, instead of asking whether to send it (repeatable)
+    #[arg(long, value_name = "PATH", allow_hyphen_values = true, help_heading = INPUT_HEADING)]
+    pub(super) without: Vec<PathBuf>,
+    /// Do not record which paths tasks use, so that debuggers work; a task may then miss one of your
+    /// files unnoticed
+    #[arg(long, conflicts_with = "reuse", help_heading = INPUT_HEADING)]
+    pub(super) no_trace: bool,
     /// Delete the files that tasks remove or replace, instead of keeping them for `swarm undo`
     #[arg(long, help_heading = INPUT_HEADING)]
     pub(super) no_trash: bool,
@@ -938,6 +945,9 @@ pub(super) struct AttachArgs {
     /// Apply the job's changes again after `swarm undo`
     #[arg(long)]
     pub(super) redo: bool,
+    /// Accept the results of tasks that did not find this path (repeatable)
+    #[arg(long, value_name = "PATH", allow_hyphen_values = true)]
+    pub(super) without: Vec<PathBuf>,
 }
 
 #[derive(Clone, Debug, Args)]

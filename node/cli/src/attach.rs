@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use swarm_api::ApiError;
 use swarm_client::SwarmClient;
-use swarm_client::delivery::attach_to_commands;
+use swarm_client::delivery::{attach_to_commands, resolve_without};
 use swarm_client::follow::WaitOptions;
 use swarm_client::printing::LogOptions;
 use swarm_client::receive::{OutputDestination, ReceiveOptions, receive_results};
 
 use crate::args::AttachArgs;
 use crate::interrupts::InterruptListener;
+use crate::node::working_directory;
 use crate::wait::{detach_on_interrupt, report_job_result};
 
 /// Runs `swarm attach`.
@@ -22,7 +23,16 @@ pub(super) async fn attach(client: &SwarmClient, args: &AttachArgs) -> Result<()
     if let Some(blobs) = job.workspace() {
         let mut listener = InterruptListener::start()?;
         let directory = args.to.as_deref();
-        return attach_to_commands(client, &job, blobs, directory, &mut listener.interrupts).await;
+        let without = resolve_without(&working_directory()?, &args.without)?;
+        return attach_to_commands(
+            client,
+            &job,
+            blobs,
+            directory,
+            &without,
+            &mut listener.interrupts,
+        )
+        .await;
     }
     // The paths in a workspace are relative to a working directory, unlike declared outputs.
     let default_directory = if job.has_workspace() {

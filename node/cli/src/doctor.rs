@@ -235,6 +235,15 @@ fn check_wasm_sandbox(options: &NodeRuntimeOptions) -> DoctorCheckResult {
 fn check_native_commands(options: &NodeRuntimeOptions) -> DoctorCheckResult {
     const NAME: &str = "commands";
     let error = match probe_sandbox() {
+        Ok(()) if let Some(reason) = swarm_daemon::probe_tracing() => {
+            return DoctorCheckResult::warning(
+                NAME,
+                format!(
+                    "commands cannot be traced, so jobs need `--no-trace` to run here: {reason}"
+                ),
+                "allow `ptrace`: check the sysctl kernel.yama.ptrace_scope, and the service's or container's seccomp profile",
+            );
+        }
         Ok(()) => {
             return DoctorCheckResult::ok(
                 NAME,

@@ -42,6 +42,22 @@ fn as_option(remedy: &Remedy) -> String {
             "add `--include {}`, or share it with `--allow-folder`",
             shell_word(path)
         ),
+        Remedy::IncludeOrOmit(paths) => {
+            let options =
+                |name| Vec::from_iter(paths.iter().map(|it| format!("{name} {}", shell_word(it))));
+            let instead = match paths.len() {
+                1 => options("--without").concat(),
+                _ => "--without".to_owned(),
+            };
+            format!(
+                "add `{}`, or `{instead}` if the tasks can do without",
+                options("--include").join(" ")
+            )
+        }
+        Remedy::AllowNetwork => {
+            "add `--network`, or `--offline` if the attempts are harmless".to_owned()
+        }
+        Remedy::DisableTracing => "add `--no-trace`".to_owned(),
         Remedy::NamePath(path) => format!(
             "name the path in the command, for example by starting it with `: {};`",
             shell_word(path)
@@ -59,6 +75,14 @@ fn as_job_file_key(remedy: &Remedy) -> String {
         Remedy::Include(path) | Remedy::NamePath(path) => {
             format!("add {} to `inputs`", shell_word(path))
         }
+        Remedy::IncludeOrOmit(paths) => {
+            let paths = Vec::from_iter(paths.iter().map(|it| shell_word(it)));
+            format!("add {} to `inputs`", paths.join(", "))
+        }
+        Remedy::AllowNetwork => {
+            "set `network = true`, or `offline = true` if the attempts are harmless".to_owned()
+        }
+        Remedy::DisableTracing => "set `trace = false`".to_owned(),
         Remedy::ShipProgram(name) => format!("add {} to `with`", shell_word(name)),
         Remedy::ShipAlways => r#"set `ship = "always"` to ship it anyway"#.to_owned(),
         Remedy::PassVariable(name) => format!("set {} in `env`", shell_word(name)),

@@ -3,13 +3,17 @@
 //! Invariant: the terminal's mode is changed and its input read only while this process is in the
 //! foreground, and the mode is restored when the process exits.
 
-use std::io::{self, IsTerminal};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, IsTerminal, Write as _};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
-use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex, Termios};
+use rustix::termios::{
+    self, LocalModes, OptionalActions, QueueSelector, SpecialCodeIndex, Termios,
+};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::delivery::UserInterrupt;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,6 +28,9 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The terminal's original mode, while it is changed.
 static ORIGINAL_MODE: Mutex<Option<Termios>> = Mutex::new(None);
 
+/// Locked while a thread reads from the terminal.
+static KEYBOARD: Mutex<()> = Mutex::new(());
+
 /// Receives interrupts in place of the default signal handling, until it is dropped.
 pub(crate) struct InterruptListener {
     pub(crate) interrupts: mpsc::Receiver<UserInterrupt>,
@@ -35,6 +42,27 @@ pub(crate) fn restore_terminal() {
     if let Some(mode) = ORIGINAL_MODE.lock().take().filter(|_| is_in_foreground()) {
         let _terminal_is_gone = termios::tcsetattr(io::stdin(), OptionalActions::Now, &mode);
     }
+}
+
+/// Prints a question, and reads a line from the terminal. Returns `None` unless somebody is there.
+pub(crate) fn read_answer(question: &str) -> Option<String> {
+    // Standard input may have had the items.
+    let terminal = File::open("/dev/tty").ok()?;
+    if !io::stderr().is_terminal() || !is_in_foreground_of(&terminal) {
+        return None;
+    }
+    let _keyboard = KEYBOARD.lock();
+    let had_single_keys = ORIGINAL_MODE.lock().is_some();
+    restore_terminal();
+    // What was typed before the question is no answer to it.
+    termios::tcflush(&terminal, QueueSelector::IFlush).ok()?;
+    io::stderr().write_all(question.as_bytes()).ok()?;
+    let mut answer = String::new();
+    let len = BufReader::new(terminal).read_line(&mut answer);
+    if had_single_keys {
+        let _closing_the_terminal_detaches_too = enable_single_keys();
+    }
+    len.is_ok_and(|len| len > 0).then_some(answer)
 }
 
 impl InterruptListener {
@@ -87,14 +115,18 @@ fn owns_keyboard() -> bool {
     !is_piped && io::stderr().is_terminal() && is_in_foreground()
 }
 
+fn is_in_foreground() -> bool {
+    is_in_foreground_of(io::stdin())
+}
+
 #[expect(
     unsafe_code,
     reason = "rustix assumes that the group is not 0, as it is outside this PID namespace"
 )]
-fn is_in_foreground() -> bool {
+fn is_in_foreground_of(terminal: impl AsFd) -> bool {
     // SAFETY: the call has no arguments and cannot fail.
     let own_group = unsafe { libc::getpgrp() };
-    termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group.as_raw_nonzero().get() == own_group)
+    termios::tcgetpgrp(terminal).is_ok_and(|group| group.as_raw_nonzero().get() == own_group)
 }
 
 /// Makes the terminal pass on each key at once, without echoing it.
@@ -122,6 +154,13 @@ fn read_keys(sender: &mpsc::Sender<UserInterrupt>) {
         }
         // After Ctrl-Z and `bg`, reading would stop the process.
         if !is_in_foreground() {
+            std::thread::sleep(KEY_POLL_INTERVAL);
+            continue;
+        }
+        let keyboard = KEYBOARD.lock();
+        // A question may have taken the input in the meantime.
+        if rustix::io::ioctl_fionread(&stdin) == Ok(0) {
+            drop(keyboard);
             std::thread::sleep(KEY_POLL_INTERVAL);
             continue;
         }

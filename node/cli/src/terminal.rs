@@ -142,6 +142,11 @@ impl Frontend for TerminalFrontend {
         }
     }
 
+    fn ask(&self, question: &str) -> Option<String> {
+        self.clear_job_progress();
+        crate::interrupts::read_answer(question)
+    }
+
     fn start_transfer(&self, files: usize, bytes: u64) -> Box<dyn TransferProgress> {
         let bar = TransferProgressBar::new(files, bytes);
         *self.latest_transfer.lock() = bar.downgrade();

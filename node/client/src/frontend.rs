@@ -21,6 +21,12 @@ pub trait Frontend: Send + Sync {
     /// Whether a person watches this stream, so that progress is worth frequent requests.
     fn is_interactive(&self, stream: OutputStream) -> bool;
 
+    /// Asks the user a question, and returns the line that they type. `None` if nobody can answer.
+    /// Blocks.
+    fn ask(&self, _question: &str) -> Option<String> {
+        None
+    }
+
     /// Shows the progress of transferring `files` files of `bytes` bytes, until the value is dropped.
     fn start_transfer(&self, files: usize, bytes: u64) -> Box<dyn TransferProgress>;
 

@@ -39,5 +39,5 @@ pub use saved_settings::{SavedLabelChange, SavedNodeSettings};
 pub use supervisor::FatalServiceError;
 pub use swarm_executor::{
     AllowCommandsFlag, ParseAllowCommandsError, SandboxUnavailable, TaskPriority,
-    probe_protections, probe_sandbox, run_wasm_host_if_requested,
+    probe_protections, probe_sandbox, probe_tracing, run_wasm_host_if_requested,
 };

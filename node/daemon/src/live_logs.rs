@@ -14,8 +14,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use swarm_api::view::{LOG_CHUNK_BYTES_MAX, TaskTimelineEntry};
-use swarm_executor::CaptureFileRegion;
+use swarm_executor::{CaptureFileRegion, LiveAccessLog};
 use swarm_protocol::JobId;
+use swarm_protocol::workspace::AccessLog;
 use tokio::time::Instant;
 
 use crate::recent_runs::{RecentTaskHistory, TaskTimelineQuery, running_item};
@@ -47,8 +48,14 @@ pub(crate) struct LiveTaskOutputRegistry(Arc<[LiveLogSlot]>, RecentTaskHistory);
 /// The task that a slot is running, if any.
 type LiveLogSlot = Mutex<Option<LiveLogEntry>>;
 
-/// A running task, its captured standard output and standard error, and its start time.
-type LiveLogEntry = (TaskKey, [CaptureFileRegion; 2], Instant);
+#[derive(Debug)]
+struct LiveLogEntry {
+    task: TaskKey,
+    /// Standard output and standard error.
+    captured: [CaptureFileRegion; 2],
+    accesses: Option<LiveAccessLog>,
+    started: Instant,
+}
 
 impl LiveTaskOutputRegistry {
     /// Creates an empty registry for `slots` slots.
@@ -67,7 +74,12 @@ impl LiveTaskOutputRegistry {
         captured: [CaptureFileRegion; 2],
     ) -> LiveLogRegistrationGuard<'_> {
         let entry = &self.0[slot];
-        *entry.lock() = Some((task, captured, Instant::now()));
+        *entry.lock() = Some(LiveLogEntry {
+            task,
+            captured,
+            accesses: None,
+            started: Instant::now(),
+        });
         LiveLogRegistrationGuard(entry)
     }
 
@@ -84,6 +96,18 @@ impl LiveTaskOutputRegistry {
         }
     }
 
+    /// Returns what a task may have missed so far, if it is traced and running on this node.
+    pub(crate) fn accesses(&self, task: TaskKey) -> Option<AccessLog> {
+        let log = self.0.iter().find_map(|slot| {
+            let slot = slot.lock();
+            slot.as_ref()
+                .filter(|entry| entry.task == task)?
+                .accesses
+                .clone()
+        });
+        log.map(|log| log.read())
+    }
+
     /// Returns the history of recently finished tasks on this node.
     pub(crate) fn history(&self) -> &RecentTaskHistory {
         &self.1
@@ -95,7 +119,7 @@ impl LiveTaskOutputRegistry {
             entry
                 .lock()
                 .as_ref()
-                .map(|(task, .., since)| (*task, since.elapsed()))
+                .map(|entry| (entry.task, entry.started.elapsed()))
         });
         let running =
             running.filter(|((job, ..), _)| request.job.is_none_or(|wanted| wanted == *job));
@@ -114,7 +138,7 @@ impl LiveTaskOutputRegistry {
             // Read while holding the lock: once the task is unregistered, other tasks write to the
             // same file.
             let guard = entry.lock();
-            let (.., captured, _) = guard.as_ref().filter(|(key, ..)| key == task)?;
+            let captured = &guard.as_ref().filter(|entry| entry.task == *task)?.captured;
             Some([0, 1].map(|stream| read_after(&captured[stream], seen[stream])))
         })
     }
@@ -136,6 +160,14 @@ fn read_after(region: &CaptureFileRegion, seen: u64) -> Vec<u8> {
 
 /// Unregisters a task from [`LiveTaskOutputRegistry`] when dropped.
 pub(crate) struct LiveLogRegistrationGuard<'a>(&'a LiveLogSlot);
+
+impl LiveLogRegistrationGuard<'_> {
+    pub(crate) fn add_accesses(&self, log: LiveAccessLog) {
+        if let Some(entry) = &mut *self.0.lock() {
+            entry.accesses = Some(log);
+        }
+    }
+}
 
 impl Drop for LiveLogRegistrationGuard<'_> {
     fn drop(&mut self) {

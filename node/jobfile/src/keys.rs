@@ -79,6 +79,8 @@ const COMMAND_ONLY_KEYS: &[&str] = &[
     "persistent",
     "checkpoint",
     "network",
+    "offline",
+    "trace",
     "folders",
     "secrets",
     "image",
@@ -167,6 +169,8 @@ pub(super) struct JobFileTaskDefinition {
     pub(super) dynamic: Located<bool>,
     pub(super) fork_join_tasks: Located<Option<u32>>,
     pub(super) network: Located<bool>,
+    pub(super) offline: Located<bool>,
+    pub(super) trace: Located<bool>,
     pub(super) shared_directories: Vec<Located<String>>,
     pub(super) secrets: Vec<Located<SecretName>>,
     pub(super) software: SoftwareKeys,
@@ -208,6 +212,8 @@ impl Default for JobFileTaskDefinition {
             dynamic: Located::default(),
             fork_join_tasks: Located::default(),
             network: Located::default(),
+            offline: Located::default(),
+            trace: Located::default(),
             shared_directories: Vec::new(),
             secrets: Vec::new(),
             software: SoftwareKeys::default(),
@@ -484,6 +490,12 @@ fn inheritable_keys() -> JobFileTableSchema<JobFileTaskDefinition> {
         checkpoint: checkpoint().map_value(Some) => it.checkpoint,
         /// Allow the command to access the network. Defaults to false.
         network: boolean().spanned() => it.network,
+        /// Accept the result of a command that tries to use the network and carries on without it.
+        /// Defaults to false.
+        offline: boolean().spanned() => it.offline,
+        /// Record the paths that tasks use in their `workspace`, so that the client can check the
+        /// results. Set by `swarm run` and the SDKs. Defaults to false.
+        trace: boolean().spanned() => it.trace,
         /// Directories on the node to make available to the command, such as "/mnt/nas". Items in
         /// these directories are not uploaded.
         folders: list("paths", string()) => it.shared_directories,

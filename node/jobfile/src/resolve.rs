@@ -258,6 +258,8 @@ fn resolve_program(
                 .placement
                 .require
                 .push(PlacementConstraint::has_command(&name.value));
+            let required = &mut task.spec.options.placement.require;
+            required.extend(task.trace.value.then(PlacementConstraint::can_trace));
             task.spec.program = process_program(command, task).into();
             task.args.splice(0..0, argv);
             Ok(())
@@ -286,6 +288,8 @@ fn process_program(command: ExecutableName, task: &JobFileTaskDefinition) -> Nat
         persistent: task.persistent.value,
         workspace: None,
         network: task.network.value,
+        offline: task.offline.value,
+        trace: task.trace.value,
         shared_directories: task
             .shared_directories
             .iter()

@@ -21,6 +21,8 @@ pub const COMMAND_LABEL_PREFIX: &str = "command.";
 pub const ANY_COMMAND: &str = "any";
 /// Reserved label of a node that gives commands network access on request.
 pub const NETWORK_LABEL: &str = "allow-network";
+/// Reserved label of a node that can record the paths that commands use.
+pub const TRACING_LABEL: &str = "can-trace";
 
 /// Prefix of the reserved labels that advertise the directories a node shares with commands.
 pub const DIRECTORY_LABEL_PREFIX: &str = "folder.";
@@ -127,6 +129,14 @@ impl PlacementConstraint {
     pub fn allows_network() -> Self {
         Self {
             attribute: NodeAttribute::Label(NETWORK_LABEL.into()),
+            predicate: AttributePredicate::Exists,
+        }
+    }
+
+    /// A constraint that the node can trace commands.
+    pub fn can_trace() -> Self {
+        Self {
+            attribute: NodeAttribute::Label(TRACING_LABEL.into()),
             predicate: AttributePredicate::Exists,
         }
     }

@@ -271,7 +271,7 @@ impl PlacementConstraint {
             NodeAttribute::Label(label) if is_reserved(label) => {
                 self.predicate == AttributePredicate::Exists
             }
-            _ => *self == Self::allows_network(),
+            _ => *self == Self::allows_network() || *self == Self::can_trace(),
         }
     }
 }
@@ -324,6 +324,8 @@ fn describe_lack(
             Some(count) => format!("has only {count} `{resource}`"),
             None => format!("has no `{resource}`"),
         }
+    } else if *constraint == PlacementConstraint::can_trace() {
+        "cannot trace commands".into()
     } else {
         "does not allow network access".into()
     })

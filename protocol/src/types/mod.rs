@@ -39,7 +39,7 @@ pub(crate) use self::checkpoint::CHECKPOINTED_TASKS_MAX;
 pub use self::checkpoint::{Checkpoint, CheckpointPolicy, CheckpointPosition, CheckpointSet};
 pub use self::commands::{
     ANY_COMMAND, COMMAND_LABEL_PREFIX, DIRECTORY_LABEL_PREFIX, ExecutableName, InvalidCommandName,
-    NETWORK_LABEL, RESOURCE_LABEL_PREFIX, check_command,
+    NETWORK_LABEL, RESOURCE_LABEL_PREFIX, TRACING_LABEL, check_command,
 };
 pub(crate) use self::constraints::NodeRequirements;
 pub use self::constraints::{

@@ -85,6 +85,8 @@ pub enum AttemptStatus {
     /// A command line did something that makes its result differ from a local run's, such as
     /// reading a file that was not sent. The change archive has the details.
     WorkspaceViolation(#[serde(deserialize_with = "deserialize_reason")] String),
+    /// The command tried to reach the network, to which it has no access.
+    NetworkAttempt,
     /// The task tried to start this program, which the submitter has but did not ship.
     MissingProgram(#[serde(deserialize_with = "deserialize_reason")] String),
 }
@@ -188,6 +190,9 @@ impl fmt::Display for AttemptStatus {
             Self::EnvironmentFailure(why) => write!(f, "failed in the shipped environment: {why}"),
             Self::NoResponse => {
                 f.write_str("the persistent worker exited without responding on file descriptor 3")
+            }
+            Self::NetworkAttempt => {
+                f.write_str("tried to use the network, to which it has no access")
             }
             Self::OutOfFuel => f.write_str("out of fuel"),
             Self::OutOfMemory => f.write_str("out of memory"),

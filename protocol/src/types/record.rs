@@ -17,7 +17,7 @@ use super::limits::SLOTS_MAX;
 use crate::{
     COMMAND_LABEL_PREFIX, DIRECTORY_LABEL_PREFIX, DiskSpace, InvalidLabel, LABELS_MAX,
     NETWORK_LABEL, NodeId, NodeName, PauseReason, RESOURCE_LABEL_PREFIX, SECRET_LABEL_PREFIX,
-    SYSTEM_LABEL, check_label,
+    SYSTEM_LABEL, TRACING_LABEL, check_label,
 };
 
 /// Maximum number of addresses per node; more than any honest node needs.
@@ -86,7 +86,10 @@ pub fn check_unreserved_label(key: &str) -> Result<(), ReservedLabelError> {
         _ if key.starts_with(RESOURCE_LABEL_PREFIX) => "--resource",
         _ if key.starts_with(DIRECTORY_LABEL_PREFIX) => "--allow-folder",
         _ if key.starts_with(SECRET_LABEL_PREFIX) => "--secret",
-        _ if key == SYSTEM_LABEL || key.starts_with(MISSING_LABEL_PREFIX) => {
+        _ if key == SYSTEM_LABEL
+            || key == TRACING_LABEL
+            || key.starts_with(MISSING_LABEL_PREFIX) =>
+        {
             return Err(ReservedLabelError::SetByNode { key });
         }
         _ => return Ok(()),

@@ -39,6 +39,8 @@ pub enum UnmetRequirement {
     },
     /// No node gives commands network access.
     Network { nodes: Vec<String> },
+    /// No node can trace commands.
+    Tracing { nodes: Vec<String> },
     /// No node shares this directory with commands.
     Folder { folder: String, nodes: Vec<String> },
     /// No node has this secret.
@@ -186,6 +188,7 @@ impl PlacementConstraint {
                 command: command.to_owned(),
                 nodes: names(),
             },
+            _ if *self == Self::can_trace() => UnmetRequirement::Tracing { nodes: names() },
             _ if *self == Self::allows_network() => UnmetRequirement::Network { nodes: names() },
             (_, NodeAttribute::Label(label)) if label.starts_with(DIRECTORY_LABEL_PREFIX) => {
                 UnmetRequirement::Folder {
@@ -281,6 +284,11 @@ impl fmt::Display for UnmetRequirement {
                 f,
                 "no node can provide its environment: {}",
                 join_clauses(mismatches)
+            ),
+            Self::Tracing { nodes } => write!(
+                f,
+                "{} support for tracing commands (run `swarm doctor` there, or add --no-trace)",
+                format_nodes_lack(nodes)
             ),
             Self::Network { nodes } => {
                 write!(

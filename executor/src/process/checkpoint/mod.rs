@@ -93,9 +93,6 @@ pub(super) type SaveChanges<'a> = dyn FnMut(Vec<ChangeArchive>) -> Result<(), Sn
 
 /// Finds what a command has changed since it started.
 pub(super) trait SnapshotSource: Sync {
-    /// Called regularly while the command runs, and right before [`Self::save_changes`].
-    fn observe(&self, _init_pid: u32) {}
-
     /// Passes the changes to `save`. No process of the command runs meanwhile.
     fn save_changes(&self, save: &mut SaveChanges<'_>) -> Result<(), SnapshotError>;
 }
@@ -166,7 +163,6 @@ impl AttemptCheckpointing<'_> {
             options, trigger, ..
         } = self.checkpointer;
         let init_pid = command.processes.init_pid();
-        self.source.observe(init_pid);
 
         let mut trigger = trigger.lock();
         trigger.update(command.is_paused);
@@ -196,7 +192,6 @@ impl AttemptCheckpointing<'_> {
             return Ok(());
         }
 
-        self.source.observe(init_pid);
         let saved = self.save(truncated, trigger.run_time());
         trigger.record_snapshot(started_at.elapsed(), saved.is_ok());
         match saved {

@@ -14,6 +14,7 @@ use std::io::{self, BufReader, Cursor, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use swarm_protocol::workspace::AccessLog;
 use swarm_protocol::workspace::{FileChange, FileChangeKind, WorkspacePath, WorkspaceReport};
 
 use crate::CaptureFileRegion;
@@ -77,8 +78,10 @@ impl SnapshotReader {
         &mut self,
         root: &mut WorkspaceRoot,
         is_fixed: impl Fn(&WorkspacePath) -> bool,
-    ) -> io::Result<()> {
-        let changes = self.read_changes()?;
+    ) -> io::Result<Option<AccessLog>> {
+        let WorkspaceReport {
+            changes, accesses, ..
+        } = self.read_report()?;
         if changes
             .iter()
             .any(|it| it.kind != FileChangeKind::Metadata && is_fixed(&it.path))
@@ -110,7 +113,8 @@ impl SnapshotReader {
                 root.set_metadata_at(&change.path, change.mode & MODE_MASK, change.modified)?;
             }
         }
-        root.restore_modes()
+        root.restore_modes()?;
+        Ok(accesses)
     }
 
     fn apply(
@@ -161,10 +165,8 @@ impl SnapshotReader {
         }
     }
 
-    fn read_changes(&mut self) -> io::Result<Vec<FileChange>> {
-        let report =
-            WorkspaceReport::read_header(&mut self.content).map_err(|_| invalid_snapshot())?;
-        Ok(report.changes)
+    fn read_report(&mut self) -> io::Result<WorkspaceReport> {
+        WorkspaceReport::read_header(&mut self.content).map_err(|_| invalid_snapshot())
     }
 
     fn read_array<const N: usize>(&mut self) -> io::Result<[u8; N]> {

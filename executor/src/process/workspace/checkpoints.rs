@@ -5,36 +5,33 @@
 //! - A restored snapshot counts as the task's own changes, so they are delivered with the later ones.
 
 use std::io;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{WorkspacePath, WorkspaceReport};
 
 use super::ChangeArchive;
-use super::network::NetworkCounters;
 use super::scan::scan_for_checkpoint;
 use super::tree::WorkspaceTree;
 use crate::process::checkpoint::{SaveChanges, SnapshotError, SnapshotReader, SnapshotSource};
+use crate::process::network::NetworkMonitor;
 use crate::process::sandbox::AttemptDirs;
 
 /// The workspace of a running command line.
 pub(super) struct WorkspaceChanges<'a> {
     pub(super) tree: Mutex<&'a mut WorkspaceTree>,
     pub(super) dirs: &'a AttemptDirs,
-    /// The counters before the command started, unless it may try to use the network.
-    pub(super) initial_network: Option<NetworkCounters>,
-    pub(super) has_tried_network: Mutex<bool>,
+    /// Set unless the command may try to use the network.
+    pub(super) network: Option<Arc<NetworkMonitor>>,
 }
 
 impl SnapshotSource for WorkspaceChanges<'_> {
-    fn observe(&self, init_pid: u32) {
-        if let Some((initial, current)) = self.initial_network.zip(NetworkCounters::read(init_pid))
-        {
-            *self.has_tried_network.lock() = current.shows_attempt_since(&initial);
-        }
-    }
-
     fn save_changes(&self, save: &mut SaveChanges<'_>) -> Result<(), SnapshotError> {
-        if *self.has_tried_network.lock() || self.dirs.has_missing_program() {
+        let has_tried_network = self
+            .network
+            .as_ref()
+            .map_or(Ok(false), |it| it.has_attempt())?;
+        if has_tried_network || self.dirs.has_missing_program() {
             return Err(SnapshotError::InvalidResult);
         }
         let mut tree = self.tree.lock();
@@ -46,6 +43,7 @@ impl SnapshotSource for WorkspaceChanges<'_> {
             }
             let report = WorkspaceReport {
                 changes: scanned.changes,
+                accesses: tree.recorder.as_ref().map(|it| it.log(|_, _| true)),
                 ..WorkspaceReport::default()
             };
             save(vec![ChangeArchive::new(report, tree.root.try_clone()?)?])
@@ -58,14 +56,14 @@ impl SnapshotSource for WorkspaceChanges<'_> {
 
 /// Applies a snapshot to a prepared tree. No sandbox may be running in it.
 pub(super) fn restore(tree: &mut WorkspaceTree, snapshot: &mut SnapshotReader) -> io::Result<()> {
-    if let Some(usage) = &mut tree.usage {
-        usage.mark_incomplete();
-    }
-
     // bubblewrap would follow a symbolic link in place of a mount point.
     let definition = &tree.definition;
     let is_fixed = |path: &WorkspacePath| {
         path.mount_point().is_none_or(|it| it == *path) || definition.contains_mount(path)
     };
-    snapshot.restore_directory(&mut tree.root, is_fixed)
+    let accesses = snapshot.restore_directory(&mut tree.root, is_fixed)?;
+    if let Some((recorder, accesses)) = tree.recorder.as_ref().zip(accesses) {
+        recorder.restore(accesses);
+    }
+    Ok(())
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, FileContent, FileTime, SharedPathCheck, WorkspaceEntries,
-    WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
+    AccessKinds, DirectoryListing, EntryKind, FileContent, FileTime, SharedPathCheck,
+    WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
 };
 use swarm_protocol::{Hash, codec};
 
@@ -19,6 +19,7 @@ use super::tree::paths_within;
 use super::{PackIndex, WorkspaceError};
 use crate::process::environment::{EnvironmentMountKind, EnvironmentMounts};
 use crate::process::sandbox::TEMPORARY_DIRECTORIES;
+use crate::process::trace::AccessRecorder;
 use crate::process::{SandboxHostMount, SandboxedProgram};
 
 const TEMPORARY_DIRECTORY_MODE: u32 = 0o1777;
@@ -28,6 +29,7 @@ const DIRECTORY_MODE: u32 = 0o755;
 pub struct WorkspaceDefinition {
     pub(super) manifest: WorkspaceManifest,
     program: WorkspaceProgram,
+    is_traced: bool,
     /// The indexes of the manifest's packs.
     pub(super) packs: Vec<Arc<PackIndex>>,
     /// Entries that the sandbox needs and the manifest lacks.
@@ -77,6 +79,7 @@ impl WorkspaceDefinition {
         let mut definition = Self {
             manifest,
             program,
+            is_traced: sandboxed.is_traced,
             packs,
             implied: WorkspaceEntries::new(),
             mount_points: BTreeSet::new(),
@@ -116,6 +119,7 @@ impl WorkspaceDefinition {
     pub fn is_valid_for(&self, sandboxed: &SandboxedProgram) -> bool {
         let (host_mounts, environment_mounts, declared_mounts) = mounts_in_workspace(sandboxed);
         host_mounts == self.host_mounts
+            && sandboxed.is_traced == self.is_traced
             && environment_mounts == self.environment_mounts
             && declared_mounts == self.declared_mounts
             && self
@@ -135,7 +139,7 @@ impl WorkspaceDefinition {
         Hash::of(&codec::encode(&(
             (&manifest.working_directory, &manifest.home),
             (&manifest.user, manifest.umask, &manifest.variables),
-            (&manifest.system_files, manifest.reuse.is_some()),
+            (&manifest.system_files, manifest.is_reusable),
             Vec::from_iter(mount_points),
             &self.host_mounts,
             Vec::from_iter(self.environment_mounts.keys()),
@@ -209,6 +213,25 @@ impl WorkspaceDefinition {
             || paths_within(&self.environment_mounts, path)
                 .next()
                 .is_some()
+    }
+
+    /// Like [`WorkspaceManifest::is_unverified`]. The directories that the node adds stand for the
+    /// submitter's, but lack their entries.
+    pub(super) fn is_unverified(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        (kinds.contains(AccessKinds::LISTED) || !self.implied.contains_key(path))
+            && self.manifest.is_unverified(task, path, kinds)
+    }
+
+    pub(super) fn create_recorder(&self) -> Option<Arc<AccessRecorder>> {
+        let software = self.environment_mounts.keys().cloned().collect();
+        let shared = self.host_mounts.iter().cloned().collect();
+        self.is_traced
+            .then(|| Arc::new(AccessRecorder::new(software, shared)))
     }
 
     pub(super) fn is_environment_mount(&self, path: &WorkspacePath) -> bool {

@@ -14,25 +14,24 @@
 //! `run` drives a task, with `worker_task` for a persistent worker, using the other modules:
 //! - `definition` holds what all slots share, and `sandbox` builds the bubblewrap command.
 //! - `tree` creates and restores the files, through `root` and `packs`.
-//! - `accesses`, `modifications`, `network`, `open_files` and `usage` observe the task.
+//! - `access_log`, `placeholders`, `modifications` and `open_files` observe the task.
 //! - `scan` finds its changes, and `archive` streams them. `checkpoints` does both while it runs.
 
-mod accesses;
+mod access_log;
 mod archive;
 mod checkpoints;
 mod definition;
 mod inotify;
 mod launcher;
 mod modifications;
-mod network;
 mod open_files;
 mod packs;
+mod placeholders;
 mod root;
 mod run;
 mod sandbox;
 mod scan;
 mod tree;
-mod usage;
 mod worker_task;
 
 use std::io;
@@ -43,6 +42,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_protocol::{Hash, format_size};
 
+pub use self::access_log::LiveAccessLog;
 pub use self::archive::ChangeArchive;
 pub use self::definition::{WorkspaceDefinition, WorkspaceProgram};
 pub use self::packs::PackIndex;

@@ -20,13 +20,14 @@ use swarm_protocol::{AttemptStatus, format_size};
 
 use super::checkpoints::WorkspaceChanges;
 use super::launcher::LauncherShell;
-use super::network::NetworkCounters;
 use super::root::{EntryStatus, WorkspaceRoot};
 use super::sandbox::{STDIN_MOUNT, launcher_command};
 use super::scan::scan;
 use super::tree::{ReplacedPaths, WorkspaceTree};
-use super::usage::UsageRecorder;
-use super::{BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceError, WorkspaceProgram};
+use super::{
+    BlobLocator, ChangeArchive, LiveAccessLog, WorkspaceDefinition, WorkspaceError,
+    WorkspaceProgram,
+};
 use crate::process::PersistentWorker;
 use crate::process::attempt::{NativeCommandAttempt, ProcessLimits};
 use crate::process::backend::ProcessBackendOptions;
@@ -43,8 +44,8 @@ const STARTUP_MESSAGE_BYTES_MAX: usize = 1024;
 /// The files of a sandbox, which outlive a restart of its launcher.
 pub(in crate::process) struct WorkspaceState {
     pub(super) tree: WorkspaceTree,
-    /// The counters after the previous command.
-    network: NetworkCounters,
+    /// The length of a persistent worker's access log after its first task.
+    pub(super) initial_log_len: Option<usize>,
 }
 
 /// Runs one task.
@@ -57,6 +58,7 @@ pub(in crate::process) struct WorkspaceTaskRunner<'a> {
     pub(in crate::process) blobs: &'a BlobLocator<'a>,
     /// Receives standard output and standard error. Both files are new.
     pub(in crate::process) output: &'a [Arc<File>; 2],
+    pub(in crate::process) on_live_accesses: &'a mut dyn FnMut(LiveAccessLog),
     /// Set once the workspace of a task with checkpoints is prepared.
     pub(in crate::process) checkpointer: Option<Checkpointer>,
 }
@@ -65,7 +67,9 @@ pub(in crate::process) struct WorkspaceTaskRunner<'a> {
 #[derive(Default)]
 pub(super) struct CommandLog {
     reports: Vec<CommandReport>,
-    violations: BTreeSet<WorkspaceViolation>,
+    pub(super) violations: BTreeSet<WorkspaceViolation>,
+    /// Whether a persistent worker has failed the task.
+    pub(super) has_failed: bool,
 }
 
 impl WorkspaceTaskRunner<'_> {
@@ -115,6 +119,11 @@ impl WorkspaceTaskRunner<'_> {
             self.worker.stop();
         }
         let (mut state, _replaced) = self.prepare_workspace(task)?;
+        state
+            .tree
+            .live_access_log()
+            .into_iter()
+            .for_each(&mut *self.on_live_accesses);
         let started = self.file_time_now()?;
         if let Some(options) = checkpoints {
             self.checkpointer = Some(self.start_checkpoints(options, &mut state)?);
@@ -169,7 +178,7 @@ impl WorkspaceTaskRunner<'_> {
                     Arc::clone(self.definition),
                     &self.worker.dirs.temporary,
                 )?,
-                network: NetworkCounters::default(),
+                initial_log_len: None,
             },
         };
         // Locating a blob may verify it, and a pack is needed once for each of its members.
@@ -216,7 +225,12 @@ impl WorkspaceTaskRunner<'_> {
         )?;
         log.violations.extend(scanned.violations);
         let root = state.tree.root.try_clone()?;
-        let usage = state.tree.usage.as_ref().and_then(UsageRecorder::usage);
+        let has_failed = log.has_failed || log.reports.iter().any(|it| !it.status.is_success());
+        let accesses = state.tree.access_log(&scanned.changes, has_failed);
+        if accesses.as_ref().is_some_and(|it| it.is_incomplete) {
+            log.violations
+                .insert(WorkspaceViolation::IncompleteAccessLog);
+        }
         self.worker.workspace = scanned.is_reusable.then_some(state);
         let mut report = WorkspaceReport {
             commands: log.reports,
@@ -225,7 +239,7 @@ impl WorkspaceTaskRunner<'_> {
             is_restarted: false,
             started,
             finished,
-            usage,
+            accesses,
         };
         if !report.violations.is_empty() {
             self.output[0].set_len(0)?;
@@ -354,7 +368,7 @@ impl WorkspaceTaskRunner<'_> {
             let reason = format!("the command's output exceeds {limit}");
             return Ok(AttemptStatus::OutputTooLarge(reason));
         }
-        if self.has_tried_network(state) {
+        if self.take_network_attempt()? {
             log.violations.insert(WorkspaceViolation::NetworkAttempt);
         }
         Ok(match finished.status {
@@ -378,7 +392,6 @@ impl WorkspaceTaskRunner<'_> {
         let command =
             launcher_command(&mut state.tree, &self.worker.dirs, self.options, self.blobs)?;
         self.worker.start(command)?;
-        state.network = NetworkCounters::default();
         let offsets = self.output_lengths()?;
         let limits = self.limits.with_startup_timeout();
         let request = LauncherShell::of(self.options.program).encode_request(0, 0, None, b"");
@@ -419,8 +432,7 @@ impl WorkspaceTaskRunner<'_> {
         let source = WorkspaceChanges {
             tree: Mutex::new(&mut state.tree),
             dirs: &dirs,
-            initial_network: self.forbids_network().then_some(state.network),
-            has_tried_network: Mutex::new(false),
+            network: self.worker.network.clone(),
         };
         let checkpointing = AttemptCheckpointing {
             checkpointer,
@@ -439,18 +451,12 @@ impl WorkspaceTaskRunner<'_> {
         Ok(finished)
     }
 
-    fn forbids_network(&self) -> bool {
-        !(self.options.program.network || self.definition.manifest.ignores_network_attempts)
-    }
-
-    fn has_tried_network(&self, state: &mut WorkspaceState) -> bool {
-        if !self.forbids_network() {
-            return false;
-        }
-        let Some(counters) = self.worker.init_pid().and_then(NetworkCounters::read) else {
-            return false;
-        };
-        counters.shows_attempt_since(&std::mem::replace(&mut state.network, counters))
+    /// Whether the latest command or call has tried to use the network, and may not.
+    pub(super) fn take_network_attempt(&self) -> io::Result<bool> {
+        self.worker
+            .network
+            .as_ref()
+            .map_or(Ok(false), |it| it.take_attempt())
     }
 
     pub(super) fn violation_status(&self, report: &WorkspaceReport) -> Option<AttemptStatus> {

@@ -128,6 +128,7 @@ fn mount_workspace(
         home: home.as_deref().unwrap_or("/"),
     };
     let mut sandboxed = program.begin_command(dirs, &user)?;
+    sandboxed.recorder.clone_from(&tree.recorder);
     let command = &mut sandboxed.command;
     for file in &manifest.system_files {
         let destination = as_path(&file.path);

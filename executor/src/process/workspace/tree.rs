@@ -18,13 +18,13 @@ use swarm_protocol::workspace::{
     WriteScope,
 };
 
-use super::accesses::{AccessLog, AccessMonitor, WatchedAccess};
 use super::inotify::WatchId;
 use super::modifications::{ModificationKind, ModificationMonitor, ModifiedPaths};
+use super::placeholders::{AccessMonitor, InodeAccessLog, WatchedAccess};
 use super::root::{EntryStatus, WorkspaceRoot, set_metadata};
-use super::usage::UsageRecorder;
 use super::{BlobLocator, WorkspaceDefinition, WorkspaceError, WorkspaceProgram};
 use crate::process::host_path;
+use crate::process::trace::AccessRecorder;
 
 /// A workspace on disk.
 pub(super) struct WorkspaceTree {
@@ -41,8 +41,8 @@ pub(super) struct WorkspaceTree {
     /// The entries of `created` that the task must not read.
     pub(super) paths_by_watch: HashMap<WatchId, WorkspacePath>,
     pub(super) accesses: AccessMonitor,
-    /// Set if later jobs may reuse the results.
-    pub(super) usage: Option<UsageRecorder>,
+    /// Set if the tasks are traced.
+    pub(super) recorder: Option<Arc<AccessRecorder>>,
     modifications: ModificationMonitor,
     /// What the running task had changed at its last checkpoint.
     modified_before: ModifiedPaths,
@@ -58,7 +58,7 @@ pub(super) struct WorkspaceTree {
 
 /// What the running task has done so far.
 pub(super) struct TaskEvents {
-    pub(super) accesses: AccessLog,
+    pub(super) accesses: InodeAccessLog,
     /// The paths that it may have changed.
     pub(super) modified: ModifiedPaths,
     /// Whether events were lost, so that `modified` is everything.
@@ -88,10 +88,9 @@ impl WorkspaceTree {
             fs::create_dir_all(host_path(directory, &parent))?;
         }
         let stale = everything(&definition);
-        let records_usage = definition.manifest.reuse.is_some();
         Ok(Self {
+            recorder: definition.create_recorder(),
             definition,
-            usage: records_usage.then(UsageRecorder::start).transpose()?,
             root: WorkspaceRoot::open(directory)?,
             task: Arc::default(),
             created: BTreeMap::new(),
@@ -114,10 +113,10 @@ impl WorkspaceTree {
         if Arc::ptr_eq(&self.definition, definition) {
             return;
         }
+        self.begin_access_log(&self.task);
         let previous = std::mem::replace(&mut self.definition, Arc::clone(definition));
         // An entry of the previous task may be one that its successor has from the new manifest.
         let previous_task = std::mem::take(&mut self.task);
-        self.start_usage_record(&previous_task);
         let differences = previous.differences(definition).into_iter();
         for path in differences.chain(previous_task.entries.keys()) {
             if previous.entry(&previous_task, path) != definition.entry(&self.task, path) {
@@ -135,7 +134,7 @@ impl WorkspaceTree {
     ) -> Result<ReplacedPaths, WorkspaceError> {
         let previous = std::mem::replace(&mut self.task, Arc::clone(task));
         let stale = self.take_stale(&previous);
-        self.start_usage_record(&previous);
+        self.begin_access_log(&previous);
         // Restoring an entry changes its directory's time, so directories get their metadata last.
         let mut directories = BTreeSet::new();
         let mut replaced = ReplacedPaths::default();
@@ -166,7 +165,6 @@ impl WorkspaceTree {
     /// Discards the events that the node itself has caused since the last scan.
     pub(super) fn discard_events(&mut self) -> io::Result<()> {
         self.modifications.take()?;
-        self.discard_usage_events()?;
         self.accesses.take_log().map(drop)
     }
 
@@ -175,9 +173,6 @@ impl WorkspaceTree {
     pub(super) fn take_task_events(&mut self) -> io::Result<TaskEvents> {
         self.root.invalidate_cache();
         let accesses = self.accesses.take_log()?;
-        if let Some(usage) = &mut self.usage {
-            usage.record_events()?;
-        }
         let has_lost_events = std::mem::take(&mut self.has_lost_events);
         let mut modified = std::mem::take(&mut self.modified_before);
         let Some(recent) = self.modifications.take()?.filter(|_| !has_lost_events) else {
@@ -204,12 +199,7 @@ impl WorkspaceTree {
         self.has_lost_events = events.is_incomplete;
         let restored = self.root.restore_modes();
         let replaced = self.accesses.replace_log(events.accesses);
-        let discarded = self.discard_usage_events();
-        self.modifications
-            .take()
-            .and(restored)
-            .and(replaced)
-            .and(discarded)
+        self.modifications.take().and(restored).and(replaced)
     }
 
     /// Has the next [`prepare`](Self::prepare) undo the changes of a finished task. Returns whether
@@ -254,20 +244,6 @@ impl WorkspaceTree {
         }
     }
 
-    fn start_usage_record(&mut self, previous: &WorkspaceTask) {
-        let Some(usage) = &mut self.usage else { return };
-        match self.definition.program() {
-            WorkspaceProgram::Shell => usage.clear(),
-            WorkspaceProgram::PersistentWorker => usage.forget_files_of(previous),
-        }
-    }
-
-    fn discard_usage_events(&mut self) -> io::Result<()> {
-        self.usage
-            .as_mut()
-            .map_or(Ok(()), UsageRecorder::discard_events)
-    }
-
     /// Adds the differences between the entries of two tasks to the paths that must be restored.
     fn take_stale(&mut self, previous: &WorkspaceTask) -> ModifiedPaths {
         let mut stale = std::mem::take(&mut self.stale);
@@ -302,8 +278,9 @@ impl WorkspaceTree {
     fn keep_as_cache(&mut self, path: &WorkspacePath) -> io::Result<bool> {
         // A worker that is still running expects its temporary files to exist.
         let is_worker = self.definition.program() == WorkspaceProgram::PersistentWorker;
+        let manifest = &self.definition.manifest;
         let is_candidate = self.keeps_caches
-            && (is_worker || path.parent() == self.definition.manifest.home)
+            && (is_worker || (path.parent() == manifest.home && !manifest.is_reusable))
             && !self.created.contains_key(path)
             && !self.is_used_by_task(path);
         let is_kept = is_candidate
@@ -368,9 +345,6 @@ impl WorkspaceTree {
                     return Err(WorkspaceError::LengthMismatch(path.clone()));
                 }
                 self.modifications.watch(&file, path);
-                if let Some(usage) = &mut self.usage {
-                    usage.watch_file(&file, path)?;
-                }
                 None
             }
             // bubblewrap opens its mount points, and the task cannot.
@@ -427,9 +401,6 @@ impl WorkspaceTree {
             let access_watch = is_partial
                 .then(|| self.accesses.watch(directory, WatchedAccess::List))
                 .transpose()?;
-            if let Some(usage) = self.usage.as_mut().filter(|_| !is_partial) {
-                usage.watch_directory(directory, &path)?;
-            }
             set_metadata(directory, entry.mode, entry.modified)?;
             let status = EntryStatus::from(&directory.metadata()?);
             self.root.forget_unlocked(&path);

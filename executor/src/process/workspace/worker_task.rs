@@ -2,14 +2,14 @@
 //!
 //! The worker outlives its tasks, and may remember what it has read or keep files open. So it is
 //! restarted whenever that could make a later task differ silently:
-//! - after it has used something that was not sent;
+//! - after it has used something that was not sent, or before it gets what it has missed;
 //! - if it can write to a result through a memory mapping, which raises no event;
 //! - if it has a file open that the node has replaced, to which its writes would be lost.
 
 use std::sync::Arc;
 
 use swarm_protocol::AttemptStatus;
-use swarm_protocol::workspace::{WorkspaceTask, WriteScope};
+use swarm_protocol::workspace::{AccessLog, WorkspaceTask, WorkspaceViolation, WriteScope};
 
 use super::open_files::{has_deleted_file, has_writable_mapping};
 use super::run::{CommandLog, WorkspaceState, is_result_of_command};
@@ -19,6 +19,16 @@ use crate::process::environment::fail_if_program_missing;
 use crate::process::persistent_worker::task_request;
 use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 
+/// By how many paths the access log of a worker may grow, since each of its results repeats them.
+const LOG_GROWTH_MAX: usize = 10_000;
+
+impl WorkspaceState {
+    fn has_long_log(&self) -> bool {
+        let lengths = self.tree.recorder.as_ref().zip(self.initial_log_len);
+        lengths.is_some_and(|(recorder, initial)| recorder.path_count() > initial + LOG_GROWTH_MAX)
+    }
+}
+
 impl WorkspaceTaskRunner<'_> {
     /// Returns the task's status, and its change archive unless there is nothing to report.
     pub(super) fn run_worker_task(
@@ -26,6 +36,12 @@ impl WorkspaceTaskRunner<'_> {
         task: &Arc<WorkspaceTask>,
         invocation: &TaskInvocation,
     ) -> Result<(FinishedTask, Option<ChangeArchive>), WorkspaceError> {
+        let earlier = self.worker.workspace.as_ref();
+        if earlier.is_some_and(|it| {
+            it.has_long_log() || it.tree.supplies_missed_path(self.definition, task)
+        }) {
+            self.worker.stop();
+        }
         let (mut state, replaced) = self.prepare_workspace(task)?;
         let is_replaced = |path: &_| replaced.contains_ancestor_of(path);
         if let Some(init_pid) = self.worker.init_pid()
@@ -47,9 +63,23 @@ impl WorkspaceTaskRunner<'_> {
         {
             self.worker.stop();
         }
-        let (report, root) = self.scan_changes(state, CommandLog::default(), started)?;
-        if report.changes.is_empty() && report.violations.is_empty() && report.usage.is_none() {
-            return Ok((finished, None));
+        let recorder = state.tree.recorder.as_ref();
+        state.initial_log_len = state.initial_log_len.or(recorder.map(|it| it.path_count()));
+        let mut log = CommandLog::default();
+        log.has_failed = !status.is_success();
+        if self.take_network_attempt()? {
+            log.violations.insert(WorkspaceViolation::NetworkAttempt);
+        }
+        let (mut report, root) = self.scan_changes(state, log, started)?;
+        if report.changes.is_empty() && report.violations.is_empty() {
+            let is_of_interest = |log: &AccessLog| {
+                self.definition.manifest.is_reusable || *log != AccessLog::default()
+            };
+            if !report.accesses.as_ref().is_some_and(is_of_interest) {
+                return Ok((finished, None));
+            }
+            // Most tasks of a worker then have the same archive, which is stored and checked once.
+            (report.started, report.finished) = Default::default();
         }
         if !report.violations.is_empty() {
             self.worker.stop();
@@ -82,6 +112,8 @@ impl WorkspaceTaskRunner<'_> {
         if finished.is_none() {
             // A surviving process could replace the mount points that the new command relies on.
             self.worker.stop();
+            state.initial_log_len = None;
+            state.tree.recorder.iter().for_each(|it| it.clear());
             let (tree, dirs) = (&mut state.tree, &self.worker.dirs);
             let command = worker_command(tree, dirs, self.options, self.blobs, invocation)?;
             self.worker.start(command)?;

@@ -53,6 +53,8 @@ pub enum JobFailureRemedy {
     RaiseLimit,
     /// A node was lost or refused the task, so the same job may succeed.
     Retry,
+    /// A task tried to reach the network, which its job does not allow.
+    AllowNetwork,
     /// The program or its inputs are at fault.
     FixJob,
 }

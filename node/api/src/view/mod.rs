@@ -60,9 +60,9 @@ pub use self::storage::{
     NODE_DISK_USAGE_SCHEMA, NodeDiskSpace, NodeDiskUsageEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
 pub use self::tasks::{
-    AttemptResourceUsageView, InlineOrBlobOutput, LOG_CHUNK_BYTES_MAX, LogChunkResponse,
-    OutputFileListEntry, RUNNING_SCHEMA, RunningTask, TaskEndState, TaskListEntry,
-    TaskRangeListEntry,
+    AttemptResourceUsageView, InlineOrBlobOutput, LOG_CHUNK_BYTES_MAX, LiveAccessesResponse,
+    LogChunkResponse, OutputFileListEntry, RUNNING_SCHEMA, RunningTask, TaskEndState,
+    TaskListEntry, TaskRangeListEntry,
 };
 pub use self::tokens::{
     ApiTokenListEntry, CreateApiTokenRequest, CreatedApiToken, TOKEN_SCHEMA, TOKENS_SCHEMA,

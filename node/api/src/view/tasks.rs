@@ -212,6 +212,13 @@ pub struct RunningTask {
 /// The maximum number of bytes per output stream in one log chunk.
 pub const LOG_CHUNK_BYTES_MAX: usize = 32 << 10;
 
+/// What a running task may have missed so far.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LiveAccessesResponse {
+    /// Part of its access log, in CBOR. Absent unless it is a traced command that is running.
+    pub log: Option<InlineOrBlobOutput>,
+}
+
 /// New output of a running task since the requested offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogChunkResponse {

@@ -4,7 +4,6 @@
 //! inside the workspace, so the scheduler retries a task only if it was lost or rejected.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::os::unix::ffi::OsStringExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,16 +16,13 @@ use swarm_client::submit::blob_to_upload;
 use swarm_jobfile::{JobFileTable, JobReadyToSign, WorkspaceAttachment};
 use swarm_parallel::ExpandedCommand;
 use swarm_protocol::COMMAND_STAGE_NAME;
-use swarm_protocol::workspace::{
-    HaltCondition, HaltTiming, WorkspaceManifest, WorkspacePath, WorkspaceReuseOptions,
-};
+use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceManifest};
 
+use super::PreparedCommandJob;
 use super::commands::CapturedCommands;
 use super::machines::RunOnAllTarget;
-use super::program::ITEMS_SEPARATOR;
 use super::software::{CommandSoftware, SHELL};
 use super::target::RunTarget;
-use super::{PreparedCommandJob, dry_run};
 use crate::args::RunArgs;
 use crate::job_options::invalid_job;
 use crate::submit::{PublishedModuleResolver, parse_value};
@@ -81,7 +77,6 @@ impl<'a> CommandJobBuilder<'a> {
         record_images(&*terminal::frontend(), &mut plan.spec, [&environment]);
         let delivery = self.delivery_plan(environment.summary());
         let halt = self.halt_rule().map(|rule| rule.condition);
-        let reuse = self.args.job.reuse.then(|| self.reuse_options());
         let CapturedCommands {
             commands,
             workspace,
@@ -90,8 +85,7 @@ impl<'a> CommandJobBuilder<'a> {
         let manifest = WorkspaceManifest {
             attempts_max: self.args.parallel.attempts(),
             halt: halt.filter(|_| commands.is_sequential()),
-            ignores_network_attempts: self.args.offline,
-            reuse,
+            is_reusable: self.args.job.reuse,
             ..workspace.manifest
         };
         let files = workspace.blobs.into_iter().map(blob_to_upload);
@@ -106,11 +100,11 @@ impl<'a> CommandJobBuilder<'a> {
             ApiError::new(ErrorCode::Invalid, error.to_string())
                 .hint("split the items among several runs, or leave out files with `--exclude`")
         })?;
-        let workspace = WorkspaceJob {
+        let workspace = Arc::new(WorkspaceJob {
             manifest: Arc::new(manifest),
             tasks: workspace.tasks,
             plan: delivery,
-        };
+        });
         Ok(PreparedCommandJob {
             plan,
             workspace,
@@ -143,6 +137,8 @@ impl<'a> CommandJobBuilder<'a> {
         let secrets = self.args.secrets.iter().map(ToString::to_string);
         let task = task
             .with_optional("network", self.args.network.then_some(true))
+            .with_optional("offline", self.args.offline.then_some(true))
+            .with_optional("trace", (!self.args.no_trace).then_some(true))
             .with_non_empty("folders", Vec::from_iter(directories))
             .with_non_empty("secrets", Vec::from_iter(secrets))
             .with_optional("timeout", self.args.parallel.timeout().map(format_timeout))
@@ -167,20 +163,9 @@ impl<'a> CommandJobBuilder<'a> {
         let concurrency = commands.concurrency.filter(|_| is_limited);
         self.args
             .job
-            .job_keys(&self.program_name(), concurrency)
+            .job_keys(&commands.program_name(self.args), concurrency)
             .with("max_failures", self.failures_max())
             .with("task", stages)
-    }
-
-    fn reuse_options(&self) -> WorkspaceReuseOptions {
-        let workspace = &self.captured.workspace;
-        let joblog = self.args.parallel.output().joblog;
-        let joblog = joblog.and_then(|it| it.path.canonicalize().ok());
-        let joblog = joblog.and_then(|it| WorkspacePath::new(it.into_os_string().into_vec()).ok());
-        let excluded = workspace.excluded_paths.iter().cloned();
-        WorkspaceReuseOptions {
-            ignored: excluded.chain(joblog).collect(),
-        }
     }
 
     fn checkpoint_table(&self) -> Option<JobFileTable> {
@@ -189,19 +174,6 @@ impl<'a> CommandJobBuilder<'a> {
             .with_optional("every", self.args.checkpoint_every.as_deref())
             .with_optional("max_size", self.args.checkpoint_max_size.as_deref());
         Some(table)
-    }
-
-    /// The first word of the command, or of the first command if they are the items.
-    fn program_name(&self) -> String {
-        let given = self.args.words.first().map(|word| word.to_string_lossy());
-        let line = given
-            .filter(|word| !word.starts_with(ITEMS_SEPARATOR))
-            .or_else(|| {
-                let first = dry_run::render(self.captured.commands.expanded.first()?, 1);
-                Some(String::from_utf8_lossy(&first).into_owned().into())
-            });
-        let line = line.unwrap_or_default();
-        line.split_whitespace().next().unwrap_or_default().into()
     }
 
     /// How many tasks may fail before the swarm stops the job. The client carries out `--halt`, but
@@ -235,6 +207,10 @@ impl<'a> CommandJobBuilder<'a> {
             output: self.args.parallel.output(),
             halt: self.halt_rule(),
             skips_trash: self.args.no_trash,
+            program: self.captured.commands.program_name(self.args),
+            has_side_effects: self.args.network
+                || !self.captured.workspace.shared_directories.is_empty(),
+            first_run: None,
             labels: commands.map(command_label).collect(),
             stage_directories: machines.map(|it| it.directory.clone()).collect(),
             environment,

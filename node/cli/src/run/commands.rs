@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::delivery::{ProjectRecord, resolve_without};
 use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
 use swarm_client::{capture_error, library_error};
@@ -117,6 +118,19 @@ impl CommandList {
         self.concurrency == Some(1)
     }
 
+    /// The first word of the command, or of the first command if they are the items.
+    pub(super) fn program_name(&self, args: &RunArgs) -> String {
+        let given = args.words.first().map(|word| word.to_string_lossy());
+        let line = given
+            .filter(|word| !word.starts_with(ITEMS_SEPARATOR))
+            .or_else(|| {
+                let first = super::dry_run::render(self.expanded.first()?, 1);
+                Some(String::from_utf8_lossy(&first).into_owned().into())
+            });
+        let line = line.unwrap_or_default();
+        line.split_whitespace().next().unwrap_or_default().into()
+    }
+
     /// The commands of each task.
     pub(super) fn tasks(&self) -> impl Iterator<Item = &[ExpandedCommand]> {
         let commands_per_task = if self.is_sequential() { usize::MAX } else { 1 };
@@ -151,6 +165,8 @@ impl CapturedCommands {
         let includes = Vec::from_iter(args.includes.iter().cloned().chain(state));
         let user_shell = shell.user_shell();
         let is_installed = |program: &Path| is_in_installation(program, &user_shell);
+        let record = ProjectRecord::open(working_directory, &commands.program_name(args))?;
+        let adjustments = record.adjustments(&resolve_without(working_directory, &args.without)?);
         let progress_bar = OnceCell::new();
         let captured = capture(CaptureRequest {
             working_directory,
@@ -167,6 +183,7 @@ impl CapturedCommands {
                     is_in_installation: &is_installed,
                 },
             },
+            adjustments: &adjustments,
             on_progress: &|progress| show_progress(&progress_bar, progress),
         });
         drop(progress_bar);

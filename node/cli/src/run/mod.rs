@@ -20,9 +20,15 @@ mod target;
 mod tests;
 mod url_items;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::SystemTime;
+
 use swarm_api::ApiError;
 use swarm_api::view::{StageReuse, SubmitResponse};
-use swarm_client::delivery::{DeliveryRole, DeliverySession, WorkspaceJob, record_submission};
+use swarm_client::delivery::{
+    DeliveryRole, DeliverySession, WorkspaceJob, check_before_detaching, record_submission,
+};
 use swarm_client::environment::BuiltEnvironment;
 use swarm_client::files::apply::Destination;
 use swarm_client::submit::{SubmissionMode, upload_and_submit};
@@ -43,7 +49,7 @@ use crate::wait::abort_on_interrupt;
 /// A job of commands that is ready to be submitted.
 struct PreparedCommandJob {
     plan: JobReadyToSign,
-    workspace: WorkspaceJob,
+    workspace: Arc<WorkspaceJob>,
     environment: BuiltEnvironment,
 }
 
@@ -60,6 +66,12 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
     if args.detach {
         record_submission(&job.workspace)?;
     }
+    if args.no_trace {
+        stderr_line!(
+            "warning: with `--no-trace`, a task can miss a file that was not sent, or read one that other tasks append to, without an error"
+        );
+    }
+    let submitted_at = SystemTime::now();
     let node = target.connect(global, &job.plan.spec).await?;
     let result = async {
         let mode = match args.detach {
@@ -69,6 +81,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
         let submitted = submit(&node, &job, mode).await?;
         print_reuse(&submitted);
         if args.detach {
+            let submitted =
+                check_before_detaching(node.client(), Arc::clone(&job.workspace), submitted)
+                    .await?;
             return detach::detach(global, node.client(), &target, &job, &submitted).await;
         }
         drop((job.plan, job.environment));
@@ -78,6 +93,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
             full_id: &submitted.job,
             is_acknowledged: submitted.acknowledged,
             are_inputs_released: false,
+            submitted_at,
+            without: &BTreeSet::new(),
             role: match node.is_embedded() {
                 true => DeliveryRole::EmbeddedSubmitter,
                 false => DeliveryRole::Submitter,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::delivery::{ProjectRecord, resolve_without};
 use swarm_client::environment::blob_reference;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, Frontend};
 use swarm_client::library_error;
@@ -36,6 +37,9 @@ pub(super) struct CaptureCallsRequest {
     tasks: Vec<CallStrings>,
     include: Vec<ByteString>,
     exclude: Vec<String>,
+    without: Vec<ByteString>,
+    /// The name of the job, under which the files that its calls have needed are remembered.
+    name: String,
     shared_directories: Vec<PathBuf>,
     #[serde(default)]
     reuse: bool,
@@ -87,7 +91,7 @@ impl<'a> WorkspaceUploader<'a> {
     ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
         let tasks = std::mem::take(&mut request.tasks).into_iter();
         let tasks = Vec::from_iter(tasks.map(CallStrings::into_values));
-        let mut context = request.into_context();
+        let mut context = request.into_context()?;
         let node_dir = self.node.client.data_dir();
         let node_files = node_dir_pattern(node_dir, &context.working_directory);
         context.excludes.extend(node_files);
@@ -168,10 +172,14 @@ impl<'a> WorkspaceUploader<'a> {
 }
 
 impl CaptureCallsRequest {
-    fn into_context(self) -> CallerContext {
+    fn into_context(self) -> Result<CallerContext, ApiError> {
         let variables = self.variables.into_iter();
-        CallerContext {
-            working_directory: self.working_directory.0.into(),
+        let working_directory = PathBuf::from(self.working_directory.0);
+        let without = Vec::from_iter(self.without.into_iter().map(|it| it.0.into()));
+        let without = resolve_without(&working_directory, &without)?;
+        Ok(CallerContext {
+            adjustments: ProjectRecord::open(&working_directory, &self.name)?.adjustments(&without),
+            working_directory,
             variables: variables.map(|(name, value)| (name.0, value.0)).collect(),
             umask: self.umask,
             common_values: self.common.into_values(),
@@ -179,7 +187,7 @@ impl CaptureCallsRequest {
             excludes: self.exclude,
             shared_directories: self.shared_directories,
             reuse: self.reuse,
-        }
+        })
     }
 }
 

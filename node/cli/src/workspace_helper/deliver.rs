@@ -30,8 +30,6 @@ pub(super) struct DeliverRequest {
     changes: InlineOrBlobOutput,
     holders: Vec<String>,
     is_success: bool,
-    /// The files that the task opened only for appending, by its own account.
-    appended: Vec<ByteString>,
     /// Set if another process submitted the job: this process's working directory, which receives
     /// the files.
     attached_in: Option<ByteString>,
@@ -90,7 +88,6 @@ impl<'a> ChangeDeliverer<'a> {
             Some(job) => job,
             None => self.open_job(request)?,
         };
-        let appended = Vec::from_iter(request.appended.iter().map(|it| it.0.clone()));
         let problems = job.writer.apply(&TaskResultChanges {
             task: TaskId {
                 stage: 0,
@@ -98,7 +95,6 @@ impl<'a> ChangeDeliverer<'a> {
             },
             archive: &request.changes,
             holders: &request.holders,
-            appended: &appended,
             is_success: request.is_success,
         });
         self.jobs.push_front(job);

@@ -4,8 +4,8 @@
 //! - The node that ran a task is not trusted: its changes are validated like those of `swarm run`.
 //! - A journal for each job and destination ensures that they are applied once.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -22,17 +22,19 @@ use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask, WorkspaceViolation,
 };
+use swarm_workspace::capture::{MissChecker, MissHandling, MissedPath};
 
 use super::WorkspaceJob;
 use super::fetch::{below, fetch_decoded, fetch_workspace, invalid_workspace};
+use super::misses::{UNCHECKED_WARNING, describe_miss, remedy_for, submission_time};
 use super::originals::OriginalFileCache;
 use super::problems::violation_remedy;
+use super::project_record::ProjectRecord;
 use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
-use crate::blocking::blocking;
 use crate::error::library_error;
 use crate::files::apply::{
-    ApplyOptions, ApplyProblem, ApplySummary, ChangeApplier, Destination, TaskChanges,
+    ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, is_appended,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -43,6 +45,9 @@ use crate::frontend::{Notice, NoticeLevel};
 use crate::selector::{JobOrTaskSelector, stage_at, task_name};
 use crate::tree::JobTree;
 
+/// Maximum number of misses that are reported for a task.
+const DESCRIBED_MISSES_MAX: usize = 20;
+
 static HAS_REMOVED_EXPIRED_STATE: AtomicBool = AtomicBool::new(false);
 
 /// Applies the changes of one job's tasks to one destination, whose journal it keeps locked.
@@ -50,7 +55,12 @@ pub struct TaskChangeWriter {
     client: SwarmClient,
     downloader: Arc<ResultDownloader>,
     workspace: JobWorkspace,
-    applier: ChangeApplier,
+    /// Opened for the first task with changes, since many jobs of calls have none.
+    applier: Option<ChangeApplier>,
+    options: ApplyOptions,
+    /// Set for calls whose files go to their original paths.
+    checker: Option<(MissChecker, ProjectRecord)>,
+    has_warned: bool,
 }
 
 enum JobWorkspace {
@@ -65,8 +75,6 @@ pub struct TaskResultChanges<'a> {
     pub task: TaskId,
     pub archive: &'a InlineOrBlobOutput,
     pub holders: &'a [String],
-    /// The files that the task opened only for appending, by its own account.
-    pub appended: &'a [OsString],
     pub is_success: bool,
 }
 
@@ -90,6 +98,10 @@ pub enum DeliveryProblemKind {
     /// The user or another task has changed the same path.
     Conflict,
     NotApplied,
+    /// The task has missed files that later jobs of the same name get. Nothing of it was applied.
+    Resolved,
+    /// The task has missed files that are not sent unasked. Nothing of it was applied.
+    Missed,
 }
 
 /// Applies the tasks of one generation for [`download_changes`].
@@ -132,7 +144,10 @@ pub(crate) async fn download_changes(
         };
         let generation = JobTree::new(job.clone());
         let downloader = consume_tasks(client, &generation, selector, &options, downloader).await?;
-        files_written += downloader.writer.summary().files_written;
+        files_written += downloader
+            .writer
+            .applier
+            .map_or(0, |it| it.summary().files_written);
         problem_count = downloader.problem_count;
     }
     if problem_count > 0 {
@@ -146,12 +161,12 @@ pub(crate) async fn download_changes(
 }
 
 impl TaskChangeWriter {
-    /// Reads a job's workspace, and opens the journal for the destination that `choose_destination`
-    /// returns. A `known_manifest` of a job of calls spares its download.
+    /// Reads a job's workspace, for the destination that `choose_destination` returns.
+    /// A `known_manifest` of a job of calls spares its download.
     ///
     /// # Errors
     ///
-    /// Fails if the job has no valid workspace, or another process is delivering it there.
+    /// Fails if the job has no valid workspace.
     pub async fn open(
         client: &SwarmClient,
         detail: &JobDetail,
@@ -159,8 +174,8 @@ impl TaskChangeWriter {
         choose_destination: impl FnOnce(&WorkspaceManifest) -> Result<Destination, ApiError>,
     ) -> Result<Self, ApiError> {
         let downloader = ResultDownloader::new(client);
-        // An SDK opens many jobs, and one of them is enough to remove expired state.
-        let removes_expired_state = !HAS_REMOVED_EXPIRED_STATE.swap(true, Ordering::Relaxed);
+        // Only the process that has captured a workspace knows its manifest.
+        let is_own_job = known_manifest.is_some();
         let (workspace, state) = match detail.workspace() {
             Some(blobs) => {
                 let job = fetch_workspace(client, detail, blobs).await?;
@@ -188,18 +203,29 @@ impl TaskChangeWriter {
             redo: client.redoes_undone_runs,
             ..state.apply_options(choose_destination(&manifest)?, job, trash)
         };
-        let applier = blocking(move || match removes_expired_state {
-            true => ChangeApplier::open(manifest, options),
-            false => ChangeApplier::open_without_expiry(manifest, &options),
-        });
-        let applier = applier
-            .await
-            .map_err(|error| library_error(ErrorCode::Failed, &error, error.hint()))?;
+        let checker = match (&workspace, &options.destination) {
+            (JobWorkspace::Calls(_, tasks), Destination::InPlace) => {
+                let record =
+                    ProjectRecord::of_workspace(&manifest.working_directory, &detail.item.name)?;
+                let checker =
+                    MissChecker::new(&manifest, tasks, record.adjustments(&manifest.without));
+                let mut checker =
+                    checker.map_err(|error| library_error(ErrorCode::Invalid, &error, None))?;
+                // A running program may have created a file for its calls at any time.
+                checker.submitted_at =
+                    (!is_own_job).then(|| submission_time(detail)).transpose()?;
+                Some((checker, record))
+            }
+            _ => None,
+        };
         Ok(Self {
             client: client.clone(),
             downloader,
             workspace,
-            applier,
+            applier: None,
+            options,
+            checker,
+            has_warned: false,
         })
     }
 
@@ -218,25 +244,65 @@ impl TaskChangeWriter {
             changes.archive.content()?,
             changes.holders.into(),
         );
-        self.apply_archive(
-            changes.task,
-            archive,
-            changes.appended,
-            changes.is_success,
-            false,
-        )
+        self.apply_archive(changes.task, archive, changes.is_success, false)
     }
 
-    /// What has been written so far.
-    pub const fn summary(&self) -> &ApplySummary {
-        self.applier.summary()
+    /// Returns the problems of a task that has missed files, and remembers those that may be sent.
+    fn check(
+        &mut self,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+    ) -> Result<Vec<DeliveryProblem>, ApiError> {
+        let manifest = self.workspace.manifest();
+        let Some((checker, record)) = &mut self.checker else {
+            if MissChecker::needs_check(manifest, task, report)
+                && !std::mem::replace(&mut self.has_warned, true)
+            {
+                self.client.frontend.warn(UNCHECKED_WARNING);
+            }
+            return Ok(Vec::new());
+        };
+        let mut missed = checker.check(manifest, task, report).missed;
+        if missed.is_empty() {
+            return Ok(Vec::new());
+        }
+        // Other jobs of the process may have added to the record.
+        checker.adjustments = record.adjustments(&manifest.without);
+        checker.plan_additions(&mut Vec::from_iter(&mut missed));
+        record.save(&checker.adjustments, &[])?;
+        let directory = &manifest.working_directory;
+        let remedy = remedy_for(checker, missed.iter(), directory);
+        let describe = |miss: &MissedPath| DeliveryProblem {
+            kind: match miss.handling {
+                MissHandling::Automatic => DeliveryProblemKind::Resolved,
+                _ => DeliveryProblemKind::Missed,
+            },
+            path: None,
+            message: describe_miss(miss, directory),
+            remedy: remedy.clone(),
+        };
+        missed.sort_by_key(|it| it.handling != MissHandling::Automatic);
+        Ok(missed
+            .iter()
+            .take(DESCRIBED_MISSES_MAX)
+            .map(describe)
+            .collect())
+    }
+
+    fn open_applier(&self) -> Result<ChangeApplier, ApiError> {
+        let manifest = Arc::clone(self.workspace.manifest());
+        // An SDK opens many jobs, and one of them is enough to remove expired state.
+        let applier = match HAS_REMOVED_EXPIRED_STATE.swap(true, Ordering::Relaxed) {
+            false => ChangeApplier::open(manifest, self.options.clone()),
+            true => ChangeApplier::open_without_expiry(manifest, &self.options),
+        };
+        applier.map_err(|error| library_error(ErrorCode::Failed, &error, error.hint()))
     }
 
     fn apply_archive(
         &mut self,
         id: TaskId,
         mut archive: TaskResultReader,
-        appended: &[OsString],
         is_success: bool,
         is_reused: bool,
     ) -> Result<Vec<DeliveryProblem>, ApiError> {
@@ -252,28 +318,43 @@ impl TaskChangeWriter {
         let mut task = task.clone();
         let manifest = Arc::clone(self.workspace.manifest());
         let report = WorkspaceReport::read_header(&mut archive).map_err(|error| failed(&error))?;
+        if self.applier.is_none() && !report.changes.is_empty() {
+            self.applier = Some(self.open_applier()?);
+        }
+        if !self
+            .applier
+            .as_ref()
+            .is_some_and(|it| it.is_applied(position as u32, archive.hash()))
+        {
+            let misses = self.check(&task, &report)?;
+            if !misses.is_empty() {
+                return Ok(misses);
+            }
+        }
         let violations = report.violations.iter();
         let mut problems = Vec::from_iter(
             violations.map(|it| DeliveryProblem::of_violation(it, &manifest.working_directory)),
         );
-        if report.changes.is_empty() {
+        let Some(applier) = self.applier.as_mut().filter(|_| !report.changes.is_empty()) else {
             // The archive's hash is verified at its end.
             io::copy(&mut archive, &mut io::sink()).map_err(|error| failed(&error))?;
             return Ok(problems);
+        };
+        if self.checker.is_some() {
+            allow_appends(&manifest, &mut task, &report);
         }
-        allow_appends(&manifest, &mut task, &report, appended);
         let (mut subdirectory, mut originals) = (None, BTreeMap::new());
         if let JobWorkspace::Commands(job, cache) = &mut self.workspace {
             subdirectory = job.machine(position).map(str::to_owned);
             cache.clear();
-            if !self.applier.is_applied(position as u32, archive.hash()) {
-                let missing = self.applier.missing_originals(&task, &report);
+            if !applier.is_applied(position as u32, archive.hash()) {
+                let missing = applier.missing_originals(&task, &report);
                 originals = cache
                     .fetch(job, position, missing)
                     .map_err(|error| failed(&error))?;
             }
         }
-        let had_outside_files = self.applier.summary().outside.is_some();
+        let had_outside_files = applier.summary().outside.is_some();
         let changes = TaskChanges {
             task_index: position as u32,
             task: &task,
@@ -285,14 +366,14 @@ impl TaskChangeWriter {
             subdirectory,
             originals,
         };
-        for applied in self.applier.apply(vec![changes]) {
+        for applied in applier.apply(vec![changes]) {
             let applied = applied.map_err(|error| failed(&error))?;
             problems.extend(applied.problems.iter().map(DeliveryProblem::from));
         }
-        for warning in self.applier.take_warnings() {
+        for warning in applier.take_warnings() {
             self.client.frontend.warn(sanitize(&warning));
         }
-        if let (false, Some(outside)) = (had_outside_files, &self.applier.summary().outside) {
+        if let (false, Some(outside)) = (had_outside_files, &applier.summary().outside) {
             let outside = outside.display();
             let text = format!("files from outside the job's working directory are in `{outside}`");
             self.client.frontend.info(text);
@@ -358,9 +439,9 @@ impl TaskConsumer for ChangeDownloader {
         };
         let name = task_name(stage_at(job, task.id.stage)?, task.id.index);
         let is_success = task.state == TaskEndState::Done;
-        for problem in
-            self.writer
-                .apply_archive(task.id, archive, &[], is_success, task.entry.reused)?
+        for problem in self
+            .writer
+            .apply_archive(task.id, archive, is_success, task.entry.reused)?
         {
             self.problem_count += 1;
             let error = Notice::new(
@@ -416,19 +497,12 @@ fn trash_of_process() -> Result<SharedTrash, ApiError> {
 
 /// Lets a task add to the new files that it opened for appending, which tasks of other jobs may have
 /// created in the meantime.
-fn allow_appends(
-    manifest: &WorkspaceManifest,
-    task: &mut WorkspaceTask,
-    report: &WorkspaceReport,
-    paths: &[OsString],
-) {
-    let paths = BTreeSet::from_iter(paths.iter().map(|it| it.as_bytes()));
+fn allow_appends(manifest: &WorkspaceManifest, task: &mut WorkspaceTask, report: &WorkspaceReport) {
     for change in &report.changes {
         let is_write = matches!(change.kind, FileChangeKind::Write { .. });
-        if !is_write || !paths.contains(change.path.as_bytes()) {
+        if !is_write || !is_appended(task, report, &change.path) {
             continue;
         }
-        task.appended.insert(change.path.clone());
         let local = Path::new(OsStr::from_bytes(change.path.as_bytes()));
         // Whatever the file has now is a continuation of an empty one.
         if manifest.entry(task, &change.path).is_none() && local.is_file() {

@@ -3,6 +3,7 @@
 //! Invariant: the job's description is untrusted. Results go to its original paths only if a local
 //! record shows that this user submitted it from this machine.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,9 +11,10 @@ use serde::de::DeserializeOwned;
 use swarm_api::view::{JobDetail, WorkspaceBlobHashes, parse_hash};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::codec;
-use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest};
+use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceManifest, WorkspacePath};
 use tokio::sync::mpsc;
 
+use super::misses::submission_time;
 use super::state::was_submitted_here;
 use super::{DeliveryRole, DeliverySession, UserInterrupt, WorkspaceJob};
 use crate::SwarmClient;
@@ -21,7 +23,7 @@ use crate::follow::read_bounded;
 
 /// Follows a job of `swarm run`, and delivers its results below `directory`. Without one, they go to
 /// their original paths if this user has submitted the job here, and otherwise below the current
-/// directory.
+/// directory. Results count although their tasks did not find the paths `without`.
 ///
 /// # Errors
 ///
@@ -31,6 +33,7 @@ pub async fn attach_to_commands(
     detail: &JobDetail,
     blobs: &WorkspaceBlobHashes,
     directory: Option<&Path>,
+    without: &BTreeSet<WorkspacePath>,
     interrupts: &mut mpsc::Receiver<UserInterrupt>,
 ) -> Result<(), ApiError> {
     let id = &detail.item.id;
@@ -58,13 +61,17 @@ pub async fn attach_to_commands(
         // Whether the submitter must stay on is its own client's concern.
         is_acknowledged: true,
         are_inputs_released: data.inputs_released,
+        submitted_at: submission_time(detail)?,
+        without,
         role: if is_owner {
             DeliveryRole::Owner
         } else {
             DeliveryRole::Observer
         },
     };
-    session.deliver(job, destination, interrupts).await
+    session
+        .deliver(Arc::new(job), destination, interrupts)
+        .await
 }
 
 /// Creates a destination directory. Its path is canonical, because it names the journal.

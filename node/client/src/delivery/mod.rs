@@ -7,6 +7,8 @@
 //! SDKs.
 //!
 //! Invariants:
+//! - On the submitting machine, a result counts only if its access log shows no missed file. `misses`
+//!   sends such files and continues the run.
 //! - A task's output is printed after its files are in place, unless it is streamed live.
 //! - Whatever is not delivered is reported, and makes the exit code non-zero.
 //! - A job's blobs come from the swarm, so only a local record (`state`) lets a job write to its
@@ -18,9 +20,12 @@ mod changes;
 mod commands;
 mod fetch;
 mod joblog;
+mod misses;
 mod ordering;
 mod originals;
 mod problems;
+mod project_record;
+mod running_tasks;
 mod session;
 mod state;
 mod worker;
@@ -29,6 +34,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
     HaltCondition, HaltTiming, OutputOptions, WorkspaceCommand, WorkspaceManifest, WorkspaceTask,
 };
@@ -38,7 +44,10 @@ pub use self::changes::{
     DeliveryProblem, DeliveryProblemKind, TaskChangeWriter, TaskResultChanges,
 };
 pub use self::fetch::{attach_to_commands, below};
+pub use self::misses::CONTINUATIONS_MAX;
 pub use self::problems::abbreviate_item;
+pub use self::project_record::{ProjectRecord, resolve_without};
+pub use self::running_tasks::check_before_detaching;
 pub use self::session::{DeliveryRole, DeliverySession, UserInterrupt};
 pub use self::state::{record_submission, trash_directory};
 use crate::environment::EnvironmentSummary;
@@ -46,7 +55,7 @@ use crate::follow::TaskId;
 use crate::selector::TaskSelection;
 
 /// How a client prints and delivers the results of a job. Stored in the job's `delivery` blob.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeliveryPlan {
     /// A random number that distinguishes runs of the same command line. `swarm retry` keeps it.
     pub run_id: u64,
@@ -58,6 +67,15 @@ pub struct DeliveryPlan {
     pub stage_directories: Vec<String>,
     /// Whether removed and replaced files are deleted for good (`--no-trash`).
     pub skips_trash: bool,
+    /// The name under which the client remembers what the tasks have needed.
+    #[serde(default)]
+    pub program: String,
+    /// Whether tasks may use the network or a shared directory.
+    #[serde(default)]
+    pub has_side_effects: bool,
+    /// For a continuation, what identifies the journal and the trash of the run's first job.
+    #[serde(default)]
+    pub first_run: Option<Hash>,
     /// Absent for a job that runs in an image.
     #[serde(default)]
     pub environment: Option<EnvironmentSummary>,
@@ -71,7 +89,7 @@ pub struct HaltRule {
 }
 
 /// How a command is named in messages and in its output.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CommandLabel {
     /// The command's items, for messages.
     pub items: String,
@@ -114,14 +132,30 @@ impl WorkspaceJob {
 
     /// The tasks of all stages.
     fn selections(&self) -> Vec<TaskSelection> {
-        let tasks = 0..self.tasks.len() as u32;
-        let stages = 0..self.stage_count() as u16;
-        stages
-            .map(|stage| TaskSelection {
-                stage,
-                tasks: tasks.clone(),
-            })
-            .collect()
+        self.select(|_| true)
+    }
+
+    /// The tasks at the positions that `is_selected` accepts.
+    fn select(&self, is_selected: impl Fn(usize) -> bool) -> Vec<TaskSelection> {
+        let mut selections: Vec<TaskSelection> = Vec::new();
+        for position in (0..self.position_count()).filter(|it| is_selected(*it)) {
+            let TaskId { stage, index } = self.task_id(position);
+            match selections.last_mut() {
+                Some(last) if last.stage == stage && last.tasks.end == index => last.tasks.end += 1,
+                _ => selections.push(TaskSelection {
+                    stage,
+                    tasks: index..index + 1,
+                }),
+            }
+        }
+        selections
+    }
+
+    const fn task_id(&self, position: usize) -> TaskId {
+        TaskId {
+            stage: (position / self.tasks.len()) as u16,
+            index: (position % self.tasks.len()) as u32,
+        }
     }
 
     fn task(&self, position: usize) -> &WorkspaceTask {
@@ -177,6 +211,9 @@ impl WorkspaceJob {
                 labels: items.iter().map(label).collect(),
                 stage_directories: Vec::new(),
                 skips_trash: false,
+                program: "echo".to_owned(),
+                has_side_effects: false,
+                first_run: None,
                 environment: None,
             },
         }

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, HashSet};
 
 use swarm_api::Remedy;
-use swarm_api::display::{pluralize, sanitize};
+use swarm_api::display::{abbreviate_list, pluralize, sanitize};
 use swarm_protocol::workspace::{WorkspaceCommand, WorkspacePath, WorkspaceViolation};
 use swarm_protocol::{AttemptStatus, COMMAND_STAGE_NAME};
 use swarm_workspace::selector::is_credential;
 
-use super::WorkspaceJob;
+use super::{CONTINUATIONS_MAX, WorkspaceJob};
 use crate::frontend::{Notice, NoticeLevel};
 
 /// Maximum number of different problems that are printed.
@@ -44,6 +44,14 @@ pub(super) struct ProblemLog {
     has_illegal_instruction: bool,
     /// Whether a command printed that it cannot load a shared library.
     pub has_missing_library: bool,
+    /// Whether a command that has failed called `ptrace`.
+    pub has_called_ptrace: bool,
+    /// What the first failed command did not find, although the user has it.
+    pub tolerated: Vec<String>,
+    /// What resolves all misses that have failed a task.
+    pub miss_remedy: Option<Remedy>,
+    /// Whether a task that was not repeated will get what it has missed.
+    pub has_remembered_miss: bool,
 }
 
 impl ProblemLog {
@@ -94,13 +102,31 @@ impl ProblemLog {
     /// The likely remedy for commands that failed on another machine than the user's.
     pub(super) fn exit_hint(&self, job: &WorkspaceJob) -> Option<String> {
         let is_inferred = job.plan.environment.is_some();
-        if self.has_illegal_instruction {
+        if self.has_remembered_miss {
+            let why = match job.plan.has_side_effects {
+                true => {
+                    "tasks with `--network` or a shared directory are not repeated automatically"
+                        .to_owned()
+                }
+                false => format!("tasks get more files at most {CONTINUATIONS_MAX} times in a run"),
+            };
+            Some(format!(
+                "run the command again, which sends what was missing; {why}"
+            ))
+        } else if self.has_called_ptrace {
+            Some("a debugger cannot run in a task that is traced; add `--no-trace`".to_owned())
+        } else if self.has_illegal_instruction {
             Some(format!(
                 "exit code {SIGILL_EXIT_CODE} means an illegal instruction: the program may be built \
                  for a newer CPU than a node has; build it without `-march=native`"
             ))
         } else if self.has_missing_library && is_inferred && self.exit_count > 0 {
             Some("a shared library was not found; ship it with `--with PATH`".to_owned())
+        } else if !self.tolerated.is_empty() && is_inferred {
+            Some(format!(
+                "a failed task did not find your {}; ship software with `--with PATH`, and send other files with `--include PATH`",
+                abbreviate_list(&self.tolerated)
+            ))
         } else {
             None
         }
@@ -215,9 +241,10 @@ fn is_hidden_or_credential(path: &WorkspacePath) -> bool {
     is_credential(path) || path.file_name().is_some_and(|name| name.starts_with(b"."))
 }
 
-const fn unsent_path(violation: &WorkspaceViolation) -> Option<&WorkspacePath> {
+pub(super) const fn unsent_path(violation: &WorkspaceViolation) -> Option<&WorkspacePath> {
     match violation {
         WorkspaceViolation::ReadPlaceholder { path, .. }
+        | WorkspaceViolation::MissedPath(path)
         | WorkspaceViolation::ListedPartialDirectory(path) => Some(path),
         _ => None,
     }
@@ -233,6 +260,8 @@ pub(super) fn violation_remedy(
         | WorkspaceViolation::MovedToScratch {
             destination: path, ..
         } => Some(Remedy::NamePath(path.display_from(working_directory))),
+        WorkspaceViolation::NetworkAttempt => Some(Remedy::AllowNetwork),
+        WorkspaceViolation::IncompleteAccessLog => Some(Remedy::DisableTracing),
         _ => {
             unsent_path(violation).map(|path| Remedy::Include(path.display_from(working_directory)))
         }
@@ -244,9 +273,6 @@ fn violation_advice(violation: &WorkspaceViolation, working_directory: &Workspac
         return Advice::Remedy(remedy);
     }
     let hint = match violation {
-        WorkspaceViolation::NetworkAttempt => {
-            "add `--network`, or `--offline` if the attempts are harmless"
-        }
         WorkspaceViolation::BackgroundProcesses => "add `wait` to the end of the command",
         _ => "remove the file before the command ends, or create it in `/tmp`",
     };

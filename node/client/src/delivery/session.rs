@@ -4,27 +4,33 @@
 //! Invariant: a session succeeds only if it delivered every task without a problem, or the job was
 //! halted by a `--halt` policy that counts successes.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use futures::future::FusedFuture;
 use swarm_api::display::{abbreviate_list, pluralize, sanitize, shell_word};
 use swarm_api::{ApiError, ErrorCode};
-use swarm_protocol::workspace::{HaltCondition, HaltTiming};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use swarm_protocol::JobState;
+use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspacePath};
+use swarm_workspace::capture::MissChecker;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::WorkspaceJob;
 use super::joblog::JobLogWriter;
+use super::misses::{Continuation, MissDecision, MissResolver, MissesByTask, wait_until_ended};
 use super::originals::OriginalFileCache;
+use super::running_tasks::{POLLED_TASKS_MAX, find_running_misses};
 use super::state::{LocalRunState, working_directory};
 use super::worker::{
-    DeliveryWorker, NodeNames, RecoveryHints, WorkerError, WorkerOutcome, WorkerSignals,
+    DeliveryWorker, NodeNames, RecoveryHints, UnresolvedMisses, WorkerError, WorkerOutcome,
+    WorkerSignals, is_resolvable,
 };
 use crate::SwarmClient;
 use crate::blocking::blocking;
@@ -53,6 +59,17 @@ const NODE_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often `--halt soon` checks whether the running tasks have finished.
 const HALT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How often the numbers of tasks with and without misses are compared.
+const MISS_COUNT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often running tasks are asked what they have missed.
+const RUNNING_MISS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a job goes on although its running tasks will fail for their misses. Those that finish
+/// in this time make the hint complete.
+const UNRESOLVABLE_MISS_GRACE: Duration = Duration::from_secs(30);
+
+/// A worker after the events of one job. `None` if it has panicked.
+type IdleWorker = Option<(DeliveryWorker, Result<(), WorkerError>)>;
+
 /// The relation between this process and a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryRole {
@@ -80,7 +97,8 @@ pub enum UserInterrupt {
 /// The user's interrupts, which never end.
 struct InterruptReceiver<'a>(&'a mut mpsc::Receiver<UserInterrupt>);
 
-/// One delivery of a job.
+/// One delivery of a job, and of its continuations.
+#[derive(Clone, Copy)]
 pub struct DeliverySession<'a> {
     pub client: &'a SwarmClient,
     /// The job's short id, for messages.
@@ -91,6 +109,10 @@ pub struct DeliverySession<'a> {
     pub is_acknowledged: bool,
     /// Whether the swarm has deleted the job's inputs to free disk space.
     pub are_inputs_released: bool,
+    /// Tasks have not missed a file that was created after this time.
+    pub submitted_at: SystemTime,
+    /// Paths that tasks need not find, besides those that the job says.
+    pub without: &'a BTreeSet<WorkspacePath>,
 }
 
 /// Why a session stops following its job before the end.
@@ -98,6 +120,8 @@ enum StopCause {
     Cancelled,
     Detached,
     Halted(HaltTiming),
+    /// Most tasks miss files, so the others should not run without them.
+    Missed,
     /// No node can run the remaining tasks, for this reason.
     Unrunnable(String),
     Disconnected(ApiError),
@@ -114,6 +138,10 @@ struct RunningSession<'a> {
     frontend: &'a dyn Frontend,
     signals: Arc<WorkerSignals>,
     is_cancel_confirmed: Cell<bool>,
+    /// Set if tasks that miss files may be stopped.
+    checker: Mutex<Option<MissChecker>>,
+    /// What the running tasks have missed so far.
+    running_misses: RefCell<MissesByTask>,
 }
 
 impl InterruptReceiver<'_> {
@@ -135,11 +163,10 @@ impl DeliverySession<'_> {
     /// met. After a second interrupt it returns at once, and the process must then exit.
     pub async fn deliver(
         &self,
-        job: WorkspaceJob,
+        mut job: Arc<WorkspaceJob>,
         destination: Destination,
         interrupts: &mut mpsc::Receiver<UserInterrupt>,
     ) -> Result<(), ApiError> {
-        let job = Arc::new(job);
         let mut interrupts = InterruptReceiver(interrupts);
         let attach_command = match &destination {
             Destination::InPlace => format!("swarm attach {}", self.id),
@@ -149,85 +176,295 @@ impl DeliverySession<'_> {
                 shell_word(&path.to_string_lossy())
             ),
         };
-        let frontend = &*self.client.frontend;
-        let is_watched = frontend.is_interactive(OutputStream::Stderr);
-        let is_attached = matches!(
-            self.role,
-            DeliveryRole::Submitter | DeliveryRole::EmbeddedSubmitter
-        );
+        let downloader = &ResultDownloader::new(self.client);
+        let signals = Arc::<WorkerSignals>::default();
         let follow = FollowOptions {
-            mode: FollowMode::UntilFinished { is_attached },
-            live: job.live_options(frontend),
+            mode: FollowMode::UntilFinished {
+                is_attached: self.is_attached(),
+            },
+            live: job.live_options(&*self.client.frontend),
             wanted: WantedResults {
                 changes: true,
                 ..WantedResults::OUTPUT
             },
         };
-        let wait = WaitOptions {
-            is_attached,
-            is_acknowledged: self.is_acknowledged,
-            // Streamed output has unfinished lines, and shows the progress by itself.
-            shows_progress: job.plan.output.progress || (is_watched && follow.live.is_none()),
-            deadline: None,
-        };
-        let downloader = &ResultDownloader::new(self.client);
-        let running = RunningSession {
-            session: self,
-            job: &job,
-            attach_command: &attach_command,
-            downloader,
-            follower: TaskFollower::new(
-                self.client,
-                self.full_id,
-                job.selections(),
-                &follow,
+        let mut resolver = None;
+        let mut idle_worker: Option<DeliveryWorker> = None;
+        let mut job_ids = vec![self.full_id.to_owned()];
+        let mut session = *self;
+        loop {
+            let (current, full_id) = (Arc::clone(&job), job_ids[job_ids.len() - 1].clone());
+            let selections = idle_worker
+                .as_ref()
+                .map_or_else(|| job.selections(), DeliveryWorker::unsuccessful_tasks);
+            let running = RunningSession {
+                session: &DeliverySession {
+                    full_id: &full_id,
+                    ..session
+                },
+                job: &current,
+                attach_command: &attach_command,
                 downloader,
-            ),
-            frontend,
-            signals: Arc::default(),
-            is_cancel_confirmed: Cell::new(false),
-        };
-        let (events, receiver) = mpsc::channel(BATCH_EVENTS_MAX);
-        let worker = running.create_worker(Arc::clone(&job), destination).await;
-        let worker = match worker
-            .and_then(|worker| spawn_consumer(move || worker.run(receiver, is_watched)))
-        {
-            Ok(worker) => worker,
-            Err(error) => {
-                // The user will correct the cause and run the command again.
-                if self.role == DeliveryRole::Submitter {
-                    running.cancel().await;
+                follower: TaskFollower::new(self.client, &full_id, selections, &follow, downloader),
+                frontend: &*self.client.frontend,
+                signals: Arc::clone(&signals),
+                is_cancel_confirmed: Cell::new(false),
+                checker: Mutex::new(None),
+                running_misses: RefCell::default(),
+            };
+            let worker =
+                running.prepare_worker(idle_worker.take(), &job, &destination, &mut resolver);
+            let worker = match worker.await {
+                Ok(worker) => worker,
+                Err(error) => {
+                    // The user will correct the cause and run the command again.
+                    if self.role == DeliveryRole::Submitter {
+                        running.cancel().await;
+                    }
+                    return Err(error);
                 }
-                return Err(error);
+            };
+            let (mut cause, worker) = running
+                .follow_job(&mut interrupts, worker, follow.live.is_some())
+                .await?;
+            let (mut worker, result) = worker.ok_or_else(consumer_panicked)?;
+            let mut ending = result.map(|()| UnresolvedMisses::Drop);
+            if let (Some(resolver), Ok(_), None | Some(StopCause::Missed)) =
+                (&mut resolver, &ending, &cause)
+            {
+                let is_stopped = cause.take().is_some();
+                let resolved = tokio::select! {
+                    resolved = running.resolve_misses(resolver, &mut worker, is_stopped) => resolved,
+                    error = running.abort_on_interrupt(&mut interrupts, &StopCause::Missed) => return Err(error),
+                };
+                match resolved {
+                    Ok(ControlFlow::Continue(Continuation {
+                        job: next,
+                        submitted,
+                    })) => {
+                        (job, idle_worker) = (next, Some(worker));
+                        session.is_acknowledged = submitted.acknowledged;
+                        job_ids.push(submitted.job);
+                        continue;
+                    }
+                    Ok(ControlFlow::Break(unresolved)) => ending = Ok(unresolved),
+                    Err(error) => ending = Err(WorkerError::Continuation(error)),
+                }
             }
-        };
-        let mut monitor = JobMonitor::new(self.client, self.full_id, wait);
-        let (cause, outcome) = running
-            .supervise(&mut interrupts, &mut monitor, events, worker)
-            .await?;
-        // A short job ends before the first poll could report the nodes that are left out.
-        if matches!(cause, None | Some(StopCause::Halted(_)))
-            && let Ok(Ok(job)) =
-                timeout(PLACEMENT_NOTE_TIMEOUT, self.client.job(self.full_id)).await
-        {
-            monitor.print_placement_note(&job);
+            let finished = spawn_consumer(move || worker.finish(ending))?;
+            let outcome = tokio::select! {
+                outcome = finished => outcome.map_err(|_| consumer_panicked())?,
+                error = running.abort_on_interrupt(&mut interrupts, cause.as_ref().unwrap_or(&StopCause::Detached)) => return Err(error),
+            };
+            let is_complete = cause.is_none() && running.has_delivered_everything(&outcome);
+            running.conclude(cause, outcome).await?;
+            if is_complete && self.role != DeliveryRole::EmbeddedSubmitter {
+                for id in &job_ids {
+                    report_delivered(self.client, id).await;
+                }
+            }
+            return Ok(());
         }
-        drop(monitor);
-        if matches!(cause, Some(StopCause::Detached)) && self.role == DeliveryRole::Submitter {
-            let ctrl_c = async { while interrupts.next().await != UserInterrupt::Terminate {} };
-            replicate_before_leaving(self.client, self.id, self.full_id, ctrl_c).await;
-        }
-        let outcome = outcome.ok_or_else(consumer_panicked)?;
-        let is_complete = cause.is_none() && running.has_delivered_everything(&outcome);
-        running.conclude(cause, outcome).await?;
-        if is_complete && self.role != DeliveryRole::EmbeddedSubmitter {
-            report_delivered(self.client, self.full_id).await;
-        }
-        Ok(())
+    }
+
+    /// Whether this process has submitted the job.
+    const fn is_attached(&self) -> bool {
+        matches!(
+            self.role,
+            DeliveryRole::Submitter | DeliveryRole::EmbeddedSubmitter
+        )
     }
 }
 
 impl RunningSession<'_> {
+    /// Creates the worker unless an `earlier` job has left one, and lets it check this job's results.
+    async fn prepare_worker(
+        &self,
+        earlier: Option<DeliveryWorker>,
+        job: &Arc<WorkspaceJob>,
+        destination: &Destination,
+        resolver: &mut Option<MissResolver>,
+    ) -> Result<DeliveryWorker, ApiError> {
+        let DeliverySession {
+            client,
+            role,
+            without,
+            submitted_at,
+            ..
+        } = *self.session;
+        let mut worker = match earlier {
+            Some(worker) => worker,
+            None => {
+                self.create_worker(Arc::clone(job), destination.clone())
+                    .await?
+            }
+        };
+        if role == DeliveryRole::Observer {
+            return Ok(worker);
+        }
+        let resolver = match resolver {
+            Some(resolver) => resolver,
+            none => none.insert(MissResolver::new(client, job, without, submitted_at)?),
+        };
+        worker.check_with(Arc::clone(job), resolver.checker(job)?);
+        self.signals.accepted_count.store(0, Ordering::Relaxed);
+        self.signals.missed_count.store(0, Ordering::Relaxed);
+        if !job.plan.has_side_effects {
+            *self.checker.lock().await = Some(resolver.checker(job)?);
+        }
+        Ok(worker)
+    }
+
+    /// Passes the job's results to the worker, until the job ends or there is a cause to stop.
+    async fn follow_job(
+        &self,
+        interrupts: &mut InterruptReceiver<'_>,
+        mut worker: DeliveryWorker,
+        is_streamed: bool,
+    ) -> Result<(Option<StopCause>, IdleWorker), ApiError> {
+        let DeliverySession {
+            client,
+            id,
+            full_id,
+            role,
+            is_acknowledged,
+            ..
+        } = *self.session;
+        let is_watched = self.frontend.is_interactive(OutputStream::Stderr);
+        let wait = WaitOptions {
+            is_attached: self.session.is_attached(),
+            is_acknowledged,
+            // Streamed output has unfinished lines, and shows the progress by itself.
+            shows_progress: self.job.plan.output.progress || (is_watched && !is_streamed),
+            deadline: None,
+        };
+        let (events, receiver) = mpsc::channel(BATCH_EVENTS_MAX);
+        let worker = spawn_consumer(move || {
+            let result = worker.run(receiver);
+            (worker, result)
+        })?;
+        let mut monitor = JobMonitor::new(client, full_id, wait);
+        let (cause, worker) = self
+            .supervise(interrupts, &mut monitor, events, worker)
+            .await?;
+        let will_continue = worker
+            .as_ref()
+            .is_some_and(|(worker, _)| !worker.misses.is_empty());
+        // A short job ends before the first poll could report the nodes that are left out.
+        if matches!(cause, None | Some(StopCause::Halted(_)))
+            && !will_continue
+            && let Ok(Ok(job)) = timeout(PLACEMENT_NOTE_TIMEOUT, client.job(full_id)).await
+        {
+            monitor.print_placement_note(&job);
+        }
+        drop(monitor);
+        if matches!(cause, Some(StopCause::Detached)) && role == DeliveryRole::Submitter {
+            let ctrl_c = async { while interrupts.next().await != UserInterrupt::Terminate {} };
+            replicate_before_leaving(client, id, full_id, ctrl_c).await;
+        }
+        Ok((cause, worker))
+    }
+
+    /// Continues the run if tasks have missed files. `is_stopped` means that this session has cancelled the job.
+    async fn resolve_misses(
+        &self,
+        resolver: &mut MissResolver,
+        worker: &mut DeliveryWorker,
+        is_stopped: bool,
+    ) -> Result<ControlFlow<UnresolvedMisses, Continuation>, ApiError> {
+        let DeliverySession {
+            client, full_id, ..
+        } = *self.session;
+        let is_attached = self.session.is_attached();
+        worker.add_misses_of_stopped_tasks(self.running_misses.take());
+        if !is_stopped {
+            let is_cancelled_by_user = !worker.misses.is_empty()
+                && !worker.has_all_results()
+                && wait_until_ended(client, full_id, is_attached)
+                    .await?
+                    .item
+                    .state
+                    == JobState::Cancelled;
+            if worker.misses.is_empty() || is_cancelled_by_user {
+                return Ok(ControlFlow::Break(UnresolvedMisses::Drop));
+            }
+        }
+        match resolver.decide(self.job, &mut worker.misses).await? {
+            MissDecision::Fail => return Ok(ControlFlow::Break(UnresolvedMisses::Fail)),
+            MissDecision::Accept if worker.has_all_results() || self.job.plan.has_side_effects => {
+                return Ok(ControlFlow::Break(UnresolvedMisses::Accept));
+            }
+            MissDecision::Accept | MissDecision::RunAgain => {}
+        }
+        let pending = worker.unsuccessful_tasks();
+        let continuation = resolver
+            .continue_job(self.job, full_id, &pending, is_attached)
+            .await;
+        continuation.map(ControlFlow::Continue)
+    }
+
+    /// Returns once at least as many tasks have missed files as have not.
+    async fn watch_misses(&self) {
+        if self.checker.lock().await.is_none() {
+            return std::future::pending().await;
+        }
+        let can_ask = self.frontend.is_interactive(OutputStream::Stderr);
+        let started = Instant::now();
+        let mut polled_at = started;
+        loop {
+            sleep(MISS_COUNT_INTERVAL).await;
+            if polled_at.elapsed() >= RUNNING_MISS_INTERVAL {
+                self.poll_running_tasks().await;
+                polled_at = Instant::now();
+            }
+            let may_fail = started.elapsed() >= UNRESOLVABLE_MISS_GRACE;
+            let running = self.running_misses.borrow();
+            let running = running.iter().filter(|(position, missed)| {
+                self.follower.is_unsent(self.job.task_id(**position))
+                    && (may_fail || missed.iter().any(|it| is_resolvable(it, can_ask)))
+            });
+            let missed_count = running.count() + self.signals.missed_count.load(Ordering::Relaxed);
+            if missed_count >= self.signals.accepted_count.load(Ordering::Relaxed).max(1) {
+                return;
+            }
+        }
+    }
+
+    async fn poll_running_tasks(&self) {
+        let DeliverySession {
+            client, full_id, ..
+        } = *self.session;
+        let mut tasks = self.follower.running_tasks(POLLED_TASKS_MAX).await;
+        tasks.truncate(POLLED_TASKS_MAX);
+        if let Some(checker) = &mut *self.checker.lock().await {
+            let misses = find_running_misses(client, self.job, full_id, checker, &tasks).await;
+            self.running_misses.borrow_mut().extend(misses);
+        }
+    }
+
+    /// Waits for the tasks that are running now, except those whose results will not count.
+    async fn wait_for_valid_tasks(&self) {
+        let mut awaited = self.running_tasks().await;
+        let mut polled_at = Instant::now();
+        loop {
+            let has_missed = |task: &TaskId| {
+                self.job
+                    .position(*task)
+                    .is_some_and(|it| self.running_misses.borrow().contains_key(&it))
+            };
+            awaited.retain(|task| !has_missed(task));
+            if awaited.is_empty() {
+                return;
+            }
+            sleep(HALT_POLL_INTERVAL).await;
+            if polled_at.elapsed() >= RUNNING_MISS_INTERVAL {
+                self.poll_running_tasks().await;
+                polled_at = Instant::now();
+            }
+            awaited = &awaited & &self.running_tasks().await;
+        }
+    }
+
     async fn create_worker(
         &self,
         job: Arc<WorkspaceJob>,
@@ -305,24 +542,30 @@ impl RunningSession<'_> {
             .collect()
     }
 
-    /// Feeds the worker until it ends. The outcome is `None` if the worker panicked.
+    /// Feeds the worker until it ends.
     async fn supervise(
         &self,
         interrupts: &mut InterruptReceiver<'_>,
         monitor: &mut JobMonitor<'_>,
         events: mpsc::Sender<TaskEvent>,
-        mut worker: oneshot::Receiver<WorkerOutcome>,
-    ) -> Result<(Option<StopCause>, Option<WorkerOutcome>), ApiError> {
+        mut worker: oneshot::Receiver<(DeliveryWorker, Result<(), WorkerError>)>,
+    ) -> Result<(Option<StopCause>, IdleWorker), ApiError> {
         let mut feed = Box::pin(self.feed(&events).fuse());
+        // Unlike the other causes, this one may take as long as the running tasks.
+        let stop_for_misses = async {
+            self.watch_misses().await;
+            self.wait_for_valid_tasks().await;
+        };
         let cause = tokio::select! {
             biased;
             cause = self.wait_for_interrupt(interrupts) => cause,
-            outcome = &mut worker => return Ok((None, outcome.ok())),
             () = self.signals.halted.notified() => {
                 StopCause::Halted(self.job.plan.halt.map_or(HaltTiming::Now, |policy| policy.when))
             }
+            outcome = &mut worker => return Ok((None, outcome.ok())),
             Err(error) = &mut feed => StopCause::Disconnected(error),
             reason = self.watch_job(monitor) => StopCause::Unrunnable(reason),
+            () = stop_for_misses => StopCause::Missed,
         };
         let wind_down = async {
             self.stop_job(&cause, feed).await;
@@ -424,7 +667,7 @@ impl RunningSession<'_> {
                 };
                 tokio::join!(cancel, feed);
             }
-            StopCause::Unrunnable(_) => _ = tokio::join!(self.cancel(), feed),
+            StopCause::Unrunnable(_) | StopCause::Missed => _ = tokio::join!(self.cancel(), feed),
             StopCause::Cancelled => {
                 if self.frontend.is_interactive(OutputStream::Stderr) {
                     self.frontend
@@ -481,7 +724,10 @@ impl RunningSession<'_> {
         while interrupts.next().await != UserInterrupt::Terminate {}
         match cause {
             StopCause::Detached | StopCause::Disconnected(_) => self.detached_error(),
-            StopCause::Cancelled | StopCause::Halted(_) | StopCause::Unrunnable(_) => {
+            StopCause::Cancelled
+            | StopCause::Halted(_)
+            | StopCause::Missed
+            | StopCause::Unrunnable(_) => {
                 if !self.is_cancel_confirmed.get() {
                     self.cancel_within(LAST_CANCEL_TIMEOUT).await;
                 }
@@ -511,6 +757,12 @@ impl RunningSession<'_> {
         }
         let failure = match (worker_error, cause) {
             (Some(WorkerError::Stdout(error)), _) => Some(output_error(error)),
+            (Some(WorkerError::Continuation(mut error)), _) => {
+                error
+                    .message
+                    .insert_str(0, "tasks have missed files, and cannot be run again: ");
+                return Err(error);
+            }
             (Some(WorkerError::JobLog(error)), _)
             | (None, Some(StopCause::Disconnected(error))) => Some(error),
             (None, Some(StopCause::Detached)) => return Err(self.detached_error()),
@@ -526,7 +778,7 @@ impl RunningSession<'_> {
                 let hint = "check the command for typing errors, and compare what it needs with `swarm nodes`";
                 return Err(ApiError::new(ErrorCode::NeverRunnable, message).hint(hint));
             }
-            (None, Some(StopCause::Halted(_)) | None) => None,
+            (None, Some(StopCause::Halted(_) | StopCause::Missed) | None) => None,
         };
         match failure {
             Some(error) if self.session.role == DeliveryRole::EmbeddedSubmitter => Err(error),
@@ -600,7 +852,9 @@ impl RunningSession<'_> {
                 "the job was stopped after {}",
                 self.describe_count(outcome)
             ));
-            hint = self.rerun_hint();
+            if tally.problems.miss_remedy.is_none() {
+                hint = self.rerun_hint();
+            }
         }
         if phrases.is_empty() {
             return Ok(());
@@ -611,7 +865,9 @@ impl RunningSession<'_> {
         } else {
             ErrorCode::Failed
         };
-        Err(ApiError::new(code, phrases.join("; ")).hint(hint))
+        Err(ApiError::new(code, phrases.join("; "))
+            .hint(hint)
+            .remedy(tally.problems.miss_remedy.clone()))
     }
 
     /// Formats the number of delivered commands, as in `3 of 10 tasks`.

@@ -28,8 +28,10 @@ const TRASH_DIRECTORY: &str = "trash";
 /// The local state of one run, which `swarm retry` continues.
 pub(crate) struct LocalRunState {
     pub directory: PathBuf,
-    /// The name of the run's files.
+    /// The name of the job's record.
     key: String,
+    /// The name of the journal and the trash, which a continuation shares with the first job.
+    run_key: String,
     keeps_originals: bool,
 }
 
@@ -66,11 +68,20 @@ pub(crate) fn was_submitted_here(
 
 impl LocalRunState {
     pub(super) fn open(job: &WorkspaceJob) -> Result<Self, ApiError> {
-        let encoded = codec::encode(&(&*job.manifest, &job.tasks, &job.plan));
+        let key = Self::key_of(job);
         Ok(Self {
             keeps_originals: !job.plan.skips_trash,
-            ..Self::with_key(Hash::of(&encoded).to_hex())?
+            run_key: job.plan.first_run.unwrap_or(key).to_hex(),
+            ..Self::with_key(key.to_hex())?
         })
+    }
+
+    pub(super) fn run_key_of(job: &WorkspaceJob) -> Hash {
+        job.plan.first_run.unwrap_or_else(|| Self::key_of(job))
+    }
+
+    fn key_of(job: &WorkspaceJob) -> Hash {
+        Hash::of(&codec::encode(&(&*job.manifest, &job.tasks, &job.plan)))
     }
 
     /// Opens the state of the run that these hexadecimal digits identify.
@@ -78,6 +89,7 @@ impl LocalRunState {
         let directory = state_directory()?;
         Ok(Self {
             directory,
+            run_key: key.clone(),
             key,
             keeps_originals: true,
         })
@@ -103,10 +115,10 @@ impl LocalRunState {
         trash: Option<SharedTrash>,
     ) -> ApplyOptions {
         let name = match &destination {
-            Destination::InPlace => self.key.clone(),
+            Destination::InPlace => self.run_key.clone(),
             Destination::Below(directory) => {
                 let path = directory.as_os_str().as_bytes();
-                Hash::of(&[self.key.as_bytes(), path].concat()).to_hex()
+                Hash::of(&[self.run_key.as_bytes(), path].concat()).to_hex()
             }
         };
         ApplyOptions {
@@ -144,7 +156,7 @@ fn directory_identity(job: &WorkspaceJob) -> io::Result<String> {
 
 /// Creates the state directory. Falls back to a temporary directory for a user without a writable
 /// home directory.
-fn state_directory() -> Result<PathBuf, ApiError> {
+pub(super) fn state_directory() -> Result<PathBuf, ApiError> {
     let base = etcetera::choose_base_strategy().ok();
     let preferred = base
         .and_then(|base| base.state_dir())
@@ -171,7 +183,7 @@ fn create_private_directory(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
 }
 
-fn remove_expired_records(directory: &Path) {
+pub(super) fn remove_expired_records(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         if modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > RECORD_LIFETIME)) {
@@ -180,7 +192,7 @@ fn remove_expired_records(directory: &Path) {
     }
 }
 
-fn state_error(path: &Path, error: &io::Error) -> ApiError {
+pub(super) fn state_error(path: &Path, error: &io::Error) -> ApiError {
     let context = format!("cannot keep the state of the run in `{}`", path.display());
     ApiError::with_cause(ErrorCode::Failed, &context, error)
         .hint("set `XDG_STATE_HOME` to a writable directory")

@@ -8,30 +8,38 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use swarm_api::display::{sanitize, short_hex};
+use swarm_api::display::{pluralize, sanitize, short_hex};
 use swarm_api::view::TaskEndState;
 use swarm_api::{ApiError, format_error_chain};
-use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceReport};
+use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspacePath, WorkspaceReport};
 use swarm_protocol::{AttemptStatus, Hash};
+use swarm_workspace::capture::{MissChecker, MissHandling, MissedPath, TaskMisses};
 use tokio::sync::{Notify, mpsc};
 
 use super::WorkspaceJob;
 use super::joblog::JobLogWriter;
+use super::misses::{MissesByTask, UNCHECKED_WARNING, describe_miss, remedy_for, violation_of};
 use super::ordering::{ApplyQueue, ApplyTurn, PrintQueue};
 use super::originals::OriginalFileCache;
 use super::problems::{
-    Advice, ProblemLog, command_name, explain_violations, status_advice, task_name,
+    Advice, ProblemLog, command_name, explain_violations, status_advice, task_name, unsent_path,
 };
 use crate::files::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
-use crate::follow::{BATCH_EVENTS_MAX, FinishedTask, LiveOutput, TaskEvent, TaskResultReader};
+use crate::follow::{
+    BATCH_EVENTS_MAX, FinishedTask, LiveOutput, TaskEvent, TaskId, TaskResultReader,
+};
 use crate::frontend::{Notice, NoticeLevel};
 use crate::printing::{OutputDefect, TaskOutputPrinter};
+use crate::selector::TaskSelection;
 
 /// Maximum number of tasks that are applied together, and that keep prefetched bytes in memory
 /// while they wait for other tasks.
 const BATCH_TASKS_MAX: usize = BATCH_EVENTS_MAX;
+
+/// Maximum number of warnings about files that are newer than the job.
+const CHECK_WARNINGS_MAX: usize = 10;
 
 /// The state that the worker shares with the session while it runs.
 #[derive(Default)]
@@ -40,12 +48,18 @@ pub(super) struct WorkerSignals {
     pub halted: Notify,
     /// Set to make the worker return after its current batch.
     pub is_stopped: AtomicBool,
+    /// How many tasks of the current job have been accepted.
+    pub accepted_count: AtomicUsize,
+    /// How many have missed something that another attempt could have.
+    pub missed_count: AtomicUsize,
 }
 
 /// Why the worker could not continue.
 pub(super) enum WorkerError {
     Stdout(io::Error),
     JobLog(ApiError),
+    /// The tasks that have missed files could not be submitted again.
+    Continuation(ApiError),
 }
 
 /// What the worker has done.
@@ -61,6 +75,15 @@ pub(super) struct DeliveryTally {
     /// The number of results that were accepted after the halt condition was met.
     pub after_halt: u64,
     pub problems: ProblemLog,
+}
+
+/// What becomes of the withheld results when no job follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnresolvedMisses {
+    Fail,
+    Accept,
+    /// The job was stopped, so the tasks count as unfinished.
+    Drop,
 }
 
 /// The result of the worker's thread.
@@ -90,6 +113,25 @@ pub(super) struct DeliveryWorker {
     to_apply: ApplyQueue<ReceivedTask>,
     to_print: PrintQueue<ReceivedTask>,
     tally: DeliveryTally,
+    /// Set on the submitting machine.
+    checker: Option<MissChecker>,
+    /// What has become of each task, by position.
+    states: Vec<TaskDeliveryState>,
+    /// The results that do not count, until their misses are resolved.
+    withheld: BTreeMap<usize, ReceivedTask>,
+    pub(super) misses: MissesByTask,
+    /// The warnings that have been printed about checks.
+    warnings: HashSet<String>,
+    /// Whether the user sees the output, and can be asked.
+    is_watched: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskDeliveryState {
+    Pending,
+    Succeeded,
+    /// It runs again in a continuation, like any unsuccessful task, but that result is ignored.
+    Failed,
 }
 
 /// How a user recovers from a problem, which depends on whether the job outlives the command.
@@ -103,6 +145,8 @@ struct ReceivedTask {
     result: Box<FinishedTask>,
     /// The header of the change archive, if the task has one that could be read.
     report: Option<WorkspaceReport>,
+    /// What it has missed and will not get.
+    missed: Vec<MissedPath>,
 }
 
 impl From<io::Error> for WorkerError {
@@ -122,6 +166,12 @@ impl DeliveryWorker {
         hints: RecoveryHints,
     ) -> Self {
         Self {
+            checker: None,
+            states: vec![TaskDeliveryState::Pending; job.position_count()],
+            withheld: BTreeMap::new(),
+            misses: MissesByTask::new(),
+            warnings: HashSet::new(),
+            is_watched: printer.is_watched(),
             applier,
             originals,
             printer,
@@ -138,28 +188,38 @@ impl DeliveryWorker {
         }
     }
 
-    /// Handles events until [`TaskEvent::End`], or until it is stopped. Blocks. `is_watched` means that a summary follows.
-    pub(super) fn run(
-        mut self,
-        events: mpsc::Receiver<TaskEvent>,
-        is_watched: bool,
-    ) -> WorkerOutcome {
-        let error = self.handle_events(events).err();
-        // Without a message to follow, standard error must stay exactly as the tasks wrote it.
-        let has_problems =
-            self.tally.problems.failure_count + self.tally.problems.problem_count > 0;
-        if has_problems || is_watched {
-            let _already_reported = self.printer.sink.end_line();
-        }
-        self.tally.problems.has_missing_library = self.printer.has_missing_library;
-        WorkerOutcome {
-            tally: self.tally,
-            files: self.applier.summary().clone(),
-            error,
+    /// Has the results of `job`, which may continue the previous one, checked from now on.
+    pub(super) fn check_with(&mut self, job: Arc<WorkspaceJob>, checker: MissChecker) {
+        self.applier.continue_with(Arc::clone(&job.manifest));
+        (self.job, self.checker) = (job, Some(checker));
+    }
+
+    /// The tasks that a continuation runs.
+    pub(super) fn unsuccessful_tasks(&self) -> Vec<TaskSelection> {
+        self.job
+            .select(|position| self.states[position] != TaskDeliveryState::Succeeded)
+    }
+
+    /// Adds what tasks had missed when they were cancelled.
+    pub(super) fn add_misses_of_stopped_tasks(&mut self, misses: MissesByTask) {
+        for (position, missed) in misses {
+            if self.states[position] == TaskDeliveryState::Pending {
+                self.misses.entry(position).or_insert(missed);
+            }
         }
     }
 
-    fn handle_events(&mut self, mut events: mpsc::Receiver<TaskEvent>) -> Result<(), WorkerError> {
+    /// Whether every task has a result, even if that is withheld.
+    pub(super) fn has_all_results(&self) -> bool {
+        let mut states = self.states.iter().enumerate();
+        states.all(|(position, state)| {
+            *state != TaskDeliveryState::Pending || self.withheld.contains_key(&position)
+        })
+    }
+
+    /// Handles the events of one job until [`TaskEvent::End`], or until it is stopped. Blocks.
+    pub(super) fn run(&mut self, mut events: mpsc::Receiver<TaskEvent>) -> Result<(), WorkerError> {
+        self.forget_withheld()?;
         let mut batch = Vec::new();
         let mut has_ended = false;
         while !has_ended
@@ -174,12 +234,74 @@ impl DeliveryWorker {
                     TaskEvent::End => has_ended = true,
                 }
             }
-            if has_ended {
-                self.to_apply.close();
-                self.to_print.close();
-            }
             self.apply_ready()?;
             self.print_ready()?;
+        }
+        Ok(())
+    }
+
+    /// Delivers the tasks that still wait for others. Those with misses fail if `ending` says so. Blocks.
+    pub(super) fn finish(mut self, ending: Result<UnresolvedMisses, WorkerError>) -> WorkerOutcome {
+        let error = ending.and_then(|it| self.deliver_remainder(it)).err();
+        // Without a message to follow, standard error must stay exactly as the tasks wrote it.
+        let has_problems =
+            self.tally.problems.failure_count + self.tally.problems.problem_count > 0;
+        if has_problems || self.is_watched {
+            let _already_reported = self.printer.sink.end_line();
+        }
+        self.tally.problems.has_missing_library = self.printer.has_missing_library;
+        WorkerOutcome {
+            tally: self.tally,
+            files: self.applier.summary().clone(),
+            error,
+        }
+    }
+
+    fn deliver_remainder(&mut self, unresolved: UnresolvedMisses) -> Result<(), WorkerError> {
+        match unresolved {
+            UnresolvedMisses::Fail => self.fail_missed_tasks()?,
+            UnresolvedMisses::Accept => {
+                for task in std::mem::take(&mut self.withheld).into_values() {
+                    self.accept(task);
+                }
+            }
+            UnresolvedMisses::Drop => {}
+        }
+        self.to_apply.close();
+        self.to_print.close();
+        self.apply_ready()?;
+        self.print_ready()
+    }
+
+    fn fail_missed_tasks(&mut self) -> io::Result<()> {
+        let misses = std::mem::take(&mut self.misses);
+        let (problems, all) = (&mut self.tally.problems, misses.values().flatten());
+        problems.has_remembered_miss = all.clone().any(|it| it.handling == MissHandling::Automatic);
+        if let Some(checker) = &mut self.checker {
+            problems.miss_remedy = remedy_for(checker, all, &self.job.manifest.working_directory);
+        }
+        for (position, missed) in misses {
+            match self.withheld.remove(&position) {
+                Some(mut task) => {
+                    task.discard(missed);
+                    self.accept(task);
+                }
+                None => {
+                    self.tally.problems.failure_count += 1;
+                    self.report_misses(position, &missed)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets the results that a continuation replaces.
+    fn forget_withheld(&mut self) -> io::Result<()> {
+        self.withheld.clear();
+        for position in std::mem::take(&mut self.misses).into_keys() {
+            if self.printer.prints_to_terminal() {
+                self.printer.forget_streamed(self.job.task_id(position))?;
+            }
         }
         Ok(())
     }
@@ -194,7 +316,7 @@ impl DeliveryWorker {
     }
 
     fn on_live_output(&mut self, output: &LiveOutput) -> Result<(), WorkerError> {
-        let Some(position) = self.job.position(output.task) else {
+        let Some(position) = self.pending_position(output.task) else {
             return Ok(());
         };
         if !self.to_print.is_turn_of(position) {
@@ -208,31 +330,120 @@ impl DeliveryWorker {
         Ok(())
     }
 
+    /// Returns `None` for a task that has a result, or that the job does not have.
+    fn pending_position(&self, task: TaskId) -> Option<usize> {
+        let is_pending = |it: &usize| {
+            self.states[*it] == TaskDeliveryState::Pending && !self.withheld.contains_key(it)
+        };
+        self.job.position(task).filter(is_pending)
+    }
+
     fn on_finished(&mut self, mut result: Box<FinishedTask>) -> io::Result<()> {
-        let Some(position) = self.job.position(result.id) else {
+        let is_cancelled = result.state == TaskEndState::Cancelled || self.is_halted_now();
+        let Some(position) = self.pending_position(result.id).filter(|_| !is_cancelled) else {
             return Ok(());
         };
-        if self.is_halted_now() {
-            result.state = TaskEndState::Cancelled;
-        }
         let report = self.read_report(position, &mut result)?;
-        let turn = match report.as_ref().filter(|report| !report.changes.is_empty()) {
-            Some(report) if needs_task_order(self.job.task(position), report) => {
-                ApplyTurn::AfterEarlierTasks
-            }
-            _ => ApplyTurn::Immediately,
-        };
         let mut task = ReceivedTask {
             position,
             result,
             report,
+            missed: Vec::new(),
+        };
+        let missed = self.check(&task)?;
+        if missed.is_empty() {
+            self.signals.accepted_count.fetch_add(1, Ordering::Relaxed);
+            self.accept(task);
+            return Ok(());
+        }
+        if missed.iter().any(|it| is_resolvable(it, self.is_watched)) {
+            self.signals.missed_count.fetch_add(1, Ordering::Relaxed);
+        }
+        task.result.release_memory();
+        self.withheld.insert(position, task);
+        self.misses.insert(position, missed);
+        Ok(())
+    }
+
+    /// Returns what a task has missed, and warns about what cannot be checked.
+    fn check(&mut self, task: &ReceivedTask) -> io::Result<Vec<MissedPath>> {
+        let job = Arc::clone(&self.job);
+        let (Some(report), Some(archive)) = (&task.report, &task.result.archive) else {
+            return Ok(Vec::new());
+        };
+        let (manifest, definition) = (&job.manifest, job.task(task.position));
+        let Some(checker) = &mut self.checker else {
+            if MissChecker::needs_check(manifest, definition, report) {
+                self.warn_once(UNCHECKED_WARNING.to_owned())?;
+            }
+            return Ok(Vec::new());
+        };
+        if self
+            .applier
+            .is_applied(task.position as u32, archive.hash())
+        {
+            return Ok(Vec::new());
+        }
+        let TaskMisses {
+            missed,
+            newer,
+            tolerated,
+        } = checker.check(manifest, definition, report);
+        let show =
+            |path: &WorkspacePath| format!("`{}`", path.display_from(&manifest.working_directory));
+        for path in &newer {
+            if !self.applier.has_delivered(path) {
+                self.warn_once(format!("{} was created or replaced after the job was submitted, so the results are those without it", show(path)))?;
+            }
+        }
+        let problems = &mut self.tally.problems;
+        if missed.is_empty() && report.commands.iter().any(|it| !it.status.is_success()) {
+            problems.has_called_ptrace |= report
+                .accesses
+                .as_ref()
+                .is_some_and(|it| it.has_called_ptrace);
+            if problems.tolerated.is_empty() {
+                let mut seen = HashSet::new();
+                problems.tolerated = tolerated
+                    .iter()
+                    .filter(|it| seen.insert(*it))
+                    .map(show)
+                    .collect();
+            }
+        }
+        Ok(missed)
+    }
+
+    fn warn_once(&mut self, text: String) -> io::Result<()> {
+        if self.warnings.len() < CHECK_WARNINGS_MAX && self.warnings.insert(text.clone()) {
+            self.printer
+                .notify(Notice::new(NoticeLevel::Warning, text))?;
+        }
+        Ok(())
+    }
+
+    /// Queues a task's final result.
+    fn accept(&mut self, mut task: ReceivedTask) {
+        let position = task.position;
+        self.states[position] = match task.result.state {
+            TaskEndState::Done => TaskDeliveryState::Succeeded,
+            _ => TaskDeliveryState::Failed,
+        };
+        let turn = match task
+            .report
+            .as_ref()
+            .filter(|report| !report.changes.is_empty())
+        {
+            Some(report) if needs_task_order(self.job.task(position), report) => {
+                ApplyTurn::AfterEarlierTasks
+            }
+            _ => ApplyTurn::Immediately,
         };
         self.count_toward_halt(&task);
         if self.to_apply.held_count() > BATCH_TASKS_MAX && turn != ApplyTurn::Immediately {
             task.result.release_memory();
         }
         self.to_apply.push(position, turn, task);
-        Ok(())
     }
 
     fn read_report(
@@ -241,7 +452,7 @@ impl DeliveryWorker {
         result: &mut FinishedTask,
     ) -> io::Result<Option<WorkspaceReport>> {
         let cause = match (&mut result.archive, result.state) {
-            (_, TaskEndState::Cancelled) | (None, TaskEndState::Failed) => return Ok(None),
+            (None, TaskEndState::Failed | TaskEndState::Cancelled) => return Ok(None),
             (None, TaskEndState::Done) => "the node returned none".to_owned(),
             (Some(archive), _) => match read_header(archive) {
                 Ok(report) => return Ok(Some(report)),
@@ -280,7 +491,7 @@ impl DeliveryWorker {
                 task.result.archive = None;
                 task.report
                     .iter_mut()
-                    .for_each(|report| report.changes = Vec::new());
+                    .for_each(|report| (report.changes, report.accesses) = (Vec::new(), None));
                 if self.to_print.held_count() > BATCH_TASKS_MAX {
                     task.result.release_memory();
                 }
@@ -362,9 +573,7 @@ impl DeliveryWorker {
         while !self.is_stopped()
             && let Some(task) = self.to_print.pop()
         {
-            if task.result.state != TaskEndState::Cancelled {
-                self.print(task)?;
-            }
+            self.print(task)?;
         }
         self.printer.sink.flush()?;
         match &mut self.joblog {
@@ -417,12 +626,14 @@ impl DeliveryWorker {
             position,
             result,
             report,
+            missed,
         }: &ReceivedTask,
     ) -> io::Result<()> {
         let (job, position) = (Arc::clone(&self.job), *position);
         let directory = &job.manifest.working_directory;
         let commands = &job.task(position).commands;
-        let mut is_explained = false;
+        let mut is_explained = !missed.is_empty();
+        self.report_misses(position, missed)?;
         if let Some(report) = report {
             if report.is_restarted {
                 let text = format!(
@@ -432,7 +643,9 @@ impl DeliveryWorker {
                 self.printer
                     .notify(Notice::new(NoticeLevel::Warning, text))?;
             }
-            for (cause, advice) in explain_violations(&report.violations, directory) {
+            let mut violations = report.violations.clone();
+            violations.retain(|it| missed.is_empty() || unsent_path(it).is_none());
+            for (cause, advice) in explain_violations(&violations, directory) {
                 self.report_problem(position, &cause, Some(advice))?;
                 is_explained = true;
             }
@@ -475,12 +688,27 @@ impl DeliveryWorker {
         Ok(())
     }
 
+    /// The closing error has the remedy for all misses.
+    fn report_misses(&mut self, position: usize, missed: &[MissedPath]) -> io::Result<()> {
+        // Those that the user has to decide on come first.
+        let first = missed
+            .iter()
+            .min_by_key(|it| it.handling == MissHandling::Automatic);
+        let Some(first) = first else { return Ok(()) };
+        let mut cause = describe_miss(first, &self.job.manifest.working_directory);
+        if missed.len() > 1 {
+            cause += &format!(", and {}", pluralize(missed.len() as u64 - 1, "other path"));
+        }
+        self.report_problem(position, &cause, None)
+    }
+
     fn add_to_joblog(
         &mut self,
         ReceivedTask {
             position,
             result,
             report,
+            ..
         }: &ReceivedTask,
     ) -> Result<(), ApiError> {
         let Some((joblog, names)) = &mut self.joblog else {
@@ -539,6 +767,18 @@ impl ReceivedTask {
         })
     }
 
+    /// Turns a result into a failure without changes and standard output.
+    fn discard(&mut self, missed: Vec<MissedPath>) {
+        self.result.state = TaskEndState::Failed;
+        self.result.output[0].clear();
+        if let Some(report) = &mut self.report {
+            report.violations.extend(missed.first().map(violation_of));
+            report.changes.clear();
+            report.commands.iter_mut().for_each(|it| it.stdout_len = 0);
+        }
+        self.missed = missed;
+    }
+
     fn is_discarded(&self) -> bool {
         self.report
             .as_ref()
@@ -564,6 +804,12 @@ impl ReceivedTask {
             TaskEndState::Failed | TaskEndState::Done => (succeeded, total - succeeded),
         }
     }
+}
+
+/// Whether another attempt may have what a task has missed.
+pub(super) fn is_resolvable(miss: &MissedPath, can_ask: bool) -> bool {
+    miss.handling == MissHandling::Automatic
+        || (can_ask && miss.handling == MissHandling::NeedsConsent)
 }
 
 /// Reads the report at the start of an archive. If no content follows, also verifies the archive.

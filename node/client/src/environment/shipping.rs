@@ -17,7 +17,7 @@ use crate::upload::{FileGrowthPolicy, find_missing, upload};
 const REPORTED_LAYER_BYTES_MIN: u64 = 1_000_000;
 
 /// What a client needs to know about an inferred environment in order to interpret results.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct EnvironmentSummary {
     /// The targets of the variants, in order.
     targets: Vec<EnvironmentTarget>,

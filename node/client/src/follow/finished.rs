@@ -102,7 +102,7 @@ impl<'a> TaskFollower<'a> {
         self.unsent.borrow().first_of_each_stage().collect()
     }
 
-    pub(super) fn is_unsent(&self, task: TaskId) -> bool {
+    pub(crate) fn is_unsent(&self, task: TaskId) -> bool {
         let unsent = self.unsent.borrow();
         unsent
             .0
@@ -314,9 +314,14 @@ impl FinishedTask {
 
 impl TaskSet {
     fn new(selections: &[TaskSelection]) -> Self {
-        let selections = selections.iter().filter(|it| !it.tasks.is_empty());
-        let stages = selections.map(|it| (it.stage, RangeSet::from_iter([it.tasks.clone()])));
-        Self(stages.collect())
+        let mut stages = BTreeMap::<_, RangeSet<u32>>::new();
+        for selection in selections.iter().filter(|it| !it.tasks.is_empty()) {
+            stages
+                .entry(selection.stage)
+                .or_default()
+                .insert(selection.tasks.clone());
+        }
+        Self(stages)
     }
 
     fn first_of_each_stage(&self) -> impl Iterator<Item = TaskId> {

@@ -133,6 +133,16 @@ impl TaskResultReader {
         }
     }
 
+    /// Replaces the content with nothing.
+    pub(crate) fn clear(&mut self) {
+        let content = CapturedOutputContent::Inline(Vec::new());
+        *self = Self::new(
+            Arc::clone(&self.downloader),
+            content,
+            Arc::clone(&self.holders),
+        );
+    }
+
     /// The size of the whole content, in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.content.len()

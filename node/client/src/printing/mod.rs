@@ -73,8 +73,26 @@ impl TaskOutputPrinter {
         Ok(())
     }
 
+    /// Whether a person sees the messages.
+    pub(crate) fn is_watched(&self) -> bool {
+        self.frontend.is_interactive(OutputStream::Stderr)
+    }
+
+    /// Whether streamed output is only looked at, so that it need not be that of the final result.
+    pub(crate) fn prints_to_terminal(&self) -> bool {
+        self.frontend.is_interactive(OutputStream::Stdout)
+    }
+
     pub(crate) fn is_streaming(&self, task: TaskId) -> bool {
         self.streamed.contains_key(&task)
+    }
+
+    /// Lets another attempt of a task print its output from the start.
+    pub(crate) fn forget_streamed(&mut self, task: TaskId) -> io::Result<()> {
+        match self.streamed.remove(&task) {
+            Some(_) => self.sink.end_line(),
+            None => Ok(()),
+        }
     }
 
     /// Sets the format of a running task's output. Its result is then printed with

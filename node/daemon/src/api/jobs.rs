@@ -21,6 +21,7 @@ use swarm_api::view::{
 };
 use swarm_api::{ApiError, ErrorCode, LAST_JOB_ALIAS, UNKNOWN_JOB_PREFIX, is_id_of, resolve_job};
 use swarm_protocol::reasons::TasksToExplain;
+use swarm_protocol::workspace::CONTINUES_LABEL;
 use swarm_protocol::{
     JOB_SPEC_BYTES_MAX, JobFileText, JobId, JobSpec, JobState, JobStatus, JobSummary,
     MemberLivenessState, TaskIndexRange, UserRequestRejection, codec,
@@ -70,6 +71,7 @@ pub(super) fn routes() -> ApiRoutes {
             "Retry a finished job, either entirely or only its unsuccessful tasks",
             retry,
         )
+        .post("/v1/jobs/{id}/continue", "Run tasks of a finished job again, with the files that they have missed", continue_job)
         .post("/v1/jobs/{id}/repeat", "Run some tasks of a finished job again on trusted nodes, with the same inputs and seeds", repeat_tasks).post(
             "/v1/reuse",
             "Say which tasks of a compiled job (CBOR) would be reused",
@@ -375,6 +377,23 @@ async fn retry(
     }))
 }
 
+/// Continues a job. The body is a `ContinuationRequest` in CBOR.
+async fn continue_job(
+    State(api): State<ApiState>,
+    Path(id): Path<String>,
+    body: Result<Bytes, BytesRejection>,
+) -> ApiResult<Json<SubmitResponse>> {
+    let body = body.map_err(|error| body_error(&error))?;
+    let request = codec::decode(&body, body.len()).map_err(|error| {
+        ApiError::with_cause(ErrorCode::Invalid, "failed to decode the request", &error)
+    })?;
+    let (job, spec, _) = find_job(&api.handle, &id).await?;
+    let continued = api.handle.continue_job(job, request).await;
+    continued
+        .map(Json)
+        .map_err(|error| retry_api_error(error, &short_id(&spec.name, job)))
+}
+
 /// A new job file describes only the first generation, so it cannot repair a later one.
 fn ensure_dynamic_tasks_succeeded(state: JobState, id: &str) -> ApiResult<()> {
     if !state.is_terminal() {
@@ -429,6 +448,7 @@ fn retry_api_error(error: RetryJobError, id: &str) -> ApiError {
         RetryJobError::Command(error) => to_api_error(error),
         RetryJobError::UnknownStage(_) => ApiError::new(ErrorCode::NotFound, text)
             .hint(format!("run `swarm show {id}` to see the job")),
+        RetryJobError::NoWorkspace => ApiError::new(ErrorCode::Usage, text),
         RetryJobError::SideEffects(_) => ApiError::new(ErrorCode::NotAllowed, text),
         RetryJobError::StillRunning => ApiError::new(ErrorCode::Usage, text)
             .hint(format!("run `swarm wait {id}` to wait for the job")),
@@ -512,13 +532,21 @@ pub(super) async fn resolve_job_id(handle: &NodeHandle, id: &str) -> ApiResult<J
     }
     // Fast path: the id usually belongs to a recent job, so the full list is not needed.
     let known = handle
-        .jobs_after(None, 1, |job| is_id_of(id, job))
+        .jobs_after(None, 1, |job| is_id_of(id, job) || continues(id, job))
         .await
         .map_err(to_api_error)?;
     match known.first() {
         Some(job) => Ok(job.job),
         None => resolve_job(id, &handle.jobs().await.map_err(to_api_error)?),
     }
+}
+
+/// Whether `id` is the short id of the first job of the run that `job` continues.
+fn continues(id: &str, job: &JobSummary) -> bool {
+    let digits = id
+        .strip_prefix(&job.name)
+        .and_then(|it| it.strip_prefix('-'));
+    digits.is_some() && digits == job.labels.get(CONTINUES_LABEL).map(String::as_str)
 }
 
 /// Converts a job lookup error. If the job is unknown and this node is isolated, the message

@@ -7,7 +7,9 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use swarm_api::view::{self, InlineOrBlobOutput, ListResponse, LogChunkResponse, RunningTask};
+use swarm_api::view::{
+    self, InlineOrBlobOutput, ListResponse, LiveAccessesResponse, LogChunkResponse, RunningTask,
+};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{CapturedOutputContent, JobId, JobSpec, ShardId};
 
@@ -33,6 +35,11 @@ pub(super) fn routes() -> ApiRoutes {
             "/v1/jobs/{id}/live-output",
             "Get a running task's output after the given offsets",
             log_chunk,
+        )
+        .get(
+            "/v1/jobs/{id}/live-accesses",
+            "Get the paths that a running task may have missed",
+            live_accesses,
         )
 }
 
@@ -119,6 +126,31 @@ async fn log_chunk(
         node,
         stdout,
         stderr,
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct LiveAccessesQuery {
+    stage: u16,
+    task: u32,
+}
+
+async fn live_accesses(
+    State(api): State<ApiState>,
+    Path(id): Path<String>,
+    Query(query): Query<LiveAccessesQuery>,
+) -> ApiResult<Json<LiveAccessesResponse>> {
+    let (job, spec, _) = find_job(&api.handle, &id).await?;
+    let shard = shard_of(job, &spec, query.stage, query.task).ok_or_else(unknown_task_error)?;
+    let log = api
+        .handle
+        .live_accesses(shard, query.task)
+        .await
+        .map_err(to_api_error)?;
+    let log = log.map(|log| CapturedOutputContent::Inline(swarm_protocol::codec::encode(&log)));
+    Ok(Json(LiveAccessesResponse {
+        log: log.as_ref().map(InlineOrBlobOutput::from_content),
     }))
 }
 

@@ -130,6 +130,7 @@ const fn status_name(status: &AttemptStatus) -> &'static str {
         AttemptStatus::Exited(_) | AttemptStatus::Accepted(_) => "exited",
         AttemptStatus::Trapped(_) => "trapped",
         AttemptStatus::SandboxLimit(_) => "sandbox_limit",
+        AttemptStatus::NetworkAttempt => "network_attempt",
         AttemptStatus::WorkspaceViolation(_) => "workspace_violation",
         AttemptStatus::MissingProgram(_) => "missing_program",
         AttemptStatus::EnvironmentFailure(_) => "environment_failure",

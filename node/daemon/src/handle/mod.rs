@@ -36,6 +36,7 @@ use serde::de::DeserializeOwned;
 use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::{NodeAdmissionState, Role};
 use swarm_protocol::placement::{MembershipRing, PlacementKey};
+use swarm_protocol::workspace::AccessLog;
 use swarm_protocol::{
     Hash, JobId, MemberLivenessState, MemberView, NodeId, Query, QueryResponse, ShardId,
     TaskIndexRange, codec,
@@ -257,6 +258,31 @@ impl NodeHandle {
             .await
             {
                 return Ok(Some((*node, chunk)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Asks the node that runs a task what that may have missed. Returns `None` if no node answers.
+    pub(crate) async fn live_accesses(
+        &self,
+        shard: ShardId,
+        task: u32,
+    ) -> Result<Option<AccessLog>, UserRequestError> {
+        let key = (shard.job, shard.stage, task);
+        if let Some(log) = self.live_logs.accesses(key) {
+            return Ok(Some(log));
+        }
+        for (tasks, node) in self.leases(shard).await? {
+            if tasks.indexes().contains(&task)
+                && node != self.node()
+                && let Ok(Ok(Some(log))) = timeout(
+                    LOG_CHUNK_TIMEOUT,
+                    self.network.fetch_live_accesses(node, key),
+                )
+                .await
+            {
+                return Ok(Some(log));
             }
         }
         Ok(None)

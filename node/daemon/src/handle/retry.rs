@@ -8,12 +8,15 @@
 
 use std::collections::BTreeSet;
 
-use swarm_api::view::{JobRetryScope, OutdatedResults};
+use rangemap::RangeSet;
+use swarm_api::display::{short_hex, short_id};
+use swarm_api::view::{JobRetryScope, OutdatedResults, SubmitResponse};
 use swarm_protocol::admission::Roster;
 use swarm_protocol::lattice::Span;
+use swarm_protocol::workspace::{CONTINUES_LABEL, ContinuationRequest};
 use swarm_protocol::{
-    BlobBundle, BundleUsage, Checkpoint, DataRelease, Hash, JobId, JobSpec, JobStatus, Outcome,
-    OutcomeReportingNode, StageSpec,
+    BlobBundle, BundleUsage, Checkpoint, DataRelease, Hash, JobId, JobSpec, JobStatus,
+    NativeCommandProgram, Outcome, OutcomeReportingNode, Program, StageSpec, TaskIndexRange,
 };
 
 use crate::blobs::BLOB_LIST_BYTES_MAX;
@@ -48,6 +51,9 @@ pub enum RetryJobError {
     /// The job has not finished.
     #[error("the job is still running")]
     StillRunning,
+    /// Only a job with a workspace can be continued.
+    #[error("the job has no workspace")]
+    NoWorkspace,
     /// Every task succeeded, so there is nothing to retry.
     #[error("nothing to retry: all tasks succeeded and no items have changed")]
     NothingFailed,
@@ -96,6 +102,7 @@ impl NodeHandle {
         // Forget which results the old job reused from an earlier one. Whether they can be reused
         // again is decided as for any other result.
         new.options.reused_results = None;
+        new.options.labels.remove(CONTINUES_LABEL);
         new.stages
             .iter_mut()
             .for_each(|stage| stage.options.skip.clear());
@@ -146,6 +153,90 @@ impl NodeHandle {
             job: submitted.job,
             spec: new,
             outdated,
+        })
+    }
+
+    /// Submits the continuation of a finished job whose tasks have missed files.
+    pub(crate) async fn continue_job(
+        &self,
+        job: JobId,
+        request: ContinuationRequest,
+    ) -> Result<SubmitResponse, RetryJobError> {
+        let (old, status) = self.job(job).await?;
+        if !status.state().is_terminal() {
+            return Err(RetryJobError::StillRunning);
+        }
+        let release = self.job_release(job, &status).await?;
+        ensure_inputs_exist(&old, release)?;
+        let workspace = request.workspace;
+        let mut uploads: Vec<Hash> = self
+            .decode_blob(request.files, &[], BLOB_LIST_BYTES_MAX)
+            .await?;
+        uploads.extend([workspace.manifest, workspace.tasks, workspace.delivery]);
+        let mut guard = SubmissionBlobGuard::new(self);
+        guard.add_uploads(uploads.iter().copied().chain([request.files]));
+        let mut blobs = RetriedJobBlobs {
+            listed: self.inherited_blobs(&old).await?,
+            sources: BTreeSet::from([old.submitter]),
+            ..RetriedJobBlobs::default()
+        };
+        let mut new = old.clone();
+        let first = short_hex(&job.to_hex()).to_owned();
+        new.options
+            .labels
+            .entry(CONTINUES_LABEL.to_owned())
+            .or_insert(first);
+        for stage in &mut new.stages {
+            let Program::Process(NativeCommandProgram {
+                workspace: Some(replaced),
+                ..
+            }) = &mut stage.program
+            else {
+                return Err(RetryJobError::NoWorkspace);
+            };
+            for obsolete in [replaced.manifest, replaced.tasks, replaced.delivery] {
+                blobs.listed.remove(&obsolete);
+            }
+            **replaced = workspace;
+        }
+        blobs.listed.extend(uploads);
+
+        let mut kept = self.load_finished_job(job, &old, &status).await?;
+        for (position, tasks) in (0..).zip(&mut kept.stages) {
+            let invalid = request
+                .invalid
+                .iter()
+                .filter(|(stage, _)| *stage == position);
+            drop_results_in(
+                tasks,
+                &invalid
+                    .map(|(_, range)| range.indexes())
+                    .filter(|it| !it.is_empty())
+                    .collect(),
+            );
+            // A checkpoint may have been taken after the task missed a file.
+            tasks.checkpoints.clear();
+        }
+        ensure_results_exist(&kept, &old, release)?;
+        self.skip_tasks_with_results(&mut new, &kept, &mut blobs, &mut guard)
+            .await?;
+        self.bundle_retried_job(&mut new, blobs, &guard).await?;
+        let options = SubmissionOptions {
+            is_attached: request.is_attached,
+            ..SubmissionOptions::default()
+        };
+        let submitted = self.sign_and_submit(new, options).await?;
+        Ok(SubmitResponse {
+            id: short_id(&old.name, submitted.job),
+            job: submitted.job.to_hex(),
+            reused_tasks: kept
+                .stages
+                .iter()
+                .map(|it| u64::from(it.results.counts().done))
+                .sum(),
+            reuse: Vec::new(),
+            outdated: Vec::new(),
+            acknowledged: submitted.is_acknowledged,
         })
     }
 
@@ -229,6 +320,20 @@ impl NodeHandle {
             });
         }
     }
+}
+
+fn drop_results_in(tasks: &mut StageTasks, dropped: &RangeSet<u32>) {
+    let mut kept = Vec::new();
+    for span in tasks.results.spans() {
+        kept.extend(dropped.gaps(&span.range.indexes()).map(|gap| Span {
+            range: TaskIndexRange {
+                first: gap.start,
+                count: gap.end - gap.start,
+            },
+            state: span.state.clone(),
+        }));
+    }
+    tasks.replace_results(kept);
 }
 
 pub(super) fn ensure_inputs_exist(

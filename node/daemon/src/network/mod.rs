@@ -71,6 +71,7 @@ use serde_bytes::ByteBuf;
 use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::message::FRAME_BYTES_MAX;
+use swarm_protocol::workspace::AccessLog;
 use swarm_protocol::{
     BlobFetchPriority, BlobRef, Gossip, Hash, Message, NodeId, StoreWrite, codec,
 };
@@ -96,7 +97,7 @@ pub use ports::{PORT_DEFAULT, check_port};
 pub(crate) use relays::relay_of;
 pub(crate) use rpc::{BlobPinHandoverRequest, LENGTH_REQUEST_BLOBS_MAX, PIN_REQUEST_BLOBS_MAX};
 
-use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskOutputChunkRequest};
+use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
 use activity::PeerActivityTracker;
 use addresses::{dialable, peer_of};
@@ -522,6 +523,19 @@ impl Network {
             PeerResponseFrame::LogChunk(chunk) => {
                 Ok(chunk.map(|chunk| chunk.map(ByteBuf::into_vec)))
             }
+            PeerResponseFrame::Unknown => Ok(None),
+            _ => Err(PeerTransferError::Corrupt),
+        }
+    }
+
+    /// Requests what a task on a peer may have missed so far.
+    pub(crate) async fn fetch_live_accesses(
+        &self,
+        from: NodeId,
+        task: TaskKey,
+    ) -> Result<Option<AccessLog>, PeerTransferError> {
+        match self.call(from, &PeerRequest::LiveAccesses(task)).await? {
+            PeerResponseFrame::LiveAccesses(log) => Ok(log),
             PeerResponseFrame::Unknown => Ok(None),
             _ => Err(PeerTransferError::Corrupt),
         }

@@ -22,6 +22,7 @@ use serde_bytes::ByteBuf;
 use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::codec::{self, DecodeError};
+use swarm_protocol::workspace::AccessLog;
 use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
@@ -31,7 +32,7 @@ use super::blobs::{BlobUploader, PeerTransferError, serve, serve_batch};
 use super::gate::PeerAdmissionGate;
 use super::peer_stream::PeerStream;
 use super::{clones, transport};
-use crate::live_logs::{LiveTaskOutputRegistry, TaskOutputChunkRequest};
+use crate::live_logs::{LiveTaskOutputRegistry, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
 
 /// The maximum number of blobs in one pin request.
@@ -55,6 +56,8 @@ pub(super) enum PeerRequest {
     /// Requests the output of a task that is running on the peer.
     #[serde(rename = "News")]
     LogChunk(TaskOutputChunkRequest),
+    /// A request for what a running task may have missed.
+    LiveAccesses(TaskKey),
     /// Requests the peer's recent and running tasks.
     Runs(TaskTimelineQuery),
     /// Queries which of these blobs are pinned on the peer. With `keep`, the peer first tries to
@@ -87,6 +90,7 @@ pub(super) enum PeerResponseFrame {
     /// A chunk of a task's output, or `None` if the task is not running on the responding node.
     #[serde(rename = "News")]
     LogChunk(Option<[ByteBuf; 2]>),
+    LiveAccesses(Option<AccessLog>),
     Runs(Vec<TaskTimelineEntry>),
     /// For each requested blob, whether it is pinned on the responding node.
     Pins(Vec<bool>),
@@ -249,6 +253,9 @@ impl PeerRequestHandler {
                     .await
                     .map(|chunk| chunk.map(ByteBuf::from)),
             ),
+            Some(Ok(PeerRequest::LiveAccesses(task))) if is_trusted => {
+                PeerResponseFrame::LiveAccesses(self.live_logs.accesses(task))
+            }
             Some(Ok(PeerRequest::Runs(request))) if is_trusted => {
                 PeerResponseFrame::Runs(self.live_logs.timeline(&request))
             }

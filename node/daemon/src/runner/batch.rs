@@ -303,6 +303,12 @@ impl<'a> TaskBatchRunner<'a> {
 }
 
 impl BatchProgressListener for TaskBatchRunner<'_> {
+    fn on_live_accesses(&mut self, log: swarm_executor::LiveAccessLog) {
+        if let Some(registration) = &self.live_output {
+            registration.add_accesses(log);
+        }
+    }
+
     fn on_live_output(&mut self, output: [CaptureFileRegion; 2]) {
         let Some((task, _)) = self.in_flight.front() else {
             return;

@@ -16,7 +16,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_protocol::{BlobRef, Hash};
 
-use super::file_system::local_path;
+use super::file_system::{LocalFileSystem, local_path};
 use super::hashing::{HashedFile, HashedFiles, hash_files};
 use super::plan::{PathUse, PathUses, WorkspacePlanner, paths_used_as};
 use super::shared::SharedChecks;
@@ -93,7 +93,6 @@ pub(super) fn assemble(
         tasks,
         blobs,
         sent_paths: assembler.sent_paths,
-        excluded_paths: mem::take(&mut planner.excluded),
         shared_directories: shares.map(|it| local_path(it).to_owned()).collect(),
         programs: mem::take(&mut planner.programs),
         truncated_file: planner.truncated_file.take(),
@@ -108,11 +107,31 @@ fn hash_planned_files(
 ) -> Result<HashedFiles, CaptureError> {
     let all_uses = task_uses.iter().chain([&planner.common]);
     let sent = all_uses.flat_map(|uses| paths_used_as(uses, PathUse::Sent));
+    let commands = planner.request.tasks.iter().flatten();
+    let spooled = commands.filter_map(|command| command.stdin.as_deref());
+    let sent = sent.chain(planner.system_files.values());
+    hash_with_cache(
+        &mut planner.file_system,
+        sent,
+        spooled,
+        cache,
+        planner.request.on_progress,
+    )
+}
+
+/// Hashes the `sent` files unless the cache has them, and the `uncached` ones.
+pub(super) fn hash_with_cache<'a>(
+    file_system: &mut LocalFileSystem,
+    sent: impl Iterator<Item = &'a WorkspacePath>,
+    uncached: impl Iterator<Item = &'a Path>,
+    cache: &mut HashCache,
+    on_progress: &dyn Fn(CaptureProgress),
+) -> Result<HashedFiles, CaptureError> {
     let mut sizes = BTreeMap::<PathBuf, u64>::new();
     let mut known = HashedFiles::new();
     let mut stamps = Vec::new();
-    for path in sent.chain(planner.system_files.values()) {
-        let (file, path) = (planner.file_system.file(path), local_path(path));
+    for path in sent {
+        let (file, path) = (file_system.file(path), local_path(path));
         if let Some(hashed) = file.as_ref().and_then(|it| cache.get(path, it.stamp)) {
             known.insert(path.into(), Ok(hashed.clone()));
         } else {
@@ -120,12 +139,10 @@ fn hash_planned_files(
             stamps.extend(file.map(|it| (path, it.stamp)));
         }
     }
-    let commands = planner.request.tasks.iter().flatten();
-    for path in commands.filter_map(|command| command.stdin.as_ref()) {
+    for path in uncached {
         let len = || path.metadata().map_or(0, |metadata| metadata.len());
-        sizes.entry(path.clone()).or_insert_with(len);
+        sizes.entry(path.to_owned()).or_insert_with(len);
     }
-    let on_progress = planner.request.on_progress;
     on_progress(CaptureProgress::Planned {
         files: sizes.len() as u64,
         bytes: sizes.values().copied().fold(0, u64::saturating_add),
@@ -309,21 +326,22 @@ impl WorkspaceAssembler<'_, '_> {
 
     fn blobs(&self) -> Vec<CapturedBlob> {
         let inherited = self.planner.request.environment.blobs.iter();
-        let mut blobs: BTreeMap<Hash, _> = inherited.map(|it| (it.hash, it.clone())).collect();
-        for (path, result) in &self.hashed {
-            let Ok(BlobRef { hash, len }) = result.as_ref().map(|file| file.content) else {
-                continue;
-            };
-            // The file to which the user redirects this job's messages is empty now, but will not
-            // be when it is uploaded.
-            let source = match len {
-                0 => CapturedBlobSource::Memory(Vec::new()),
-                _ => CapturedBlobSource::File(path.into()),
-            };
-            blobs
-                .entry(hash)
-                .or_insert(CapturedBlob { hash, len, source });
-        }
-        blobs.into_values().collect()
+        let blobs = blobs_of(&self.hashed).chain(inherited.cloned());
+        let distinct: BTreeMap<Hash, _> = blobs.map(|it| (it.hash, it)).collect();
+        distinct.into_values().collect()
     }
+}
+
+/// A blob for each of the files that could be read.
+pub(super) fn blobs_of(hashed: &HashedFiles) -> impl Iterator<Item = CapturedBlob> {
+    hashed.iter().rev().filter_map(|(path, result)| {
+        let BlobRef { hash, len } = result.as_ref().ok()?.content;
+        // The file to which the user redirects this job's messages is empty now, but will not
+        // be when it is uploaded.
+        let source = match len {
+            0 => CapturedBlobSource::Memory(Vec::new()),
+            _ => CapturedBlobSource::File(path.into()),
+        };
+        Some(CapturedBlob { hash, len, source })
+    })
 }

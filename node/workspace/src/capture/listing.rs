@@ -154,7 +154,10 @@ impl WorkspacePlanner<'_> {
                 self.common.insert((PathUse::Visible, path.clone()));
             }
             let is_directory = file.file_type.is_dir();
-            let is_withheld = budget.is_none() || self.is_withheld(&path, is_directory)?;
+            let is_named = || path.ancestors().any(|it| self.named_paths.contains(&it));
+            let is_withheld = budget.is_none()
+                || (!is_named() && self.selector.is_sent_on_demand(&path, is_directory))
+                || self.is_withheld(&path, is_directory)?;
             let budget = budget.filter(|_| !is_withheld);
             if is_directory {
                 match self.file_system.directory_kind(&path) {
@@ -187,9 +190,6 @@ impl WorkspacePlanner<'_> {
         is_directory: bool,
     ) -> Result<bool, CaptureError> {
         let reason = self.selector.withholds_entry(path, is_directory, None)?;
-        if reason == Some(WithheldFileReason::Excluded) {
-            self.excluded.insert(path.clone());
-        }
         Ok(reason.is_some() || self.home.as_ref() == Some(path))
     }
 

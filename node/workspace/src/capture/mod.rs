@@ -11,7 +11,8 @@
 //!
 //! `shell` reads the lines; `tasks`, `named`, `writable`, `programs`, `shared` and `listing` fill
 //! in the `plan`; `hashing` and `assemble` turn it into the result. For function calls, `session`
-//! repeats this cheaply, with `values`, `stamps` and `packing`.
+//! repeats this cheaply, with `values`, `stamps` and `packing`. `misses` checks afterwards whether
+//! the tasks needed more, and adds it.
 
 mod assemble;
 mod blob;
@@ -23,6 +24,7 @@ mod file_system;
 mod guesses;
 mod hashing;
 mod listing;
+mod misses;
 mod named;
 mod packing;
 mod plan;
@@ -35,7 +37,6 @@ mod stamps;
 mod tasks;
 #[cfg(test)]
 mod tests;
-mod user_configuration;
 mod values;
 mod writable;
 
@@ -57,6 +58,10 @@ pub use self::environment::{
 pub use self::error::CaptureError;
 pub use self::listing::{
     LISTED_ENTRIES_MAX, UNNAMED_BYTES_MAX, UNNAMED_FILES_MAX, WORKING_DIRECTORY_ENTRIES_MAX,
+};
+pub use self::misses::{
+    AUTOMATIC_BYTES_MAX, AUTOMATIC_ENTRIES_MAX, AddedFiles, Addition, MissChecker, MissHandling,
+    MissedPath, PathToAskFor, TaskMisses, WorkspaceAdjustments,
 };
 use self::plan::{PathUse, WorkspacePlanner, paths_used_as};
 pub use self::programs::InvokedPrograms;
@@ -81,6 +86,8 @@ pub struct CaptureRequest<'a> {
     /// The shared directories that the swarm offers.
     pub shared_directories: &'a [PathBuf],
     pub software: SoftwareSource<'a>,
+    /// What earlier runs have shown the tasks to need, and what the user has decided.
+    pub adjustments: &'a WorkspaceAdjustments,
     /// Called on the calling thread.
     pub on_progress: &'a dyn Fn(CaptureProgress),
 }
@@ -124,7 +131,7 @@ pub enum CaptureProgress {
 /// Everything that nodes need in order to run the commands.
 #[derive(Debug)]
 pub struct CapturedWorkspace {
-    /// `attempts_max`, `halt`, `ignores_network_attempts` and `reuse` have their defaults.
+    /// `attempts_max`, `halt` and `is_reusable` have their defaults.
     pub manifest: WorkspaceManifest,
     /// In the order of the request.
     pub tasks: Vec<WorkspaceTask>,
@@ -132,8 +139,6 @@ pub struct CapturedWorkspace {
     pub blobs: Vec<CapturedBlob>,
     /// The files whose content is sent, with their sizes in bytes.
     pub sent_paths: BTreeMap<WorkspacePath, u64>,
-    /// The files and directories that `--exclude` or an ignore file matches.
-    pub excluded_paths: BTreeSet<WorkspacePath>,
     /// The shared directories that tasks use in place.
     pub shared_directories: Vec<PathBuf>,
     /// The programs that the lines start, including those that the workspace sends.
@@ -164,7 +169,6 @@ fn capture_with_cache<'a>(
         let mut planner = WorkspacePlanner::new(request, offered_shares.clone())?;
         planner.add_includes()?;
         let tasks = planner.plan_tasks()?;
-        planner.show_user_configuration();
         let checks = match planner.shared_checks(&tasks) {
             Ok(checks) => checks,
             Err(share) => {
@@ -180,7 +184,8 @@ fn capture_with_cache<'a>(
         planner.add_unnamed_files(&named_files.collect())?;
         planner.warnings.append(&mut warnings);
         let common = planner.common.clone();
-        let workspace = assemble::assemble(&mut planner, &tasks, checks, hashes)?;
+        let mut workspace = assemble::assemble(&mut planner, &tasks, checks, hashes)?;
+        workspace.adjust(request, &mut planner.file_system, hashes)?;
         disk_usage::check_measured_directories(&workspace, &common, &tasks)?;
         return Ok((workspace, planner));
     }

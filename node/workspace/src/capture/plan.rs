@@ -65,8 +65,6 @@ pub(super) struct WorkspacePlanner<'a> {
     /// The local file for each path in a system directory that is sent.
     pub system_files: BTreeMap<WorkspacePath, WorkspacePath>,
     pub caches: BTreeSet<WorkspacePath>,
-    /// The listed paths that the user has excluded.
-    pub excluded: BTreeSet<WorkspacePath>,
     /// The sent files that all tasks name.
     pub named_inputs: BTreeSet<WorkspacePath>,
     /// The directories and system files that arguments name.
@@ -118,7 +116,6 @@ impl<'a> WorkspacePlanner<'a> {
             parent_directories: BTreeSet::new(),
             system_files: BTreeMap::new(),
             caches: BTreeSet::new(),
-            excluded: BTreeSet::new(),
             named_inputs: BTreeSet::new(),
             named_paths: BTreeSet::new(),
             checked_scripts: BTreeSet::new(),

@@ -177,23 +177,6 @@ fn only_programs_in_the_working_directory_are_sent_and_all_are_reported() {
 }
 
 #[test]
-fn configuration_of_the_programs_is_a_placeholder_until_it_is_included() {
-    let configured = "../.aspell.en.pws ../.Rprofile ../.config/aspell/a ../.config/fontconfig/a";
-    let unrelated = "../.bashrc ../.gitconfig ../.rnd ../.config/git/config";
-    let files = configured.split(' ').chain(unrelated.split(' '));
-    let mut submitter = TestSubmitter::with_files(&Vec::from_iter(files));
-    let line = "aspell list | Rscript -e 1 | bash";
-
-    let captured = submitter.run(line, &["1"]);
-    captured.assert_sees(0, "placeholder", configured);
-    captured.assert_sees(0, "absent", unrelated);
-
-    submitter.includes.push(submitter.local("../.Rprofile"));
-    let captured = submitter.run(line, &["1"]);
-    captured.assert_sees(0, "sent", "../.Rprofile");
-}
-
-#[test]
 fn shell_script_and_activated_environment_are_reported_as_guesses() {
     let submitter = TestSubmitter::with_files(&["go", ".venv/pyvenv.cfg", ".venv/bin/activate"]);
     let mut captured = submitter.run(". .venv/bin/activate; bash -e go", &["1"]);
@@ -545,6 +528,7 @@ impl TestSubmitter {
                     is_in_installation: &|program| program.with_file_name("../pyvenv.cfg").exists(),
                 },
             },
+            adjustments: &WorkspaceAdjustments::default(),
             on_progress: &drop,
         })
     }

@@ -7,9 +7,10 @@
 //! |---|---|
 //! | named | yes, but a credential or an excluded file not through a link with a harmless name |
 //! | inside a named directory | unless it is excluded or a credential |
-//! | in the project | likewise, within a budget that `capture` keeps |
+//! | in the project | likewise, within a budget that `capture` keeps; if hidden or git-ignored, once a task needs it |
 //! | behind a link that leaves the project | only if the link or its target is named |
 
+mod git_rules;
 mod ignore_rules;
 
 use std::ffi::OsStr;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
+use self::git_rules::GitIgnoreRules;
 use self::ignore_rules::IgnoreRules;
 pub use self::ignore_rules::{IGNORE_FILE_NAME, IgnorePatternError, is_credential};
 
@@ -37,6 +39,7 @@ pub struct FileSelector {
     working_directory: WorkspacePath,
     home: Option<WorkspacePath>,
     ignore_rules: IgnoreRules,
+    git_rules: GitIgnoreRules,
 }
 
 /// Why a file that the user has not named stays on this machine. Displayed as a predicate, such as
@@ -90,6 +93,7 @@ impl FileSelector {
     ) -> Result<Self, IgnorePatternError> {
         Ok(Self {
             ignore_rules: IgnoreRules::new(working_directory, excludes)?,
+            git_rules: GitIgnoreRules::new(working_directory),
             working_directory: working_directory.clone(),
             home: home.cloned(),
         })
@@ -116,6 +120,35 @@ impl FileSelector {
 
     pub fn is_in_project(&self, path: &WorkspacePath) -> bool {
         self.project().is_some_and(|it| path.starts_with(it))
+    }
+
+    /// Whether an entry of the project is hidden or git-ignored, and so is sent only if it is named or a
+    /// task needs it. Callers track such ancestors.
+    pub(crate) fn is_sent_on_demand(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
+        self.is_in_project(path)
+            && *path != self.working_directory
+            && (is_hidden(path) || self.git_rules.is_ignored(path, is_directory))
+    }
+
+    /// Why a path is not sent although a task needs it, and the user may allow its location.
+    pub(crate) fn withholds_needed(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
+        for ancestor in Vec::from_iter(self.own_ancestors(path)) {
+            let is_directory = is_directory || ancestor != *path;
+            match self.withholds_entry(&ancestor, is_directory, None)? {
+                Some(WithheldFileReason::HiddenInHome)
+                    if self.excluding_directory(&ancestor, is_directory)?.is_some() =>
+                {
+                    return Ok(Some(WithheldFileReason::Excluded));
+                }
+                Some(WithheldFileReason::HiddenInHome) | None => {}
+                reason => return Ok(reason),
+            }
+        }
+        Ok(None)
     }
 
     /// Judges a named path that leads to `target`. `links` has each link on the way with its own target.

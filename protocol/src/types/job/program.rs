@@ -63,6 +63,13 @@ pub struct NativeCommandProgram {
     /// Whether the process may use the node's network.
     #[serde(default, skip_serializing_if = "is_default")]
     pub network: bool,
+    /// Whether the process is meant to carry on without the network. Otherwise an attempt to reach
+    /// that fails the task.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub offline: bool,
+    /// Whether the node records the paths that a task uses in its `workspace`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub trace: bool,
     /// Absolute paths of directories that the node shares with the process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_directories: Vec<String>,
@@ -167,6 +174,8 @@ impl NativeCommandProgram {
             environment: Environment::default(),
             persistent: false,
             network: false,
+            offline: false,
+            trace: false,
             shared_directories: Vec::new(),
             secrets: Vec::new(),
             generic_resources: BTreeMap::new(),

@@ -8,13 +8,12 @@
 //! A task has one archive however many files it writes, so the number of blobs to store and
 //! replicate does not depend on them.
 
-use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::{FileTime, WorkspacePath};
+use super::{AccessLog, FileTime, WorkspacePath};
 use crate::codec::DecodeError;
 use crate::types::is_default;
 use crate::{AttemptStatus, codec, format_size};
@@ -46,19 +45,9 @@ pub struct WorkspaceReport {
     pub started: FileTime,
     /// When the task finished, by the same clock.
     pub finished: FileTime,
-    /// Set if the [manifest](super::WorkspaceManifest::reuse) asks for it, and the node has seen
-    /// every access.
+    /// `None` if the task was not traced.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub usage: Option<WorkspaceUsage>,
-}
-
-/// The entries of a workspace on whose content a task's result may depend.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkspaceUsage {
-    /// The files that it opened, except those that it overwrote without reading them.
-    pub opened: BTreeSet<WorkspacePath>,
-    /// The directories that it listed.
-    pub listed: BTreeSet<WorkspacePath>,
+    pub accesses: Option<AccessLog>,
 }
 
 /// How one command ended.
@@ -127,6 +116,8 @@ pub enum WorkspaceViolation {
     ReadPlaceholder { path: WorkspacePath, len: u64 },
     /// The task listed, moved or removed a directory whose entries were not all sent.
     ListedPartialDirectory(WorkspacePath),
+    /// The task looked for a path that the submitter has. Only a client can tell.
+    MissedPath(WorkspacePath),
     /// The task changed a path whose [scope](super::WriteScope) is forbidden.
     ForbiddenWrite(WorkspacePath),
     /// The task removed or replaced the file at `path`, whose content is left only in scratch space.
@@ -140,6 +131,8 @@ pub enum WorkspaceViolation {
     SpecialFile(WorkspacePath),
     /// A command's background processes were still running long after it exited, and were killed.
     BackgroundProcesses,
+    /// The task's [`AccessLog`] is incomplete, so its result cannot be checked.
+    IncompleteAccessLog,
 }
 
 /// Why the header of a change archive could not be read.
@@ -205,6 +198,7 @@ impl WorkspaceViolation {
                 "needed the contents of the directory `{}`, which were not sent",
                 show(path)
             ),
+            Self::MissedPath(path) => format!("looked for `{}`, which was not sent", show(path)),
             Self::ForbiddenWrite(path) => format!(
                 "changed `{}`, which is outside the working directory and not named in the command",
                 show(path)
@@ -220,6 +214,10 @@ impl WorkspaceViolation {
                 show(path)
             ),
             Self::BackgroundProcesses => "left background processes running".into(),
+            Self::IncompleteAccessLog => format!(
+                "cannot be checked, because its paths exceed the limit of {} or were hidden from the node",
+                format_size(super::ACCESS_LOG_BYTES_MAX as u64)
+            ),
         }
     }
 }

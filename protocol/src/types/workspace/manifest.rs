@@ -21,8 +21,6 @@ pub const TRASH_NAME_PREFIX: &str = "swarm-trash-";
 
 /// The directories in which a [`SystemFile`] may be.
 const SYSTEM_FILE_DIRECTORIES: [&str; 3] = ["/etc", "/usr", LOCALE_DIRECTORY];
-/// Directories for temporary files.
-const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 /// Directories that tools recreate when they are missing.
 const CACHE_NAMES: [&str; 5] = [
     "__pycache__",
@@ -31,6 +29,10 @@ const CACHE_NAMES: [&str; 5] = [
     ".ruff_cache",
     ".hypothesis",
 ];
+/// The default of `XDG_CACHE_HOME`.
+const HOME_CACHE_NAME: &str = ".cache";
+/// Starts the name of a temporary directory that every Java program lists.
+const JVM_STATISTICS_PREFIX: &[u8] = b"hsperfdata_";
 /// Files in the home directory in which common tools remember their state.
 const HOME_STATE_FILES: [&str; 6] = [
     ".lesshst",
@@ -101,19 +103,13 @@ pub struct WorkspaceManifest {
     pub attempts_max: u32,
     /// When a task with several commands skips the rest of them.
     pub halt: Option<HaltCondition>,
-    /// Whether a command without network access may try to use the network without failing.
-    pub ignores_network_attempts: bool,
-    /// Set if later jobs may reuse the results. Nodes then report the [files that each task has
-    /// used](super::WorkspaceReport::usage).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reuse: Option<WorkspaceReuseOptions>,
-}
-
-/// How a workspace is compared with that of another job.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkspaceReuseOptions {
-    /// Paths at or below which a difference matters only to tasks that name or open the file.
-    pub ignored: BTreeSet<WorkspacePath>,
+    /// Paths at and below which the user has chosen that tasks find nothing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub without: BTreeSet<WorkspacePath>,
+    /// Whether later jobs may reuse the results. Nodes then report the whole
+    /// [access log](super::AccessLog) of each task, and keep nothing from one command to the next.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_reusable: bool,
 }
 
 /// The submitter's user and primary group.
@@ -312,8 +308,8 @@ impl WorkspaceManifest {
             shared_checks: Vec::new(),
             attempts_max: 1,
             halt: None,
-            ignores_network_attempts: false,
-            reuse: None,
+            without: BTreeSet::new(),
+            is_reusable: false,
         }
     }
 
@@ -359,11 +355,28 @@ impl WorkspaceManifest {
         path.file_name().is_some_and(is_cache_name) || self.caches.contains(path)
     }
 
+    /// Whether a path lies in one of the well-known caches or history files, which programs rebuild.
+    pub fn is_rebuilt(&self, path: &WorkspacePath) -> bool {
+        let is_cache = |ancestor: WorkspacePath| {
+            let (name, parent) = (ancestor.file_name().unwrap_or_default(), ancestor.parent());
+            let mut in_home = HOME_STATE_FILES.iter().chain(&[HOME_CACHE_NAME]);
+            is_cache_name(name)
+                || (parent == self.home && in_home.any(|it| it.as_bytes() == name))
+                || (name.starts_with(JVM_STATISTICS_PREFIX)
+                    && parent.is_some_and(|it| it.is_temporary_directory()))
+        };
+        let outside_working_directory =
+            |it: &WorkspacePath| !self.working_directory.starts_with(it);
+        path.ancestors()
+            .take_while(outside_working_directory)
+            .any(is_cache)
+    }
+
     /// Whether a path such as `/tmp/part_aa` starts with a named one, as in `split x /tmp/part_`.
     /// As scratch space, it would be dropped without a message.
     fn extends_named_temporary_path(&self, task: &WorkspaceTask, path: &WorkspacePath) -> bool {
         let mut named = task.writable.iter().chain(&self.writable);
-        path.parent().is_some_and(|it| is_temporary_directory(&it))
+        path.parent().is_some_and(|it| it.is_temporary_directory())
             && named.any(|prefix| path.as_bytes().starts_with(prefix.as_bytes()))
     }
 
@@ -371,7 +384,7 @@ impl WorkspaceManifest {
     fn is_scratch_root(&self, ancestor: &WorkspacePath, path: &WorkspacePath) -> bool {
         let name = ancestor.file_name().unwrap_or_default();
         // A cache itself can be moved and removed like any directory.
-        if is_temporary_directory(ancestor) || (ancestor != path && self.is_cache(ancestor)) {
+        if ancestor.is_temporary_directory() || (ancestor != path && self.is_cache(ancestor)) {
             return true;
         }
         let is_hidden_in_home = name.starts_with(b".") && ancestor.parent() == self.home;
@@ -514,11 +527,6 @@ pub fn is_trash_name(name: &[u8]) -> bool {
     let name = name.strip_prefix(b".").unwrap_or(name);
     let id = name.strip_prefix(TRASH_NAME_PREFIX.as_bytes());
     id.is_some_and(|id| !id.is_empty() && id.iter().all(u8::is_ascii_hexdigit))
-}
-
-fn is_temporary_directory(path: &WorkspacePath) -> bool {
-    let mut directories = TEMPORARY_DIRECTORIES.iter();
-    directories.any(|it| it.as_bytes() == path.as_bytes())
 }
 
 fn sent_blobs(entries: &WorkspaceEntries) -> impl Iterator<Item = Hash> + '_ {

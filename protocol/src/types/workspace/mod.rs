@@ -12,23 +12,27 @@
 //! See also: `swarm-workspace` builds manifests and applies changes, and `swarm-executor` runs the
 //! tasks.
 
+mod accesses;
 mod changes;
+mod continuation;
 mod delivery;
 mod manifest;
 mod pack;
 mod path;
 
+pub use self::accesses::{ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog};
 pub use self::changes::{
     CommandReport, FileChange, FileChangeKind, REPORT_BYTES_MAX, ReadReportError, WorkspaceReport,
-    WorkspaceUsage, WorkspaceViolation,
+    WorkspaceViolation,
 };
+pub use self::continuation::{CONTINUES_LABEL, ContinuationRequest};
 pub use self::delivery::{HaltTiming, JobLogTarget, OutputGrouping, OutputOptions};
 pub use self::manifest::{
     CommandPart, DirectoryListing, EntryKind, FileContent, FileTime, HaltCondition,
     InvalidWorkspace, LOCALE_DIRECTORY, SYSTEM_FILES_MAX, SharedPathCheck, SystemFile,
     TRASH_NAME_PREFIX, WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand,
-    WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspaceReuseOptions, WorkspaceTask,
-    WorkspaceUser, WriteScope, is_cache_name, is_trash_name,
+    WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspaceTask, WorkspaceUser, WriteScope,
+    is_cache_name, is_trash_name,
 };
 pub use self::pack::{InvalidPack, PACK_BYTES_MAX, encode_pack, pack_members};
 pub use self::path::{InvalidWorkspacePath, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};

@@ -17,6 +17,8 @@ const SYSTEM_DIRECTORIES: [&str; 12] = [
 const PARTLY_PROVIDED_DIRECTORIES: [&str; 3] = ["/run", "/var", "/var/lib"];
 /// The conventional places for a user's files inside a system directory.
 const SOURCE_DIRECTORIES: [&str; 2] = ["/usr/local/src", "/usr/src"];
+/// Directories for temporary files.
+const TEMPORARY_DIRECTORIES: [&[u8]; 2] = [b"/tmp", b"/var/tmp"];
 /// Where a node mounts its own files for a workspace.
 const RUNTIME_DIRECTORY: &str = "/run/swarm";
 
@@ -66,6 +68,10 @@ impl WorkspacePath {
 
     pub fn is_root(&self) -> bool {
         self.0.len() == 1
+    }
+
+    pub(super) fn is_temporary_directory(&self) -> bool {
+        TEMPORARY_DIRECTORIES.contains(&self.as_bytes())
     }
 
     /// The names from the top down. Empty for `/`.

@@ -54,11 +54,13 @@ class QueuedCall:
 
     Attributes:
         runs_alone: Whether it was in a batch that failed as a whole.
+        repeat_count: How often it has been in a batch that missed files.
     """
 
     call: CapturedCall
     future: Future[Any]
     runs_alone: bool = False
+    repeat_count: int = 0
 
 
 @dataclass(eq=False)
@@ -295,7 +297,10 @@ class Dispatcher:
     ) -> None:
         try:
             for index, record in job.finished_tasks():
-                result = job.read_task(index, record, len(tasks[index].calls))
+                calls = tasks[index].calls
+                repeat_count = max(queued.repeat_count for queued in calls)
+                may_repeat = self.submitter.may_repeat(repeat_count)
+                result = job.read_task(index, record, len(calls), may_repeat=may_repeat)
                 self._finish_task(tasks.pop(index), result, cancellations)
         except Exception as error:
             with contextlib.suppress(Error):
@@ -314,6 +319,7 @@ class Dispatcher:
             return
         for queued in unfinished:
             queued.runs_alone |= bool(result.error)
+            queued.repeat_count += result.has_missed_files
             queued.future._return_to_pending()
         with self._changed:
             self._in_flight.remove(task)

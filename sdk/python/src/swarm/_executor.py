@@ -59,6 +59,9 @@ class Executor(futures.Executor):
         where: Conditions that a node must meet.
         include: Files and directories to send in addition to the detected ones.
         exclude: Patterns for files to send only if a call names them.
+        without: Paths of this machine that calls need not find.
+        trace: Check which paths the calls look for. Without that, debuggers work in a call, but
+            it can miss one of your files unnoticed.
         models: Models in this machine's Hugging Face cache to send.
         packages: Modules to send in addition to the detected ones.
         with_: Programs and other software to send.
@@ -66,6 +69,7 @@ class Executor(futures.Executor):
         env: Environment variables to set.
         secrets: Secrets to expose in ``os.environ``.
         network: Give calls network access.
+        offline: Accept the result of a call that tries to use the network and carries on.
         folders: Shared directories of the nodes that calls can access.
         name: The name of the executor's jobs.
         labels: The labels of its jobs.
@@ -99,6 +103,8 @@ class Executor(futures.Executor):
         where: str | Sequence[str] | Mapping[str, Any] | None = None,
         include: Sequence[StrPath] = (),
         exclude: Sequence[str] = (),
+        without: Sequence[StrPath] = (),
+        trace: bool = True,
         models: Sequence[str] = (),
         packages: Sequence[str] = (),
         with_: Sequence[StrPath] = (),
@@ -106,6 +112,7 @@ class Executor(futures.Executor):
         env: Mapping[str, str] | None = None,
         secrets: Sequence[str] = (),
         network: bool = False,
+        offline: bool = False,
         folders: Sequence[StrPath] = (),
         name: str | None = None,
         labels: Mapping[str, str] | None = None,

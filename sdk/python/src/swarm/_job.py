@@ -213,13 +213,18 @@ class ResultCollector:
         # For each call that waits in a gather, its result if it is never resumed.
         self._suspended: dict[_wire.CallOrigin, Result[Any]] = {}
 
-    def follow(self, job: RemoteJob, batches: Sequence[Batch]) -> None:
-        """Start collecting the results of a job that has a task for each batch."""
+    def follow(
+        self, job: RemoteJob, batches: Sequence[Batch], repeat_count: int = 0
+    ) -> None:
+        """Start collecting the results of a job that has a task for each batch.
+
+        `repeat_count` says how often its calls have missed files before.
+        """
         with self._changed:
             self._jobs[job.id] = job
             if not self.is_detached:
                 _node.state.unfinished.add(self)
-        run = functools.partial(self._run, job, dict(enumerate(batches)))
+        run = functools.partial(self._run, job, dict(enumerate(batches)), repeat_count)
         if not _node.start_thread(run):
             run()
 
@@ -244,17 +249,12 @@ class ResultCollector:
         for job in jobs:
             job.cancel()
 
-    def _run(self, job: RemoteJob, batches: dict[int, Batch]) -> None:
+    def _run(
+        self, job: RemoteJob, batches: dict[int, Batch], repeat_count: int
+    ) -> None:
         try:
-            for index, record in job.finished_tasks():
-                batch = batches.pop(index)
-                can_repeat = self._submitter is not None and not self.is_dynamic
-                call_count = len(batch.calls) if can_repeat else 1
-                task = job.read_task(index, record, call_count)
-                if task.needs_isolation(call_count) and not self._is_cancelled:
-                    self._repeat_singly(batch)
-                else:
-                    self._add(index, batch.indexes, task)
+            if missed := self._collect(job, batches, repeat_count):
+                self._submit_again(missed, repeat_count + 1)
             if self.is_dynamic:
                 self._follow_generations(job)
         except Exception as error:
@@ -265,13 +265,46 @@ class ResultCollector:
         finally:
             self._finish(job)
 
-    def _repeat_singly(self, batch: Batch) -> None:
+    def _collect(
+        self, job: RemoteJob, batches: dict[int, Batch], repeat_count: int
+    ) -> list[Batch]:
+        """Add the results of a job's tasks, and return the batches that need more files."""
+        submitter = self._submitter
+        may_repeat = submitter is not None and submitter.may_repeat(repeat_count)
+        missed: list[Batch] = []
+        accepted_count = 0
+        is_stopped = False
+        for index, record in job.finished_tasks():
+            batch = batches.pop(index)
+            if is_stopped and record["state"] == "cancelled":
+                missed.append(batch)
+                continue
+            call_count = len(batch.calls) if submitter and not self.is_dynamic else 1
+            task = job.read_task(index, record, call_count, may_repeat=may_repeat)
+            if task.has_missed_files:
+                missed.append(batch)
+            elif task.needs_isolation(call_count) and not self._is_cancelled:
+                singles = zip(batch.indexes, batch.calls, strict=True)
+                self._submit_again(
+                    [Batch(range(it, it + 1), [call]) for it, call in singles],
+                    repeat_count,
+                )
+            else:
+                accepted_count += 1
+                self._add(index, batch.indexes, task)
+            # The remaining tasks would probably miss the same files.
+            if batches and not is_stopped and len(missed) > max(1, accepted_count):
+                is_stopped = True
+                job.cancel()
+        return sorted(missed, key=lambda it: it.indexes.start)
+
+    def _submit_again(self, batches: Sequence[Batch], repeat_count: int) -> None:
         assert self._submitter
         job = self._submitter.submit(
-            [[call] for call in batch.calls],
+            [batch.calls for batch in batches],
             max_parallel=self._submitter.options.max_workers,
         )
-        self.follow(job, [Batch(range(index, index + 1)) for index in batch.indexes])
+        self.follow(job, batches, repeat_count)
         if self._is_cancelled:
             job.cancel()
 

@@ -41,6 +41,8 @@ def map(
     where: str | Sequence[str] | Mapping[str, Any] | None = None,
     include: Sequence[StrPath] = (),
     exclude: Sequence[str] = (),
+    without: Sequence[StrPath] = (),
+    trace: bool = True,
     models: Sequence[str] = (),
     packages: Sequence[str] = (),
     with_: Sequence[StrPath] = (),
@@ -48,6 +50,7 @@ def map(
     env: Mapping[str, str] | None = None,
     secrets: Sequence[str] = (),
     network: bool = False,
+    offline: bool = False,
     folders: Sequence[StrPath] = (),
     name: str | None = None,
     labels: Mapping[str, str] | None = None,
@@ -87,6 +90,9 @@ def map(
         include: Files and directories to send, besides those that the calls name and the
             small files of the working directory.
         exclude: Patterns, as in ``.gitignore``, for files to send only if a call names them.
+        without: Paths of this machine that calls need not find.
+        trace: Check which paths the calls look for. Without that, debuggers work in a call, but
+            it can miss one of your files unnoticed.
         models: Models in this machine's Hugging Face cache to send, by their names.
         packages: Modules to send in addition to the detected ones.
         with_: Programs that the function starts, and paths of libraries and other software
@@ -96,6 +102,7 @@ def map(
         env: Environment variables to set. They are stored with the job.
         secrets: Secrets to expose in ``os.environ``. Calls run only on nodes that have them.
         network: Give calls network access. They run only on nodes that allow it.
+        offline: Accept the result of a call that tries to use the network and carries on.
         folders: Shared directories of the nodes that calls can access.
         name: The job's name in ``swarm ls``. By default, that of the function.
         labels: Labels for ``swarm ls --label``.
@@ -123,6 +130,8 @@ def map(
         raise TypeError("swarm.map() needs at least one iterable")
     if chunksize is not None and chunksize < 1:
         raise ValueError("chunksize must be >= 1")
+    if reuse and not trace:
+        raise ValueError("`reuse` needs `trace`, which tells what a result depends on")
     if reuse and (dynamic or network or folders):
         raise ValueError(
             "`reuse` cannot be combined with `dynamic`, `network` or `folders`, because "

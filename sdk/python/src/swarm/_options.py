@@ -36,6 +36,8 @@ class JobOptions:
     where: str | Sequence[str] | Mapping[str, Any] | None = None
     include: Sequence[StrPath] = ()
     exclude: Sequence[str] = ()
+    without: Sequence[StrPath] = ()
+    trace: bool = True
     models: Sequence[str] = ()
     packages: Sequence[str] = ()
     with_: Sequence[StrPath] = ()
@@ -43,6 +45,7 @@ class JobOptions:
     env: Mapping[str, str] | None = None
     secrets: Sequence[str] = ()
     network: bool = False
+    offline: bool = False
     folders: Sequence[StrPath] = ()
     name: str | None = None
     labels: Mapping[str, str] | None = None
@@ -76,6 +79,11 @@ class JobOptions:
             )
         return sum(float(number) * UNIT_SECONDS[unit] for number, unit in parts)
 
+    @property
+    def has_side_effects(self) -> bool:
+        """Whether a call can change more than its own copy of the files."""
+        return bool(self.network or self.folders)
+
     def job_keys(self) -> dict[str, Any]:
         """Return the top-level keys of the job that are given explicitly."""
         return without_defaults(priority=self.priority, keep=self.keep)
@@ -90,6 +98,8 @@ class JobOptions:
             where=self.where if is_table else {"require": as_strings(self.where)},
             secrets=as_strings(self.secrets),
             network=self.network,
+            offline=self.offline,
+            trace=self.trace,
             folders=as_strings(self.folders),
         )
 

@@ -13,7 +13,7 @@ import pickle
 import sys
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TextIO
 
@@ -67,11 +67,13 @@ class TaskResult(NamedTuple):
         calls: The results of its calls, without those that the worker handed back.
         error: What kept the task from reporting on any of its calls.
         file_error: Why not all of its files have arrived. Each of `calls` has it too.
+        has_missed_files: Whether it is to run again, with files that it did not have.
     """
 
     calls: Sequence[CallResult] = ()
     error: Error | None = None
     file_error: Error | None = None
+    has_missed_files: bool = False
 
     def needs_isolation(self, call_count: int) -> bool:
         """Return whether to repeat each call alone, to find the one that caused `error`."""
@@ -195,11 +197,13 @@ class RemoteJob:
         call_count: int = 1,
         *,
         is_repeated: bool = False,
+        may_repeat: bool = False,
     ) -> TaskResult:
         """Download the results of a finished task, and pass on its files and output.
 
         The files of a failed task are dropped if its calls run again: if `is_repeated`, or
-        if `call_count` calls need isolation.
+        if `call_count` calls need isolation. If `may_repeat`, nothing is passed on of a task
+        that has missed files which another attempt gets.
         """
         files = [*record["outputs"], *record.get("failed_outputs", [])]
         blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
@@ -213,14 +217,21 @@ class RemoteJob:
         if lacks_program or _wire.RESULTS_FILE not in blobs:
             failure = TaskResult(error=self._task_error(record, stderr))
             if not failure.needs_isolation(call_count):
-                write_output(sys.stdout, stdout)
+                delivery = _workspace.DeliveryResult()
                 if not is_repeated:
-                    problem = self._deliver_files(index, record, appended=())
-                    return TaskResult(error=problem or failure.error)
+                    delivery = self._deliver_files(index, record)
+                if may_repeat and delivery.is_resolved:
+                    return TaskResult(has_missed_files=True)
+                write_output(sys.stdout, stdout)
+                return TaskResult(error=delivery.error or failure.error)
             return failure
         report: _wire.TaskReport = pickle.loads(outputs.read(_wire.RESULTS_FILE))
-        problem = self._deliver_files(index, record, report.appended)
-        write_output(sys.stdout, stdout)
+        delivery = self._deliver_files(index, record)
+        problem = delivery.error
+        if may_repeat and delivery.is_resolved:
+            return TaskResult(has_missed_files=True)
+        if not delivery.has_miss:
+            write_output(sys.stdout, stdout)
         write_output(sys.stderr, stderr[: len(stderr) - report.log_bytes])
         if truncation := record.get("truncation"):
             print_message(f"warning: {truncation}")
@@ -241,15 +252,13 @@ class RemoteJob:
         ]
         return TaskResult(results, file_error=problem)
 
-    def _deliver_files(
-        self, index: int, record: TaskRecord, appended: Collection[str]
-    ) -> Error | None:
-        problem = _workspace.deliver(
-            self.connection, self.id, index, record, appended, self.attached_in
+    def _deliver_files(self, index: int, record: TaskRecord) -> _workspace.DeliveryResult:
+        delivery = _workspace.deliver(
+            self.connection, self.id, index, record, self.attached_in
         )
-        if problem:  # the user may fetch the files again
+        if delivery.error:  # the user may fetch the files again
             self.receipt = None
-        return problem
+        return delivery
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
         path = f"/v1/jobs/{self.id}/tasks?stage=0&follow=true&from={min(remaining)}"

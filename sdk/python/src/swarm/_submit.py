@@ -102,6 +102,11 @@ class JobSubmitter:
         # The later generations of a dynamic job need the inputs of the first.
         return not (self.detach or self.dynamic)
 
+    def may_repeat(self, repeat_count: int) -> bool:
+        """Return whether calls that have missed files may run once more."""
+        is_isolated = not (self.dynamic or self.options.has_side_effects)
+        return is_isolated and repeat_count < _workspace.REPEATS_MAX
+
     def count_slots(self) -> int:
         """Return how many calls the swarm can run at once."""
         slots = self.connection.client.count_slots()
@@ -133,7 +138,8 @@ class JobSubmitter:
         modules = frozenset(self.modules)
         environment = _environment.prepare(self.connection, modules, self.options)
         task = self._task_definition(environment)
-        workspace = self._capture_workspace(batches, setup, environment)
+        name = self._job_name(calls[0].name)
+        workspace = self._capture_workspace(name, batches, setup, environment)
         task["workspace"] = workspace.key
         encode = functools.partial(
             self._encode_task, setup, environment.module_files, workspace.settings
@@ -141,7 +147,7 @@ class JobSubmitter:
         if self.dynamic:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
         files = self._store_calls(list(map(encode, batches)))
-        definition = self._job_definition(calls[0].name, task, labels or {})
+        definition = self._job_definition(name, task, labels or {})
         if self.dynamic:
             allow_fork_and_join(definition, fork_join_tasks)
         if self.reuse:
@@ -177,6 +183,7 @@ class JobSubmitter:
 
     def _capture_workspace(
         self,
+        name: str,
         batches: Sequence[Batch],
         setup: Batch,
         environment: _environment.Environment,
@@ -196,6 +203,7 @@ class JobSubmitter:
             self.options,
             tasks,
             search_directories={entry for path in search_paths for entry in path},
+            name=name,
             reuse=self.reuse,
         )
 
@@ -259,6 +267,7 @@ class JobSubmitter:
             or (self.needs_fresh_modules and environment.has_own_modules)
         )
         caller = self.private_worker_id if is_private else caller_id(os.getpid())
+        caller += f"-{_workspace.worker_generation}"
         models = (
             {_models.CACHE_VARIABLE: str(_models.cache_directory())}
             if self.options.models
@@ -285,12 +294,15 @@ class JobSubmitter:
             **self.options.task_keys(),
         }
 
-    def _job_definition(
-        self, function_name: str, task: dict[str, Any], labels: Mapping[str, str]
-    ) -> dict[str, Any]:
+    def _job_name(self, function_name: str) -> str:
         name = re.sub("[^a-z0-9]+", "-", (self.options.name or function_name).lower())
+        return name[:JOB_NAME_LENGTH_MAX].strip("-") or "python"
+
+    def _job_definition(
+        self, name: str, task: dict[str, Any], labels: Mapping[str, str]
+    ) -> dict[str, Any]:
         return {
-            "name": name[:JOB_NAME_LENGTH_MAX].strip("-") or "python",
+            "name": name,
             "labels": {**(self.options.labels or {}), **labels},
             "max_failures": "100%",
             **self.options.job_keys(),

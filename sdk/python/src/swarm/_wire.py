@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal, NamedTuple
 
 # Identifies this format in a job's labels, for `swarm.job`.
-FORMAT_VERSION = "2"
+FORMAT_VERSION = "3"
 # A pickle or buffer of at least this size is a blob of its own.
 BLOB_BYTES_MIN = 64 << 10
 # The variable that identifies the calling process. It is set in every worker.
@@ -183,13 +183,9 @@ class FileUsage(NamedTuple):
     """What the node cannot tell from the files that a call leaves. Paths are absolute.
 
     Attributes:
-        appended: The files that it opened only for appending.
-        overwritten: The other files that it opened for writing.
         returned_temporary: The paths in its return value that exist in a temporary directory.
     """
 
-    appended: tuple[str, ...] = ()
-    overwritten: tuple[str, ...] = ()
     returned_temporary: tuple[str, ...] = ()
 
 
@@ -225,13 +221,11 @@ class TaskReport(NamedTuple):
         log_bytes: The length of the tracebacks at the end of the task's standard error.
             They are for `swarm logs`; the caller gets them with the exceptions.
         other_events: The warnings and log records of the calls without an outcome.
-        appended: The files that the calls opened only for appending.
     """
 
     outcomes: list[CallOutcome]
     log_bytes: int
     other_events: tuple[Event, ...] = ()
-    appended: frozenset[str] = frozenset()
 
 
 class FunctionWrapper:

@@ -34,10 +34,31 @@ JOBLIB_CACHE_ENTRY = re.compile(r"/[0-9a-f]{32}/(metadata\.json|output\.pkl)$")
 # The advice for each kind of problem that has no remedy.
 HINTS = {
     "violation": "remove the file before the call returns, or create it in `/tmp`",
+    "resolved": "make the call again, which sends what was missing; only the calls of `map` and "
+    "`Executor` without `dynamic`, `network` and `folders` are repeated automatically",
     "conflict": "give each call its own files, or return the data and write it in the caller",
 }
 
+# The kinds of problem of a call that has not seen one of this machine's files.
+MISS_KINDS = {"resolved", "missed"}
+# How often a call runs again with the files that it has missed.
+REPEATS_MAX = 20
+
 printed_warnings: set[str] = set()
+# Calls share a worker only while this is unchanged.
+worker_generation = 0
+
+
+@dataclass(frozen=True)
+class DeliveryResult:
+    """What became of the files of a task."""
+
+    # The error for the task's calls, if the files differ from those of local calls.
+    error: WorkspaceError | None = None
+    # Whether a call has not seen a file that this machine has.
+    has_miss: bool = False
+    # Whether later jobs get the missed files, so that another attempt may succeed.
+    is_resolved: bool = False
 
 
 @dataclass(frozen=True)
@@ -88,6 +109,7 @@ def capture(
     tasks: Sequence[set[CallPaths]],
     search_directories: Collection[str],
     *,
+    name: str,
     reuse: bool,
 ) -> CapturedWorkspace:
     """Upload the files that some tasks need, unless the node has them.
@@ -98,6 +120,7 @@ def capture(
         options: The job's options.
         tasks: The strings of each task. There is at least one.
         search_directories: Where the calls look for modules.
+        name: The job's name, under which the files that its calls have needed are remembered.
         reuse: Whether later jobs may reuse the results.
 
     Raises:
@@ -121,6 +144,8 @@ def capture(
         "tasks": [describe(paths - common) for paths in tasks],
         "include": encode_all(map(os.path.expanduser, as_strings(options.include))),
         "exclude": as_strings(options.exclude),
+        "without": encode_all(map(os.path.expanduser, as_strings(options.without))),
+        "name": name,
         "shared_directories": as_strings(options.folders),
         "reuse": reuse,
     }
@@ -144,9 +169,8 @@ def deliver(
     job_id: str,
     task_index: int,
     record: Mapping[str, Any],
-    appended: Collection[str],
     attached_in: str | None,
-) -> WorkspaceError | None:
+) -> DeliveryResult:
     """Apply the changes of a finished task, unless that has been done before.
 
     Args:
@@ -154,41 +178,45 @@ def deliver(
         job_id: The task's job.
         task_index: The task's index in that job.
         record: The API's description of the task.
-        appended: The files that its calls opened only for appending.
         attached_in: If another process submitted the job, where its files go.
-
-    Returns:
-        The error for the task's calls, if the files differ from those of local calls.
     """
+    global worker_generation
     if "changes" not in record:
-        return None
+        return DeliveryResult()
     request = {
         "job": job_id,
         "task": task_index,
         "changes": record["changes"],
         "holders": record["holders"],
         "is_success": record["state"] == "done",
-        "appended": encode_all(appended),
         "attached_in": attached_in and encode(attached_in),
     }
     try:
         send = functools.partial(connection.helper.request, "deliver", request)
         problems = connection.client.retry(send)["problems"]
     except Error as error:
-        return WorkspaceError(
+        message = (
             f"cannot deliver the files of a call: {error}\n"
             f'hint: fix the cause, and read `swarm.job("{job_id}")` to try again'
         )
+        return DeliveryResult(WorkspaceError(message))
     problems = [it for it in problems if not is_cache_conflict(it)]
     if not problems:
-        return None
+        return DeliveryResult()
+    kinds = {it["kind"] for it in problems}
+    has_miss = not kinds.isdisjoint(MISS_KINDS)
+    if has_miss:
+        # A worker may remember what it has missed, and its log would fail later calls.
+        worker_generation += 1
     lines = list(map(describe_problem, problems[:DESCRIBED_PROBLEMS_MAX]))
     if omitted := problems[DESCRIBED_PROBLEMS_MAX:]:
         lines.append(f"and {len(omitted)} more")
     first = problems[0]
     if hint := describe_remedy(first["remedy"]) or HINTS.get(first["kind"]):
         lines.append(f"hint: {hint}")
-    return WorkspaceError("\n".join(lines))
+    return DeliveryResult(
+        WorkspaceError("\n".join(lines)), has_miss, is_resolved="resolved" in kinds
+    )
 
 
 def is_cache_conflict(problem: Mapping[str, Any]) -> bool:
@@ -244,7 +272,7 @@ def describe(parts: Collection[CallPaths]) -> dict[str, list[str]]:
 
 
 def describe_problem(problem: Mapping[str, Any]) -> str:
-    if problem["kind"] == "violation":
+    if problem["kind"] in {"violation", *MISS_KINDS}:
         return f"a call {problem['message']}"
     return f"cannot deliver all files of a call: {problem['message']}"
 

@@ -11,6 +11,7 @@ pub(crate) const TASK_KEYS: &[(&str, &[&str])] = &[
     ("limits", &["fuel", "outputs", "stdout"]),
     ("nan", &[]),
     ("network", &[]),
+    ("offline", &[]),
     ("resources", &[]),
     (
         "retry",

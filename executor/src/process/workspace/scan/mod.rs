@@ -17,8 +17,8 @@ use swarm_protocol::workspace::{
 };
 
 use super::WorkspaceError;
-use super::accesses::{AccessLog, InodeAccess};
 use super::modifications::{ModificationKind, ModifiedPaths};
+use super::placeholders::{InodeAccess, InodeAccessLog};
 use super::root::EntryStatus;
 use super::tree::{CreatedEntry, TaskEvents, WorkspaceTree, paths_within};
 
@@ -40,7 +40,7 @@ pub(super) struct ScanResult {
 
 struct WorkspaceScanner<'a> {
     tree: &'a mut WorkspaceTree,
-    accesses: &'a AccessLog,
+    accesses: &'a InodeAccessLog,
     /// Whether changes in scratch space are reported like results.
     includes_scratch: bool,
     is_cancelled: &'a dyn Fn() -> bool,
@@ -155,8 +155,24 @@ impl<'a> WorkspaceScanner<'a> {
             .filter_map(|watch| self.tree.paths_by_watch.get(&watch).cloned())
             .collect();
         for path in read_paths.difference(excused) {
-            self.report_unsent(path.clone());
+            if !self.is_overwritten_placeholder(path) {
+                self.report_unsent(path.clone());
+            }
         }
+    }
+
+    /// Whether the task has opened a placeholder only to truncate it, as a script does with its old
+    /// output. The log has the attempt, and the file shows whether that has succeeded.
+    fn is_overwritten_placeholder(&mut self, path: &WorkspacePath) -> bool {
+        let before = self.tree.created.get(path).filter(|it| !it.is_dir());
+        let before = before.map(|it| it.status.modified);
+        before.is_some()
+            && self.tree.is_overwritten_unread(path)
+            && self
+                .tree
+                .root
+                .status(path)
+                .is_ok_and(|now| now.map(|it| it.modified) != before)
     }
 
     /// Reports that the task needed the content of a placeholder or a partial directory.
@@ -358,6 +374,9 @@ impl<'a> WorkspaceScanner<'a> {
                     self.report_unsent(original.path);
                     return Ok(None);
                 }
+                return Ok(write);
+            }
+            FileContent::Placeholder if self.is_overwritten_placeholder(&original.path) => {
                 return Ok(write);
             }
             // `truncate(2)` needs no open file, and would keep some of the missing content.

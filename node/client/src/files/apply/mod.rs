@@ -35,6 +35,7 @@ use std::sync::Arc;
 
 use swarm_api::display::pluralize;
 use swarm_protocol::Hash;
+use swarm_protocol::workspace::AccessKinds;
 use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask,
@@ -206,6 +207,18 @@ impl ChangeApplier {
         Ok(applier)
     }
 
+    /// Takes the workspace of the job that continues the run.
+    pub fn continue_with(&mut self, manifest: Arc<WorkspaceManifest>) {
+        self.policy_context = PolicyContext::new(&manifest, self.trash.lock().main_root());
+        self.manifest = manifest;
+    }
+
+    /// Whether a result of this run has changed a local path, or something below it.
+    pub fn has_delivered(&self, path: &WorkspacePath) -> bool {
+        let next_claim = self.journal.claims().range(path..).next();
+        next_claim.is_some_and(|(it, _)| it.starts_with(path))
+    }
+
     /// Whether this result has been applied, with or without problems.
     pub fn is_applied(&self, task_index: u32, archive: Hash) -> bool {
         self.journal.applied(task_index, archive).next().is_some()
@@ -372,9 +385,19 @@ impl CommitGroup {
 pub fn needs_task_order(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
     report.changes.iter().any(|change| match change.kind {
         FileChangeKind::Append { .. } => true,
-        FileChangeKind::Write { .. } => task.appended.contains(&change.path),
+        FileChangeKind::Write { .. } => is_appended(task, report, &change.path),
         _ => false,
     })
+}
+
+/// Whether a task has only appended to a file that was empty or absent, so that its content is an
+/// addition to that of other tasks. Without an access log, only the command line tells.
+pub fn is_appended(task: &WorkspaceTask, report: &WorkspaceReport, path: &WorkspacePath) -> bool {
+    let Some(kinds) = report.accesses.as_ref().map(|log| log.kinds(path)) else {
+        return task.appended.contains(path);
+    };
+    kinds.contains(AccessKinds::APPENDED)
+        && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::REMOVED | AccessKinds::MOVED)
 }
 
 /// Marks a state in which the process may be killed. Tests stop at each of them in turn.

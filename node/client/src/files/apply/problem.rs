@@ -42,6 +42,8 @@ pub(super) enum ConflictCause {
     /// The file was not sent, so it cannot be compared on another machine.
     Unverifiable,
     OtherTask,
+    /// The task has read, inspected or locked a file to which something else has appended.
+    UsedAsShared,
     NotADirectory,
     NotEmpty,
     TrashFailed,
@@ -136,8 +138,8 @@ impl ApplyProblem {
             ProblemKind::Refused(_) => {
                 "the node that ran the task is faulty or malicious; exclude it with `--where`"
             }
-            ProblemKind::Conflict(ConflictCause::OtherTask, _) => {
-                "give each task its own files, for example with `{}` or `{#}`, or use `-j1`"
+            ProblemKind::Conflict(ConflictCause::OtherTask | ConflictCause::UsedAsShared, _) => {
+                "give each task its own files, for example with `{}` or `{#}`, or use `-j1` or a shared directory"
             }
             ProblemKind::Conflict(_, ConflictResolution::KeptAs(_)) => {
                 "compare the two versions and keep the one you want"
@@ -202,6 +204,9 @@ impl fmt::Display for ConflictCause {
             Self::UnknownLocalFile => "exists here, but the task did not have it",
             Self::Unverifiable => "was not sent, so it may differ from the submitter's",
             Self::OtherTask => "was also changed by another task",
+            Self::UsedAsShared => {
+                "has grown, but the task looked at it or locked it without seeing that"
+            }
             Self::NotADirectory => "is not a directory here",
             Self::NotEmpty => "contains files that the task did not have",
             Self::TrashFailed => "was not sent, and does not fit into the trash",

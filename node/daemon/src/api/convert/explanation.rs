@@ -113,6 +113,9 @@ fn remedy(root_cause: Option<&TaskStateCause>, state: JobState) -> Option<JobFai
         {
             Some(JobFailureRemedy::Retry)
         }
+        TaskStateCause::Failed { last, .. } if last.ending == AttemptStatus::NetworkAttempt => {
+            Some(JobFailureRemedy::AllowNetwork)
+        }
         TaskStateCause::Failed { .. }
         | TaskStateCause::TooManyFailed { .. }
         | TaskStateCause::NeedFailed { .. } => Some(JobFailureRemedy::FixJob),
@@ -143,6 +146,9 @@ fn suggest_next_step(
             JobFailureRemedy::RaiseLimit => {
                 format!("run `swarm retry {id} --failed FILE` on a job file with a higher limit")
             }
+            JobFailureRemedy::AllowNetwork => format!(
+                "set `network = true`, or `offline = true` if the attempts are harmless, and run `swarm retry {id} --failed FILE`"
+            ),
             JobFailureRemedy::Retry => {
                 format!("run `swarm retry {id} --failed` to rerun the failed tasks")
             }

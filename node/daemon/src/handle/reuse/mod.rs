@@ -38,7 +38,6 @@ pub(super) use self::explanation::differences;
 use self::explanation::{exclusion, explain};
 pub(super) use self::matching::MatchPolicy;
 pub(super) use self::tasks::{JobTasks, StageTasks};
-use self::workspace::EarlierOutputs;
 use super::retry::may_reuse_results_of;
 use crate::blobs::BLOB_LIST_BYTES_MAX;
 use crate::blocking::blocking;
@@ -46,8 +45,10 @@ use crate::core::reused_results::{REUSED_RESULTS_BYTES_MAX, ReusedResults, has_r
 use crate::handle::bundling::{RetriedJobBlobs, SubmissionBlobGuard};
 use crate::handle::{NodeHandle, UserRequestError};
 
-/// How many of the newest finished jobs with the same name are searched.
-const EARLIER_JOBS_MAX: usize = 4;
+/// How many of the newest finished jobs with the same name are searched for the tasks of a workspace.
+const SEARCHED_JOBS_MAX: usize = 200;
+/// With how many earlier jobs the new one is compared.
+const COMPARED_JOBS_MAX: usize = 8;
 /// The most tasks in a job with reuse, and in the jobs that are searched. Their keys take about
 /// 200 MB of memory.
 pub(crate) const REUSE_TASKS_MAX: u64 = 1_000_000;
@@ -118,11 +119,27 @@ impl NodeHandle {
                 && job.status.tasks() <= REUSE_TASKS_MAX
         };
         let mut newest = None;
-        let mut outputs = EarlierOutputs::new();
-        for candidate in self
-            .jobs_after(None, EARLIER_JOBS_MAX, is_candidate)
-            .await?
-        {
+        let mut wanted = self.open_task_identities(&new, self.node()).await?;
+        let searched = wanted
+            .as_ref()
+            .map_or(COMPARED_JOBS_MAX, |_| SEARCHED_JOBS_MAX);
+        let (mut compared_count, mut searched_tasks) = (0, 0);
+        for candidate in self.jobs_after(None, searched, is_candidate).await? {
+            // The newest job is compared in any case, since it explains why tasks run.
+            if let Some(wanted) = wanted.as_ref().filter(|_| newest.is_some()) {
+                searched_tasks += candidate.status.tasks();
+                if compared_count == COMPARED_JOBS_MAX || searched_tasks > REUSE_TASKS_MAX {
+                    break;
+                }
+                let search = timeout(
+                    EARLIER_JOB_TIMEOUT,
+                    self.has_any_task(candidate.job, wanted),
+                );
+                if !matches!(search.await, Ok(Ok(true))) {
+                    continue;
+                }
+            }
+            compared_count += 1;
             let earlier = match timeout(
                 EARLIER_JOB_TIMEOUT,
                 self.load_available_results(candidate.job, spec),
@@ -139,9 +156,7 @@ impl NodeHandle {
                     continue;
                 }
             };
-            let (mut matched, earlier) = self
-                .take_workspace_results((new, earlier), &mut outputs)
-                .await;
+            let (mut matched, earlier) = self.take_workspace_results((new, earlier)).await;
             let (matched, earlier) = blocking(move || {
                 matched.take_results(&earlier, MatchPolicy::Reuse, |stage| {
                     stage.options.context.is_some() && stage.program.workspace().is_none()
@@ -157,6 +172,7 @@ impl NodeHandle {
             }) {
                 break;
             }
+            wanted = self.open_task_identities(&new, self.node()).await?;
         }
         Ok(blocking(move || {
             let explanation = explain(&new, newest.as_ref());

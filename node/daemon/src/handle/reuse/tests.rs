@@ -15,7 +15,7 @@ use swarm_protocol::{
 };
 
 use super::explanation::explain;
-use super::{EARLIER_JOBS_MAX, JobTasks, MatchPolicy, StageTasks};
+use super::{COMPARED_JOBS_MAX, JobTasks, MatchPolicy, StageTasks};
 use crate::handle::retry::drop_results_of;
 
 const EDITS_PER_SEQUENCE: usize = 6;
@@ -69,7 +69,7 @@ fn check_edit_sequences(seeds: std::ops::Range<u64>) {
         for step in 0..=EDITS_PER_SEQUENCE {
             let plan = project.load(dir.path());
             let fresh = execute(unsigned_job(&plan, &project, step));
-            let earlier = Vec::from_iter(history.iter().rev().take(EARLIER_JOBS_MAX));
+            let earlier = Vec::from_iter(history.iter().rev().take(COMPARED_JOBS_MAX));
             let mut job = unsigned_job(&plan, &project, step);
             for run in &earlier {
                 job.take_results(&run.tasks, MatchPolicy::Reuse, |_| true);

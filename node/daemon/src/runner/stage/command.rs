@@ -143,6 +143,8 @@ impl StagePreparer {
         match program {
             Some(program) => Ok(program
                 .with_shared_dirs(shared_dirs)
+                .with_tracing(process.trace)
+                .with_offline(process.offline)
                 .with_priority(self.priority)),
             None => Err(self.report_missing_program(name).await),
         }

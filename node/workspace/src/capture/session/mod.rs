@@ -9,9 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, WorkspaceManifest, WorkspaceReuseOptions, WorkspaceTask,
-};
+use swarm_protocol::workspace::{DirectoryListing, EntryKind, WorkspaceManifest, WorkspaceTask};
 use swarm_protocol::{Hash, codec};
 
 use super::packing::PackSet;
@@ -20,7 +18,7 @@ use super::stamps::{HashCache, ObservedPaths, StampPolicy};
 use super::{
     CaptureError, CaptureProgress, CaptureRequest, CapturedBlob, CapturedEnvironment,
     CommandToCapture, EnvironmentError, EnvironmentRequest, PathValue, SoftwareSource,
-    WithheldReason, capture_with_cache,
+    WithheldReason, WorkspaceAdjustments, capture_with_cache,
 };
 
 /// The state of the calling process, and the options of its job.
@@ -41,6 +39,8 @@ pub struct CallerContext {
     pub shared_directories: Vec<PathBuf>,
     /// Whether later jobs may reuse the results.
     pub reuse: bool,
+    /// See [`CaptureRequest::adjustments`].
+    pub adjustments: WorkspaceAdjustments,
 }
 
 /// A workspace for a persistent worker.
@@ -155,6 +155,7 @@ impl CaptureSession {
             software: SoftwareSource::Submitter {
                 is_in_installation: &|_| false,
             },
+            adjustments: &context.adjustments,
             on_progress,
         };
         self.hashes.policy = Some(StampPolicy::starting_now(self.caller_pid));
@@ -167,10 +168,7 @@ impl CaptureSession {
 
         self.packs.update(&mut captured.manifest);
         let packs = &self.packs;
-        // A failed connection raises an exception, unlike in a shell's pipeline.
-        captured.manifest.ignores_network_attempts = true;
-        let ignored = captured.excluded_paths;
-        captured.manifest.reuse = context.reuse.then_some(WorkspaceReuseOptions { ignored });
+        captured.manifest.is_reusable = context.reuse;
         captured.tasks.iter_mut().for_each(|it| it.commands.clear());
         let manifest = captured.manifest;
         let contents = captured.tasks.iter().flat_map(WorkspaceTask::blobs);

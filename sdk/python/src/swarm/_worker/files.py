@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import builtins
 import contextlib
-import functools
-import io
 import os
 import sys
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .. import _paths, _wire
@@ -23,9 +20,6 @@ class WorkspaceObserver:
     """Records how calls use files. A process has one, for as long as it lives."""
 
     def __init__(self) -> None:
-        self._open = RecordingOpen()
-        # An audit hook would see `os.open` too, but it slows down unrelated code.
-        builtins.open = io.open = self._open
         self._environment = guard_environment()
         self._hidden: frozenset[str] = frozenset()
 
@@ -48,10 +42,8 @@ class WorkspaceObserver:
         """Describe the call that has just returned `value`, or raised."""
         strings = _paths.in_arguments([value]).arguments
         temporary = [it for it in strings if it.startswith(TEMPORARY_DIRECTORIES)]
-        appended, overwritten = self._open.take_paths()
         existing = tuple(filter(os.path.exists, temporary))
-        usage = _wire.FileUsage(appended, overwritten, existing)
-        return usage if any(usage) else None
+        return _wire.FileUsage(existing) if existing else None
 
     def _hide_from_imports(self, directories: frozenset[str]) -> None:
         finders: dict[str, Any] = sys.path_importer_cache
@@ -66,37 +58,6 @@ class EmptyDirectoryFinder:
 
     def find_spec(self, name: str, target: object = None) -> None:
         return None
-
-
-class RecordingOpen:
-    """The built-in `open`, which also notes the files that are opened for writing.
-
-    The node sees only the content of a new file. Knowing that several tasks have merely
-    appended to it lets the caller concatenate their versions.
-    """
-
-    def __init__(self) -> None:
-        self._open = open
-        self._is_appended: dict[str, bool] = {}
-        functools.update_wrapper(self, open)
-        self.__module__ = io.__name__
-
-    def __call__(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        opened = self._open(file, mode, *args, **kwargs)
-        if isinstance(file, (str, bytes, os.PathLike)) and opened.writable():
-            path = os.path.realpath(os.fsdecode(file))
-            is_append = "a" in mode and "+" not in mode
-            self._is_appended[path] = is_append and self._is_appended.get(path, True)
-        return opened
-
-    def __reduce__(self) -> str:
-        return "open"
-
-    def take_paths(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the files that were only appended to, and the other written ones."""
-        is_appended, self._is_appended = self._is_appended, {}
-        appended = tuple(path for path in is_appended if is_appended[path])
-        return appended, tuple(path for path in is_appended if not is_appended[path])
 
 
 class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
@@ -122,13 +83,6 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
             f'hint: pass `env={{"{name}": os.environ["{name}"]}}`, or `secrets=["{name}"]`'
         )
         raise self.read_error
-
-
-def appended_files(outcomes: Iterable[_wire.CallOutcome]) -> frozenset[str]:
-    """Return the files that some calls have appended to, and none has overwritten."""
-    usages = [outcome.files for outcome in outcomes if outcome.files]
-    appended = frozenset(path for usage in usages for path in usage.appended)
-    return appended.difference(*(usage.overwritten for usage in usages))
 
 
 def guard_environment() -> GuardedEnvironment:

@@ -23,7 +23,6 @@ from typing import NoReturn
 
 from .. import _wire
 from .calls import CallFinished, CallRunner, CallStarted, RunRequest
-from .files import appended_files
 from .scheduling import fork_line, return_line
 from .task import TaskDirectory
 
@@ -111,7 +110,6 @@ class Supervisor:
         sys.stderr.buffer.write(log)
         sys.stderr.flush()
         report = report_for_caller(task, outcomes, log_bytes=len(log))
-        report = report._replace(appended=appended_files(outcomes))
         (path / _wire.RESULTS_FILE).write_bytes(pickle.dumps(report))
         write_spawned_tasks(path / "tasks.jsonl", finished)
         write_forks_and_returns(task, finished)

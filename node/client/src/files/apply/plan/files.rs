@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use rustix::fs::OFlags;
 use serde_bytes::ByteBuf;
 use swarm_protocol::workspace::{
-    EntryKind, FileChange, FileChangeKind, FileTime, WorkspaceEntry, WorkspacePath, WriteScope,
+    AccessKinds, EntryKind, FileChange, FileChangeKind, FileTime, WorkspaceEntry, WorkspacePath,
+    WriteScope,
 };
 
 use super::directories::FilePlace;
 use super::{PathVerdict, TaskPlanner, permitted_mode};
-use crate::files::apply::ApplyError;
 use crate::files::apply::commit::{AppendStep, MetadataStep, PlacementStep, RemovalStep};
 use crate::files::apply::layout::{appended_suffix, conflict_suffix};
 use crate::files::apply::overwrite::{OverwriteStep, is_shared};
@@ -23,6 +23,7 @@ use crate::files::apply::problem::{ConflictCause, ConflictResolution, ProblemKin
 use crate::files::apply::staging::{CopyError, StagedKind};
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion, starts_with};
+use crate::files::apply::{ApplyError, is_appended};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
 /// A temporary file, hard link or symbolic link.
@@ -49,9 +50,9 @@ impl TaskPlanner<'_> {
         let task = self.result.task;
         let entry = self.manifest.entry(task, &change.change.path);
         let was_empty = entry.is_none_or(|it| matches!(it.kind, EntryKind::File { len: 0, .. }));
-        let is_append = was_empty && task.appended.contains(&change.change.path);
+        let is_append = was_empty && is_appended(task, self.result.report, &change.change.path);
         if is_append && let Some(original) = self.appendable(&place, change.baseline)? {
-            return self.append_in_place(change, &place, original, content);
+            return self.append_unless_outdated(change, &place, original, content);
         }
         let mut mode = permitted_mode(change.change, false);
         // Like a local write, one that leaves the mode alone does not undo the user's `chmod`.
@@ -115,7 +116,7 @@ impl TaskPlanner<'_> {
         let place = self.place(&change.target)?;
         let has_subdirectory = self.result.subdirectory.is_some();
         if !has_subdirectory && let Some(original) = self.appendable(&place, change.baseline)? {
-            return self.append_in_place(change, &place, original, content);
+            return self.append_unless_outdated(change, &place, original, content);
         }
         let mode = permitted_mode(change.change, false);
         let modified = self.local_time(change.change.modified);
@@ -137,7 +138,45 @@ impl TaskPlanner<'_> {
             (_, None) => ConflictCause::MissingLocally,
             (_, Some(_)) => ConflictCause::ChangedLocally,
         };
-        let staged = self.stage(&place, content, mode, modified)?;
+        self.keep_appended_bytes(change, &place, content, cause)
+    }
+
+    /// Appends, unless the file has grown and the task may have written something else had it seen that.
+    fn append_unless_outdated(
+        &mut self,
+        change: &AcceptedChange<'_>,
+        place: &FilePlace,
+        original: FileStatus,
+        content: &mut dyn Read,
+    ) -> Result<(), ApplyError> {
+        let path = &change.change.path;
+        let seen_len = match self
+            .manifest
+            .entry(self.result.task, path)
+            .map(|it| &it.kind)
+        {
+            Some(EntryKind::File { len, .. }) => *len,
+            _ => 0,
+        };
+        let log = self.result.report.accesses.as_ref();
+        let is_blind =
+            log.is_none_or(|it| it.kinds(path) - AccessKinds::CREATED == AccessKinds::APPENDED);
+        if is_blind || original.len == seen_len {
+            return self.append_in_place(change, place, original, content);
+        }
+        self.keep_appended_bytes(change, place, content, ConflictCause::UsedAsShared)
+    }
+
+    fn keep_appended_bytes(
+        &mut self,
+        change: &AcceptedChange<'_>,
+        place: &FilePlace,
+        content: &mut dyn Read,
+        cause: ConflictCause,
+    ) -> Result<(), ApplyError> {
+        let mode = permitted_mode(change.change, false);
+        let modified = self.local_time(change.change.modified);
+        let staged = self.stage(place, content, mode, modified)?;
         let kept = self.unused_path(&place.path, &appended_suffix(self.result.task_index))?;
         let resolution =
             ConflictResolution::AppendedBytesKeptAs(self.applier.layout.display(&kept));
@@ -245,7 +284,22 @@ impl TaskPlanner<'_> {
         let path = &place.path;
         let baseline = change.baseline.filter(|_| !place.has_new_parent);
         let verdict = self.judge(path, place.status, baseline)?;
-        if let (PathVerdict::Conflict(_), Some(status)) = (&verdict, place.status)
+        let may_adopt = match verdict {
+            // Two tasks that each increment a counter write the same.
+            PathVerdict::Conflict(_) if self.has_read(change) => false,
+            PathVerdict::Conflict(_) => true,
+            // A new time would make the later steps of a pipeline run again.
+            PathVerdict::Obsolete(file) => {
+                self.result.is_reused
+                    && file.status.inode != staged.inode
+                    && self
+                        .status(&staged.path)?
+                        .is_some_and(|it| it.mode == file.status.mode)
+            }
+            PathVerdict::Vacant => false,
+        };
+        if let Some(status) = place.status
+            && may_adopt
             && matches!(effect, ClaimedEffect::Wrote(_))
             && self.is_identical(&staged, path, &status)?
         {
@@ -284,6 +338,14 @@ impl TaskPlanner<'_> {
         self.plan.placements.push(step);
         self.claim(path, effect);
         Ok(path.clone())
+    }
+
+    /// Whether a task has read the existing file that it changes in place.
+    fn has_read(&self, change: &AcceptedChange<'_>) -> bool {
+        let log = self.result.report.accesses.as_ref();
+        self.is_in_place()
+            && change.baseline.is_some()
+            && log.is_some_and(|it| it.kinds(&change.change.path).contains(AccessKinds::READ))
     }
 
     fn is_identical(

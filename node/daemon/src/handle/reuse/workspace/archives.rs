@@ -1,14 +1,17 @@
 //! Reads from the change archives of an earlier stage what its tasks have used and written.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 
 use swarm_protocol::lattice::RecordedOutcomes;
-use swarm_protocol::workspace::{FileChangeKind, WorkspacePath, WorkspaceReport};
-use swarm_protocol::{BlobRef, CapturedOutputContent, Hash};
+use swarm_protocol::workspace::{
+    AccessKinds, DirectoryListing, EntryKind, FileChangeKind, FileContent, WorkspacePath,
+    WorkspaceReport,
+};
+use swarm_protocol::{CapturedOutputContent, Hash};
 use swarm_store::{BlobStore, VerifiedBlobReader};
 
-use super::comparison::TaskFootprint;
+use super::comparison::{TaskFootprint, TaskOutputs};
 use crate::handle::reuse::tasks::StageTasks;
 
 /// Reads a blob from its start, and verifies each chunk group.
@@ -18,18 +21,17 @@ struct BlobStream {
     group: Cursor<Vec<u8>>,
 }
 
-/// Returns the footprint of each successful task, and adds the paths that any task has changed to
-/// `outputs`. Skips the archives that are not on this node. Blocks.
+/// Returns the footprint of each successful task that has an access log, and the outputs of all tasks.
+/// Skips the archives that are not on this node. Blocks.
 pub(super) fn read_footprints(
     blobs: &BlobStore,
     tasks: &StageTasks,
-    outputs: &mut BTreeSet<WorkspacePath>,
-) -> BTreeMap<u32, TaskFootprint> {
+) -> (BTreeMap<u32, TaskFootprint>, TaskOutputs) {
+    let mut outputs = TaskOutputs::new();
     let mut read = |recorded| {
-        let mut archive = open_archive(blobs, recorded)?;
-        let report = WorkspaceReport::read_header(&mut archive).ok()?;
-        outputs.extend(report.changes.iter().map(|change| change.path.clone()));
-        Some((report, archive))
+        let footprint = read_footprint(open_archive(blobs, recorded)?)?;
+        outputs.extend(footprint.outputs.clone());
+        Some(footprint)
     };
     for failure in &tasks.failures {
         read(failure);
@@ -37,14 +39,11 @@ pub(super) fn read_footprints(
 
     let mut footprints = BTreeMap::new();
     for (range, state) in tasks.results.states() {
-        let opened = state.results().and_then(&mut read);
-        if let Some(footprint) =
-            opened.and_then(|(report, archive)| read_footprint(report, archive))
-        {
+        if let Some(footprint) = state.results().and_then(&mut read) {
             footprints.extend(range.indexes().map(|task| (task, footprint.clone())));
         }
     }
-    footprints
+    (footprints, outputs)
 }
 
 fn open_archive<'a>(
@@ -61,30 +60,48 @@ fn open_archive<'a>(
     })
 }
 
-/// `contents` is the rest of the archive.
-fn read_footprint(report: WorkspaceReport, mut contents: impl Read) -> Option<TaskFootprint> {
-    let (mut usage, mut written) = (report.usage?, Vec::new());
+fn read_footprint(mut archive: impl Read) -> Option<TaskFootprint> {
+    let report = WorkspaceReport::read_header(&mut archive).ok()?;
+    let mut accesses = report.accesses?.paths;
+    let mut outputs = TaskOutputs::new();
     for change in report.changes {
         let mut hasher = blake3::Hasher::new();
         hasher
-            .update_reader(contents.by_ref().take(change.content_len()))
+            .update_reader(archive.by_ref().take(change.content_len()))
             .ok()?;
-        match change.kind {
+        // The log lacks the paths that were changed through another name.
+        let mut add =
+            |path: &WorkspacePath, kinds| *accesses.entry(path.clone()).or_default() |= kinds;
+        let left = match change.kind {
             FileChangeKind::Write { len, .. } => {
-                let hash = Hash::from_bytes(*hasher.finalize().as_bytes());
-                written.push((change.path, BlobRef { hash, len }));
+                let content = FileContent::Sent(Hash::from_bytes(*hasher.finalize().as_bytes()));
+                Some(EntryKind::File { len, content })
             }
-            // These changes are relative to the file that was there.
-            FileChangeKind::Append { .. } | FileChangeKind::Metadata | FileChangeKind::Remove => {
-                usage.opened.insert(change.path);
+            FileChangeKind::CreateDirectory => {
+                Some(EntryKind::Directory(DirectoryListing::Complete))
+            }
+            FileChangeKind::Symlink { target } => Some(EntryKind::Symlink(target)),
+            // These changes are relative to what was there.
+            FileChangeKind::Append { .. } | FileChangeKind::Metadata => {
+                add(&change.path, AccessKinds::READ);
+                None
+            }
+            FileChangeKind::Remove => {
+                add(&change.path, AccessKinds::MOVED);
+                None
             }
             FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } => {
-                _ = usage.opened.insert(source)
+                add(&source, AccessKinds::READ);
+                None
             }
-            FileChangeKind::CreateDirectory | FileChangeKind::Symlink { .. } => {}
+        };
+        let kinds = accesses.entry(change.path.clone()).or_default();
+        if kinds.is_empty() {
+            *kinds = AccessKinds::INSPECTED | AccessKinds::WRITTEN;
         }
+        outputs.insert(change.path, left);
     }
-    Some(TaskFootprint { usage, written })
+    Some(TaskFootprint { accesses, outputs })
 }
 
 impl Read for BlobStream {

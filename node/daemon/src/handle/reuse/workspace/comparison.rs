@@ -1,25 +1,29 @@
 //! Decides whether a task would see the same files in a new workspace as in an earlier one.
 //!
-//! - The files that the task has opened must have the same content.
-//! - The files that it has written must be absent, or as it found or left them.
-//! - The files that it names, and the others in the working directory, must look the same to `stat`.
-//! - A directory that it has listed must have the same names.
+//! Everything in the task's access log must be unchanged: the content of what it has read, the size
+//! and time of what it has inspected, the names that it has listed, and the type or absence of every
+//! path. Since a run would otherwise invalidate itself, there are three exceptions:
+//! - An output that the task has not read may be absent, or as the task left it.
+//! - Listings leave out the outputs of the earlier job.
+//! - The times of directories are not compared.
 //!
-//! The last two rules leave out what earlier jobs have written, since a run would otherwise invalidate
-//! itself. The second also leaves out the files of other tasks.
+//! A path that neither workspace describes is left to the client, which checks a reused result like
+//! any other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
-    EntryKind, FileContent, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
-    WorkspaceUsage,
+    AccessKinds, DirectoryListing, EntryKind, FileContent, WorkspaceEntries, WorkspaceEntry,
+    WorkspaceManifest, WorkspacePath, WorkspaceTask,
 };
-use swarm_protocol::{BlobRef, Hash};
 
-/// The directory whose files change with every command of git.
-const GIT_DIRECTORY: &[u8] = b".git";
-/// The files of which a Python program sends what its calls need by value.
-const PYTHON_SOURCE_SUFFIXES: [&[u8]; 2] = [b".py", b".ipynb"];
+/// The accesses that make a result depend on a file's content.
+const CONTENT_ACCESSES: AccessKinds = AccessKinds::READ
+    .union(AccessKinds::MOVED)
+    .union(AccessKinds::APPENDED);
+const OWNER_WRITE: u32 = 0o200;
 
 /// The workspace of a stage.
 pub(super) struct StageWorkspace {
@@ -28,36 +32,46 @@ pub(super) struct StageWorkspace {
     pub(super) is_persistent: bool,
 }
 
+/// What tasks have left at the paths that they changed. `None` unless they have created it whole.
+pub(super) type TaskOutputs = BTreeMap<WorkspacePath, Option<EntryKind>>;
+
 /// What an earlier task did with its workspace.
 #[derive(Clone)]
 pub(super) struct TaskFootprint {
-    pub(super) usage: WorkspaceUsage,
-    /// The files that it created or overwrote, with their new content.
-    pub(super) written: Vec<(WorkspacePath, BlobRef)>,
+    /// Has every path of `outputs`.
+    pub(super) accesses: BTreeMap<WorkspacePath, AccessKinds>,
+    pub(super) outputs: TaskOutputs,
 }
 
 /// Why a task's earlier result may be out of date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FileDifference {
-    /// The task names this file, or has opened or written it.
+    /// The task has used this path.
     Input(WorkspacePath),
     /// The task has listed the directory of this file, which was added or removed.
     Listed(WorkspacePath),
-    /// No task is known to use this file, but any may have examined it.
-    Unrelated(WorkspacePath),
 }
 
 pub(super) struct WorkspaceComparison<'a> {
     new: &'a StageWorkspace,
     earlier: &'a StageWorkspace,
-    /// The paths that earlier jobs have changed.
-    outputs: &'a BTreeSet<WorkspacePath>,
-    /// The entries of the manifests that look different, except for `outputs`.
-    changed: BTreeSet<&'a WorkspacePath>,
-    /// For each directory with added or removed entries, one of them.
-    changed_listings: BTreeMap<WorkspacePath, &'a WorkspacePath>,
-    unrelated_change: Option<&'a WorkspacePath>,
+    /// The outputs of all tasks of the earlier job.
+    outputs: &'a TaskOutputs,
+    /// For each directory, the entries that only one of the manifests has, or with another type.
+    changed_listings: BTreeMap<WorkspacePath, Vec<&'a WorkspacePath>>,
 }
+
+/// The comparison for one pair of tasks.
+struct TaskComparison<'a> {
+    files: &'a WorkspaceComparison<'a>,
+    new: &'a WorkspaceTask,
+    earlier: &'a WorkspaceTask,
+    footprint: &'a TaskFootprint,
+}
+
+/// What the new and the earlier task have at a path.
+#[derive(Clone, Copy)]
+struct EntryPair<'a>(Option<&'a WorkspaceEntry>, Option<&'a WorkspaceEntry>);
 
 impl StageWorkspace {
     /// A persistent worker's only task applies to all indexes.
@@ -96,10 +110,7 @@ impl StageWorkspace {
             ("the umask", new.umask != earlier.umask),
             ("a system file", new.system_files != earlier.system_files),
             ("`--halt`", new.halt != earlier.halt),
-            (
-                "`--offline`",
-                new.ignores_network_attempts != earlier.ignores_network_attempts,
-            ),
+            ("`--without`", new.without != earlier.without),
         ];
         let changed = settings.into_iter().filter(|(_, differs)| *differs);
         changed
@@ -113,52 +124,25 @@ impl<'a> WorkspaceComparison<'a> {
     pub(super) fn new(
         new: &'a StageWorkspace,
         earlier: &'a StageWorkspace,
-        outputs: &'a BTreeSet<WorkspacePath>,
+        outputs: &'a TaskOutputs,
     ) -> Self {
         let (new_entries, earlier_entries) = (&new.manifest.entries, &earlier.manifest.entries);
-        let changed = new_entries
-            .keys()
-            .chain(earlier_entries.keys())
-            .filter(|path| !looks_the_same(new_entries.get(*path), earlier_entries.get(*path)))
-            .filter(|path| !outputs.contains(*path));
-        let mut comparison = Self {
+        let mut changed_listings = BTreeMap::<_, Vec<_>>::new();
+        for path in new_entries.keys().chain(earlier_entries.keys()) {
+            let entries = EntryPair(new_entries.get(path), earlier_entries.get(path));
+            if !entries.has_same_type()
+                && !outputs.contains_key(path)
+                && let Some(directory) = path.parent()
+            {
+                changed_listings.entry(directory).or_default().push(path);
+            }
+        }
+        Self {
             new,
             earlier,
             outputs,
-            changed: changed.collect(),
-            changed_listings: BTreeMap::new(),
-            unrelated_change: None,
-        };
-
-        // Following a link raises no event, so any task may have done that.
-        let is_retargeted = |(path, entry): &(&WorkspacePath, &WorkspaceEntry)| {
-            matches!(entry.kind, EntryKind::Symlink(_))
-                && !looks_the_same(new_entries.get(*path), Some(entry))
-                && comparison.concerns_all_tasks(path)
-        };
-        comparison.unrelated_change = earlier_entries
-            .iter()
-            .find(is_retargeted)
-            .map(|(path, _)| path);
-
-        let owned = OwnedPaths::of(
-            new.tasks.iter().chain(&earlier.tasks),
-            &new.manifest.working_directory,
-        );
-        for path in comparison.changed.clone() {
-            if comparison.is_ignored(path) {
-                continue;
-            }
-            let is_added_or_removed =
-                new_entries.contains_key(path) != earlier_entries.contains_key(path);
-            if let Some(directory) = path.parent().filter(|_| is_added_or_removed) {
-                comparison.changed_listings.entry(directory).or_insert(path);
-            }
-            if comparison.concerns_all_tasks(path) && !owned.contains(path) {
-                comparison.unrelated_change.get_or_insert(path);
-            }
+            changed_listings,
         }
-        comparison
     }
 
     /// Compares what `new` would see with what `earlier` has seen, given what that has used.
@@ -166,128 +150,152 @@ impl<'a> WorkspaceComparison<'a> {
         &self,
         new: &WorkspaceTask,
         earlier: &WorkspaceTask,
-        TaskFootprint { usage, written }: &TaskFootprint,
+        footprint: &TaskFootprint,
     ) -> Option<FileDifference> {
-        let entries = |path| {
-            (
-                self.new.manifest.entry(new, path),
-                self.earlier.manifest.entry(earlier, path),
-            )
+        let comparison = TaskComparison {
+            files: self,
+            new,
+            earlier,
+            footprint,
         };
-        let has_other_content = |path: &&'_ WorkspacePath| {
-            let (new, earlier) = (
-                self.new.manifest.entry(new, path),
-                self.earlier.manifest.entry(earlier, path),
-            );
-            !has_same_content(new, earlier)
-        };
-        if let Some(path) = usage.opened.iter().find(has_other_content) {
+        let mut accesses = footprint.accesses.iter();
+        let difference = accesses.find_map(|(path, kinds)| comparison.difference_at(path, *kinds));
+        difference.or_else(|| comparison.changed_cached_file().map(FileDifference::Input))
+    }
+}
+
+impl TaskComparison<'_> {
+    fn difference_at(&self, path: &WorkspacePath, kinds: AccessKinds) -> Option<FileDifference> {
+        if !self.is_unchanged(path, kinds) {
             return Some(FileDifference::Input(path.clone()));
         }
-
-        // The task may have appended to the file or patched it, so replacing it could lose data.
-        for (path, content) in written {
-            let (new_entry, earlier_entry) = entries(path);
-            if !may_replace(new_entry, earlier_entry, *content) {
-                return Some(FileDifference::Input(path.clone()));
-            }
+        if kinds.contains(AccessKinds::MOVED) {
+            return self.changed_descendant(path).map(FileDifference::Input);
         }
-
-        let roots = [new, earlier].into_iter().flat_map(named_roots);
-        let inside_roots = roots.flat_map(|root| {
-            let following = self.changed.range::<&WorkspacePath, _>(root..).copied();
-            following.take_while(move |path| path.starts_with(root))
-        });
-        let inside_roots = inside_roots.filter(|path| !self.is_ignored(path));
-        let named = [new, earlier].into_iter().flat_map(named_files);
-        for path in named.chain(inside_roots) {
-            let (new_entry, earlier_entry) = entries(path);
-            if !self.outputs.contains(path) && !looks_the_same(new_entry, earlier_entry) {
-                return Some(FileDifference::Input(path.clone()));
-            }
+        if kinds.contains(AccessKinds::LISTED) {
+            return self.changed_child(path).map(FileDifference::Listed);
         }
-
-        let mut listed = usage.listed.iter();
-        if let Some(path) = listed.find_map(|directory| self.changed_listings.get(directory)) {
-            return Some(FileDifference::Listed((*path).clone()));
-        }
-        self.unrelated_change
-            .cloned()
-            .map(FileDifference::Unrelated)
+        // A file cannot be created if its directory is gone.
+        let directory = path
+            .parent()
+            .filter(|_| kinds.contains(AccessKinds::WRITTEN))?;
+        let is_gone = matches!(self.entries(&directory), EntryPair(None, Some(_)));
+        (is_gone && !self.footprint.outputs.contains_key(&directory))
+            .then_some(FileDifference::Input(directory))
     }
 
-    /// Whether a file is in the working directory, or was sent because the job names it.
-    fn concerns_all_tasks(&self, path: &WorkspacePath) -> bool {
-        let manifests = [&self.new.manifest, &self.earlier.manifest];
-        let entries = manifests.map(|manifest| manifest.entries.get(path));
-        let name = path.file_name().unwrap_or_default();
-        let is_edited_source = self.new.is_persistent
-            && entries.iter().all(Option::is_some)
-            && PYTHON_SOURCE_SUFFIXES
-                .iter()
-                .any(|suffix| name.ends_with(suffix));
-        let is_sent = entries
-            .into_iter()
-            .any(|entry| content_hash(entry).is_some());
-        let is_named = manifests.iter().any(|it| it.writable.contains(path));
-        !is_edited_source
-            && (is_sent || is_named || path.starts_with(&self.new.manifest.working_directory))
-    }
-
-    fn is_ignored(&self, path: &WorkspacePath) -> bool {
-        let options = [&self.new.manifest.reuse, &self.earlier.manifest.reuse];
-        let is_listed = |ancestor: WorkspacePath| {
-            options
-                .into_iter()
-                .flatten()
-                .any(|it| it.ignored.contains(&ancestor))
+    fn is_unchanged(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+        let entries = self.entries(path);
+        let has_same_metadata = !kinds.contains(AccessKinds::INSPECTED) || entries.has_same_stamp();
+        if kinds.intersects(CONTENT_ACCESSES) {
+            return entries.has_same_content() && has_same_metadata;
+        }
+        // A persistent worker's log also has the outputs of its earlier tasks.
+        let outputs = match self.files.new.is_persistent {
+            true => self.files.outputs,
+            false => &self.footprint.outputs,
         };
-        let is_cache = self.new.manifest.is_cache(path) || self.earlier.manifest.is_cache(path);
-        is_cache
-            || path.components().any(|name| name == GIT_DIRECTORY)
-            || path.ancestors().any(is_listed)
-    }
-}
-
-/// The paths that belong to particular tasks.
-struct OwnedPaths<'a> {
-    /// Named files, and the directories that lead to them.
-    exact: BTreeSet<WorkspacePath>,
-    /// Paths that are owned with everything below them.
-    roots: BTreeSet<&'a WorkspacePath>,
-}
-
-impl<'a> OwnedPaths<'a> {
-    fn of(
-        tasks: impl Iterator<Item = &'a WorkspaceTask>,
-        working_directory: &WorkspacePath,
-    ) -> Self {
-        let (mut exact, mut roots) = (BTreeSet::new(), BTreeSet::new());
-        for task in tasks {
-            roots.extend(named_roots(task).filter(|root| !working_directory.starts_with(root)));
-            for path in named_files(task).chain(named_roots(task)) {
-                for ancestor in path.ancestors() {
-                    if !exact.insert(ancestor) {
-                        break;
-                    }
-                }
+        match outputs.get(path) {
+            Some(Some(left)) if may_replace(entries.0, left, kinds) => true,
+            // The task has failed to replace or remove the file, and may have read it afterwards.
+            None if kinds.intersects(AccessKinds::WRITTEN | AccessKinds::REMOVED) => {
+                entries.has_same_content() && has_same_metadata
             }
+            _ => entries.has_same_type() && entries.has_same_mode() && has_same_metadata,
         }
-        Self { exact, roots }
     }
 
-    fn contains(&self, path: &WorkspacePath) -> bool {
-        self.exact.contains(path) || path.ancestors().any(|it| self.roots.contains(&it))
+    fn changed_child(&self, directory: &WorkspacePath) -> Option<WorkspacePath> {
+        let partial = EntryKind::Directory(DirectoryListing::Partial);
+        if self
+            .entries(directory)
+            .0
+            .is_some_and(|it| it.kind == partial)
+        {
+            return Some(directory.clone());
+        }
+        let in_manifests = self
+            .files
+            .changed_listings
+            .get(directory)
+            .into_iter()
+            .flatten();
+        let in_tasks = [self.new, self.earlier].map(|it| paths_below(&it.entries, directory));
+        let in_tasks = in_tasks.into_iter().flatten().filter(|it| {
+            it.parent().as_ref() == Some(directory) && !self.files.outputs.contains_key(*it)
+        });
+        let mut candidates = in_manifests.copied().chain(in_tasks);
+        candidates
+            .find(|it| !self.entries(it).has_same_type())
+            .cloned()
+    }
+
+    fn changed_descendant(&self, directory: &WorkspacePath) -> Option<WorkspacePath> {
+        let WorkspaceComparison { new, earlier, .. } = self.files;
+        let layers = [
+            &new.manifest.entries,
+            &earlier.manifest.entries,
+            &self.new.entries,
+            &self.earlier.entries,
+        ];
+        let mut paths = layers.into_iter().flat_map(|it| paths_below(it, directory));
+        paths
+            .find(|it| !self.entries(it).has_same_content())
+            .cloned()
+    }
+
+    /// A persistent worker may have cached a named file for an earlier task, whose log has it instead.
+    fn changed_cached_file(&self) -> Option<WorkspacePath> {
+        let named = self
+            .earlier
+            .entries
+            .keys()
+            .chain(&self.earlier.shared_inputs);
+        let mut named = named
+            .filter(|it| self.files.new.is_persistent && !self.files.outputs.contains_key(*it));
+        named
+            .find(|it| !self.entries(it).has_same_content())
+            .cloned()
+    }
+
+    fn entries(&self, path: &WorkspacePath) -> EntryPair<'_> {
+        EntryPair(
+            self.files.new.manifest.entry(self.new, path),
+            self.files.earlier.manifest.entry(self.earlier, path),
+        )
     }
 }
 
-fn named_files(task: &WorkspaceTask) -> impl Iterator<Item = &WorkspacePath> {
-    task.entries.keys().chain(&task.shared_inputs)
-}
+impl EntryPair<'_> {
+    /// Also compares the targets of symbolic links.
+    fn has_same_type(self) -> bool {
+        match (self.0.map(|it| &it.kind), self.1.map(|it| &it.kind)) {
+            (Some(EntryKind::Symlink(new)), Some(EntryKind::Symlink(earlier))) => new == earlier,
+            (new, earlier) => new.map(discriminant) == earlier.map(discriminant),
+        }
+    }
 
-/// The paths that a task names, which may be directories or may not exist.
-fn named_roots(task: &WorkspaceTask) -> impl Iterator<Item = &WorkspacePath> {
-    task.items.iter().chain(&task.writable)
+    fn has_same_mode(self) -> bool {
+        self.0.map(|it| it.mode) == self.1.map(|it| it.mode)
+    }
+
+    /// Compares the size and the time of regular files.
+    fn has_same_stamp(self) -> bool {
+        let stamp = |entry: &WorkspaceEntry| match entry.kind {
+            EntryKind::File { len, .. } => Some((len, entry.modified)),
+            EntryKind::Directory(_) | EntryKind::Symlink(_) => None,
+        };
+        self.0.and_then(stamp) == self.1.and_then(stamp)
+    }
+
+    /// A placeholder can only have been moved or linked, so its stamp stands for its content.
+    fn has_same_content(self) -> bool {
+        let has_same_bytes = match content_hash(self.1) {
+            Some(earlier) => content_hash(self.0) == Some(earlier),
+            None => self.has_same_stamp(),
+        };
+        self.has_same_type() && self.has_same_mode() && has_same_bytes
+    }
 }
 
 pub(super) fn content_hash(entry: Option<&WorkspaceEntry>) -> Option<Hash> {
@@ -300,51 +308,28 @@ pub(super) fn content_hash(entry: Option<&WorkspaceEntry>) -> Option<Hash> {
     }
 }
 
-/// Whether two entries have the same type and mode, and for files the same content or else the same
-/// size and time.
-fn looks_the_same(new: Option<&WorkspaceEntry>, earlier: Option<&WorkspaceEntry>) -> bool {
-    let Some((new, earlier)) = new.zip(earlier) else {
-        return new.is_none() && earlier.is_none();
-    };
-    let has_same_mode = new.mode == earlier.mode;
-    match (&new.kind, &earlier.kind) {
-        (EntryKind::Directory(_), EntryKind::Directory(_)) => has_same_mode,
-        (EntryKind::Symlink(target), EntryKind::Symlink(earlier_target)) => {
-            target == earlier_target
+/// Whether a task that has `left` an output without reading it would leave the same if it found `new`.
+fn may_replace(new: Option<&WorkspaceEntry>, left: &EntryKind, kinds: AccessKinds) -> bool {
+    let Some(new) = new else { return true };
+    match (&new.kind, left) {
+        (EntryKind::File { .. }, EntryKind::File { .. }) if kinds == AccessKinds::WRITTEN => {
+            new.mode & OWNER_WRITE != 0 || new.kind == *left
         }
-        (
-            EntryKind::File { len, .. },
-            EntryKind::File {
-                len: earlier_len, ..
-            },
-        ) => {
-            let hashes = content_hash(Some(new)).zip(content_hash(Some(earlier)));
-            let is_unchanged = match hashes {
-                Some((hash, earlier_hash)) => hash == earlier_hash,
-                None => len == earlier_len && new.modified == earlier.modified,
-            };
-            has_same_mode && is_unchanged
+        // Without the content, a task sees only the size.
+        (EntryKind::File { len, .. }, EntryKind::File { len: left_len, .. })
+            if content_hash(Some(new)).is_none() =>
+        {
+            len == left_len
         }
-        _ => false,
+        (EntryKind::Directory(_), EntryKind::Directory(_)) => true,
+        (new, left) => new == left,
     }
 }
 
-fn has_same_content(new: Option<&WorkspaceEntry>, earlier: Option<&WorkspaceEntry>) -> bool {
-    looks_the_same(new, earlier) && content_hash(new) == content_hash(earlier)
-}
-
-/// Whether a task that found `earlier` and left `written` would leave the same if it found `new`.
-fn may_replace(
-    new: Option<&WorkspaceEntry>,
-    earlier: Option<&WorkspaceEntry>,
-    written: BlobRef,
-) -> bool {
-    let Some(EntryKind::File { len, content }) = new.map(|entry| &entry.kind) else {
-        return new.is_none() || looks_the_same(new, earlier);
-    };
-    match content {
-        FileContent::Sent(hash) => *hash == written.hash || Some(*hash) == content_hash(earlier),
-        FileContent::OutputPlaceholder => true,
-        FileContent::Placeholder => *len == written.len,
-    }
+fn paths_below<'a>(
+    entries: &'a WorkspaceEntries,
+    directory: &'a WorkspacePath,
+) -> impl Iterator<Item = &'a WorkspacePath> {
+    let following = entries.range(directory..).map(|(path, _)| path);
+    following.take_while(move |path| path.starts_with(directory))
 }

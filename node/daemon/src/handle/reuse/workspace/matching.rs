@@ -1,16 +1,16 @@
 //! Pairs the tasks of two workspace stages, and takes over the results that are still valid.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use swarm_api::display::short_id;
 use swarm_api::view::{RerunCause, SCANNED_FILE_BYTES_MAX};
 use swarm_protocol::lattice::{Segment, Span};
-use swarm_protocol::workspace::{WorkspacePath, WorkspaceTask, WorkspaceUsage};
+use swarm_protocol::workspace::{AccessKinds, WorkspacePath, WorkspaceTask};
 use swarm_protocol::{Hash, Program, StageSpec, TaskIndexRange, TaskParameterFiles, codec};
 use swarm_store::BlobStore;
 
 use super::comparison::{
-    FileDifference, StageWorkspace, TaskFootprint, WorkspaceComparison, content_hash,
+    FileDifference, StageWorkspace, TaskFootprint, TaskOutputs, WorkspaceComparison, content_hash,
 };
 use crate::handle::reuse::differences;
 use crate::handle::reuse::matching::is_success_of;
@@ -51,15 +51,6 @@ pub(super) struct ResultValidator<'a> {
 }
 
 impl WorkspaceStage<'_> {
-    pub(super) fn shares_task_with(self, other: Self) -> bool {
-        let identities: HashSet<_> = (0..self.spec().count)
-            .filter_map(|task| self.identity(task))
-            .collect();
-        (0..other.spec().count)
-            .filter_map(|task| other.identity(task))
-            .any(|it| identities.contains(&it))
-    }
-
     fn spec(&self) -> &StageSpec {
         self.job.stage(self.position)
     }
@@ -69,23 +60,11 @@ impl WorkspaceStage<'_> {
         outcome.is_some_and(|it| is_success_of(self.spec(), it))
     }
 
-    /// Equal for tasks that run the same commands or calls.
     fn identity(&self, task: u32) -> Option<Hash> {
-        if self.workspace.is_persistent {
-            return self.item_file(task, TASK_KEY_FILE);
+        match self.workspace.is_persistent {
+            true => call_identity(self.job, self.position, task),
+            false => self.workspace.task(task).map(command_identity),
         }
-        let commands = self.workspace.task(task)?.commands.iter();
-        let commands = Vec::from_iter(commands.map(|command| (&command.line, command.stdin)));
-        Some(Hash::of(&codec::encode(&commands)))
-    }
-
-    fn item_file(&self, task: u32, name: &str) -> Option<Hash> {
-        let TaskParameterFiles::Files(files) = &self.job.item(self.position, task)?.source else {
-            return None;
-        };
-        files
-            .iter()
-            .find_map(|file| (file.path == name).then_some(file.hash))
     }
 
     fn label(&self, task: u32) -> Option<String> {
@@ -107,6 +86,29 @@ impl WorkspaceStage<'_> {
         }
         stage
     }
+}
+
+/// Equal for tasks that run the same commands.
+pub(super) fn command_identity(task: &WorkspaceTask) -> Hash {
+    let commands = task
+        .commands
+        .iter()
+        .map(|command| (&command.line, command.stdin));
+    Hash::of(&codec::encode(&Vec::from_iter(commands)))
+}
+
+/// Equal for tasks of a persistent worker that make the same calls.
+pub(super) fn call_identity(job: &JobTasks, position: u16, task: u32) -> Option<Hash> {
+    item_file(job, position, task, TASK_KEY_FILE)
+}
+
+fn item_file(job: &JobTasks, position: u16, task: u32, name: &str) -> Option<Hash> {
+    let TaskParameterFiles::Files(files) = &job.item(position, task)?.source else {
+        return None;
+    };
+    files
+        .iter()
+        .find_map(|file| (file.path == name).then_some(file.hash))
 }
 
 /// Finds a successful earlier task for each new one. No two get the same.
@@ -149,7 +151,7 @@ pub(super) fn pair_tasks(new: WorkspaceStage<'_>, earlier: WorkspaceStage<'_>) -
 /// Describes what has changed for all tasks, apart from files.
 fn changed_definition(new: WorkspaceStage<'_>, earlier: WorkspaceStage<'_>) -> Option<String> {
     let id = short_id(&earlier.job.spec.name, earlier.job.job);
-    if earlier.workspace.manifest.reuse.is_none() {
+    if !earlier.workspace.manifest.is_reusable {
         return Some(format!("{id} ran without reuse"));
     }
     let mut changed = differences(
@@ -159,7 +161,9 @@ fn changed_definition(new: WorkspaceStage<'_>, earlier: WorkspaceStage<'_>) -> O
         &earlier.definition(),
     );
     changed.extend(new.workspace.changed_settings(earlier.workspace));
-    if new.item_file(0, FUNCTION_KEY_FILE) != earlier.item_file(0, FUNCTION_KEY_FILE) {
+    let function_key =
+        |it: WorkspaceStage<'_>| item_file(it.job, it.position, 0, FUNCTION_KEY_FILE);
+    if function_key(new) != function_key(earlier) {
         changed.push("the function, or a value that it uses,".to_owned());
     }
     match &changed[..] {
@@ -173,7 +177,7 @@ impl<'a> ResultValidator<'a> {
     pub(super) fn new(
         new: WorkspaceStage<'a>,
         earlier: WorkspaceStage<'a>,
-        outputs: &'a BTreeSet<WorkspacePath>,
+        outputs: &'a TaskOutputs,
         blobs: &'a BlobStore,
     ) -> Self {
         Self {
@@ -237,24 +241,10 @@ impl<'a> ResultValidator<'a> {
                     show(&path)
                 ),
             ),
-            Some(FileDifference::Unrelated(path)) => (
+            None if self.depends_on_new_position(definition, earlier_definition, footprint) => (
                 RerunCause::DefinitionChanged,
-                format!(
-                    "`{}` has changed; exclude it if that does not matter",
-                    show(&path)
-                ),
+                format!("its `{SEQUENCE_VARIABLE}` has changed"),
             ),
-            None if self.depends_on_new_position(
-                definition,
-                earlier_definition,
-                &footprint.usage,
-            ) =>
-            {
-                (
-                    RerunCause::DefinitionChanged,
-                    format!("its `{SEQUENCE_VARIABLE}` has changed"),
-                )
-            }
             None => {
                 let range = TaskIndexRange {
                     first: task,
@@ -274,7 +264,7 @@ impl<'a> ResultValidator<'a> {
         &mut self,
         task: &WorkspaceTask,
         earlier: &WorkspaceTask,
-        usage: &WorkspaceUsage,
+        footprint: &TaskFootprint,
     ) -> bool {
         let sequences =
             |task: &WorkspaceTask| Vec::from_iter(task.commands.iter().map(|it| it.sequence));
@@ -285,10 +275,9 @@ impl<'a> ResultValidator<'a> {
         let manifest = &self.new.workspace.manifest;
         let mut lines = task.commands.iter().map(|command| command.render(1));
         let mut values = manifest.variables.iter().map(|(_, value)| value.as_str());
-        let mut files = usage
-            .opened
-            .iter()
-            .filter_map(|path| content_hash(manifest.entry(task, path)));
+        let accesses = footprint.accesses.iter();
+        let read = accesses.filter(|(_, kinds)| kinds.contains(AccessKinds::READ));
+        let mut files = read.filter_map(|(path, _)| content_hash(manifest.entry(task, path)));
         let is_in_file = |hash| {
             let search = || {
                 let content = self.blobs.read(hash, SCANNED_FILE_BYTES_MAX);

@@ -1,33 +1,32 @@
 //! Reuse for the commands of `swarm run` and the calls of the Python SDK.
 //!
 //! Such a task has no declared inputs, so its key cannot be computed in advance. Instead, the change
-//! archive of an earlier task says which files it has used. `matching` pairs the tasks,
+//! archive of an earlier task has its access log. `matching` pairs the tasks,
 //! `archives` reads those, and `comparison` compares their files.
 //!
-//! Source: decision 0185.
+//! Source: decisions 0185 and 0191.
 
 mod archives;
 mod comparison;
 mod matching;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use swarm_api::format_error_chain;
-use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspacePath};
-use swarm_protocol::{NodeId, Program, StageSpec};
+use swarm_protocol::workspace::{WORKSPACE_BLOB_BYTES_MAX, WorkspaceTask};
+use swarm_protocol::{Hash, JobId, NodeId, Program, StageSpec};
 use tokio::time::timeout;
 
 use self::archives::read_footprints;
 use self::comparison::StageWorkspace;
-use self::matching::{ResultValidator, WorkspaceMatches, WorkspaceStage, pair_tasks};
+use self::matching::{
+    ResultValidator, WorkspaceMatches, WorkspaceStage, call_identity, command_identity, pair_tasks,
+};
 use super::EARLIER_JOB_TIMEOUT;
 use super::tasks::{JobTasks, StageTasks};
 use crate::blocking::blocking;
 use crate::handle::{NodeHandle, UserRequestError};
-
-/// The paths that earlier runs of the new job's tasks have changed, as far as they were searched.
-pub(super) type EarlierOutputs = BTreeSet<WorkspacePath>;
 
 /// A stage of the new job, and the stage of the same name in an earlier job.
 struct StagePair {
@@ -41,7 +40,6 @@ impl NodeHandle {
     pub(super) async fn take_workspace_results(
         &self,
         jobs: (JobTasks, JobTasks),
-        outputs: &mut EarlierOutputs,
     ) -> (JobTasks, JobTasks) {
         let jobs = Arc::new(jobs);
         let mut found = Vec::new();
@@ -52,10 +50,7 @@ impl NodeHandle {
             else {
                 continue;
             };
-            match self
-                .match_stage(&jobs, (position, earlier_position), outputs)
-                .await
-            {
+            match self.match_stage(&jobs, (position, earlier_position)).await {
                 Ok(matches) => found.extend(matches.map(|matches| (position, matches))),
                 Err(error) => {
                     let error = format_error_chain(&error);
@@ -80,7 +75,6 @@ impl NodeHandle {
         &self,
         jobs: &Arc<(JobTasks, JobTasks)>,
         positions: (u16, u16),
-        outputs: &mut EarlierOutputs,
     ) -> Result<Option<WorkspaceMatches>, UserRequestError> {
         let (new, earlier) = &**jobs;
         let new_workspace = self
@@ -97,10 +91,9 @@ impl NodeHandle {
             positions,
             workspaces,
         };
-        let (stages, pairs, is_earlier_run) = blocking(move || {
-            let (new, earlier) = (stages.new_stage(), stages.earlier_stage());
-            let (pairs, is_earlier_run) = (pair_tasks(new, earlier), new.shares_task_with(earlier));
-            (stages, pairs, is_earlier_run)
+        let (stages, pairs) = blocking(move || {
+            let pairs = pair_tasks(stages.new_stage(), stages.earlier_stage());
+            (stages, pairs)
         })
         .await;
 
@@ -109,25 +102,55 @@ impl NodeHandle {
             self.fetch_archives(&earlier.stages[usize::from(positions.1)])
                 .await;
         }
-        let (blobs, mut all_outputs) = (self.blobs.clone(), std::mem::take(outputs));
-        let (matches, all_outputs) = blocking(move || {
+        let blobs = self.blobs.clone();
+        let matches = blocking(move || {
             let earlier_tasks = &stages.jobs.1.stages[usize::from(positions.1)];
-            // Another step of a pipeline may have the same name, and its outputs are this one's inputs.
-            let footprints = match is_earlier_run {
-                true => read_footprints(&blobs, earlier_tasks, &mut all_outputs),
-                false => BTreeMap::new(),
+            let (footprints, outputs) = match is_promising {
+                true => read_footprints(&blobs, earlier_tasks),
+                false => Default::default(),
             };
-            let validator = ResultValidator::new(
-                stages.new_stage(),
-                stages.earlier_stage(),
-                &all_outputs,
-                &blobs,
-            );
-            (validator.run(pairs, &footprints), all_outputs)
-        })
-        .await;
-        *outputs = all_outputs;
-        Ok(Some(matches))
+            let validator =
+                ResultValidator::new(stages.new_stage(), stages.earlier_stage(), &outputs, &blobs);
+            validator.run(pairs, &footprints)
+        });
+        Ok(Some(matches.await))
+    }
+
+    /// The identities of a job's tasks that have no result. `None` unless it has a workspace.
+    pub(super) async fn open_task_identities(
+        &self,
+        job: &JobTasks,
+        holder: NodeId,
+    ) -> Result<Option<HashSet<Hash>>, UserRequestError> {
+        let stage = job.stage(0);
+        let (Program::Process(process), Some(blobs)) = (&stage.program, stage.program.workspace())
+        else {
+            return Ok(None);
+        };
+        let open = (0..stage.count).filter(|task| job.state(0, *task).is_none());
+        if process.persistent {
+            return Ok(Some(
+                open.filter_map(|task| call_identity(job, 0, task))
+                    .collect(),
+            ));
+        }
+        let tasks: Vec<WorkspaceTask> = self
+            .decode_blob(blobs.tasks, &[holder], WORKSPACE_BLOB_BYTES_MAX)
+            .await?;
+        let open = open.filter_map(|task| tasks.get(task as usize));
+        Ok(Some(open.map(command_identity).collect()))
+    }
+
+    /// Whether an earlier job has one of the `wanted` tasks. Reads neither its results nor its files.
+    pub(super) async fn has_any_task(
+        &self,
+        job: JobId,
+        wanted: &HashSet<Hash>,
+    ) -> Result<bool, UserRequestError> {
+        let (spec, _) = self.job(job).await?;
+        let earlier = self.load_items(job, &spec, spec.submitter).await?;
+        let identities = self.open_task_identities(&earlier, spec.submitter).await?;
+        Ok(identities.is_some_and(|it| !it.is_disjoint(wanted)))
     }
 
     async fn load_workspace(

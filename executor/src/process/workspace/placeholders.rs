@@ -33,12 +33,12 @@ pub(super) struct AccessMonitor {
 
 struct AccessQueue {
     inotify: Inotify,
-    log: Mutex<AccessLog>,
+    log: Mutex<InodeAccessLog>,
 }
 
 /// What happened to the watched inodes.
 #[derive(Default)]
-pub(super) struct AccessLog {
+pub(super) struct InodeAccessLog {
     by_watch: HashMap<WatchId, InodeAccess>,
     has_overflowed: bool,
     has_relinked_placeholder: bool,
@@ -63,8 +63,6 @@ pub(super) enum WatchedAccess {
     Open,
     /// Reading the file before writing to it.
     ReadBeforeWrite,
-    /// Opening the file, unless that is followed by a write before any read.
-    OpenUnlessOverwritten,
     /// Listing the directory.
     List,
 }
@@ -104,9 +102,6 @@ impl AccessMonitor {
             WatchedAccess::ReadBeforeWrite => {
                 inotify::ACCESS | inotify::CLOSE_NOWRITE | inotify::MODIFY | RELINKS
             }
-            WatchedAccess::OpenUnlessOverwritten => {
-                inotify::OPEN | inotify::ACCESS | inotify::CLOSE_NOWRITE | inotify::MODIFY
-            }
             WatchedAccess::List => inotify::ACCESS,
         };
         self.shared.inotify.watch(file, mask).map_err(|error| {
@@ -120,14 +115,14 @@ impl AccessMonitor {
     }
 
     /// Replaces the accesses since the last [`Self::take_log`] with `log`.
-    pub(super) fn replace_log(&self, log: AccessLog) -> io::Result<()> {
+    pub(super) fn replace_log(&self, log: InodeAccessLog) -> io::Result<()> {
         let discarded = self.shared.read_events();
         *self.shared.log.lock() = log;
         discarded
     }
 
     /// Returns the accesses since the previous call.
-    pub(super) fn take_log(&self) -> io::Result<AccessLog> {
+    pub(super) fn take_log(&self) -> io::Result<InodeAccessLog> {
         self.shared.read_events()?;
         Ok(std::mem::take(&mut self.shared.log.lock()))
     }
@@ -146,7 +141,7 @@ impl AccessQueue {
     }
 }
 
-impl AccessLog {
+impl InodeAccessLog {
     /// Whether events were lost, so that any watched inode may have been read.
     pub(super) const fn has_overflowed(&self) -> bool {
         self.has_overflowed
@@ -167,11 +162,6 @@ impl AccessLog {
             .iter()
             .filter(|(_, access)| access.uses_content());
         reads.map(|(watch, _)| *watch)
-    }
-
-    pub(super) fn deleted_watches(&self) -> impl Iterator<Item = WatchId> + '_ {
-        let deleted = self.by_watch.iter().filter(|(_, access)| access.is_deleted);
-        deleted.map(|(watch, _)| *watch)
     }
 
     fn record(&mut self, event: &InotifyEvent<'_>) {

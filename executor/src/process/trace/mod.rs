@@ -1,0 +1,30 @@
+//! Records the paths that the processes of a sandbox use.
+//!
+//! The sandbox's seccomp filter stops a process before each system call that takes a path, and a
+//! thread of the node notes the path through `ptrace`. Unlike a wait for a seccomp notification, such a
+//! stop cannot be interrupted by a signal.
+//!
+//! Invariant: the tracer changes no argument and no result, and passes every signal on.
+//!
+//! `tracer` follows the processes, `syscalls` lists the calls, `observer` interprets them, `lookup`
+//! resolves their paths, and `recorder` keeps the log.
+//!
+//! Source: decision 0191.
+
+#[cfg(target_os = "linux")]
+mod lookup;
+#[cfg(target_os = "linux")]
+mod observer;
+#[cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, reason = "there are no processes to trace")
+)]
+mod recorder;
+#[cfg(target_os = "linux")]
+pub(super) mod syscalls;
+#[cfg(target_os = "linux")]
+mod tracer;
+
+pub(super) use self::recorder::AccessRecorder;
+#[cfg(target_os = "linux")]
+pub(super) use self::tracer::SandboxTracer;

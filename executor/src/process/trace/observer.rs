@@ -1,0 +1,408 @@
+//! Interprets a system call that is about to be made, and records the paths that it uses.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::ffi::OsStringExt as _;
+use std::sync::Arc;
+use std::{fs, io};
+
+use libc::c_int;
+use swarm_protocol::workspace::{AccessKinds, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
+
+use super::lookup::{LookupState, PathLookup, SandboxRoot};
+use super::recorder::{AccessRecorder, PathAccess, PathOwner};
+use super::syscalls::{AT, LastSymlink, PLAIN, PathArgument, SECOND_AT, SyscallWidth, TracedCall};
+
+/// Memory is read in aligned blocks of this size, so that none crosses into an unmapped page.
+const BLOCK_BYTES: u64 = 256;
+/// Maximum number of paths that are remembered as leading only through read-only software.
+const KNOWN_SOFTWARE_PATHS_MAX: usize = 10_000;
+/// The size of `sockaddr_un`, which is the largest address of interest.
+const SOCKET_ADDRESS_BYTES_MAX: u64 = 110;
+/// How `/proc/net/tcp` writes the state of a listening socket.
+const LISTEN_STATE: &str = "0A";
+
+/// A system call of a stopped thread.
+pub(super) struct StoppedCall {
+    pub(super) thread: i32,
+    pub(super) width: SyscallWidth,
+    pub(super) number: u32,
+    pub(super) arguments: [u64; 6],
+}
+
+pub(super) struct SyscallObserver {
+    recorder: Arc<AccessRecorder>,
+    /// Opened at the first call, when the sandbox has its mounts.
+    root: Option<SandboxRoot>,
+    /// For paths whose resolution cannot change, where they lead if nothing is there.
+    software_paths: HashMap<(Vec<u8>, bool), Option<WorkspacePath>>,
+}
+
+/// What a call does, depending on what it finds.
+#[derive(Clone, Copy)]
+enum PathOperation {
+    Use(AccessKinds),
+    Execute,
+    /// Creates the path unless it exists, and then uses it.
+    OpenOrCreate(AccessKinds),
+    /// Fails if the path exists.
+    Create,
+    Overwrite,
+    /// Removes or renames the path.
+    TakeAway(AccessKinds),
+}
+
+impl SyscallObserver {
+    pub(super) fn new(recorder: Arc<AccessRecorder>) -> Self {
+        Self {
+            recorder,
+            root: None,
+            software_paths: HashMap::new(),
+        }
+    }
+
+    pub(super) fn observe(&mut self, call: io::Result<StoppedCall>) {
+        let Err(error) = call.and_then(|call| self.interpret(&call)) else {
+            return;
+        };
+        // The thread has been killed, or its call will fail for an invalid pointer or descriptor.
+        let is_harmless = matches!(
+            error.raw_os_error(),
+            Some(libc::ESRCH | libc::ENOENT | libc::EFAULT | libc::ENAMETOOLONG)
+        );
+        if !is_harmless {
+            tracing::debug!(%error, "cannot inspect a system call of a task");
+            self.recorder.mark_incomplete();
+        }
+    }
+
+    fn interpret(&mut self, call: &StoppedCall) -> io::Result<()> {
+        use PathOperation::{Create, Execute, Overwrite, TakeAway, Use};
+
+        let mut traced_calls = call.width.traced_calls();
+        // A task's own seccomp filter may stop other calls.
+        let Some((_, traced)) = traced_calls.find(|(number, _)| *number == call.number) else {
+            return Ok(());
+        };
+        match traced {
+            TracedCall::Use(path, last, kinds) => {
+                self.on_path(call, path, call.follows(last), Use(kinds))
+            }
+            TracedCall::StatAt => {
+                let follows = call.follows(LastSymlink::FollowUnlessFlag(3));
+                self.on_path(call, AT, follows, Use(AccessKinds::INSPECTED))
+            }
+            TracedCall::Open { path, flags } => self.on_open(call, path, call.integer(flags)),
+            TracedCall::OpenHow => {
+                let mut flags = [0; size_of::<u64>()];
+                call.read_memory(call.arguments[2], &mut flags)?;
+                self.on_open(call, AT, u64::from_ne_bytes(flags) as c_int)
+            }
+            TracedCall::Truncate => self.on_path(call, PLAIN, true, Overwrite),
+            TracedCall::Execute(path) => self.on_path(call, path, true, Execute),
+            TracedCall::Create(path) => self.on_path(call, path, false, Create),
+            TracedCall::Link(source, path) => {
+                self.on_path(call, source, false, Use(AccessKinds::READ))?;
+                self.on_path(call, source, true, Use(AccessKinds::READ))?;
+                self.on_path(call, path, false, Create)
+            }
+            TracedCall::Remove(path) => {
+                self.on_path(call, path, false, TakeAway(AccessKinds::REMOVED))
+            }
+            TracedCall::Rename(source, path) => {
+                self.on_path(call, source, false, TakeAway(AccessKinds::MOVED))?;
+                self.on_path(call, path, false, Overwrite)
+            }
+            TracedCall::RenameWithFlags => {
+                let at_destination = match call.integer(4).cast_unsigned() {
+                    flags if flags & libc::RENAME_EXCHANGE != 0 => TakeAway(AccessKinds::MOVED),
+                    flags if flags & libc::RENAME_NOREPLACE != 0 => Create,
+                    _ => Overwrite,
+                };
+                self.on_path(call, AT, false, TakeAway(AccessKinds::MOVED))?;
+                self.on_path(call, SECOND_AT, false, at_destination)
+            }
+            TracedCall::List => self.on_descriptor(call, AccessKinds::LISTED),
+            TracedCall::Lock | TracedCall::FileControl => {
+                self.on_descriptor(call, AccessKinds::LOCKED)
+            }
+            TracedCall::Connect => self.on_connect(call),
+            TracedCall::Ptrace => {
+                self.recorder.record_ptrace();
+                Ok(())
+            }
+        }
+    }
+
+    fn on_open(&mut self, call: &StoppedCall, path: PathArgument, flags: c_int) -> io::Result<()> {
+        let has = |flag| flags & flag == flag;
+        let access_mode = flags & (libc::O_WRONLY | libc::O_RDWR);
+        let kinds = match access_mode {
+            _ if has(libc::O_PATH) || has(libc::O_DIRECTORY) => AccessKinds::LOOKED_UP,
+            libc::O_WRONLY if has(libc::O_APPEND) => AccessKinds::APPENDED,
+            libc::O_RDWR if has(libc::O_APPEND) => AccessKinds::APPENDED | AccessKinds::READ,
+            // Writing into a file keeps the rest of its content.
+            _ => AccessKinds::READ,
+        };
+        let operation = match has(libc::O_CREAT) {
+            true if has(libc::O_EXCL) => PathOperation::Create,
+            true if has(libc::O_TRUNC) => PathOperation::Overwrite,
+            true => PathOperation::OpenOrCreate(kinds),
+            false if has(libc::O_TRUNC) => {
+                PathOperation::TakeAway(AccessKinds::WRITTEN | AccessKinds::LOOKED_UP)
+            }
+            false => PathOperation::Use(kinds),
+        };
+        let follows = !(has(libc::O_NOFOLLOW) || has(libc::O_CREAT | libc::O_EXCL));
+        self.on_path(call, path, follows, operation)
+    }
+
+    fn on_path(
+        &mut self,
+        call: &StoppedCall,
+        argument: PathArgument,
+        follows_last: bool,
+        operation: PathOperation,
+    ) -> io::Result<()> {
+        let text = call.read_string(call.arguments[argument.path])?;
+        // An empty path stands for a descriptor, whose file is in the log already.
+        if text.is_empty() {
+            return Ok(());
+        }
+        let directory = argument.directory.map(|it| call.integer(it));
+        let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
+        let lookup = self.record(call, text, follows_last, operation)?;
+        // The kernel opens the interpreter of a script by itself.
+        if matches!(operation, PathOperation::Execute)
+            && let Some(interpreter) = lookup.and_then(|it| it.interpreter())
+        {
+            let text = call.make_absolute(interpreter, libc::AT_FDCWD)?;
+            self.record(call, text, true, operation)?;
+        }
+        Ok(())
+    }
+
+    fn on_descriptor(&self, call: &StoppedCall, kinds: AccessKinds) -> io::Result<()> {
+        if let Ok(path) = WorkspacePath::new(call.path_of(call.integer(0))?)
+            && self.recorder.owner_of(&path) == PathOwner::Workspace
+        {
+            self.recorder.record(path, PathAccess::of(kinds));
+        }
+        Ok(())
+    }
+
+    fn on_connect(&mut self, call: &StoppedCall) -> io::Result<()> {
+        let len = u64::from(call.integer(2).cast_unsigned()).min(SOCKET_ADDRESS_BYTES_MAX);
+        let mut address = vec![0; len as usize];
+        call.read_memory(call.arguments[1], &mut address)?;
+        let Some((family, address)) = address.split_first_chunk() else {
+            return Ok(());
+        };
+        let family = c_int::from(u16::from_ne_bytes(*family));
+        if family == libc::AF_UNIX {
+            let text = address.split(|byte| *byte == 0).next().unwrap_or_default();
+            if !text.is_empty() {
+                let text = call.make_absolute(text.to_vec(), libc::AT_FDCWD)?;
+                self.record(call, text, true, PathOperation::Use(AccessKinds::LOOKED_UP))?;
+            }
+        } else if let Some(port) = local_port(family, address) {
+            self.recorder
+                .record_connection(port, || is_listening(call.thread, port));
+        }
+        Ok(())
+    }
+
+    /// Returns the lookup if it has led into the workspace.
+    fn record(
+        &mut self,
+        call: &StoppedCall,
+        text: Vec<u8>,
+        follows_last: bool,
+        operation: PathOperation,
+    ) -> io::Result<Option<PathLookup>> {
+        let (recorder, key) = (&self.recorder, (text, follows_last));
+        if let Some(missing) = self.software_paths.get(&key) {
+            missing
+                .iter()
+                .for_each(|it| recorder.record_missing_software(it.clone()));
+            return Ok(None);
+        }
+        let root = match &mut self.root {
+            Some(root) => root,
+            none => none.insert(SandboxRoot::of_thread(call.thread)?),
+        };
+        let Some(lookup) = root.look_up(&key.0, follows_last) else {
+            return Ok(None);
+        };
+        let mut is_constant = true;
+        for detour in &lookup.detours {
+            let owner = recorder.owner_of(detour);
+            is_constant &= owner == PathOwner::Software;
+            if owner == PathOwner::Workspace {
+                recorder.record(detour.clone(), PathAccess::of(AccessKinds::LOOKED_UP));
+            }
+        }
+        match recorder.owner_of(&lookup.path) {
+            PathOwner::Workspace => {
+                let (path, access) = operation.access_for(&lookup);
+                recorder.record(path, access);
+                return Ok(Some(lookup));
+            }
+            PathOwner::Software => {
+                let is_found = matches!(lookup.state, LookupState::Found { .. });
+                let missing = (!is_found).then_some(lookup.path);
+                missing
+                    .iter()
+                    .for_each(|it| recorder.record_missing_software(it.clone()));
+                if is_constant && self.software_paths.len() < KNOWN_SOFTWARE_PATHS_MAX {
+                    self.software_paths.insert(key, missing);
+                }
+            }
+            PathOwner::SharedDirectory => {}
+        }
+        Ok(None)
+    }
+}
+
+impl PathOperation {
+    fn access_for(self, lookup: &PathLookup) -> (WorkspacePath, PathAccess) {
+        let replacing = |kinds| PathAccess {
+            kinds,
+            replaces: true,
+        };
+        let access = match (self, lookup.state) {
+            // Only the directory decides whether the file can be created.
+            (Self::Create | Self::Overwrite | Self::OpenOrCreate(_), LookupState::Unreachable) => {
+                let directory = lookup.path.parent().unwrap_or_else(WorkspacePath::root);
+                return (directory, PathAccess::of(AccessKinds::LOOKED_UP));
+            }
+            (Self::Create, LookupState::Absent) | (Self::Overwrite, _) => {
+                replacing(AccessKinds::WRITTEN)
+            }
+            (Self::Create, _) => PathAccess::of(AccessKinds::LOOKED_UP),
+            (Self::OpenOrCreate(kinds), LookupState::Absent) => {
+                PathAccess::of(kinds | AccessKinds::CREATED)
+            }
+            (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
+            (Self::Execute, _) => PathAccess::of(AccessKinds::READ),
+            (Self::TakeAway(kinds), _) => replacing(kinds),
+        };
+        (lookup.path.clone(), access)
+    }
+}
+
+impl StoppedCall {
+    const fn integer(&self, position: usize) -> c_int {
+        self.arguments[position] as c_int
+    }
+
+    const fn follows(&self, last: LastSymlink) -> bool {
+        match last {
+            LastSymlink::Follow => true,
+            LastSymlink::NoFollow => false,
+            LastSymlink::FollowUnlessFlag(flags) => {
+                self.integer(flags) & libc::AT_SYMLINK_NOFOLLOW == 0
+            }
+        }
+    }
+
+    /// The path of a descriptor in the sandbox, or of the working directory for `AT_FDCWD`.
+    fn path_of(&self, descriptor: c_int) -> io::Result<Vec<u8>> {
+        let link = match descriptor {
+            libc::AT_FDCWD => format!("/proc/{}/cwd", self.thread),
+            _ => format!("/proc/{}/fd/{descriptor}", self.thread),
+        };
+        Ok(fs::read_link(link)?.into_os_string().into_vec())
+    }
+
+    /// Also resolves the links by which a process refers to its own directory and descriptors.
+    fn make_absolute(&self, text: Vec<u8>, directory: c_int) -> io::Result<Vec<u8>> {
+        let (directory, rest) = match own_link(&text) {
+            Some(link) => link,
+            None if text.starts_with(b"/") => return Ok(text),
+            None => (directory, &text[..]),
+        };
+        let base = self.path_of(directory)?;
+        Ok(match rest {
+            // A pipe or a socket.
+            _ if !base.starts_with(b"/") => b"/dev".to_vec(),
+            [] => base,
+            _ => [&base[..], b"/", rest].concat(),
+        })
+    }
+
+    fn read_string(&self, mut address: u64) -> io::Result<Vec<u8>> {
+        let mut text = Vec::new();
+        while text.len() <= WORKSPACE_PATH_BYTES_MAX {
+            let mut block = [0; BLOCK_BYTES as usize];
+            let block = &mut block[(address % BLOCK_BYTES) as usize..];
+            self.read_memory(address, block)?;
+            if let Some(end) = block.iter().position(|byte| *byte == 0) {
+                text.extend_from_slice(&block[..end]);
+                return Ok(text);
+            }
+            text.extend_from_slice(block);
+            address = address.wrapping_add(block.len() as u64);
+        }
+        Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG))
+    }
+
+    #[expect(unsafe_code, reason = "rustix lacks `process_vm_readv`")]
+    fn read_memory(&self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let local = libc::iovec {
+            iov_base: buffer.as_mut_ptr().cast(),
+            iov_len: buffer.len(),
+        };
+        let remote = libc::iovec {
+            iov_base: std::ptr::without_provenance_mut(address as usize),
+            iov_len: buffer.len(),
+        };
+        // SAFETY: the kernel writes only to `buffer`, and checks the other process's address.
+        let len = unsafe {
+            libc::process_vm_readv(self.thread, &raw const local, 1, &raw const remote, 1, 0)
+        };
+        match usize::try_from(len) {
+            Ok(len) if len == buffer.len() => Ok(()),
+            Ok(_) => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+            Err(_) => Err(io::Error::last_os_error()),
+        }
+    }
+}
+
+/// Splits a path such as `/proc/self/fd/3/a` into the descriptor and the rest.
+fn own_link(text: &[u8]) -> Option<(c_int, &[u8])> {
+    if let Some(rest) = text.strip_prefix(b"/proc/self/cwd/") {
+        return Some((libc::AT_FDCWD, rest));
+    }
+    let in_proc = text.strip_prefix(b"/proc/self/fd/");
+    let mut parts = in_proc
+        .or(text.strip_prefix(b"/dev/fd/"))?
+        .splitn(2, |byte| *byte == b'/');
+    let descriptor = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    Some((descriptor, parts.next().unwrap_or_default()))
+}
+
+/// The port of a socket address after its family, if the address is this machine's.
+fn local_port(family: c_int, address: &[u8]) -> Option<u16> {
+    let (port, rest) = address.split_first_chunk()?;
+    let host: IpAddr = match family {
+        libc::AF_INET => Ipv4Addr::from(*rest.first_chunk::<4>()?).into(),
+        // The flow label comes first.
+        libc::AF_INET6 => Ipv6Addr::from(*rest.get(4..)?.first_chunk::<16>()?).to_canonical(),
+        _ => return None,
+    };
+    let port = u16::from_be_bytes(*port);
+    (port != 0 && (host.is_loopback() || host.is_unspecified())).then_some(port)
+}
+
+fn is_listening(thread: i32, port: u16) -> bool {
+    let suffix = format!(":{port:04X}");
+    let is_listener = |line: &str| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        matches!(fields[..], [_, local, _, LISTEN_STATE, ..] if local.ends_with(&suffix))
+    };
+    ["tcp", "tcp6"].iter().any(|name| {
+        let table = fs::read_to_string(format!("/proc/{thread}/net/{name}"));
+        table.is_ok_and(|table| table.lines().any(is_listener))
+    })
+}

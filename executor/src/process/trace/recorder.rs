@@ -1,0 +1,209 @@
+//! Collects the accesses of a workspace's processes.
+//!
+//! Invariant: an access that is not recorded makes the log [incomplete](AccessLog::is_incomplete).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use parking_lot::Mutex;
+use swarm_protocol::workspace::{ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, WorkspacePath};
+
+/// Maximum number of paths that are remembered as missing from the installed software. They only
+/// serve as hints, and the latest are the most likely causes of a failure.
+const MISSING_SOFTWARE_MAX: usize = 200;
+
+/// The accesses since the start of a task or of a persistent worker. It outlives their sandboxes.
+#[derive(Default)]
+pub(in crate::process) struct AccessRecorder {
+    /// Where the job's environment is mounted in the workspace.
+    software_mounts: BTreeSet<WorkspacePath>,
+    /// Where tasks use the real files.
+    shared_mounts: BTreeSet<WorkspacePath>,
+    state: Mutex<RecordedAccesses>,
+}
+
+/// What a system call is about to do with a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PathAccess {
+    pub(super) kinds: AccessKinds,
+    /// Whether the original is no longer at the path afterwards.
+    pub(super) replaces: bool,
+}
+
+/// Who provides the files at a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PathOwner {
+    Workspace,
+    /// The node's system directories, or the job's environment.
+    Software,
+    SharedDirectory,
+}
+
+#[derive(Default)]
+struct RecordedAccesses {
+    paths: HashMap<WorkspacePath, PathAccess>,
+    path_bytes: usize,
+    missing_software: Vec<WorkspacePath>,
+    /// Whether the latest connection to each port of `localhost` has found a server.
+    local_ports: BTreeMap<u16, bool>,
+    is_incomplete: bool,
+    has_called_ptrace: bool,
+}
+
+impl AccessRecorder {
+    pub(in crate::process) fn new(
+        software_mounts: BTreeSet<WorkspacePath>,
+        shared_mounts: BTreeSet<WorkspacePath>,
+    ) -> Self {
+        Self {
+            software_mounts,
+            shared_mounts,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Forgets everything, because no process of an earlier task is left.
+    pub(in crate::process) fn clear(&self) {
+        *self.state.lock() = RecordedAccesses::default();
+    }
+
+    /// Starts the next task of a persistent worker. `inherit` returns those of a path's accesses that
+    /// still count, or `None` if the path is as the worker has left it.
+    pub(in crate::process) fn begin_next_task(
+        &self,
+        inherit: impl Fn(&WorkspacePath, AccessKinds) -> Option<AccessKinds>,
+    ) {
+        let mut state = self.state.lock();
+        state.paths.retain(|path, access| {
+            if let Some(kinds) = inherit(path, access.kinds) {
+                *access = PathAccess::of(kinds);
+            }
+            !access.kinds.is_empty()
+        });
+        state.path_bytes = state.paths.keys().map(|it| it.as_bytes().len()).sum();
+        state.missing_software.clear();
+        state.local_ports.clear();
+    }
+
+    /// Adds what a task did before its checkpoint.
+    pub(in crate::process) fn restore(&self, log: AccessLog) {
+        for (path, kinds) in log.paths {
+            let replaces = kinds.intersects(AccessKinds::WRITTEN | AccessKinds::REMOVED);
+            self.record(path, PathAccess { kinds, replaces });
+        }
+        self.state.lock().is_incomplete |= log.is_incomplete;
+    }
+
+    /// The log so far, with the paths that `is_wanted` accepts.
+    pub(in crate::process) fn log(
+        &self,
+        is_wanted: impl Fn(&WorkspacePath, AccessKinds) -> bool,
+    ) -> AccessLog {
+        let state = self.state.lock();
+        let paths = state.paths.iter();
+        let wanted = paths.filter(|(path, access)| is_wanted(path, access.kinds));
+        let latest_missing = state.missing_software.iter().rev();
+        AccessLog {
+            paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
+            missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
+            is_incomplete: state.is_incomplete,
+            has_called_ptrace: state.has_called_ptrace,
+        }
+    }
+
+    /// Empty if the path has not been used.
+    pub(in crate::process) fn kinds(&self, path: &WorkspacePath) -> AccessKinds {
+        let state = self.state.lock();
+        state.paths.get(path).map(|it| it.kinds).unwrap_or_default()
+    }
+
+    pub(in crate::process) fn path_count(&self) -> usize {
+        self.state.lock().paths.len()
+    }
+
+    /// Whether a process has connected to a port of `localhost` on which it never found a server.
+    pub(in crate::process) fn has_unserved_port(&self) -> bool {
+        self.state.lock().local_ports.values().any(|it| !it)
+    }
+
+    pub(super) fn owner_of(&self, path: &WorkspacePath) -> PathOwner {
+        if path.mount_point().is_none() {
+            return PathOwner::Software;
+        }
+        for ancestor in path.ancestors() {
+            if self.shared_mounts.contains(&ancestor) {
+                return PathOwner::SharedDirectory;
+            }
+            if self.software_mounts.contains(&ancestor) {
+                return PathOwner::Software;
+            }
+        }
+        PathOwner::Workspace
+    }
+
+    pub(super) fn record(&self, path: WorkspacePath, access: PathAccess) {
+        let state = &mut *self.state.lock();
+        if let Some(known) = state.paths.get_mut(&path) {
+            // A new directory may stand for one that the user has, with other entries.
+            known.kinds |= match known.replaces {
+                true => access.kinds & (AccessKinds::LISTED | AccessKinds::WRITTEN),
+                false => access.kinds,
+            };
+            known.replaces |= access.replaces;
+        } else if state.path_bytes + path.as_bytes().len() > ACCESS_LOG_BYTES_MAX {
+            state.is_incomplete = true;
+        } else {
+            state.path_bytes += path.as_bytes().len();
+            state.paths.insert(path, access);
+        }
+    }
+
+    pub(super) fn record_missing_software(&self, path: WorkspacePath) {
+        let missing = &mut self.state.lock().missing_software;
+        if missing.len() == 2 * MISSING_SOFTWARE_MAX {
+            missing.drain(..MISSING_SOFTWARE_MAX);
+        }
+        missing.push(path);
+    }
+
+    /// `has_server` is not called for a port that is known to have had one.
+    pub(super) fn record_connection(&self, port: u16, has_server: impl FnOnce() -> bool) {
+        if self.state.lock().local_ports.get(&port) != Some(&true) {
+            let is_served = has_server();
+            self.state.lock().local_ports.insert(port, is_served);
+        }
+    }
+
+    pub(super) fn record_ptrace(&self) {
+        self.state.lock().has_called_ptrace = true;
+    }
+
+    pub(super) fn mark_incomplete(&self) {
+        self.state.lock().is_incomplete = true;
+    }
+}
+
+impl PathAccess {
+    /// An access that leaves the original in place.
+    pub(super) const fn of(kinds: AccessKinds) -> Self {
+        Self {
+            kinds,
+            replaces: false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_that_exceeds_its_limit_says_so() {
+        let recorder = AccessRecorder::default();
+        let long_name = "x".repeat(4000);
+        for number in 0..=ACCESS_LOG_BYTES_MAX / long_name.len() {
+            let path = WorkspacePath::new(format!("/work/{number}{long_name}")).unwrap();
+            recorder.record(path, PathAccess::of(AccessKinds::READ));
+        }
+        assert!(recorder.log(|_, _| false).is_incomplete);
+    }
+}

@@ -1,0 +1,178 @@
+//! The system calls that are traced, and where they have their paths.
+
+use swarm_protocol::workspace::AccessKinds;
+
+use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
+use self::TracedCall::{
+    Connect, Create, Execute, FileControl, Link, List, Lock, Open, OpenHow, Ptrace, Remove, Rename,
+    RenameWithFlags, StatAt, Truncate, Use,
+};
+
+/// What a system call does. Numbers are the positions of arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::process) enum TracedCall {
+    Use(PathArgument, LastSymlink, AccessKinds),
+    /// `fstatat`, which some C libraries also use for `fstat`.
+    StatAt,
+    Open {
+        path: PathArgument,
+        flags: usize,
+    },
+    /// `openat2`, whose flags are in a structure.
+    OpenHow,
+    /// `creat`.
+    Truncate,
+    Execute(PathArgument),
+    /// Creates something, unless the path exists.
+    Create(PathArgument),
+    Link(PathArgument, PathArgument),
+    Remove(PathArgument),
+    Rename(PathArgument, PathArgument),
+    RenameWithFlags,
+    List,
+    Lock,
+    /// `fcntl`, which is traced only for the [`LOCK_COMMANDS`].
+    FileControl,
+    Connect,
+    Ptrace,
+}
+
+/// The positions of a path, and of the descriptor to which it is relative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::process) struct PathArgument {
+    pub(super) directory: Option<usize>,
+    pub(super) path: usize,
+}
+
+/// Whether a call follows a symbolic link at the end of its path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::process) enum LastSymlink {
+    Follow,
+    NoFollow,
+    /// Unless this argument has `AT_SYMLINK_NOFOLLOW`.
+    FollowUnlessFlag(usize),
+}
+
+/// One of the two sets of system call numbers that a machine has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::process) enum SyscallWidth {
+    Native = 0,
+    Compat32 = 1,
+}
+
+/// `F_SETLK` and `F_SETLKW`, their 64-bit variants, and those for open file descriptions.
+pub(in crate::process) const LOCK_COMMANDS: [u32; 6] = [6, 7, 13, 14, 37, 38];
+
+pub(super) const PLAIN: PathArgument = PathArgument::plain(0);
+pub(super) const AT: PathArgument = PathArgument::at(0);
+const SECOND: PathArgument = PathArgument::plain(1);
+pub(super) const SECOND_AT: PathArgument = PathArgument::at(2);
+const INSPECTED: AccessKinds = AccessKinds::INSPECTED;
+const LOOKED_UP: AccessKinds = AccessKinds::LOOKED_UP;
+const READ: AccessKinds = AccessKinds::READ;
+/// The architecture lacks the call.
+const NONE: u32 = u32::MAX;
+/// The column of [`CALLS`] that has this machine's native numbers.
+const NATIVE_COLUMN: usize = if cfg!(target_arch = "x86_64") { 0 } else { 2 };
+
+/// Each call with its numbers on x86-64, i386, AArch64 and 32-bit Arm.
+const CALLS: &[([u32; 4], TracedCall)] = &[
+    (
+        [2, 5, NONE, 5],
+        Open {
+            path: PLAIN,
+            flags: 1,
+        },
+    ), // open
+    ([257, 295, 56, 322], Open { path: AT, flags: 2 }), // openat
+    ([437, 437, 437, 437], OpenHow),                    // openat2
+    ([85, 8, NONE, 8], Truncate),                       // creat
+    ([4, 106, NONE, 106], Use(PLAIN, Follow, INSPECTED)), // stat
+    ([NONE, 195, NONE, 195], Use(PLAIN, Follow, INSPECTED)), // stat64
+    ([6, 107, NONE, 107], Use(PLAIN, NoFollow, INSPECTED)), // lstat
+    ([NONE, 196, NONE, 196], Use(PLAIN, NoFollow, INSPECTED)), // lstat64
+    ([262, 300, 79, 327], StatAt),                      // newfstatat
+    (
+        [332, 383, 291, 397],
+        Use(AT, FollowUnlessFlag(2), INSPECTED),
+    ), // statx
+    ([21, 33, NONE, 33], Use(PLAIN, Follow, LOOKED_UP)), // access
+    ([269, 307, 48, 334], Use(AT, Follow, LOOKED_UP)),  // faccessat
+    (
+        [439, 439, 439, 439],
+        Use(AT, FollowUnlessFlag(3), LOOKED_UP),
+    ), // faccessat2
+    ([89, 85, NONE, 85], Use(PLAIN, NoFollow, LOOKED_UP)), // readlink
+    ([267, 305, 78, 332], Use(AT, NoFollow, LOOKED_UP)), // readlinkat
+    ([80, 12, 49, 12], Use(PLAIN, Follow, LOOKED_UP)),  // chdir
+    ([137, 99, 43, 99], Use(PLAIN, Follow, LOOKED_UP)), // statfs
+    ([NONE, 268, NONE, 266], Use(PLAIN, Follow, LOOKED_UP)), // statfs64
+    ([90, 15, NONE, 15], Use(PLAIN, Follow, LOOKED_UP)), // chmod
+    ([268, 306, 53, 333], Use(AT, Follow, LOOKED_UP)),  // fchmodat
+    (
+        [452, 452, 452, 452],
+        Use(AT, FollowUnlessFlag(3), LOOKED_UP),
+    ), // fchmodat2
+    ([92, 212, NONE, 212], Use(PLAIN, Follow, LOOKED_UP)), // chown
+    ([94, 198, NONE, 198], Use(PLAIN, NoFollow, LOOKED_UP)), // lchown
+    ([260, 298, 54, 325], Use(AT, FollowUnlessFlag(4), LOOKED_UP)), // fchownat
+    ([132, 30, NONE, NONE], Use(PLAIN, Follow, LOOKED_UP)), // utime
+    ([235, 271, NONE, 269], Use(PLAIN, Follow, LOOKED_UP)), // utimes
+    ([280, 320, 88, 348], Use(AT, FollowUnlessFlag(3), LOOKED_UP)), // utimensat
+    (
+        [NONE, 412, NONE, 412],
+        Use(AT, FollowUnlessFlag(3), LOOKED_UP),
+    ), // utimensat_time64
+    ([76, 92, 45, 92], Use(PLAIN, Follow, READ)),       // truncate
+    ([NONE, 193, NONE, 193], Use(PLAIN, Follow, READ)), // truncate64
+    ([59, 11, 221, 11], Execute(PLAIN)),                // execve
+    ([322, 358, 281, 387], Execute(AT)),                // execveat
+    ([78, 141, NONE, 141], List),                       // getdents
+    ([217, 220, 61, 217], List),                        // getdents64
+    ([83, 39, NONE, 39], Create(PLAIN)),                // mkdir
+    ([258, 296, 34, 323], Create(AT)),                  // mkdirat
+    ([133, 14, NONE, 14], Create(PLAIN)),               // mknod
+    ([259, 297, 33, 324], Create(AT)),                  // mknodat
+    ([88, 83, NONE, 83], Create(SECOND)),               // symlink
+    ([266, 304, 36, 331], Create(PathArgument::at(1))), // symlinkat
+    ([86, 9, NONE, 9], Link(PLAIN, SECOND)),            // link
+    ([265, 303, 37, 330], Link(AT, SECOND_AT)),         // linkat
+    ([87, 10, NONE, 10], Remove(PLAIN)),                // unlink
+    ([84, 40, NONE, 40], Remove(PLAIN)),                // rmdir
+    ([263, 301, 35, 328], Remove(AT)),                  // unlinkat
+    ([82, 38, NONE, 38], Rename(PLAIN, SECOND)),        // rename
+    ([264, 302, 38, 329], Rename(AT, SECOND_AT)),       // renameat
+    ([316, 353, 276, 382], RenameWithFlags),            // renameat2
+    ([73, 143, 32, 143], Lock),                         // flock
+    ([72, 55, 25, 55], FileControl),                    // fcntl
+    ([NONE, 221, NONE, 221], FileControl),              // fcntl64
+    ([42, 362, 203, 283], Connect),                     // connect
+    ([101, 26, 117, 26], Ptrace),                       // ptrace
+];
+
+impl PathArgument {
+    const fn plain(path: usize) -> Self {
+        Self {
+            directory: None,
+            path,
+        }
+    }
+
+    const fn at(directory: usize) -> Self {
+        Self {
+            directory: Some(directory),
+            path: directory + 1,
+        }
+    }
+}
+
+impl SyscallWidth {
+    /// The traced calls, with their numbers.
+    pub(in crate::process) fn traced_calls(self) -> impl Iterator<Item = (u32, TracedCall)> {
+        let column = NATIVE_COLUMN + self as usize;
+        let calls = CALLS
+            .iter()
+            .map(move |(numbers, call)| (numbers[column], *call));
+        calls.filter(|(number, _)| *number != NONE)
+    }
+}

@@ -1,0 +1,158 @@
+//! Follows all processes of a sandbox with `ptrace`, on a thread of its own.
+//!
+//! Invariants:
+//! - The thread waits only for its own tracees, so it takes no exit status from the rest of the node.
+//! - If the thread ends early, the kernel kills the processes. None runs unobserved.
+
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::{io, thread};
+
+use libc::{c_int, c_long, pid_t};
+use procfs_core::process::Stat;
+use rustix::process::Pid;
+
+use super::AccessRecorder;
+use super::observer::{StoppedCall, SyscallObserver};
+use super::syscalls::SyscallWidth;
+use crate::process::proc_file::read_proc_file;
+use crate::process::seccomp::{NATIVE_ARCHITECTURE, X32_BIT};
+
+// The C libraries disagree about the type of a request, so these are passed to the kernel directly.
+const PTRACE_CONT: c_long = 7;
+const PTRACE_SEIZE: c_long = 0x4206;
+const PTRACE_LISTEN: c_long = 0x4208;
+const PTRACE_GET_SYSCALL_INFO: c_long = 0x420e;
+const PTRACE_EVENT_STOP: c_int = 128;
+const OPTIONS: c_int = libc::PTRACE_O_TRACESECCOMP
+    | libc::PTRACE_O_TRACEFORK
+    | libc::PTRACE_O_TRACEVFORK
+    | libc::PTRACE_O_TRACECLONE
+    | libc::PTRACE_O_EXITKILL;
+
+/// The thread that traces one sandbox. It ends with the sandbox's last process.
+pub(in crate::process) struct SandboxTracer {
+    thread_id: pid_t,
+}
+
+/// `struct ptrace_syscall_info` at a seccomp stop.
+#[derive(Default)]
+#[repr(C)]
+struct SyscallInfo {
+    _operation: u32,
+    architecture: u32,
+    _instruction_pointer: u64,
+    _stack_pointer: u64,
+    number: u64,
+    arguments: [u64; 6],
+    _filter_data: u64,
+}
+
+impl SandboxTracer {
+    /// Traces a sandbox's init process, which must be at its start gate, and all of its descendants.
+    pub(in crate::process) fn attach(init: Pid, recorder: Arc<AccessRecorder>) -> io::Result<Self> {
+        let (sender, attached) = channel();
+        let trace = move || {
+            let seized = request(PTRACE_SEIZE, init.as_raw_nonzero().get(), OPTIONS);
+            let _caller_has_left = sender.send(seized.map(|()| own_thread_id()));
+            follow(SyscallObserver::new(recorder));
+        };
+        thread::Builder::new().name("tracer".into()).spawn(trace)?;
+        let thread_id = attached.recv().map_err(io::Error::other)??;
+        Ok(Self { thread_id })
+    }
+
+    /// Whether no process is waiting for the tracer. Such a process looks as if it were suspended.
+    pub(in crate::process) fn is_idle(&self) -> bool {
+        let stat = read_proc_file::<Stat>(format!("/proc/self/task/{}/stat", self.thread_id));
+        stat.is_none_or(|it| it.state == 'S')
+    }
+}
+
+fn follow(mut observer: SyscallObserver) {
+    while let Some((thread, status)) = wait_for_tracee() {
+        if !libc::WIFSTOPPED(status) {
+            continue;
+        }
+        let signal = libc::WSTOPSIG(status);
+        // Requests fail only if the thread has been killed in the meantime.
+        let _killed = match status >> 16 {
+            0 => request(PTRACE_CONT, thread, signal),
+            libc::PTRACE_EVENT_SECCOMP => {
+                observer.observe(stopped_call(thread));
+                request(PTRACE_CONT, thread, 0)
+            }
+            // The process stays stopped until it receives SIGCONT, as it would without a tracer.
+            PTRACE_EVENT_STOP if signal != libc::SIGTRAP => request(PTRACE_LISTEN, thread, 0),
+            _ => request(PTRACE_CONT, thread, 0),
+        };
+    }
+}
+
+/// Returns `None` once there are no tracees.
+#[expect(unsafe_code, reason = "rustix lacks `__WNOTHREAD`")]
+fn wait_for_tracee() -> Option<(pid_t, c_int)> {
+    loop {
+        let mut status = 0;
+        // SAFETY: the call writes one integer to `status`.
+        let thread =
+            unsafe { libc::waitpid(-1, &raw mut status, libc::__WALL | libc::__WNOTHREAD) };
+        if thread > 0 {
+            return Some((thread, status));
+        }
+        if io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
+            return None;
+        }
+    }
+}
+
+/// Makes a request whose data is a number.
+#[expect(unsafe_code, reason = "rustix lacks `ptrace`")]
+fn request(operation: c_long, thread: pid_t, data: c_int) -> io::Result<()> {
+    let (thread, data) = (c_long::from(thread), c_long::from(data));
+    // SAFETY: none of these requests accesses this process's memory.
+    match unsafe { libc::syscall(libc::SYS_ptrace, operation, thread, 0_usize, data) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
+#[expect(unsafe_code, reason = "rustix lacks `ptrace`")]
+fn stopped_call(thread: pid_t) -> io::Result<StoppedCall> {
+    let mut info = SyscallInfo::default();
+    // SAFETY: the kernel writes at most the given number of bytes, and any bits are valid for `info`.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_ptrace,
+            PTRACE_GET_SYSCALL_INFO,
+            c_long::from(thread),
+            size_of::<SyscallInfo>(),
+            &raw mut info,
+        )
+    };
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    let (width, arguments) = match info.architecture {
+        NATIVE_ARCHITECTURE => (SyscallWidth::Native, info.arguments),
+        _ => (
+            SyscallWidth::Compat32,
+            info.arguments.map(|it| it & 0xffff_ffff),
+        ),
+    };
+    Ok(StoppedCall {
+        thread,
+        width,
+        number: info.number as u32 & !X32_BIT,
+        arguments,
+    })
+}
+
+#[expect(
+    unsafe_code,
+    reason = "the standard library hides the kernel's thread id"
+)]
+fn own_thread_id() -> pid_t {
+    // SAFETY: the call has no arguments and cannot fail.
+    unsafe { libc::gettid() }
+}

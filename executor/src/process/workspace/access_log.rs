@@ -1,0 +1,141 @@
+//! Selects the part of a task's accesses that its submitter needs.
+
+use std::fmt;
+use std::sync::Arc;
+
+use swarm_protocol::workspace::{
+    AccessKinds, AccessLog, FileChange, WorkspacePath, WorkspaceTask, WriteScope,
+};
+
+use super::tree::WorkspaceTree;
+use super::{WorkspaceDefinition, WorkspaceProgram};
+use crate::process::trace::AccessRecorder;
+
+/// Maximum total length of the paths in the log of a running task.
+const LIVE_LOG_BYTES_MAX: usize = 32 << 10;
+/// What the next task of a persistent worker may continue through a descriptor that is still open.
+const LASTING_ACCESSES: AccessKinds = AccessKinds::APPENDED.union(AccessKinds::LOCKED);
+
+/// Tells what a running task may have missed so far.
+#[derive(Clone)]
+pub struct LiveAccessLog {
+    recorder: Arc<AccessRecorder>,
+    definition: Arc<WorkspaceDefinition>,
+    task: Arc<WorkspaceTask>,
+}
+
+impl LiveAccessLog {
+    /// Returns some of the unverified paths, and of the entries that were used without being sent.
+    pub fn read(&self) -> AccessLog {
+        let Self {
+            definition, task, ..
+        } = self;
+        let mut log = self
+            .recorder
+            .log(|path, kinds| definition.may_be_missed(task, path, kinds));
+        let mut bytes = 0;
+        log.paths.retain(|path, _| {
+            bytes += path.as_bytes().len();
+            bytes <= LIVE_LOG_BYTES_MAX
+        });
+        log.missing_software.clear();
+        log
+    }
+}
+
+impl WorkspaceTree {
+    pub(super) fn live_access_log(&self) -> Option<LiveAccessLog> {
+        Some(LiveAccessLog {
+            recorder: Arc::clone(self.recorder.as_ref()?),
+            definition: Arc::clone(&self.definition),
+            task: Arc::clone(&self.task),
+        })
+    }
+
+    /// The log for the report of a task that has made these changes.
+    pub(super) fn access_log(&self, changes: &[FileChange], has_failed: bool) -> Option<AccessLog> {
+        let definition = &self.definition;
+        let is_changed =
+            |path: &WorkspacePath| changes.binary_search_by(|it| it.path.cmp(path)).is_ok();
+        let mut log = self.recorder.as_ref()?.log(|path, kinds| {
+            let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
+            definition.may_be_missed(&self.task, path, kinds)
+                || (is_used && is_changed(path))
+                || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))
+        });
+        if !has_failed {
+            log.missing_software.clear();
+        }
+        Some(log)
+    }
+
+    /// Starts the log of the task that follows `previous`.
+    ///
+    /// A persistent worker may remember what it has seen, so that still counts. The exception is the
+    /// files that were meant for the previous task.
+    pub(super) fn begin_access_log(&self, previous: &WorkspaceTask) {
+        let Some(recorder) = &self.recorder else {
+            return;
+        };
+        let manifest = &self.definition.manifest;
+        if self.definition.program() == WorkspaceProgram::Shell {
+            return recorder.clear();
+        }
+        recorder.begin_next_task(|path, kinds| {
+            let is_described = manifest.describes(previous, path);
+            let was_named =
+                previous.entries.contains_key(path) || previous.shared_inputs.contains(path);
+            if !is_described && manifest.write_scope(previous, path) == WriteScope::Scratch {
+                None
+            } else if is_described && (was_named || !manifest.is_reusable) {
+                Some(kinds & LASTING_ACCESSES)
+            } else {
+                Some(kinds & (AccessKinds::OBSERVED | LASTING_ACCESSES))
+            }
+        });
+    }
+
+    /// Whether a persistent worker has looked in vain for something that `task` gets from `next`.
+    pub(super) fn supplies_missed_path(
+        &self,
+        next: &WorkspaceDefinition,
+        task: &WorkspaceTask,
+    ) -> bool {
+        let is_supplied = |path: &WorkspacePath, kinds: AccessKinds| {
+            !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+                && next.manifest.entry(task, path).is_some()
+                && self.definition.is_unverified(&self.task, path, kinds)
+        };
+        let recorder = self.recorder.as_ref();
+        recorder.is_some_and(|it| !it.log(is_supplied).paths.is_empty())
+    }
+
+    /// Whether the task has truncated or replaced a file before anything else could see its content.
+    pub(super) fn is_overwritten_unread(&self, path: &WorkspacePath) -> bool {
+        let kinds = self.recorder.as_ref().map(|it| it.kinds(path));
+        let uses_content = AccessKinds::READ | AccessKinds::APPENDED | AccessKinds::MOVED;
+        kinds.is_some_and(|it| it.contains(AccessKinds::WRITTEN) && !it.intersects(uses_content))
+    }
+
+    fn is_own_scratch_file(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+        !kinds.intersects(AccessKinds::OBSERVED)
+            && self.write_scope(path, false) == WriteScope::Scratch
+    }
+}
+
+impl WorkspaceDefinition {
+    fn may_be_missed(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        self.manifest.is_unsent(task, path, kinds) || self.is_unverified(task, path, kinds)
+    }
+}
+
+impl fmt::Debug for LiveAccessLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LiveAccessLog").finish_non_exhaustive()
+    }
+}

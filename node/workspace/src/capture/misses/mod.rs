@@ -1,0 +1,458 @@
+//! Checks a task's access log against the user's files, and decides what to do about those that the
+//! task has missed.
+//!
+//! Invariants:
+//! - The log is untrusted. Outside the project and the named directories, only the user can have the
+//!   content of a file or the names in a directory sent.
+//! - An excluded file or a credential is never sent because a task has asked for it.
+//!
+//! `planning` turns misses into additions and questions, and `extension` adds them to a workspace.
+//!
+//! Source: decision 0191.
+
+mod extension;
+mod planning;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::SystemTime;
+
+use rustix::fs::Access;
+use serde::{Deserialize, Serialize};
+use swarm_protocol::workspace::{
+    AccessKinds, AccessLog, WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
+    WorkspaceViolation, WriteScope,
+};
+
+pub use self::extension::AddedFiles;
+pub use self::planning::PathToAskFor;
+use super::file_system::{LocalFileSystem, ResolvedPath, local_path};
+use crate::selector::{
+    FileSelector, IgnorePatternError, WithheldFileReason, is_temporary_directory,
+};
+
+/// Maximum size of the files that a workspace gets without a question because tasks need them.
+pub const AUTOMATIC_BYTES_MAX: u64 = 1_000_000_000;
+/// The corresponding limit on the number of files, and on that of listed names.
+pub const AUTOMATIC_ENTRIES_MAX: usize = 50_000;
+
+/// Where the machine and its installed software keep their state.
+const MACHINE_STATE_DIRECTORIES: [&str; 3] = ["/run", "/var/cache", "/var/lib"];
+/// What nearly every program looks for, and does without.
+const OPTIONAL_SOFTWARE: [&str; 7] = [
+    "/etc/ld.so.",
+    "/etc/selinux/",
+    "/gconv/",
+    "/locale/",
+    "/locale-langpack/",
+    "/__pycache__/",
+    "/nscd/",
+];
+
+/// How much of a path a workspace gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Addition {
+    /// Only that it exists, with its type, mode and time.
+    Metadata,
+    /// The names in a directory.
+    Names,
+    /// A file, or the files in a directory that may be sent.
+    Content,
+}
+
+/// How a workspace differs from the one that its commands and options call for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkspaceAdjustments {
+    /// What tasks have needed, by the paths under which they looked for it.
+    pub additions: BTreeMap<WorkspacePath, Addition>,
+    /// The real locations at and below which the user lets tasks have what they need.
+    pub allowed: BTreeSet<WorkspacePath>,
+    /// The paths at and below which the user has chosen that tasks find nothing.
+    pub without: BTreeSet<WorkspacePath>,
+}
+
+/// Something that the user has, and that a task would have used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissedPath {
+    /// Where the task looked.
+    pub path: WorkspacePath,
+    /// Where that leads on this machine.
+    pub location: WorkspacePath,
+    pub need: Addition,
+    /// The size of a file in bytes.
+    pub len: u64,
+    /// Whether the task used a placeholder or a partial directory, so that its result is unusable.
+    pub is_entry: bool,
+    pub handling: MissHandling,
+}
+
+/// What becomes of a [`MissedPath`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissHandling {
+    /// The task runs again with it, or without its placeholder if the user has said so.
+    Automatic,
+    /// It is outside the project, or too large.
+    NeedsConsent,
+    /// It is sent only if the user names it.
+    Withheld(WithheldFileReason),
+    /// It is no regular file, is unreadable, has too many entries, or is gone.
+    Unavailable,
+}
+
+/// The verdict on one access log.
+#[derive(Debug, Default)]
+pub struct TaskMisses {
+    /// Unless this is empty, the result is not that of a local run.
+    pub missed: Vec<MissedPath>,
+    /// What the task looked for, and has been created or replaced since the job was submitted.
+    pub newer: Vec<WorkspacePath>,
+    /// Software and credentials that the user has, and that the task did not find. If it has failed,
+    /// the first are the most likely causes.
+    pub tolerated: Vec<WorkspacePath>,
+}
+
+/// Judges the accesses of one job's tasks.
+pub struct MissChecker {
+    pub adjustments: WorkspaceAdjustments,
+    /// Files that were created after this time do not count as missed.
+    pub submitted_at: Option<SystemTime>,
+    selector: FileSelector,
+    working_directory: WorkspacePath,
+    home: Option<WorkspacePath>,
+    named_directories: BTreeSet<WorkspacePath>,
+    /// The directories of `PATH`, for whose programs the job's environment is responsible.
+    search_path: BTreeSet<WorkspacePath>,
+}
+
+impl MissChecker {
+    /// Creates the checker for a workspace.
+    ///
+    /// # Errors
+    ///
+    /// If one of the job's patterns is invalid.
+    pub fn new(
+        manifest: &WorkspaceManifest,
+        tasks: &[WorkspaceTask],
+        adjustments: WorkspaceAdjustments,
+    ) -> Result<Self, IgnorePatternError> {
+        let (working_directory, home) = (manifest.working_directory.clone(), manifest.home.clone());
+        let directory_items = tasks.iter().flat_map(|task| {
+            let items = task.items.iter();
+            items.filter(|it| manifest.entry(task, it).is_some_and(|it| it.is_directory()))
+        });
+        Ok(Self {
+            adjustments,
+            submitted_at: None,
+            selector: FileSelector::new(&working_directory, home.as_ref(), &manifest.excludes)?,
+            named_directories: directory_items
+                .chain(&manifest.named_paths)
+                .cloned()
+                .collect(),
+            search_path: search_path(manifest),
+            working_directory,
+            home,
+        })
+    }
+
+    /// Whether a result may depend on files that only the submitter can check for.
+    pub fn needs_check(
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+    ) -> bool {
+        let mut paths = report.accesses.iter().flat_map(|log| &log.paths);
+        let mut programs = None;
+        paths.any(|(path, kinds)| {
+            manifest.is_unverified(task, path, *kinds)
+                && !is_on_search_path(path, programs.get_or_insert_with(|| search_path(manifest)))
+        })
+    }
+
+    /// Checks a finished task.
+    pub fn check(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+    ) -> TaskMisses {
+        // The node has watched the inodes, so its verdict counts. A report lists only the first few.
+        let mut unsent = BTreeMap::from_iter(report.violations.iter().filter_map(|it| match it {
+            WorkspaceViolation::ReadPlaceholder { path, .. } => Some((path, AccessKinds::READ)),
+            WorkspaceViolation::ListedPartialDirectory(path) => Some((path, AccessKinds::LISTED)),
+            _ => None,
+        }));
+        let untraced = AccessLog::default();
+        let log = report.accesses.as_ref().unwrap_or(&untraced);
+        if !unsent.is_empty() {
+            unsent.extend(unsent_entries(manifest, task, log));
+        }
+        self.check_paths(manifest, task, log, unsent)
+    }
+
+    /// Checks the log of a task that is still running.
+    pub fn check_running(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+        log: &AccessLog,
+    ) -> Vec<MissedPath> {
+        self.check_paths(
+            manifest,
+            task,
+            log,
+            unsent_entries(manifest, task, log).collect(),
+        )
+        .missed
+    }
+
+    fn check_paths(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+        log: &AccessLog,
+        unsent: BTreeMap<&WorkspacePath, AccessKinds>,
+    ) -> TaskMisses {
+        let mut file_system = LocalFileSystem::default();
+        let mut misses = TaskMisses::default();
+        for (path, kinds) in unsent {
+            misses
+                .missed
+                .push(self.judge_entry(&mut file_system, path, kinds));
+        }
+        for (path, kinds) in &log.paths {
+            if manifest.is_unverified(task, path, *kinds) && !self.is_omitted(path) {
+                let is_scratch = |path: &_| manifest.write_scope(task, path) == WriteScope::Scratch;
+                let is_scratch =
+                    is_scratch(path) || path.join(b"child").is_ok_and(|it| is_scratch(&it));
+                self.judge_lookup(&mut file_system, path, *kinds, is_scratch, &mut misses);
+            }
+        }
+        let is_relevant = |path: &&WorkspacePath| {
+            let text = path.to_string();
+            !OPTIONAL_SOFTWARE.iter().any(|it| text.contains(it))
+                && !is_on_search_path(path, &self.search_path)
+                && local_path(path).is_file()
+        };
+        misses
+            .tolerated
+            .extend(log.missing_software.iter().filter(is_relevant).cloned());
+        misses
+    }
+
+    /// Judges the use of a placeholder or a partial directory.
+    fn judge_entry(
+        &mut self,
+        file_system: &mut LocalFileSystem,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> MissedPath {
+        let need = match kinds.contains(AccessKinds::LISTED) {
+            true => Addition::Names,
+            false => Addition::Content,
+        };
+        let resolved = file_system.follow(path).filter(|it| it.path == *path);
+        let handling = match &resolved {
+            // Removing the entry is what remains to be done.
+            _ if self.is_omitted(path) && !self.working_directory.starts_with(path) => {
+                MissHandling::Automatic
+            }
+            Some(resolved) if resolved.is_directory() == (need == Addition::Names) => {
+                self.handling(file_system, resolved, need)
+            }
+            _ => MissHandling::Unavailable,
+        };
+        MissedPath {
+            path: path.clone(),
+            location: path.clone(),
+            need,
+            len: resolved.and_then(|it| it.file).map_or(0, |it| it.len()),
+            is_entry: true,
+            handling,
+        }
+    }
+
+    /// Judges an access to a path of which the workspace said nothing.
+    fn judge_lookup(
+        &mut self,
+        file_system: &mut LocalFileSystem,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+        is_scratch: bool,
+        misses: &mut TaskMisses,
+    ) {
+        let Ok(metadata) = fs::symlink_metadata(local_path(path)) else {
+            return;
+        };
+        let Some(resolved) = file_system.follow(path) else {
+            return;
+        };
+        let location = &resolved.path;
+        let is_in_project = self.selector.is_in_project(location);
+        let is_program =
+            is_on_search_path(path, &self.search_path) && !self.selector.is_in_project(path);
+        if is_program || self.is_omitted(location) {
+            return;
+        }
+        let is_credential = resolved
+            .route()
+            .any(|it| self.selector.is_within_credential(&it));
+        let is_software = resolved.link.is_none() && is_machine_file(&resolved);
+        if !is_in_project && (is_credential || is_software) {
+            misses
+                .tolerated
+                .extend((!resolved.is_directory()).then(|| path.clone()));
+            return;
+        }
+        let Some(need) = need_of(file_system, &resolved, kinds, is_scratch) else {
+            return;
+        };
+        let created = metadata.created().ok();
+        if created
+            .zip(self.submitted_at)
+            .is_some_and(|(created, submitted)| created > submitted)
+        {
+            return misses.newer.push(path.clone());
+        }
+        misses.missed.push(MissedPath {
+            path: path.clone(),
+            location: location.clone(),
+            need,
+            len: resolved.file.as_ref().map_or(0, |it| it.len()),
+            is_entry: false,
+            handling: self.handling(file_system, &resolved, need),
+        });
+    }
+
+    fn handling(
+        &mut self,
+        file_system: &mut LocalFileSystem,
+        resolved: &ResolvedPath,
+        need: Addition,
+    ) -> MissHandling {
+        let location = &resolved.path;
+        let is_near = self.is_near(location);
+        let is_credential = resolved
+            .route()
+            .any(|it| self.selector.is_within_credential(&it));
+        // An invalid ignore file was meant to exclude something.
+        let withheld = match self
+            .selector
+            .withholds_needed(location, resolved.is_directory())
+        {
+            _ if is_credential => Some(WithheldFileReason::Credential),
+            reason => reason.unwrap_or(Some(WithheldFileReason::Excluded)),
+        };
+        // The names of withheld files are no secret where a workspace lists them anyway.
+        let is_harmless =
+            need != Addition::Content && is_near && withheld != Some(WithheldFileReason::Trash);
+        if let Some(reason) = withheld.filter(|_| !is_harmless) {
+            return MissHandling::Withheld(reason);
+        }
+        let is_available = match need {
+            Addition::Metadata => return MissHandling::Automatic,
+            _ if location.mount_point().is_none() => false,
+            _ if resolved.is_directory() => {
+                (!is_temporary_directory(location) || *location == self.working_directory)
+                    && file_system
+                        .names_up_to(location, AUTOMATIC_ENTRIES_MAX)
+                        .is_some()
+            }
+            _ => {
+                resolved.is_file()
+                    && rustix::fs::access(local_path(location), Access::READ_OK).is_ok()
+            }
+        };
+        match is_available {
+            false => MissHandling::Unavailable,
+            true if is_near || self.is_allowed(location) => MissHandling::Automatic,
+            true => MissHandling::NeedsConsent,
+        }
+    }
+
+    /// Whether a real location is in the project or a named directory.
+    fn is_near(&self, location: &WorkspacePath) -> bool {
+        self.selector.is_in_project(location) || is_within(location, &self.named_directories)
+    }
+
+    fn is_allowed(&self, location: &WorkspacePath) -> bool {
+        is_within(location, &self.adjustments.allowed)
+    }
+
+    fn is_omitted(&self, path: &WorkspacePath) -> bool {
+        is_within(path, &self.adjustments.without)
+    }
+}
+
+/// What a task needs of a path that the user has. `None` if its absence has made no difference.
+fn need_of(
+    file_system: &mut LocalFileSystem,
+    resolved: &ResolvedPath,
+    kinds: AccessKinds,
+    is_scratch: bool,
+) -> Option<Addition> {
+    let is_own = is_scratch && kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED);
+    let Some(file) = resolved
+        .file
+        .as_ref()
+        .filter(|_| !is_machine_file(resolved))
+    else {
+        // A symbolic link that leads nowhere, or to something that the node provides.
+        return Some(Addition::Metadata);
+    };
+    if !resolved.is_directory() {
+        let is_lock_file = is_own && resolved.is_file() && file.len() == 0;
+        return (!is_lock_file).then_some(Addition::Content);
+    }
+    if is_scratch && file_system.names_up_to(&resolved.path, 0).is_some() {
+        None
+    } else if kinds.intersects(AccessKinds::LISTED | AccessKinds::MOVED) {
+        Some(Addition::Names)
+    } else {
+        // Whatever the task looks for in a directory that it has created is in the log too.
+        (!is_own).then_some(Addition::Metadata)
+    }
+}
+
+/// Whether a file belongs to the machine and not to its users, so that no workspace has it.
+fn is_machine_file(resolved: &ResolvedPath) -> bool {
+    let path = &resolved.path;
+    let is_in = |directory: &&str| local_path(path).starts_with(directory);
+    let is_owned_by_root = || local_path(path).metadata().is_ok_and(|it| it.uid() == 0);
+    path.mount_point()
+        .is_none_or(|it| it == *path && !resolved.is_directory())
+        || is_in(&"/run/user")
+        || (MACHINE_STATE_DIRECTORIES.iter().any(is_in)
+            && !is_in(&"/run/media")
+            && is_owned_by_root())
+}
+
+fn unsent_entries<'a>(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    log: &'a AccessLog,
+) -> impl Iterator<Item = (&'a WorkspacePath, AccessKinds)> {
+    let paths = log.paths.iter().map(|(path, kinds)| (path, *kinds));
+    paths.filter(|(path, kinds)| manifest.is_unsent(task, path, *kinds))
+}
+
+fn search_path(manifest: &WorkspaceManifest) -> BTreeSet<WorkspacePath> {
+    let variable = manifest
+        .variables
+        .iter()
+        .rfind(|(name, _)| name.as_str() == "PATH");
+    let directories = variable
+        .into_iter()
+        .flat_map(|(_, value)| value.as_str().split(':'));
+    directories
+        .filter_map(|it| WorkspacePath::new(it.trim_end_matches('/')).ok())
+        .collect()
+}
+
+fn is_on_search_path(path: &WorkspacePath, search_path: &BTreeSet<WorkspacePath>) -> bool {
+    path.ancestors().take(2).any(|it| search_path.contains(&it))
+}
+
+fn is_within(path: &WorkspacePath, directories: &BTreeSet<WorkspacePath>) -> bool {
+    !directories.is_empty() && path.ancestors().any(|it| directories.contains(&it))
+}

@@ -1,0 +1,140 @@
+//! The access log: the paths that a task has used, by which its result is checked against the
+//! submitter's files.
+//!
+//! Invariant: a log is complete, or says that it is not. It may name more than the task has used. It
+//! detects mistakes, and like the rest of a result it is untrusted input for the client.
+//!
+//! Source: decision 0191.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    DirectoryListing, EntryKind, FileContent, WorkspaceManifest, WorkspacePath, WorkspaceTask,
+    WriteScope,
+};
+use crate::types::is_default;
+
+/// Maximum total length of the paths that a node records for one task.
+pub const ACCESS_LOG_BYTES_MAX: usize = 64 << 20;
+
+/// The paths that a task has used. None leads through a symbolic link of the sandbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AccessLog {
+    /// The paths of the workspace. Unless results may be reused, only those that are
+    /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent), or that
+    /// the task has changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub paths: BTreeMap<WorkspacePath, AccessKinds>,
+    /// For a task that has failed, some of the paths that it did not find in system directories and
+    /// shipped software, the latest first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub missing_software: Vec<WorkspacePath>,
+    /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_incomplete: bool,
+    /// Whether the task called `ptrace`, which does not work under a tracer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_called_ptrace: bool,
+}
+
+/// What a task did with one path, whether or not anything was there.
+///
+/// Once it has replaced or removed a file, its later uses of the path are not recorded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct AccessKinds(u16);
+
+bitflags::bitflags! {
+    impl AccessKinds: u16 {
+        /// It tested whether the path exists, or followed it as a symbolic link.
+        const LOOKED_UP = 1;
+        /// It read the metadata, including the size and the time.
+        const INSPECTED = 1 << 1;
+        /// It opened, executed or linked the file, and so may depend on its content.
+        const READ = 1 << 2;
+        const LISTED = 1 << 3;
+        /// It opened the file for appending.
+        const APPENDED = 1 << 4;
+        const LOCKED = 1 << 5;
+        /// It created or truncated the file, or renamed another to the path, whatever was there.
+        const WRITTEN = 1 << 6;
+        const REMOVED = 1 << 7;
+        /// It renamed the path, with everything below.
+        const MOVED = 1 << 8;
+        /// It opened the file in a way that keeps an existing one, and thereby created it.
+        const CREATED = 1 << 9;
+
+        /// The accesses by which a task learns something about what was there.
+        const OBSERVED = Self::LOOKED_UP.bits()
+            | Self::INSPECTED.bits()
+            | Self::READ.bits()
+            | Self::LISTED.bits()
+            | Self::MOVED.bits();
+    }
+}
+
+impl AccessLog {
+    /// What the task did with a path. Empty if the log does not have it.
+    pub fn kinds(&self, path: &WorkspacePath) -> AccessKinds {
+        self.paths.get(path).copied().unwrap_or_default()
+    }
+}
+
+impl WorkspaceManifest {
+    /// Whether an access makes the result depend on something that the workspace does not describe,
+    /// so that only the submitter can tell whether the task has missed a file.
+    pub fn is_unverified(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        let is_discarded_write = !kinds.intersects(AccessKinds::OBSERVED)
+            && self.write_scope(task, path) == WriteScope::Scratch;
+        !(self.describes(task, path)
+            || is_discarded_write
+            || self.is_rebuilt(path)
+            || path.ancestors().any(|it| self.without.contains(&it)))
+    }
+
+    /// Whether an access needs the content of a placeholder, or the names in a partial directory.
+    pub fn is_unsent(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        match self.entry(task, path).map(|entry| &entry.kind) {
+            Some(EntryKind::File {
+                content: FileContent::Placeholder,
+                ..
+            }) => kinds.intersects(AccessKinds::READ | AccessKinds::APPENDED),
+            Some(EntryKind::Directory(DirectoryListing::Partial)) => {
+                kinds.contains(AccessKinds::LISTED)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the workspace has an entry at a path, or says that there is none.
+    pub fn describes(&self, task: &WorkspaceTask, path: &WorkspacePath) -> bool {
+        for ancestor in path.ancestors() {
+            match self.entry(task, &ancestor).map(|entry| &entry.kind) {
+                None => {}
+                Some(_) if ancestor == *path => return true,
+                // A temporary directory counts as complete with only the named files.
+                Some(EntryKind::Directory(DirectoryListing::Complete)) => {
+                    return !ancestor.is_temporary_directory();
+                }
+                Some(EntryKind::Directory(DirectoryListing::Partial)) => {
+                    return false;
+                }
+                Some(EntryKind::File { .. } | EntryKind::Symlink(_)) => return true,
+            }
+        }
+        false
+    }
+}

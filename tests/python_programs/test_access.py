@@ -1,0 +1,89 @@
+"""A call's result counts only if it has seen the user's files, and shared them with nobody."""
+
+import pytest
+
+HELPER = """import os
+
+
+def total(_):
+    directory = "".join(reversed("atad"))
+    return sum(int(open(f"{directory}/{it}").read()) for it in os.listdir(directory))
+"""
+SETTINGS = """import os, sys, swarm
+
+
+def setting(_):
+    path = os.path.expanduser(f"~/.config/{'loot'[::-1]}/settings")
+    return open(path).read() if os.path.exists(path) else "default"
+
+
+print(*swarm.map(setting, [0], **eval(sys.argv[1])))
+print(*swarm.map(abs, [-1]))
+"""
+NETWORK = """import socket, sys, swarm
+
+
+def source(_):
+    try:
+        socket.create_connection(("localhost", 9))
+    except OSError:
+        return "fallback"
+
+
+print(*swarm.map(source, [0], offline=len(sys.argv) > 1))
+"""
+JOURNAL = """import fcntl, swarm
+
+
+def take_number(_):
+    with open("journal", "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        print(len(open("journal").readlines()), file=file)
+
+
+list(swarm.map(take_number, range(2)))
+"""
+
+
+def assert_raised(command, *phrases):
+    assert command.exit_code == 1, str(command)
+    for phrase in ["WorkspaceError: ", "hint: ", *phrases]:
+        assert phrase in command.stderr, str(command)
+
+
+@pytest.mark.parametrize(
+    "calls", ["swarm.map(total, range(5))", "swarm.Executor().map(total, range(5))"]
+)
+def test_ignored_directory_is_sent_when_a_helper_module_lists_it(calls, workstations):
+    main = f"import swarm\nfrom helper import total\nprint(*{calls})\n"
+    with workstations.create() as workstation:
+        workstation.write({"main.py": main, "helper.py": HELPER, ".gitignore": "data"})
+        workstation.write({f"data/{number}": str(number) for number in range(10)})
+
+        assert workstation.succeed("python main.py").stdout == "45 45 45 45 45\n"
+
+
+def test_configuration_outside_the_project_is_not_ignored(workstations):
+    path = "~/.config/tool/settings"
+    with workstations.create() as workstation:
+        workstation.write({"main.py": SETTINGS, "../.config/tool/settings": "mine"})
+
+        assert_raised(workstation.run("python main.py {}"), "tool/settings", "include=")
+        for option, expected in [("include", "mine"), ("without", "default")]:
+            run = workstation.succeed(f"python main.py 'dict({option}=[\"{path}\"])'")
+            assert run.stdout == f"{expected}\n1\n"
+
+
+def test_handled_network_attempt_fails_unless_it_is_intended(workstations):
+    with workstations.create() as workstation:
+        workstation.write({"main.py": NETWORK})
+
+        assert_raised(workstation.run("python main.py"), "network", "offline=True")
+        assert workstation.succeed("python main.py offline").stdout == "fallback\n"
+
+
+def test_appends_under_a_lock_are_not_merged(workstations):
+    with workstations.create() as workstation:
+        workstation.write({"main.py": JOURNAL, "journal": "0\n"})
+
+        assert_raised(workstation.run("python main.py"), "conflict: `journal`")

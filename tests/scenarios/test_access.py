@@ -1,0 +1,312 @@
+"""A result counts only if its task has seen the user's files, and missed files are sent."""
+
+import random
+import re
+
+import pytest
+
+from tests.harness.fixture import HOME
+from tests.harness.gate import Gate
+from tests.harness.machine import assert_failed, assert_succeeded
+from tests.harness.prerequisites import require_installed
+
+SECRET = "canary"
+# The paths are computed, so that no guess about the command line finds them.
+PRUNE = '#!/bin/sh\n[ -e "$HOME/media/photos/${1%.txt}.jpg" ] || rm "$1"\n'
+PHOTOS = {"prune.sh": PRUNE, "a.txt": "note\n", "../media/photos/a.jpg": "photo\n"}
+PHOTO = f"{HOME}/media/photos/a.jpg"
+QUESTION = "[s]end them"
+
+
+def script(body):
+    return f"#!/bin/bash\n{body}\n"
+
+
+def sent_files(machine, command):
+    listing = machine.succeed(f"swarm run --dry-run {command}").stderr
+    return set(re.findall(r"^  (\S+) \(\d", listing, re.MULTILINE))
+
+
+class TestMissesInTheProject:
+    def test_git_log_works_at_the_first_try(self, machine):
+        require_installed("git scenario", ["git"])
+        machine.write({"a": "text\n"})
+        machine.succeed(
+            "git init -q && git add a && git -c user.name=A -c user.email=a@b commit -qm one"
+        )
+
+        run = machine.succeed("swarm run git log --format=%s -- ::: a")
+        assert (run.stdout, run.stderr) == ("one\n", "")
+        assert ".git/HEAD" in sent_files(machine, "git log ::: a")
+        assert sent_files(machine, "wc ::: a") == {"a"}
+
+    def test_hidden_and_ignored_files_are_sent_only_if_needed(self, machine):
+        machine.write(
+            {
+                ".gitignore": "*.tfstate\ndata/\n",
+                "state.tfstate": SECRET,
+                ".private": SECRET,
+                ".settings": "settings\n",
+                "data/1": "one\n",
+                "data/2": "two\n",
+                "show.sh": script("cat .set'tings' dat'a'/*"),
+            }
+        )
+
+        run = machine.succeed("swarm run --once ./show.sh")
+        assert run.stdout == "settings\none\ntwo\n"
+        expected = {"show.sh", ".settings", "data/1", "data/2"}
+        assert sent_files(machine, "--once ./show.sh") == expected
+
+    def test_continuation_keeps_the_order_the_id_and_the_undo(self, machine):
+        step = 'if [ $1 = 2 ]; then cat .ex"tra"; else echo $1; fi | tee -a log'
+        machine.write({".extra": "two\n", "step.sh": script(step)})
+
+        run = machine.succeed("swarm run -k ./step.sh ::: 1 2 3 4")
+        assert run.stdout == machine.read("log") == "1\ntwo\n3\n4\n"
+        first_job = machine.succeed("swarm -o id ls").stdout.split()[1]
+        assert machine.succeed(f"swarm attach {first_job}").stdout == run.stdout
+        assert machine.read("log") == run.stdout
+        machine.succeed("swarm undo")
+        assert "log" not in machine.files()
+
+    def test_failed_task_is_reported_once(self, machine):
+        step = 'echo $1; [ $1 = a ] && exit 7; cat .ex"tra"'
+        machine.write({".extra": "extra\n", "step.sh": script(step)})
+
+        run = machine.run("swarm run -k ./step.sh ::: a b")
+        assert run.stderr == "error: 1 of 2 tasks failed: task 1 (a) exited 7\n"
+        assert run.stdout == "a\nb\nextra\n"
+
+    def test_script_overwrites_its_ignored_output_without_getting_it(self, machine):
+        make = script("echo new > o'ut'")
+        machine.write({".gitignore": "out\n", "out": SECRET, "make.sh": make})
+
+        machine.succeed("swarm run --once ./make.sh")
+        assert machine.read("out") == "new\n"
+        assert sent_files(machine, "--once ./make.sh") == {"make.sh"}
+
+    @pytest.mark.parametrize("name", [".env", "private/a", "../.ssh/id_rsa"])
+    def test_withheld_file_is_never_sent_for_a_task(self, machine, name):
+        machine.write({".swarmignore": "private\n", name: SECRET, "name": name[::-1]})
+
+        for _ in range(2):
+            run = machine.run("swarm run --once 'cat $(rev < name)'")
+            assert_failed(run, name.removeprefix("../"), "--include")
+            assert SECRET not in run.stdout
+
+    def test_running_task_does_not_have_to_finish(self, machine):
+        gate = Gate()
+        step = f'[ "$(cat .ex"tra")" = extra ] || {gate}; echo done'
+        machine.write({".extra": "extra\n", "step.sh": script(step)})
+
+        assert machine.succeed("swarm run --once ./step.sh").stdout == "done\n"
+
+    def test_detached_job_gets_what_its_first_task_has_missed(self, machine):
+        machine.write({".extra": "extra\n", "step.sh": script('cat .ex"tra"')})
+        job = machine.detach("./step.sh ::: a b")
+
+        assert machine.succeed(f"swarm attach {job}").stdout == "extra\nextra\n"
+
+
+class TestMissesElsewhere:
+    def test_result_is_withheld_and_the_hint_works(self, machine):
+        machine.write(PHOTOS)
+
+        run = machine.run("swarm run ./prune.sh ::: a.txt")
+        assert_failed(run, f"looked for `{PHOTO}`", f"--include {PHOTO}")
+        machine.succeed(f"swarm run --include {PHOTO} ./prune.sh ::: a.txt")
+        assert machine.read("a.txt") == "note\n"
+
+    def test_withheld_result_can_be_accepted(self, machine):
+        machine.write(PHOTOS)
+        machine.run("swarm run ./prune.sh ::: a.txt")
+
+        machine.succeed("swarm attach @last --without ~/media")
+        assert "a.txt" not in machine.files()
+
+    @pytest.mark.parametrize(("answer", "is_kept"), [("s", True), ("w", False)])
+    def test_it_costs_one_question_once(self, machine, answer, is_kept):
+        for is_first in [True, False]:
+            machine.write(PHOTOS)
+            run = machine.start("swarm run ./prune.sh ::: a.txt", on_terminal=True)
+            if is_first:
+                run.wait_until("it asks", lambda: QUESTION in run.stdout)  # noqa: B023
+                run.press(f"{answer}\n")
+
+            assert assert_succeeded(run).stdout.count(QUESTION) == is_first
+            assert ("a.txt" in machine.files()) == is_kept
+
+    def test_one_hint_has_all_paths(self, machine):
+        probe = script('cat .ex"tra"; for n in a b; do [ -e ~/.${n}rc ]; done; true')
+        machine.write({".extra": "", "../.arc": "", "../.brc": "", "probe.sh": probe})
+
+        run = machine.run("swarm run --once ./probe.sh")
+        assert_failed(run, f"--include {HOME}/.arc --include {HOME}/.brc`")
+
+    def test_lookup_through_links_and_relative_paths_is_noticed(self, machine):
+        probe = script("mkdir d; cd d; ln -s ~ /tmp/h; [ -e /tmp/h/.x'rc' ]")
+        machine.write({"../.xrc": "", "probe.sh": probe})
+
+        assert_failed(machine.run("swarm run --once ./probe.sh"), f"`{HOME}/.xrc`")
+
+    def test_caches_credentials_and_own_files_are_no_misses(self, machine):
+        probe = """
+            cat ~/.net'rc' ~/.cache/tool/index 2>/dev/null
+            mkdir -p ~/.tool && echo new > ~/.tool/state && cat ~/.tool/state"""
+        machine.write({"probe.sh": script(probe), "../.netrc": SECRET})
+        machine.write({"../.cache/tool/index": "old\n", "../.tool/state": "old\n"})
+
+        assert machine.succeed("swarm run --once ./probe.sh").stdout == "new\n"
+
+    def test_file_that_is_newer_than_a_detached_job_is_a_warning(self, machine):
+        machine.write({"probe.sh": script("[ -e ~/.x'rc' ] || echo absent")})
+        job = machine.detach("--once ./probe.sh")
+        # The time of a job is known to the second.
+        machine.succeed("touch /tmp/now && until [ $(($(date +%s) - $(date +%s -r /tmp/now))) -gt 1 ]; do sleep 0.1; done")
+        machine.write({"../.xrc": ""})
+
+        run = machine.succeed(f"swarm attach {job}")
+        assert run.stdout == "absent\n"
+        assert "after the job was submitted" in run.stderr
+
+    def test_attach_elsewhere_says_that_it_cannot_check(self, machine, new_machine):
+        machine.write({"probe.sh": script("[ -e ~/.x'rc' ] || echo absent")})
+        job = machine.detach("--once ./probe.sh")
+
+        run = new_machine("node2").succeed(f"swarm attach {job}")
+        assert "unchecked" in run.stderr
+
+    def test_no_trace_says_what_it_gives_up(self, machine):
+        machine.write(PHOTOS)
+        line = "'grep -c \"TracerPid:.0\" /proc/self/status; ./prune.sh {}' ::: a.txt"
+
+        run = machine.succeed(f"swarm run --no-trace {line}")
+        assert run.stdout == "1\n"
+        assert "--no-trace" in run.stderr
+
+
+class TestSharedFiles:
+    def test_blind_appends_of_a_script_are_merged(self, machine):
+        machine.write({"add.sh": script("echo $1 >> l'og'")})
+
+        machine.succeed("swarm run ./add.sh ::: a b c")
+        assert machine.read("log") == "a\nb\nc\n"
+
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "echo $(($(cat log) + 1)) > new && mv new log",
+            "n=$(wc -l < log); echo $n >> log",
+            "[ -s log ] && echo $1 >> log",
+            "exec 3>> log; flock 3; echo $1 >&3",
+        ],
+    )
+    def test_tasks_that_look_at_a_file_conflict(self, machine, body):
+        machine.write({"log": "0\n", "step.sh": script(body)})
+
+        run = machine.run("swarm run ./step.sh ::: a b")
+        assert_failed(run, "conflict: `log`", "`-j1`")
+
+
+class TestNetwork:
+    CONNECT = "(: < /dev/tcp/127.0.0.1/9) 2>/dev/null || echo fallback"
+
+    @pytest.mark.parametrize("is_offline", [False, True])
+    def test_job_file_fails_on_an_attempt_that_it_handles(self, machine, is_offline):
+        job = f"""name = "j"
+            [task.t]
+            command = ["bash", "-c", "{self.CONNECT}"]
+            offline = {str(is_offline).lower()}
+            retry.max = 0"""
+        machine.write({"job.toml": job})
+
+        run = machine.run("swarm submit --wait job.toml")
+        if is_offline:
+            assert_succeeded(run)
+        else:
+            assert_failed(run, "tried to use the network", "offline = true")
+
+    def test_own_server_does_not_excuse_another_port(self, machine):
+        require_installed("perl scenario", ["perl"])
+        serve = """perl -MIO::Socket -e '$s = IO::Socket::INET->new(Listen => 1, LocalPort => 7000);
+            IO::Socket::INET->new("localhost:7000") or die'"""
+        machine.write({"a.sh": script(serve), "b.sh": script(f"{serve}; {self.CONNECT}")})
+
+        machine.succeed("swarm run --once ./a.sh")
+        assert_failed(machine.run("swarm run --once ./b.sh"), "--offline")
+
+
+class TestReuse:
+    def test_new_file_in_an_excluded_item_directory_is_seen(self, machine):
+        merge = script('cat "$1"/*')
+        machine.write({".swarmignore": "in/\n", "in/s/a": "1\n", "merge.sh": merge})
+        line = "swarm run --reuse ./merge.sh ::: in/s"
+        machine.succeed(line)
+        machine.write({"in/s/b": "2\n"})
+
+        assert machine.succeed(line).stdout == "1\n2\n"
+
+    def test_make_follows_an_input_that_is_edited_and_reverted(self, machine):
+        require_installed("make scenario", ["make"])
+        machine.write({"Makefile": "%.out: %.in\n\tcp $< $@\n", "a.in": "original\n"})
+        machine.succeed("make a.out")
+        for edit in ["true", "echo experiment > a.in", "echo original > a.in"]:
+            machine.succeed(f"{edit}; swarm run --reuse make -s {{.}}.out ::: a.in")
+
+        assert machine.read("a.out") == "original\n"
+
+    def test_nothing_passes_through_the_home_directory(self, machine):
+        step = script("cat ~/.tool/* 2>/dev/null; mkdir -p ~/.tool; echo $1 > ~/.tool/$1")
+        machine.write({"leave.sh": step})
+
+        assert machine.succeed("swarm run --reuse ./leave.sh ::: {1..12}").stdout == ""
+
+    def test_only_touched_files_count_and_are_named(self, machine):
+        step = script("[ -e fl'ag' ] && echo flag; cat $1")
+        machine.write({"a": "1\n", "notes": "", "flag.sh": step})
+        line = "swarm run --reuse ./flag.sh ::: a"
+        machine.succeed(line)
+
+        machine.write({"notes": "edited\n", "new": ""})
+        assert "1 of 1 reused" in machine.succeed(line).stderr
+        machine.write({"flag": ""})
+        run = machine.succeed(line)
+        assert (run.stdout, "(flag)" in run.stderr) == ("flag\n1\n", True)
+
+    def test_results_are_found_behind_many_other_jobs(self, machine):
+        for number in range(10):
+            machine.succeed(f"swarm run --reuse --name many echo ::: {number}")
+
+        run = machine.succeed("swarm run --reuse --name many echo ::: 0")
+        assert "1 of 1 reused" in run.stderr
+
+    @pytest.mark.parametrize(
+        "seed",
+        [0, *(pytest.param(it, marks=pytest.mark.trial) for it in range(1, 1000))],
+    )
+    def test_reused_results_equal_fresh_ones_after_random_edits(self, machine, seed):
+        report = """
+            case $1 in
+                read) cat a ignored/a 2>&1 ;;
+                list) ls . ignored ;;
+                test) for f in b .b ignored/b; do [ -e $f ] && echo $f; done ;;
+                size) stat -c '%n %s %a' a b 2>&1 ;;
+                merge) cat ignored/* 2>&1 ;;
+                link) cat link 2>&1 ;;
+            esac
+            true"""
+        machine.write({"report.sh": script(report), ".gitignore": "ignored/\n"})
+        machine.write({"a": "0\n", "ignored/a": "0\n"})
+        items = "read list test size merge link"
+        generator = random.Random(seed)
+        for _ in range(4):
+            run = machine.succeed(f"swarm run -k --reuse --name s{seed} ./report.sh ::: {items}")
+            fresh = machine.succeed(f"for i in {items}; do ./report.sh $i; done")
+            assert run.stdout == fresh.stdout, str(run)
+            for _ in range(generator.randint(1, 2)):
+                path = generator.choice(["a", "b", ".b", "ignored/a", "ignored/b"])
+                # With so few contents, many edits restore an earlier state.
+                write = f"echo {generator.choice(['0', '1', '22'])} > {path}"
+                edits = [write, write, f"rm -f {path}", f"ln -sfn {path} link", f"chmod -f 600 {path}"]
+                machine.run(generator.choice(edits))
