@@ -175,12 +175,13 @@ impl TestRun {
         self.root.join("state/trash")
     }
 
-    /// The originals in all roots of the trash, as `NAME=CONTENT`.
+    /// The files in all roots of the trash, as `NAME=CONTENT`.
     pub(super) fn trashed_files(&self) -> Vec<String> {
         let entries = walkdir::WalkDir::new(&self.root).into_iter().flatten();
         let kept = entries.filter(|entry| {
             let parent = entry.path().parent().unwrap();
-            entry.file_type().is_file() && (parent.ends_with("sent") || parent.ends_with("unsent"))
+            let sections = ["sent", "unsent", "undone"];
+            entry.file_type().is_file() && sections.iter().any(|it| parent.ends_with(it))
         });
         let describe = |entry: walkdir::DirEntry| {
             let name = entry.path().file_stem().unwrap().display();

@@ -19,7 +19,7 @@ use swarm_protocol::workspace::{
 
 use super::stamps::{FileStamp, ObservedPaths, PathObservation};
 pub(super) use crate::selector::local_path;
-use crate::selector::{CACHE_TAG_NAME, SYMLINKS_MAX, is_version_control_name};
+use crate::selector::{CACHE_TAG_NAME, ENVIRONMENT_MARKERS, SYMLINKS_MAX, is_version_control_name};
 
 /// Directories whose content describes the machine or the process that looks at it.
 const KERNEL_DIRECTORIES: [&[u8]; 3] = [b"dev", b"proc", b"sys"];
@@ -131,7 +131,7 @@ impl LocalFileSystem {
         let has = |child| local_path(directory).join(child).exists();
         let kind = if is_version_control_name(name) {
             DirectoryKind::VersionControl
-        } else if has("pyvenv.cfg") || has("conda-meta") {
+        } else if ENVIRONMENT_MARKERS.into_iter().any(has) {
             // Before caches, because uv puts a `CACHEDIR.TAG` into its environments.
             DirectoryKind::VirtualEnvironment
         } else if is_cache_name(name) || has(CACHE_TAG_NAME) {

@@ -230,19 +230,26 @@ impl WorkspacePlanner<'_> {
         if !is_guess {
             self.parent_directories.extend(path.parent());
         }
+        // A task may have planted the link, so it must not bring the neighbors of its target along.
+        let leaves_project = !self.selector.is_in_project(path)
+            && resolved
+                .link
+                .as_ref()
+                .is_some_and(|it| self.selector.is_in_project(it));
         if resolved.is_file() && role == WordRole::Overwritten {
             uses.insert((PathUse::Output, path.clone()));
         } else if resolved.is_file() {
             self.send(path.clone(), PathUse::Sent, uses);
-            if role == WordRole::Program
-                || (is_script(path) && resolved.link.as_ref().is_none_or(is_script))
-            {
+            let loads_neighbors = role == WordRole::Program
+                || (is_script(path) && resolved.link.as_ref().is_none_or(is_script));
+            if loads_neighbors && !leaves_project {
                 self.named_directories.extend(path.parent());
             }
         }
         // A missing path may be the prefix of an index, as in `bowtie2 -x ref/genome`.
         if !is_redirection {
-            for named in resolved.link.iter().chain([path]) {
+            let target = (!leaves_project).then_some(path);
+            for named in resolved.link.iter().chain(target) {
                 self.add_sidecars(named, path, uses)?;
             }
         }

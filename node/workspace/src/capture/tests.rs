@@ -269,6 +269,28 @@ fn guessed_credential_is_neither_sent_nor_writable() {
 }
 
 #[test]
+fn link_that_leaves_the_project_sends_only_its_target() {
+    let submitter = TestSubmitter::with_files(&["../in/x.py", "../in/x.py.old", "../in/other"]);
+    symlink("../in/x.py", submitter.local("a.py")).unwrap();
+    let captured = submitter.run("wc {}", &["a.py"]);
+    captured.assert_sees(0, "sent", "../in/x.py");
+    captured.assert_sees(0, "placeholder", "../in/x.py.old ../in/other");
+}
+
+#[test]
+fn link_with_the_name_of_a_credential_does_not_hide_an_exclusion() {
+    let mut submitter = TestSubmitter::with_files(&["d/a.csv"]);
+    submitter.excludes.push("*.csv".into());
+    symlink("d", submitter.local("x.key")).unwrap();
+    symlink("x.key/a.csv", submitter.local("b.txt")).unwrap();
+    let error = submitter.capture("cat {}", &["b.txt"]).err();
+    assert!(matches!(
+        error,
+        Some(CaptureError::LinkToWithheldFile { .. })
+    ));
+}
+
+#[test]
 fn link_with_a_harmless_name_does_not_send_a_credential() {
     let mut submitter = TestSubmitter::with_files(&["../.ssh/id_rsa", "../dotfiles/.env"]);
     for (link, target) in [

@@ -62,16 +62,16 @@ impl IgnoreRules {
         directories.filter_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok())
     }
 
-    /// The outermost directory whose patterns match the path itself, and not also the directory that the user has
+    /// The directories whose patterns match the path itself, and not also the directory that the user has
     /// `named`. Callers track ignored ancestors.
     ///
     /// Unlike in git, a negation applies only within its file. So no new file can lift an exclusion.
-    pub(super) fn excluding_directory(
+    pub(super) fn excluding_directories(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,
         named: Option<&WorkspacePath>,
-    ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
+    ) -> Result<Vec<WorkspacePath>, IgnorePatternError> {
         let verdict = |patterns: &Gitignore, anchor: &WorkspacePath| {
             let matched = patterns.matched(local_path(path), is_directory);
             let pattern = matched.inner()?.original();
@@ -82,8 +82,11 @@ impl IgnoreRules {
             (!is_overridden).then(|| matched.is_ignore())
         };
         if let Some(is_ignored) = verdict(&self.excludes, &self.working_directory) {
-            return Ok(is_ignored.then(|| self.working_directory.clone()));
+            return Ok(Vec::from_iter(
+                is_ignored.then(|| self.working_directory.clone()),
+            ));
         }
+        let mut directories = Vec::new();
         for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
             if !self.files.contains_key(&directory) {
                 let patterns = read_ignore_file(&directory)?;
@@ -91,10 +94,10 @@ impl IgnoreRules {
             }
             let patterns = self.files[&directory].as_ref();
             if patterns.and_then(|it| verdict(it, &directory)) == Some(true) {
-                return Ok(Some(directory));
+                directories.push(directory);
             }
         }
-        Ok(None)
+        Ok(directories)
     }
 }
 

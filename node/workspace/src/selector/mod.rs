@@ -31,6 +31,8 @@ const VERSION_CONTROL_NAMES: [&[u8]; 5] = [b".git", b".hg", b".svn", b".bzr", b"
 /// Starts the name of each temporary file of a delivery, which may be a link to a withheld file.
 pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
+/// The entries that make their directory a virtual environment, which is shipped whole.
+pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
 
@@ -140,7 +142,9 @@ impl FileSelector {
             let is_directory = is_directory || ancestor != *path;
             match self.withholds_entry(&ancestor, is_directory, None)? {
                 Some(WithheldFileReason::HiddenInHome)
-                    if self.excluding_directory(&ancestor, is_directory)?.is_some() =>
+                    if !self
+                        .excluding_directories(&ancestor, is_directory)?
+                        .is_empty() =>
                 {
                     return Ok(Some(WithheldFileReason::Excluded));
                 }
@@ -167,17 +171,17 @@ impl FileSelector {
             target: target.clone(),
         };
         let is_credential = |path: &WorkspacePath| self.is_within_credential(path);
-        match disguising_link(links, is_credential) {
-            Some(link) if is_credential(target) => {
-                return Ok(disguised(link, WithheldFileReason::Credential));
-            }
-            _ if is_credential(target) || links.iter().any(|(link, _)| is_credential(link)) => {
-                return Ok(NamedPath::Credential);
-            }
-            _ => {}
+        if let Some(link) = disguising_link(links, is_credential).filter(|_| is_credential(target))
+        {
+            return Ok(disguised(link, WithheldFileReason::Credential));
         }
-        for (link, destination) in links
-            .iter()
+        let (credential_links, other_links): (Vec<_>, Vec<_>) =
+            links.iter().partition(|(link, _)| is_credential(link));
+        if is_credential(target) {
+            return Ok(NamedPath::Credential);
+        }
+        for (link, destination) in other_links
+            .into_iter()
             .filter(|(link, _)| link.mount_point().is_some())
         {
             // An excluded directory, such as `node_modules`, may have links among its own files.
@@ -188,7 +192,10 @@ impl FileSelector {
                 return Ok(disguised(link, WithheldFileReason::Excluded));
             }
         }
-        Ok(NamedPath::Ordinary)
+        Ok(match credential_links.is_empty() {
+            true => NamedPath::Ordinary,
+            false => NamedPath::Credential,
+        })
     }
 
     /// Like [`Self::classify_named`], for an absolute path whose links are examined now.
@@ -225,21 +232,21 @@ impl FileSelector {
         } else if is_hidden(path) && path.parent() == self.home {
             Some(WithheldFileReason::HiddenInHome)
         } else {
-            let anchor = self
+            let anchors = self
                 .ignore_rules
-                .excluding_directory(path, is_directory, named)?;
-            anchor.map(|_| WithheldFileReason::Excluded)
+                .excluding_directories(path, is_directory, named)?;
+            (!anchors.is_empty()).then_some(WithheldFileReason::Excluded)
         })
     }
 
-    /// The outermost directory whose patterns match the path itself.
-    pub fn excluding_directory(
+    /// The directories whose patterns match the path itself.
+    pub fn excluding_directories(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,
-    ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
+    ) -> Result<Vec<WorkspacePath>, IgnorePatternError> {
         self.ignore_rules
-            .excluding_directory(path, is_directory, None)
+            .excluding_directories(path, is_directory, None)
     }
 
     /// Judges what a link in the directory that is `named` leads to.
@@ -305,9 +312,10 @@ impl FileSelector {
         path: &WorkspacePath,
     ) -> Result<Option<WorkspacePath>, IgnorePatternError> {
         for ancestor in Vec::from_iter(self.own_ancestors(path)) {
-            if self
-                .excluding_directory(&ancestor, local_path(&ancestor).is_dir())?
-                .is_some()
+            let is_directory = local_path(&ancestor).is_dir();
+            if !self
+                .excluding_directories(&ancestor, is_directory)?
+                .is_empty()
             {
                 return Ok(Some(ancestor));
             }
@@ -357,6 +365,11 @@ impl fmt::Display for WithheldFileReason {
 /// The warning about a credential that is sent, for its path as the user knows it.
 pub fn named_credential_warning(shown_path: &str) -> String {
     format!("`{shown_path}` may hold credentials, and is sent because it is named")
+}
+
+/// Whether a path has the name of a `.swarmignore` file.
+pub fn is_ignore_file(path: &WorkspacePath) -> bool {
+    path.file_name() == Some(IGNORE_FILE_NAME.as_bytes())
 }
 
 /// Whether a name is that of a trash, or of a temporary file of a delivery.

@@ -7,13 +7,14 @@
 //! - A task's files are in place and durable before any of its removals, and after a problem there
 //!   are no more removals.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath, is_cache_name};
+use swarm_workspace::selector::is_ignore_file;
 
 use super::error::duplicate;
 use super::journal::{JournalRecord, ResultKey};
@@ -96,7 +97,7 @@ pub(super) struct RemovalStep {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct ObsoleteFile {
     pub(super) status: FileStatus,
-    /// Whether its content was not sent, and has no other name.
+    /// Whether its content was not sent.
     pub(super) is_only_copy: bool,
 }
 
@@ -498,16 +499,38 @@ impl ChangeApplier {
         context: &PlanContext<'_>,
         steps: &[RemovalStep],
     ) -> Result<(), ApplyError> {
+        // An ignore file goes only together with its directory, which may have newer files.
+        let removed = BTreeSet::from_iter(steps.iter().map(|step| &step.path));
+        let mut ignore_files = BTreeMap::new();
         for (index, step) in steps.iter().enumerate() {
             if !self.journal.problems(context.key).is_empty() {
                 let skipped = ProblemKind::RemovalsSkipped(steps.len() - index);
                 return self.report(context.key, &step.path, skipped);
             }
-            if let Some(problem) = self.remove(context, step)? {
-                self.report(context.key, &step.path, problem)?;
+            if is_ignore_file(&step.path)
+                && !step.file.status.is_directory()
+                && let Some(directory) = step.path.parent().filter(|it| removed.contains(it))
+            {
+                ignore_files.insert(directory, step);
+                continue;
+            }
+            let ignore_file = ignore_files.remove(&step.path);
+            let ignore_file = ignore_file.filter(|_| self.has_only_ignore_file(&step.path));
+            for step in ignore_file.into_iter().chain([step]) {
+                if let Some(problem) = self.remove(context, step)? {
+                    self.report(context.key, &step.path, problem)?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Whether a directory has nothing else, apart from caches.
+    fn has_only_ignore_file(&mut self, directory: &WorkspacePath) -> bool {
+        let names = self.tree.list(directory).unwrap_or_default();
+        let mut children = names.iter().map(|name| directory.join(name));
+        children
+            .all(|it| it.is_ok_and(|it| is_ignore_file(&it) || self.cache_status(&it).is_some()))
     }
 
     /// Returns the problem that has kept the file in place, if any.
@@ -609,17 +632,12 @@ impl ChangeApplier {
         path: &WorkspacePath,
         status: FileStatus,
     ) -> Result<Option<ProblemKind>, ApplyError> {
-        // A tag says that a directory can be rebuilt, but not how long that takes.
-        let is_only_copy = !is_cache_name(path.file_name().unwrap_or_default());
-        let problem = self.move_to_trash(
-            context,
-            path,
+        // Nobody has looked at the contents, which an earlier task may have moved there.
+        let cache = ObsoleteFile {
             status,
-            &ObsoleteFile {
-                status,
-                is_only_copy,
-            },
-        );
+            is_only_copy: true,
+        };
+        let problem = self.move_to_trash(context, path, status, &cache);
         self.tree.forget_directories();
         problem
     }

@@ -7,6 +7,7 @@ use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
+use swarm_workspace::selector::is_ignore_file;
 
 use super::commit::{ObsoleteFile, PlacementStep, TaskPlan};
 use super::journal::ResultKey;
@@ -84,7 +85,8 @@ impl ChangeApplier {
         let fate = match staged {
             Some(staged) => OriginalFate::Moved((*staged).clone()),
             None => {
-                let purpose = match file.is_only_copy {
+                // An ignore file must last as long as the files that it excludes.
+                let purpose = match file.is_only_copy || is_ignore_file(path) {
                     true => TrashPurpose::UnsentOriginal,
                     false => TrashPurpose::SentOriginal,
                 };

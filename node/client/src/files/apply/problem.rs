@@ -88,6 +88,10 @@ pub(super) enum Refusal {
     #[error("later jobs would send a file under that name which stays on this machine now")]
     ExposesWithheldFile,
     #[error(
+        "it is a link whose name suggests that it stays on this machine, but whose target is sent"
+    )]
+    AliasOfSentFile,
+    #[error(
         "it is a link that forms a loop, leads to a directory around it, or has `..` after another name"
     )]
     AmbiguousLink,
@@ -126,6 +130,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::ExposesWithheldFile) => {
                 "if that is intended, pass the original's path to the task as an argument"
             }
+            ProblemKind::Refused(Refusal::AliasOfSentFile) => "have the task make a copy",
             ProblemKind::Refused(Refusal::AmbiguousLink) => {
                 "give the link a direct target, for example with `ln -sr`"
             }

@@ -636,6 +636,15 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
             .link("diary.d/diary", "d/diary")
             .remove("d")
             .remove("d/diary"),
+        start().write("d/pyvenv.cfg", ""),
+        start()
+            .directory("v")
+            .write("v/pyvenv.cfg", "")
+            .link("v/diary", "d/diary")
+            .remove("d")
+            .remove("d/diary"),
+        start().write("a", "").symlink(".env", "a"),
+        start().link("id_rsa", ".swarmignore"),
         start().directory(".swarm-trash-0"),
         start().directory("swarm-trash-a"),
     ] {
@@ -652,6 +661,21 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
         moved = moved.link(&format!("h/{name}"), &source).remove(&source);
     }
     assert_eq!(run.apply(&[&moved]), NO_PROBLEMS);
+}
+
+#[test]
+fn directory_with_a_newer_file_keeps_its_ignore_file() {
+    let run = TestRun::new()
+        .sent("d/.swarmignore", "*.csv")
+        .sent("d/x", "1");
+    fs::write(run.local("d/new.csv"), "2").unwrap();
+    let result = run
+        .result(0)
+        .remove("d")
+        .remove("d/.swarmignore")
+        .remove("d/x");
+    assert_eq!(run.apply(&[&result]).len(), 1);
+    assert_eq!(run.files(), ["d/.swarmignore=*.csv", "d/new.csv=2"]);
 }
 
 #[test]

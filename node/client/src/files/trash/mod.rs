@@ -26,7 +26,10 @@ use swarm_workspace::selector::STAGING_PREFIX;
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
 pub(crate) use self::roots::enforce_limits;
-use self::roots::{DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, UNSENT_DIRECTORY};
+use self::roots::{
+    DiskSpace, EvictionCandidate, MountId, RunDirectory, SENT_DIRECTORY, TrashSection,
+    UNDONE_DIRECTORY, UNSENT_DIRECTORY,
+};
 pub use self::roots::{TrashUsage, empty, measure};
 use super::apply::with_suffix;
 use super::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
@@ -62,10 +65,10 @@ struct RootAccount {
     root: PathBuf,
     own: RunDirectory,
     own_bytes: u64,
-    /// The other runs that have files, oldest first, with their sizes in bytes.
-    others: VecDeque<(RunDirectory, u64)>,
+    /// Everything but the run's own originals, in the order in which it gives way.
+    others: VecDeque<EvictionCandidate>,
     others_bytes: u64,
-    /// How many of them have given way since the user was last told.
+    /// How many runs have lost their originals since the user was last told.
     evicted_runs: u64,
     measured_at: Instant,
     /// Whether the run's directories have been prepared in this batch.
@@ -81,6 +84,8 @@ pub(super) enum TrashPurpose {
     UnsentOriginal,
     /// An undo has to put the file somewhere, so the limits do not apply.
     Undo,
+    /// A temporary link to an original that an undo moves back. It needs no space.
+    MovedOriginal,
 }
 
 /// Why a file has no place in the trash.
@@ -234,20 +239,21 @@ impl RunTrash {
         if !std::mem::replace(&mut account.is_in_use, true) {
             roots::begin_use(&account.own.path).inspect_err(|_| account.is_in_use = false)?;
         }
-        if purpose != TrashPurpose::Undo {
+        let is_from_undo = matches!(purpose, TrashPurpose::Undo | TrashPurpose::MovedOriginal);
+        if !is_from_undo {
             account.admit(match status.is_directory() {
                 true => roots::disk_usage(as_std_path(path)),
                 false => status.disk_bytes,
             })?;
         }
         let directory = account.own.path.join(match purpose {
-            TrashPurpose::UnsentOriginal => UNSENT_DIRECTORY,
-            TrashPurpose::SentOriginal | TrashPurpose::Undo => SENT_DIRECTORY,
+            TrashPurpose::UnsentOriginal | TrashPurpose::MovedOriginal => UNSENT_DIRECTORY,
+            TrashPurpose::SentOriginal => SENT_DIRECTORY,
+            TrashPurpose::Undo => UNDONE_DIRECTORY,
         });
         // Another process may have evicted the directory at any time.
         roots::create_private(&directory)?;
         // What an undo takes away may have the size and time of the original.
-        let is_from_undo = purpose == TrashPurpose::Undo;
         let identity = (
             task,
             path,
@@ -329,18 +335,13 @@ impl RootAccount {
             path: root.join(own_name),
             last_use: SystemTime::now(),
         };
-        let runs = roots::list_runs(&root).into_iter();
-        let others: VecDeque<_> = runs
-            .filter(|run| run.path != own.path)
-            .map(|run| (run.size(), run))
-            .filter(|(size, _)| *size > 0)
-            .map(|(size, run)| (run, size))
-            .collect();
+        let mut others = VecDeque::from(roots::eviction_candidates(&root));
+        others.retain(|it| it.run.path != own.path || it.section == TrashSection::Undone);
         Self {
             root,
-            own_bytes: own.size(),
+            own_bytes: own.section_size(TrashSection::Originals),
             own,
-            others_bytes: others.iter().map(|(_, size)| size).sum(),
+            others_bytes: others.iter().map(|it| it.bytes).sum(),
             others,
             evicted_runs: 0,
             measured_at: Instant::now(),
@@ -366,14 +367,14 @@ impl RootAccount {
         Ok(())
     }
 
-    /// Returns whether another run had files.
+    /// Returns whether there was anything to evict.
     fn evict_oldest(&mut self) -> bool {
-        let Some((run, size)) = self.others.pop_front() else {
+        let Some(candidate) = self.others.pop_front() else {
             return false;
         };
-        run.evict(&[SENT_DIRECTORY, UNSENT_DIRECTORY]);
-        self.others_bytes -= size;
-        self.evicted_runs += 1;
+        candidate.run.evict(candidate.section.subdirectories());
+        self.others_bytes -= candidate.bytes;
+        self.evicted_runs += u64::from(candidate.section == TrashSection::Originals);
         true
     }
 }

@@ -26,10 +26,10 @@ const FILE_SYSTEM_SHARE_DIVISOR: u64 = 10;
 pub(super) const SENT_DIRECTORY: &str = "sent";
 /// The subdirectory for files that may exist nowhere else.
 pub(super) const UNSENT_DIRECTORY: &str = "unsent";
+/// The subdirectory for what an undo has taken away, which running the job again would bring back.
+pub(super) const UNDONE_DIRECTORY: &str = "undone";
 /// An empty file whose time is that of the run's last change.
 const LAST_USE_NAME: &str = "last-use";
-/// A file with the disk usage of the run's files in bytes, which spares a scan.
-const SIZE_NAME: &str = "size";
 /// The directory of the main root with the links to the others.
 const LINKS_DIRECTORY: &str = "other-mounts";
 const GIT_IGNORE_NAME: &str = ".gitignore";
@@ -45,10 +45,26 @@ pub struct TrashUsage {
 }
 
 /// The directory of one run in one root.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::files) struct RunDirectory {
     pub path: PathBuf,
     pub last_use: SystemTime,
+}
+
+/// The files of a run that are evicted together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TrashSection {
+    Undone,
+    Originals,
+}
+
+/// A section of a run that has files.
+#[derive(Debug)]
+pub(super) struct EvictionCandidate {
+    pub run: RunDirectory,
+    pub section: TrashSection,
+    /// Its disk usage.
+    pub bytes: u64,
 }
 
 /// The space of a file system, in bytes.
@@ -106,25 +122,38 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
 }
 
 /// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
-/// again. Returns the number of runs that have lost their files before their time.
+/// again. Returns the number of runs that have lost their originals before their time.
 pub(crate) fn enforce_limits(main_root: &Path) -> u64 {
     let mut evicted_runs = 0;
     let _ = empty(main_root, TRASH_RETENTION, false);
     for root in all_roots(main_root) {
-        let runs = list_runs(&root);
-        let sizes: Vec<u64> = runs.iter().map(RunDirectory::size).collect();
-        let mut held: u64 = sizes.iter().sum();
-        for (run, size) in runs.iter().zip(sizes).filter(|(_, size)| *size > 0) {
-            if DiskSpace::of(&root).is_ok_and(|space| held > space.trash_limit()) {
-                run.evict(&[SENT_DIRECTORY, UNSENT_DIRECTORY]);
-                held -= size;
-                evicted_runs += 1;
-            } else {
+        let candidates = eviction_candidates(&root);
+        let mut held: u64 = candidates.iter().map(|it| it.bytes).sum();
+        for candidate in candidates {
+            if !DiskSpace::of(&root).is_ok_and(|space| held > space.trash_limit()) {
                 break;
             }
+            candidate.run.evict(candidate.section.subdirectories());
+            held -= candidate.bytes;
+            evicted_runs += u64::from(candidate.section == TrashSection::Originals);
         }
     }
     evicted_runs
+}
+
+/// What a root holds, in the order in which it gives way. No undo may cost a run its originals.
+pub(super) fn eviction_candidates(root: &Path) -> Vec<EvictionCandidate> {
+    let runs = list_runs(root);
+    let mut candidates = Vec::new();
+    for section in TrashSection::IN_EVICTION_ORDER {
+        candidates.extend(runs.iter().map(|run| EvictionCandidate {
+            run: run.clone(),
+            section,
+            bytes: run.section_size(section),
+        }));
+    }
+    candidates.retain(|it| it.bytes > 0);
+    candidates
 }
 
 /// The runs in a root, oldest first.
@@ -169,7 +198,9 @@ pub(super) fn root_for(main_root: &Path, directory: &Path) -> io::Result<PathBuf
 /// Creates a run's directory if it is missing, and notes that it is about to change.
 pub(super) fn begin_use(run_directory: &Path) -> io::Result<()> {
     create_private(run_directory)?;
-    let _usually_absent = fs::remove_file(run_directory.join(SIZE_NAME));
+    for section in TrashSection::IN_EVICTION_ORDER {
+        let _usually_absent = fs::remove_file(run_directory.join(section.size_file_name()));
+    }
     File::create(run_directory.join(LAST_USE_NAME))?.set_modified(SystemTime::now())
 }
 
@@ -190,13 +221,21 @@ pub(super) fn disk_usage(path: &Path) -> u64 {
 
 impl RunDirectory {
     /// The disk usage of the run's files, without its log.
-    pub(super) fn size(&self) -> u64 {
-        let cache = self.path.join(SIZE_NAME);
+    fn size(&self) -> u64 {
+        let sizes = TrashSection::IN_EVICTION_ORDER.map(|it| self.section_size(it));
+        sizes.iter().sum()
+    }
+
+    pub(super) fn section_size(&self, section: TrashSection) -> u64 {
+        let cache = self.path.join(section.size_file_name());
         let cached = fs::read_to_string(&cache).ok();
         cached.and_then(|it| it.parse().ok()).unwrap_or_else(|| {
-            let directories = [SENT_DIRECTORY, UNSENT_DIRECTORY].map(|it| self.path.join(it));
-            let size: u64 = directories.iter().map(|it| disk_usage(it)).sum();
-            let _scanned_again_next_time = fs::write(&cache, size.to_string());
+            let directories = section.subdirectories().iter();
+            let size: u64 = directories.map(|it| disk_usage(&self.path.join(it))).sum();
+            // An empty section needs no scan, and its cache would take up a block.
+            if size > 0 {
+                let _scanned_again_next_time = fs::write(&cache, size.to_string());
+            }
             size
         })
     }
@@ -206,7 +245,28 @@ impl RunDirectory {
         for name in subdirectories {
             let _retried_by_the_next_run = remove_tree(&self.path.join(name));
         }
-        let _usually_present = fs::remove_file(self.path.join(SIZE_NAME));
+        for section in TrashSection::IN_EVICTION_ORDER {
+            let _may_be_absent = fs::remove_file(self.path.join(section.size_file_name()));
+        }
+    }
+}
+
+impl TrashSection {
+    const IN_EVICTION_ORDER: [Self; 2] = [Self::Undone, Self::Originals];
+
+    pub(super) const fn subdirectories(self) -> &'static [&'static str] {
+        match self {
+            Self::Undone => &[UNDONE_DIRECTORY],
+            Self::Originals => &[SENT_DIRECTORY, UNSENT_DIRECTORY],
+        }
+    }
+
+    /// The file with the section's disk usage in bytes, which spares a scan.
+    const fn size_file_name(self) -> &'static str {
+        match self {
+            Self::Undone => "size-undone",
+            Self::Originals => "size",
+        }
     }
 }
 

@@ -9,7 +9,8 @@ use std::io::{self, Seek as _, SeekFrom};
 
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::IGNORE_FILE_NAME;
+use swarm_workspace::selector::{FileSelector, is_ignore_file};
+use walkdir::WalkDir;
 
 use super::{UndoAction, UndoReport};
 use crate::files::apply::interruption_point;
@@ -18,7 +19,12 @@ use crate::files::trash::log::{
     UndoRecord,
 };
 use crate::files::trash::{RunTrash, TrashPurpose, hash_names};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
+use crate::files::tree::{
+    FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, to_workspace_path,
+};
+
+/// Ends the name of the directory that takes an original whose path is occupied.
+const ORIGINAL_SUFFIX: &str = ".swarm-original";
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -36,6 +42,8 @@ pub(super) struct RunReverter<'a> {
     moved_files: HashMap<(TaskResultId, WorkspacePath), WorkspacePath>,
     /// The paths at which a change was not reversed, so that no earlier one can be.
     blocked_paths: HashSet<&'a WorkspacePath>,
+    /// The directories whose ignore files could not be restored.
+    unguarded_directories: Vec<WorkspacePath>,
     /// The moved files that could not go back, and therefore keep their new names.
     pinned_inodes: HashSet<u64>,
     /// The inodes of the files that each task has moved.
@@ -66,6 +74,10 @@ enum SkipReason {
     /// The user has moved or removed the file or its directory.
     Missing,
     NotEmpty,
+    /// It is an ignore file that the user has come to rely on.
+    ExcludesNewerFile,
+    /// The ignore file of a directory around it could not be restored.
+    MissingIgnoreFile,
     /// Another message has the reason.
     Consequence,
     Failed(io::Error),
@@ -112,6 +124,7 @@ impl<'a> RunReverter<'a> {
             incomplete_tasks: HashMap::new(),
             moved_files: HashMap::new(),
             blocked_paths: HashSet::new(),
+            unguarded_directories: Vec::new(),
             pinned_inodes: HashSet::new(),
             report: UndoReport::default(),
         }
@@ -194,24 +207,34 @@ impl<'a> RunReverter<'a> {
         &mut self,
         change: &PendingChange<'_>,
         old: &Original,
-        mut candidates: impl Iterator<Item = &'b WorkspacePath>,
+        candidates: impl Iterator<Item = &'b WorkspacePath>,
     ) -> io::Result<()> {
         let is_file = |status: FileStatus| status.inode == old.status.inode;
-        let holder =
-            candidates.find(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
+        let mut holders = Vec::from_iter(candidates);
+        holders.retain(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
         let key = (change.task, change.path.clone());
         if self.is_dry_run() {
             self.moved_files
-                .extend(holder.map(|holder| (key, holder.clone())));
+                .extend(holders.first().map(|&holder| (key, holder.clone())));
             return Ok(());
         }
-        let allotted = self
-            .trash
-            .allot(change.task, change.path, &old.status, TrashPurpose::Undo);
+        let allotted = self.trash.allot(
+            change.task,
+            change.path,
+            &old.status,
+            TrashPurpose::MovedOriginal,
+        );
         let link = allotted.map_err(io::Error::other)?;
-        if self.status(&link)?.is_none() {
-            let Some(holder) = holder else { return Ok(()) };
-            self.tree.hard_link(holder, &link)?;
+        while self.status(&link)?.is_none() {
+            let Some(holder) = holders.pop() else {
+                return Ok(());
+            };
+            match self.tree.hard_link(holder, &link) {
+                // A file on another mount can have the same inode number.
+                Err(error)
+                    if error.kind() == io::ErrorKind::CrossesDevices && !holders.is_empty() => {}
+                linked => linked?,
+            }
         }
         self.moved_files.insert(key, link);
         Ok(())
@@ -295,16 +318,11 @@ impl<'a> RunReverter<'a> {
         {
             return self.remove_spare_link(old);
         }
-        // A file that has to stay must not lose its exclusion.
-        let is_needed_ignore_file = change.path.file_name() == Some(IGNORE_FILE_NAME.as_bytes())
-            && old.is_none()
-            && change.path.parent().is_some_and(|directory| {
-                self.blocked_paths
-                    .iter()
-                    .any(|it| it.starts_with(&directory))
-            });
-        if is_needed_ignore_file || self.pinned_inodes.contains(&new.inode) {
+        if self.pinned_inodes.contains(&new.inode) {
             return Err(SkipReason::Consequence);
+        }
+        if current.is_some() && old.is_none() && is_ignore_file(change.path) {
+            self.check_ignore_file_is_unneeded(change.path)?;
         }
         if let Some(current) = current {
             // A copy of a moved file cannot go back, so it has to stay.
@@ -325,6 +343,32 @@ impl<'a> RunReverter<'a> {
         }
     }
 
+    /// A file that has to stay must not lose its exclusion.
+    fn check_ignore_file_is_unneeded(&self, ignore_file: &WorkspacePath) -> StepResult {
+        let directory = ignore_file.parent().unwrap_or_else(WorkspacePath::root);
+        if self
+            .blocked_paths
+            .iter()
+            .any(|it| it.starts_with(&directory))
+        {
+            return Err(SkipReason::Consequence);
+        }
+        if !self.created_paths.contains(&directory) {
+            return Ok(());
+        }
+        let mut selector = FileSelector::in_directory(as_std_path(&directory), None);
+        for entry in WalkDir::new(as_std_path(&directory)).into_iter().flatten() {
+            let path = to_workspace_path(entry.path())?;
+            let anchors = selector.excluding_directories(&path, entry.file_type().is_dir());
+            if !self.created_paths.contains(&path)
+                && anchors.is_ok_and(|it| it.contains(&directory))
+            {
+                return Err(SkipReason::ExcludesNewerFile);
+            }
+        }
+        Ok(())
+    }
+
     fn revert_removal(
         &mut self,
         change: &PendingChange<'_>,
@@ -335,6 +379,14 @@ impl<'a> RunReverter<'a> {
             (Some(current), _) if is_same_file(&current, &old.status) => Ok(()),
             (Some(_), OriginalFate::Kept(kept)) => Err(SkipReason::Occupied(Some(kept.clone()))),
             (Some(_), _) => Err(SkipReason::Occupied(None)),
+            (None, _)
+                if self
+                    .unguarded_directories
+                    .iter()
+                    .any(|it| change.path.starts_with(it)) =>
+            {
+                Err(SkipReason::MissingIgnoreFile)
+            }
             (None, _) => {
                 let source = self.find_original(change, old)?;
                 self.restore(&source, change.path, old)
@@ -374,6 +426,14 @@ impl<'a> RunReverter<'a> {
         path: &WorkspacePath,
         old: &Original,
     ) -> StepResult {
+        let is_edited = |it: FileStatus| !it.is_directory() && !has_same_stamp(&it, &old.status);
+        if matches!(old.fate, OriginalFate::Kept(_)) && self.status(source)?.is_some_and(is_edited)
+        {
+            let path = path.display_from(&self.base);
+            self.report.skipped.push(format!(
+                "`{path}` is back, but has been edited through another hard link since the job"
+            ));
+        }
         if !self.simulate(path, Some(old.status)) {
             self.tree.rename(source, path)?;
         }
@@ -685,19 +745,34 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
-    /// Removes the links to moved files that did not go back, unless they have no other name.
+    /// Removes the links to moved files that did not go back. One without another name leaves the
+    /// trash, where it would expire.
     fn remove_temporary_links(&mut self) {
         for ((_, path), link) in std::mem::take(&mut self.moved_files) {
             match self.tree.status(&link) {
                 Ok(Some(status)) if status.links > 1 => drop(self.tree.remove_file(&link)),
                 Ok(Some(_)) => {
-                    let path = path.display_from(&self.base);
-                    let warning = format!("the original `{path}` is in the trash, as `{link}`");
+                    let location = self.move_beside(&link, &path).unwrap_or(link);
+                    let [path, location] = [path, location].map(|it| it.display_from(&self.base));
+                    let warning = format!("the original `{path}` is now `{location}`");
                     self.report.warnings.push(warning);
                 }
                 Ok(None) | Err(_) => {}
             }
         }
+    }
+
+    /// Renames `link` to `path` in a new directory, as near as possible. The file keeps its name, by
+    /// which it may be excluded.
+    fn move_beside(&mut self, link: &WorkspacePath, path: &WorkspacePath) -> Option<WorkspacePath> {
+        let is_usable =
+            |it: &WorkspacePath| it.parent().is_some_and(|it| as_std_path(&it).is_dir());
+        let nearest = path.ancestors().find(is_usable)?;
+        let directory = self.tree.unused_path(&nearest, ORIGINAL_SUFFIX).ok()?;
+        let location = directory.join(path.file_name()?).ok()?;
+        self.tree.create_directory(&directory, 0o700).ok()?;
+        self.tree.rename(link, &location).ok()?;
+        Some(location)
     }
 
     /// Gives each directory that has its former entries again its former time.
@@ -737,6 +812,11 @@ impl<'a> RunReverter<'a> {
 
     fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
         self.blocked_paths.insert(change.path);
+        if is_ignore_file(change.path)
+            && matches!(reason, SkipReason::MovedAndChanged | SkipReason::Failed(_))
+        {
+            self.unguarded_directories.extend(change.path.parent());
+        }
         let old = change.change.original();
         if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
             self.pinned_inodes.insert(old.status.inode);
@@ -765,6 +845,10 @@ impl<'a> RunReverter<'a> {
                 format!("cannot undo the change to `{path}`, because it or its directory is no longer there{original}")
             }
             SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
+            SkipReason::ExcludesNewerFile => format!("kept `{path}`, which excludes newer files"),
+            SkipReason::MissingIgnoreFile => {
+                format!("cannot restore `{path}` without the ignore file of its directory{original}")
+            }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
         });
     }

@@ -408,6 +408,75 @@ fn trash_keeps_to_a_tenth_of_the_disk_and_drops_the_oldest_run_first() {
 }
 
 #[test]
+fn what_an_undo_removes_gives_way_before_any_original() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let mut run = run.placeholder("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    run.number = 1;
+    run.apply(&[&run.result(0).write("large", &"l".repeat(200 << 10))]);
+    undo_latest(&run);
+
+    trash::enforce_limits(&run.trash());
+    assert_eq!(run.trashed_files(), ["a=1"]);
+}
+
+#[test]
+fn moved_original_whose_path_is_occupied_does_not_stay_in_the_trash() {
+    let run = TestRun::new().placeholder("log", "old");
+    run.apply(&[&run.result(0).link("log.1", "log").write("log", "new")]);
+    fs::write(run.local("log"), "edited").unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["log=edited", "log.swarm-original/log=old"]);
+}
+
+#[test]
+fn original_that_was_edited_through_a_hard_link_is_reported() {
+    let run = TestRun::new().placeholder("a", "1");
+    fs::hard_link(run.local("a"), run.local("twin")).unwrap();
+    run.apply(&[&run.result(0).remove("a")]);
+    fs::write(run.local("twin"), "edited").unwrap();
+
+    assert!(undo_latest(&run).skipped[0].contains("another hard link"));
+}
+
+#[test]
+fn undo_does_not_separate_a_file_from_its_ignore_file() {
+    for (edited, expected) in [
+        (
+            "new/.swarmignore",
+            ["new/.swarmignore=*.csv # edited", "new/a.csv=1"].as_slice(),
+        ),
+        (
+            "new/b.csv",
+            &[
+                "new/.swarmignore=*.csv",
+                "new/b.csv=*.csv # edited",
+                "old/.swarmignore=*.csv",
+                "old/a.csv=1",
+            ],
+        ),
+    ] {
+        let run = TestRun::new()
+            .sent("old/.swarmignore", "*.csv")
+            .placeholder("old/a.csv", "1");
+        let mut result = run.result(0).directory("new").remove("old");
+        for name in [".swarmignore", "a.csv"] {
+            let source = format!("old/{name}");
+            result = result.link(&format!("new/{name}"), &source).remove(&source);
+        }
+        assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+        fs::write(run.local(edited), "*.csv # edited").unwrap();
+
+        assert_ne!(undo_latest(&run).skipped, NO_PROBLEMS);
+        assert_eq!(run.files(), expected);
+    }
+}
+
+#[test]
 fn original_that_does_not_fit_is_given_up_only_if_it_was_sent() {
     let run = TestRun::new();
     let Some(_mount) = SmallFileSystem::mount(run.local("")) else {

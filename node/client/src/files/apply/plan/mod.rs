@@ -339,7 +339,7 @@ impl TaskPlanner<'_> {
                 if is_linked || self.matches(&version, path, &status)? {
                     return Ok(PathVerdict::Obsolete(ObsoleteFile {
                         status,
-                        is_only_copy: version.is_stamped() && !is_linked && status.len > 0,
+                        is_only_copy: version.is_stamped() && status.len > 0,
                     }));
                 }
                 ConflictCause::ChangedLocally

@@ -13,7 +13,9 @@ use std::path::Component;
 use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath,
 };
-use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_version_control_name};
+use swarm_workspace::selector::{
+    ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_credential, is_version_control_name,
+};
 use walkdir::WalkDir;
 
 use super::ResultPolicy;
@@ -35,6 +37,10 @@ impl ResultPolicy<'_> {
         let is_private =
             !self.is_in_project(source) && !source.ancestors().any(|it| self.is_named(&it));
         let withheld = self.withheld_ancestors(source);
+        // An environment is shipped whole, whatever the ignore files say.
+        let enters_environment = !withheld.is_empty()
+            && self.enclosing_environment(path).is_some()
+            && self.enclosing_environment(source).is_none();
         let mut stays_withheld = |it: &WorkspacePath| {
             let is_renamed_as_named = it != source
                 && self.is_named(it)
@@ -43,9 +49,49 @@ impl ResultPolicy<'_> {
             !self.is_redirected
                 && (is_renamed_as_named || self.moves_with_its_directory(it, source, path))
         };
-        match !is_private && withheld.iter().all(&mut stays_withheld) {
+        match !is_private && !enters_environment && withheld.iter().all(&mut stays_withheld) {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
+        }
+    }
+
+    /// Checks that a directory that becomes a virtual environment has no withheld files.
+    pub(super) fn check_environment_marker(&mut self, path: &WorkspacePath) -> Result<(), Refusal> {
+        let is_marker = ENVIRONMENT_MARKERS
+            .iter()
+            .any(|it| path.file_name() == Some(it.as_bytes()));
+        let is_new = is_marker && self.is_in_place && self.local_status(path).is_none();
+        let Some(directory) = path.parent().filter(|it| is_new && !self.is_named(it)) else {
+            return Ok(());
+        };
+        let entries = WalkDir::new(as_std_path(&directory)).min_depth(1);
+        let has_withheld_entry = entries.into_iter().flatten().any(|entry| {
+            to_workspace_path(entry.path())
+                .is_ok_and(|it| self.is_withheld(&it, entry.file_type().is_dir(), None))
+        });
+        match has_withheld_entry {
+            true => Err(Refusal::IgnoreFile),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that the user cannot write a secret to `path`, and thereby to `target`, which is sent.
+    pub(super) fn check_alias(
+        &mut self,
+        path: &WorkspacePath,
+        target: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let is_directory = self.is_local_directory(path);
+        let is_private =
+            is_credential(path) || (is_directory && self.is_withheld(path, true, None));
+        let is_exposed = is_private
+            && !self.is_named(path)
+            && self.is_in_project(target)
+            && !self.is_removed(target)
+            && self.withheld_ancestors(target).is_empty();
+        match is_exposed {
+            true => Err(Refusal::AliasOfSentFile),
+            false => Ok(()),
         }
     }
 
@@ -162,27 +208,30 @@ impl ResultPolicy<'_> {
         if is_obstructed {
             return false;
         }
-        // A later run may name any of these directories, which turns off the patterns that match it.
-        let anchor = self.excluding_directory(withheld, is_directory);
         // Another ignore file may be one that a task has written, and can change again.
-        if anchor == self.excluding_directory(&new_path, is_directory)
-            && directories
+        let new_anchors = self.excluding_directories(&new_path, is_directory);
+        let mut lost_anchors = self.excluding_directories(withheld, is_directory);
+        lost_anchors.retain(|it| !new_anchors.contains(it));
+        if lost_anchors.is_empty() {
+            // A later run may name any of these directories, which turns off the patterns that match it.
+            return directories
                 .iter()
-                .all(|named| self.is_withheld(&new_path, is_directory, Some(named)))
-        {
-            return true;
+                .all(|named| self.is_withheld(&new_path, is_directory, Some(named)));
         }
-        // The ignore file that matches it arrives together with the other files.
-        let Some((old, new)) = anchor.clone().zip(anchor.as_ref().and_then(moved)) else {
-            return false;
-        };
+        lost_anchors
+            .iter()
+            .all(|old| moved(old).is_some_and(|new| self.moves_ignore_file(old, &new)))
+    }
+
+    /// Whether the ignore file of the directory `old` arrives in `new`.
+    fn moves_ignore_file(&self, old: &WorkspacePath, new: &WorkspacePath) -> bool {
         let change_at = |name: &[u8]| self.changes.get(&new.join(name).ok()?).copied();
         let is_moved = |name: &[u8]| {
             old.join(name)
                 .is_ok_and(|source| change_at(name) == Some(&FileChangeKind::Link { source }))
         };
         let name = IGNORE_FILE_NAME.as_bytes();
-        let old_target = as_std_path(&old).join(IGNORE_FILE_NAME).read_link();
+        let old_target = as_std_path(old).join(IGNORE_FILE_NAME).read_link();
         match (change_at(name), old_target) {
             (Some(FileChangeKind::Symlink { target }), Ok(old_target)) => {
                 old_target.as_os_str().as_bytes() == &target[..] && is_moved(target)
@@ -204,14 +253,28 @@ impl ResultPolicy<'_> {
         path.file_name().is_some_and(is_version_control_name) || !matches!(selected, Some(Ok(None)))
     }
 
-    fn excluding_directory(
+    fn excluding_directories(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,
-    ) -> Option<WorkspacePath> {
-        self.selector()?
-            .excluding_directory(path, is_directory)
-            .ok()?
+    ) -> Vec<WorkspacePath> {
+        let directories = self
+            .selector()
+            .map(|it| it.excluding_directories(path, is_directory));
+        directories.and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// The virtual environment around `path`, now or after the result.
+    fn enclosing_environment(&self, path: &WorkspacePath) -> Option<WorkspacePath> {
+        let is_present = |marker: WorkspacePath| {
+            self.changes.contains_key(&marker) || as_std_path(&marker).exists()
+        };
+        path.ancestors().skip(1).find(|directory| {
+            let markers = ENVIRONMENT_MARKERS.iter();
+            markers
+                .flat_map(|it| directory.join(it.as_bytes()))
+                .any(is_present)
+        })
     }
 
     fn is_local_directory(&mut self, path: &WorkspacePath) -> bool {

@@ -15,7 +15,8 @@ use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
 };
 use swarm_workspace::selector::{
-    FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_reserved_name, links_on_the_way,
+    FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_ignore_file, is_reserved_name,
+    links_on_the_way,
 };
 
 use super::overwrite::is_open_for_writing;
@@ -56,12 +57,10 @@ impl PolicyContext {
     pub(super) fn new(manifest: &WorkspaceManifest, trash: &Path) -> Self {
         let state_directory = trash.parent().and_then(|it| it.canonicalize().ok());
         let links = links_on_the_way(trash).into_iter().map(|(link, _)| link);
-        let is_ignore_file =
-            |path: &&WorkspacePath| path.file_name() == Some(IGNORE_FILE_NAME.as_bytes());
         let listed = manifest
             .entries
             .keys()
-            .filter(is_ignore_file)
+            .filter(|it| is_ignore_file(it))
             .map(|it| as_std_path(it).to_owned());
         let above = as_std_path(&manifest.working_directory)
             .ancestors()
@@ -169,8 +168,12 @@ impl ResultPolicy<'_> {
 
     fn check_exposure(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, local) = (&accepted.change.path, &accepted.target);
+        self.check_environment_marker(local)?;
         match &accepted.change.kind {
-            FileChangeKind::Link { source } => self.check_new_name(source, local),
+            FileChangeKind::Link { source } => {
+                self.check_alias(local, source)?;
+                self.check_new_name(source, local)
+            }
             // With `--on-all`, the machine's directory receives a copy.
             FileChangeKind::Metadata
                 if self.is_redirected

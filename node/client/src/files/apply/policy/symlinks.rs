@@ -42,6 +42,7 @@ impl ResultPolicy<'_> {
         if path.starts_with(&destination) && !self.is_named(&destination) {
             return Err(Refusal::AmbiguousLink);
         }
+        self.check_alias(path, &destination)?;
         // After a conflict, the user's file would be behind the link.
         let is_new = matches!(
             self.changes.get(&destination),
