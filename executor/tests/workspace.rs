@@ -19,9 +19,10 @@ use swarm_executor::{
 };
 use swarm_layers::{DiskQuota, LayerCache, LayerCacheOptions};
 use swarm_protocol::workspace::{
-    AccessKinds, CommandPart, DirectoryListing, EntryKind, FileChangeKind, FileContent, FileTime, HaltCondition,
-    SharedPathCheck, SystemFile, WorkspaceCommand, WorkspaceEntry, WorkspaceManifest,
-    WorkspacePath, WorkspaceReport, WorkspaceTask, WorkspaceUser, WorkspaceViolation,
+    AccessKinds, AccessLog, CommandPart, DirectoryListing, EntryKind, FileChangeKind, FileContent,
+    FileTime, HaltCondition, SharedPathCheck, SystemFile, WorkspaceCommand, WorkspaceEntry,
+    WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask, WorkspaceUser,
+    WorkspaceViolation,
 };
 use swarm_protocol::{
     AttemptLimits, AttemptStatus, BlobRef, EnvironmentManifest, EnvironmentRoot, FreezerState, Hash,
@@ -91,8 +92,13 @@ fn log_leaves_out_what_the_workspace_describes() {
     };
     let ran = slot.run("cat a.txt missing partial/x; echo > /tmp/own; cat /tmp/own; true");
     let log = ran.report.accesses.unwrap();
-    assert_eq!(Vec::from_iter(log.paths.into_keys()), [path("partial/x")]);
-    assert_eq!(slot.run("true").report.accesses, Some(Default::default()));
+    // The C library also looks for the socket of nscd.
+    let own_paths = |log: AccessLog| {
+        let paths = log.paths.into_keys();
+        Vec::from_iter(paths.filter(|it| !it.as_bytes().starts_with(b"/var/run/")))
+    };
+    assert_eq!(own_paths(log), [path("partial/x")]);
+    assert_eq!(own_paths(slot.run("true").report.accesses.unwrap()), []);
 }
 
 #[test]
@@ -122,9 +128,15 @@ fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
         return;
     };
     assert_eq!(traced, untraced);
-    assert!(traced.1.ends_with("30 143 137 139 133 resumed\n"), "{traced:?}");
+    assert!(
+        traced.1.ends_with("30 143 137 139 133 resumed\n"),
+        "{traced:?}"
+    );
     assert!(traced.1.starts_with("1 2 3 "), "{traced:?}");
-    assert_eq!((traced.2, traced.3), (AttemptStatus::TimedOut, vec!["f: write saved\n".to_owned()]));
+    assert_eq!(
+        (traced.2, traced.3),
+        (AttemptStatus::TimedOut, vec!["f: write saved\n".to_owned()])
+    );
 }
 
 #[test]
@@ -585,7 +597,7 @@ impl TestSlot {
             definition: None,
             worker: None,
             sandboxes_started: 0,
- is_paused_often: false,
+            is_paused_often: false,
             dir: tempfile::tempdir().unwrap(),
         };
         let absolute = |text: &str| WorkspacePath::new(text).unwrap();
@@ -631,7 +643,8 @@ impl TestSlot {
             .get_shipped(&shell.parse().unwrap(), false)
             .unwrap()
             .with_environment(manifest, &layers.unwrap(), &cache, Some(&self.manifest))
-            .unwrap().with_tracing(true);
+            .unwrap()
+            .with_tracing(true);
     }
 
     fn set_variable(&mut self, name: &str, value: &str) {
@@ -705,14 +718,23 @@ impl TestSlot {
         let attempt = backend.cancel_handle();
         let (finished, is_finished) = mpsc::channel::<()>();
         let pause_often = move || {
-            for state in [FreezerState::Frozen, FreezerState::Thawed, FreezerState::Thawed].into_iter().cycle() {
+            for state in [
+                FreezerState::Frozen,
+                FreezerState::Thawed,
+                FreezerState::Thawed,
+            ]
+            .into_iter()
+            .cycle()
+            {
                 attempt.set_freezer_state(state);
                 if is_finished.recv_timeout(PAUSE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         };
-        let pauses = self.is_paused_often.then(|| std::thread::spawn(pause_often));
+        let pauses = self
+            .is_paused_often
+            .then(|| std::thread::spawn(pause_often));
         let result = backend.run(vec![invocation], &mut IgnoredProgress);
         drop(finished);
         pauses.into_iter().for_each(|it| it.join().unwrap());

@@ -133,10 +133,11 @@ const CLI_MODULES_USING_DAEMON: [&str; 8] = [
 ];
 
 /// The module layers of `swarm-client`, from top to bottom.
-const CLIENT_LAYERS: [&[&str]; 8] = [
-    &["receive", "submit"],
+const CLIENT_LAYERS: [&[&str]; 9] = [
+    &["receive"],
     &["outputs"],
     &["delivery"],
+    &["submit"],
     &["printing", "environment", "delivery_report"],
     &["follow"],
     &["tree", "remote", "upload", "replication", "unretrieved"],

@@ -63,6 +63,16 @@ def test_ignored_directory_is_sent_when_a_helper_module_lists_it(calls, workstat
         assert workstation.succeed("python main.py").stdout == "45 45 45 45 45\n"
 
 
+@pytest.mark.full
+def test_ignored_directory_of_200_megabytes_needs_no_option(workstations):
+    main = "import swarm\nfrom helper import total\nprint(*swarm.map(total, [0, 1]))\n"
+    with workstations.create() as workstation:
+        workstation.write({"main.py": main, "helper.py": HELPER, ".gitignore": "data"})
+        workstation.write({f"data/{it}": f"{it:<5000000}" for it in range(40)})
+
+        assert workstation.succeed("python main.py").stdout == "780 780\n"
+
+
 def test_configuration_outside_the_project_is_not_ignored(workstations):
     path = "~/.config/tool/settings"
     with workstations.create() as workstation:

@@ -74,7 +74,7 @@ def test_one_worker_sees_each_change_and_keeps_its_scratch_space(
     assert pool.submit(look).result() == (5, {"moved/state": "aa"})
 
 
-def test_reading_an_unsent_file_fails_only_that_call_and_delivers_nothing() -> None:
+def test_reading_an_excluded_file_fails_only_that_call_and_delivers_nothing() -> None:
     def read(stem: str) -> bytes:
         Path(f"{stem}-done").touch()
         with open(f"{stem}.bin", "rb") as file:
@@ -82,7 +82,8 @@ def test_reading_an_unsent_file_fails_only_that_call_and_delivers_nothing() -> N
 
     create_unsent("large.bin")
     Path("small.bin").write_text("tiny")
-    results = swarm.map(read, ["small", "large"], chunksize=2).as_completed()
+    job = swarm.map(read, ["small", "large"], chunksize=2, exclude=["large.*"])
+    results = job.as_completed()
     small, large = sorted(results, key=lambda result: result.index)
     assert small.value == b"tiny"
     with pytest.raises(swarm.WorkspaceError, match=r'include=\["large.bin"\]'):
@@ -168,7 +169,7 @@ def test_file_that_would_be_lost_or_missed_is_an_error(pool: swarm.Executor) -> 
     error = pool.submit(
         lambda: (Path.cwd().with_name("data") / "a").read_text()
     ).exception()
-    assert isinstance(error, FileNotFoundError) and "include=[" in str(error.__cause__)
+    assert type(error) is swarm.WorkspaceError and "include=[" in str(error)
 
 
 def test_error_in_a_future_that_nobody_reads_is_printed_at_exit(
@@ -178,7 +179,7 @@ def test_error_in_a_future_that_nobody_reads_is_printed_at_exit(
         table.truncate(UNSENT_BYTES)
     script = """
         import glob
-        with swarm.Executor() as pool:
+        with swarm.Executor(exclude=["*.bin"]) as pool:
             read, unread = (pool.submit(lambda: open(glob.glob("*bin")[0]).read(1)) for _ in "ab")
             read.exception()
     """

@@ -40,6 +40,35 @@ class TestMissesInTheProject:
         assert ".git/HEAD" in sent_files(machine, "git log ::: a")
         assert sent_files(machine, "wc ::: a") == {"a"}
 
+    @pytest.mark.full
+    def test_git_log_works_in_a_large_repository(self, machine):
+        require_installed("git scenario", ["git"])
+        machine.write({f"src/{it % 50}/{it}.c": f"{it}\n" for it in range(5000)})
+        machine.succeed(
+            "git init -q && git config user.name A && git config user.email a@b"
+            " && git config gc.auto 0 && head -c 60M /dev/urandom > asset"
+            " && git add . && git commit -qm packed && git gc -q"
+            " && for i in $(seq 100); do echo $i >> src/1/1.c; git commit -qm $i src/1; done"
+        )
+
+        run = machine.succeed("swarm run git log --stat -- ::: src/1/1.c")
+        assert run.stdout == machine.succeed("git log --stat -- src/1/1.c").stdout
+
+    @pytest.mark.full
+    def test_node_loads_thousands_of_ignored_modules(self, machine):
+        require_installed("Node.js scenario", ["node"])
+        modules = {
+            f"node_modules/m{it // 10}/f{it % 10}.js": f"module.exports = {it};"
+            for it in range(3000)
+        }
+        main = """let sum = 0;
+            for (let it = 0; it < 3000; it += 7) sum += require(`m${it / 10 | 0}/f${it % 10}`);
+            console.log(sum * process.argv[2]);"""
+        machine.write({**modules, "main.js": main, ".gitignore": "node_modules/\n"})
+
+        run = machine.succeed("swarm run -k node main.js ::: 1 2")
+        assert run.stdout == machine.succeed("node main.js 1; node main.js 2").stdout
+
     def test_hidden_and_ignored_files_are_sent_only_if_needed(self, machine):
         machine.write(
             {
@@ -163,7 +192,9 @@ class TestMissesElsewhere:
         machine.write({"probe.sh": script("[ -e ~/.x'rc' ] || echo absent")})
         job = machine.detach("--once ./probe.sh")
         # The time of a job is known to the second.
-        machine.succeed("touch /tmp/now && until [ $(($(date +%s) - $(date +%s -r /tmp/now))) -gt 1 ]; do sleep 0.1; done")
+        machine.succeed(
+            "touch /tmp/now && until [ $(($(date +%s) - $(date +%s -r /tmp/now))) -gt 1 ]; do sleep 0.1; done"
+        )
         machine.write({"../.xrc": ""})
 
         run = machine.succeed(f"swarm attach {job}")
@@ -231,7 +262,9 @@ class TestNetwork:
         require_installed("perl scenario", ["perl"])
         serve = """perl -MIO::Socket -e '$s = IO::Socket::INET->new(Listen => 1, LocalPort => 7000);
             IO::Socket::INET->new("localhost:7000") or die'"""
-        machine.write({"a.sh": script(serve), "b.sh": script(f"{serve}; {self.CONNECT}")})
+        machine.write(
+            {"a.sh": script(serve), "b.sh": script(f"{serve}; {self.CONNECT}")}
+        )
 
         machine.succeed("swarm run --once ./a.sh")
         assert_failed(machine.run("swarm run --once ./b.sh"), "--offline")
@@ -257,7 +290,9 @@ class TestReuse:
         assert machine.read("a.out") == "original\n"
 
     def test_nothing_passes_through_the_home_directory(self, machine):
-        step = script("cat ~/.tool/* 2>/dev/null; mkdir -p ~/.tool; echo $1 > ~/.tool/$1")
+        step = script(
+            "cat ~/.tool/* 2>/dev/null; mkdir -p ~/.tool; echo $1 > ~/.tool/$1"
+        )
         machine.write({"leave.sh": step})
 
         assert machine.succeed("swarm run --reuse ./leave.sh ::: {1..12}").stdout == ""
@@ -301,12 +336,20 @@ class TestReuse:
         items = "read list test size merge link"
         generator = random.Random(seed)
         for _ in range(4):
-            run = machine.succeed(f"swarm run -k --reuse --name s{seed} ./report.sh ::: {items}")
+            run = machine.succeed(
+                f"swarm run -k --reuse --name s{seed} ./report.sh ::: {items}"
+            )
             fresh = machine.succeed(f"for i in {items}; do ./report.sh $i; done")
             assert run.stdout == fresh.stdout, str(run)
             for _ in range(generator.randint(1, 2)):
                 path = generator.choice(["a", "b", ".b", "ignored/a", "ignored/b"])
                 # With so few contents, many edits restore an earlier state.
                 write = f"echo {generator.choice(['0', '1', '22'])} > {path}"
-                edits = [write, write, f"rm -f {path}", f"ln -sfn {path} link", f"chmod -f 600 {path}"]
+                edits = [
+                    write,
+                    write,
+                    f"rm -f {path}",
+                    f"ln -sfn {path} link",
+                    f"chmod -f 600 {path}",
+                ]
                 machine.run(generator.choice(edits))

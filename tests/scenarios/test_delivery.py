@@ -139,7 +139,16 @@ class TestUnsentFile:
         self.original.write_text("real content\n")
         os.truncate(self.original, LARGE_FILE_BYTES)
 
-    def test_reading_it_fails_and_delivers_nothing(self, machine, subtests):
+    def test_reading_it_sends_it(self, machine):
+        run = self.run_script(machine, "echo started; cp big.dat copy.dat")
+
+        assert (assert_succeeded(run).stdout, run.stderr) == ("started\n", "")
+        self.assert_is_original(machine, "copy.dat")
+
+    def test_reading_an_excluded_one_fails_and_delivers_nothing(
+        self, machine, subtests
+    ):
+        machine.write({".swarmignore": "*.dat\n"})
         for command in [
             "cp big.dat copy.dat",
             "gzip -1 big.dat",
@@ -151,9 +160,9 @@ class TestUnsentFile:
                     machine, f"echo started | tee note; {command}; true"
                 )
 
-                assert_failed(run, "not sent", "--include big.dat")
+                assert_failed(run, "excluded", "--include big.dat")
                 assert run.stdout == ""
-                self.assert_entries(machine, "big.dat")
+                self.assert_entries(machine, "big.dat", ".swarmignore")
                 self.assert_is_original(machine, "big.dat")
 
     def test_moving_it_renames_the_real_file(self, machine):

@@ -81,13 +81,18 @@ class TestCaches:
         assert machine.files() == CRATE
 
     @pytest.mark.parametrize(
-        "command", ["tar -cf p.tar {} && rm -r {}", "find {}", "cp -r {} q"]
+        "command",
+        [
+            "tar -cf p.tar {} && rm -r {} && tar -tf p.tar",
+            "find {}",
+            "cp -r {} q && find q",
+        ],
     )
     def test_a_tagged_one_does_not_appear_empty(self, machine, command):
         machine.write(CRATE)
 
-        assert_failed(machine.run(f"swarm run '{command}' ::: p"), "`p/target`")
-        assert machine.files() == CRATE
+        run = assert_succeeded(machine.run(f"swarm run '{command}' ::: p"))
+        assert "/target/baseline.json" in run.stdout and run.stderr == ""
 
 
 class TestDroppedHalves:

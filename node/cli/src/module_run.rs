@@ -109,7 +109,9 @@ fn hint_after_failure(explanation: &JobStatusExplanation, is_embedded: bool) -> 
                 .to_owned()
         }
         _ if is_embedded => String::new(),
-        Some(JobFailureRemedy::Retry | JobFailureRemedy::AllowNetwork) | None => explanation.hint.clone(),
+        Some(JobFailureRemedy::Retry | JobFailureRemedy::AllowNetwork) | None => {
+            explanation.hint.clone()
+        }
         Some(JobFailureRemedy::FixJob) => {
             format!(
                 "run `swarm logs {} --failed` to find the cause, fix it, then run the same command again",

@@ -25,6 +25,19 @@ pub async fn report_tree_delivered(client: &SwarmClient, tree: &JobTree) {
     }
 }
 
+/// Reports a job and its continuations, given in order. One that has failed or was cancelled for its
+/// misses cannot be reported, and expires as such jobs do.
+pub(crate) async fn report_continued_job_delivered(client: &SwarmClient, jobs: &[String]) {
+    let Some((last, earlier)) = jobs.split_last() else {
+        return;
+    };
+    for job in earlier {
+        let _fails_unless_it_succeeded =
+            timeout(REPORT_TIMEOUT, client.report_delivered(job)).await;
+    }
+    report_delivered(client, last).await;
+}
+
 /// Whether a job's output files are all of its results. The result of a final stage without output
 /// files is what its tasks print.
 pub fn has_only_file_results(job: &JobDetail) -> bool {

@@ -77,7 +77,7 @@ fn commands_depend_on_listings_and_on_files_that_they_may_have_examined() {
     assert_eq!(listed.stdout, "4\n".repeat(4));
     project.shell("touch flag");
     assert_eq!(
-        project.run(look, "`flag` has changed").stdout,
+        project.run(look, "4 changed (flag)").stdout,
         "set\n4\n".repeat(4)
     );
 }

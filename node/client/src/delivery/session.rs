@@ -34,7 +34,7 @@ use super::worker::{
 };
 use crate::SwarmClient;
 use crate::blocking::blocking;
-use crate::delivery_report::report_delivered;
+use crate::delivery_report::report_continued_job_delivered;
 use crate::error::{detached_error, output_error};
 use crate::files::apply::{ApplyOptions, ChangeApplier, Destination};
 use crate::files::trash::DeliveredJob;
@@ -259,9 +259,7 @@ impl DeliverySession<'_> {
             let is_complete = cause.is_none() && running.has_delivered_everything(&outcome);
             running.conclude(cause, outcome).await?;
             if is_complete && self.role != DeliveryRole::EmbeddedSubmitter {
-                for id in &job_ids {
-                    report_delivered(self.client, id).await;
-                }
+                report_continued_job_delivered(self.client, &job_ids).await;
             }
             return Ok(());
         }

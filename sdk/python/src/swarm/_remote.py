@@ -252,7 +252,9 @@ class RemoteJob:
         ]
         return TaskResult(results, file_error=problem)
 
-    def _deliver_files(self, index: int, record: TaskRecord) -> _workspace.DeliveryResult:
+    def _deliver_files(
+        self, index: int, record: TaskRecord
+    ) -> _workspace.DeliveryResult:
         delivery = _workspace.deliver(
             self.connection, self.id, index, record, self.attached_in
         )
