@@ -43,6 +43,42 @@ def take_number(_):
 
 list(swarm.map(take_number, range(2)))
 """
+CACHED_IN_MEMORY = """import functools, pathlib, swarm
+
+
+@functools.cache
+def weight():
+    return int(open("weight").read())
+
+
+for text in "12":
+    pathlib.Path("weight").write_text(text)
+    print(*swarm.map(lambda _: weight(), range(4)))
+"""
+CACHED_IN_A_FILE = """import os, pathlib, shutil, swarm
+
+
+def weight(_):
+    if not os.path.exists(cache := "/tmp/" + "copy"):
+        shutil.copy("weight", cache)
+    return open(cache).read()
+
+
+for text in "12":
+    pathlib.Path("weight").write_text(text)
+    print(*swarm.map(weight, range(4)))
+"""
+BASELINE = """import functools, glob, swarm
+
+
+@functools.cache
+def load(path):
+    return int(open(path).read())
+
+
+paths = sorted(glob.glob("data/*"))
+print(*swarm.map(lambda it: load(it) - load(it[:-1] + "0"), paths, reuse=True))
+"""
 
 
 def assert_raised(command, *phrases):
@@ -71,6 +107,27 @@ def test_ignored_directory_of_200_megabytes_needs_no_option(workstations):
         workstation.write({f"data/{it}": f"{it:<5000000}" for it in range(40)})
 
         assert workstation.succeed("python main.py").stdout == "780 780\n"
+
+
+@pytest.mark.parametrize(
+    "main", [CACHED_IN_MEMORY, CACHED_IN_A_FILE], ids=["memory", "file"]
+)
+def test_next_map_does_not_get_a_cached_file_that_has_changed(main, workstations):
+    with workstations.create() as workstation:
+        workstation.write({"main.py": main})
+
+        assert workstation.succeed("python main.py").stdout == "1 1 1 1\n2 2 2 2\n"
+
+
+@pytest.mark.full
+def test_cached_item_of_another_call_counts_for_reuse(workstations):
+    with workstations.create() as workstation:
+        workstation.write({f"data/{it}": str(it * 10) for it in range(5)})
+        workstation.write({"main.py": BASELINE})
+        assert workstation.succeed("python main.py").stdout == "0 10 20 30 40\n"
+
+        workstation.write({"data/0": "5"})
+        assert workstation.succeed("python main.py").stdout == "0 5 15 25 35\n"
 
 
 def test_configuration_outside_the_project_is_not_ignored(workstations):

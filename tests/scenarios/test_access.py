@@ -1,5 +1,6 @@
 """A result counts only if its task has seen the user's files, and missed files are sent."""
 
+import os
 import random
 import re
 
@@ -166,6 +167,30 @@ class TestMissesElsewhere:
             assert assert_succeeded(run).stdout.count(QUESTION) == is_first
             assert ("a.txt" in machine.files()) == is_kept
 
+    @pytest.mark.parametrize(
+        ("path", "body"),
+        [
+            ("../.tool/done", "m=~/.to'ol'/done; [ -e $m ] || touch $m"),
+            ("../bin/settings", "[ -f ~/b'in'/sett${x}ings ]"),
+            ("../.cache/refs/words", "[ -f refs/wor${x}ds ]"),
+        ],
+    )
+    def test_markers_and_data_among_caches_and_programs_count(
+        self, machine, path, body
+    ):
+        machine.write({path: "", "check.sh": script(f"{body}; true")})
+        machine.succeed("ln -s ../.cache/refs refs")
+
+        run = machine.run("PATH=~/bin:$PATH swarm run --once ./check.sh")
+        assert_failed(run, os.path.basename(path))
+
+    def test_credential_in_a_directory_above_counts(self, machine):
+        machine.write(
+            {".env": SECRET, "a/b/find.sh": script("cat ../../.e${x}nv; true")}
+        )
+
+        assert_failed(machine.run("cd a/b && swarm run --once ./find.sh"), ".env")
+
     def test_one_hint_has_all_paths(self, machine):
         probe = script('cat .ex"tra"; for n in a b; do [ -e ~/.${n}rc ]; done; true')
         machine.write({".extra": "", "../.arc": "", "../.brc": "", "probe.sh": probe})
@@ -288,6 +313,15 @@ class TestReuse:
             machine.succeed(f"{edit}; swarm run --reuse make -s {{.}}.out ::: a.in")
 
         assert machine.read("a.out") == "original\n"
+
+    def test_file_that_a_command_would_not_overwrite_is_kept(self, machine):
+        body = "echo new > draft; mv -n draft out; rm -f draft"
+        machine.write({"make.sh": script(body)})
+        machine.succeed("swarm run --reuse --name noclobber --once ./make.sh")
+        machine.write({"out": "edited\n"})
+
+        machine.succeed("swarm run --reuse --name noclobber --once ./make.sh")
+        assert machine.read("out") == "edited\n"
 
     def test_nothing_passes_through_the_home_directory(self, machine):
         step = script(

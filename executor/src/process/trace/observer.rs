@@ -244,7 +244,10 @@ impl SyscallObserver {
         }
         match recorder.owner_of(&lookup.path) {
             PathOwner::Workspace => {
-                let (path, access) = operation.access_for(&lookup);
+                let (path, mut access) = operation.access_for(&lookup);
+                access
+                    .kinds
+                    .set(AccessKinds::LINKED_CACHE, lookup.has_link_into_cache);
                 recorder.record(path, access);
                 return Ok(Some(lookup));
             }
@@ -276,9 +279,10 @@ impl PathOperation {
                 let directory = lookup.path.parent().unwrap_or_else(WorkspacePath::root);
                 return (directory, PathAccess::of(AccessKinds::LOOKED_UP));
             }
-            (Self::Create, LookupState::Absent) | (Self::Overwrite, _) => {
-                replacing(AccessKinds::WRITTEN)
+            (Self::Create, LookupState::Absent) => {
+                replacing(AccessKinds::WRITTEN | AccessKinds::EXCLUSIVE)
             }
+            (Self::Overwrite, _) => replacing(AccessKinds::WRITTEN),
             (Self::Create, _) => PathAccess::of(AccessKinds::LOOKED_UP),
             (Self::OpenOrCreate(kinds), LookupState::Absent) => {
                 PathAccess::of(kinds | AccessKinds::CREATED)

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use swarm_protocol::workspace::{
-    AccessKinds, AccessLog, FileChange, WorkspacePath, WorkspaceTask, WriteScope,
+    AccessKinds, AccessLog, FileChange, WorkspaceEntry, WorkspacePath, WorkspaceTask, WriteScope,
 };
 
 use super::tree::WorkspaceTree;
@@ -71,8 +71,7 @@ impl WorkspaceTree {
 
     /// Starts the log of the task that follows `previous`.
     ///
-    /// A persistent worker may remember what it has seen, so that still counts. The exception is the
-    /// files that were meant for the previous task.
+    /// A persistent worker may remember what it has seen, so that still counts.
     pub(super) fn begin_access_log(&self, previous: &WorkspaceTask) {
         let Some(recorder) = &self.recorder else {
             return;
@@ -83,11 +82,9 @@ impl WorkspaceTree {
         }
         recorder.begin_next_task(|path, kinds| {
             let is_described = manifest.describes(previous, path);
-            let was_named =
-                previous.entries.contains_key(path) || previous.shared_inputs.contains(path);
             if !is_described && manifest.write_scope(previous, path) == WriteScope::Scratch {
                 None
-            } else if is_described && (was_named || !manifest.is_reusable) {
+            } else if is_described && !manifest.is_reusable {
                 Some(kinds & LASTING_ACCESSES)
             } else {
                 Some(kinds & (AccessKinds::OBSERVED | LASTING_ACCESSES))
@@ -108,6 +105,51 @@ impl WorkspaceTree {
         };
         let recorder = self.recorder.as_ref();
         recorder.is_some_and(|it| !it.log(is_supplied).paths.is_empty())
+    }
+
+    /// Whether the task has used a file that was meant for it alone. In the log of a later task, that
+    /// would tie its reuse to another task's input.
+    pub(super) fn has_used_own_input(&self) -> bool {
+        let is_used = |path: &WorkspacePath| {
+            let kinds = self.recorder.as_ref().map(|it| it.kinds(path));
+            kinds.is_some_and(|it| it.intersects(AccessKinds::OBSERVED))
+                && self.entry(path).is_some_and(|it| !it.is_directory())
+        };
+        self.task
+            .entries
+            .keys()
+            .chain(&self.task.shared_inputs)
+            .any(is_used)
+    }
+
+    /// The paths of the workspace that the task has opened, with what it has found there.
+    pub(super) fn opened_entries(
+        &self,
+    ) -> impl Iterator<Item = (WorkspacePath, Option<WorkspaceEntry>)> {
+        let is_opened = |path: &WorkspacePath, kinds: AccessKinds| {
+            kinds.contains(AccessKinds::READ)
+                && self.definition.manifest.describes(&self.task, path)
+        };
+        let paths = self.recorder.as_ref().map(|it| it.log(is_opened).paths);
+        paths.into_iter().flatten().map(|(path, _)| {
+            let entry = self.entry(&path).cloned();
+            (path, entry)
+        })
+    }
+
+    /// Whether a persistent worker has looked for a file in scratch space, and then created it.
+    pub(super) fn has_cache_file(&mut self) -> bool {
+        let may_be_cache = |path: &WorkspacePath, kinds: AccessKinds| {
+            kinds.intersects(AccessKinds::OBSERVED)
+                && kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+                && self.write_scope(path, false) == WriteScope::Scratch
+                && !self.definition.manifest.is_rebuilt(path)
+        };
+        let paths = self.recorder.as_ref().map(|it| it.log(may_be_cache).paths);
+        paths.into_iter().flatten().any(|(path, _)| {
+            let status = self.root.status(&path).ok().flatten();
+            status.is_some_and(|it| it.file_type.is_file())
+        })
     }
 
     /// Whether the task has truncated or replaced a file before anything else could see its content.

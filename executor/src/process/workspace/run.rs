@@ -16,6 +16,7 @@ use swarm_protocol::workspace::{
     CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
     WorkspaceViolation,
 };
+use swarm_protocol::workspace::{WorkspaceEntry, WorkspacePath};
 use swarm_protocol::{AttemptStatus, format_size};
 
 use super::checkpoints::WorkspaceChanges;
@@ -46,6 +47,8 @@ pub(in crate::process) struct WorkspaceState {
     pub(super) tree: WorkspaceTree,
     /// The length of a persistent worker's access log after its first task.
     pub(super) initial_log_len: Option<usize>,
+    /// What a persistent worker has found at the paths that it has opened for a new pool.
+    pub(super) opened_entries: HashMap<WorkspacePath, Option<WorkspaceEntry>>,
 }
 
 /// Runs one task.
@@ -179,6 +182,7 @@ impl WorkspaceTaskRunner<'_> {
                     &self.worker.dirs.temporary,
                 )?,
                 initial_log_len: None,
+                opened_entries: HashMap::new(),
             },
         };
         // Locating a blob may verify it, and a pack is needed once for each of its members.

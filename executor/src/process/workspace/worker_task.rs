@@ -3,29 +3,53 @@
 //! The worker outlives its tasks, and may remember what it has read or keep files open. So it is
 //! restarted whenever that could make a later task differ silently:
 //! - after it has used something that was not sent, or before it gets what it has missed;
+//! - before a new pool's task that has another version of a file, or lacks a cache in scratch space;
+//! - if results may be reused, after it has used the input of a single task;
 //! - if it can write to a result through a memory mapping, which raises no event;
 //! - if it has a file open that the node has replaced, to which its writes would be lost.
 
 use std::sync::Arc;
 
 use swarm_protocol::AttemptStatus;
-use swarm_protocol::workspace::{AccessLog, WorkspaceTask, WorkspaceViolation, WriteScope};
+use swarm_protocol::workspace::{
+    AccessLog, EntryKind, FileContent, WorkspaceEntry, WorkspacePath, WorkspaceTask,
+    WorkspaceViolation, WriteScope,
+};
 
 use super::open_files::{has_deleted_file, has_writable_mapping};
 use super::run::{CommandLog, WorkspaceState, is_result_of_command};
 use super::sandbox::{WORKER_DIRECTORY, worker_command};
-use super::{ChangeArchive, WorkspaceError, WorkspaceTaskRunner};
+use super::{ChangeArchive, WorkspaceDefinition, WorkspaceError, WorkspaceTaskRunner};
 use crate::process::environment::fail_if_program_missing;
 use crate::process::persistent_worker::task_request;
 use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 
 /// By how many paths the access log of a worker may grow, since each of its results repeats them.
 const LOG_GROWTH_MAX: usize = 10_000;
+/// Maximum number of files whose versions are remembered for one worker.
+const OPENED_PATHS_MAX: usize = 100_000;
 
 impl WorkspaceState {
     fn has_long_log(&self) -> bool {
         let lengths = self.tree.recorder.as_ref().zip(self.initial_log_len);
         lengths.is_some_and(|(recorder, initial)| recorder.path_count() > initial + LOG_GROWTH_MAX)
+            || self.opened_entries.len() > OPENED_PATHS_MAX
+    }
+
+    /// Whether the worker may remember something that `task` of `next` must not depend on.
+    fn has_stale_state(&mut self, next: &Arc<WorkspaceDefinition>, task: &WorkspaceTask) -> bool {
+        let manifest = &next.manifest;
+        let is_changed = |path: &WorkspacePath| {
+            self.opened_entries.get(path).is_some_and(|opened| {
+                manifest.describes(task, path)
+                    && !is_same_version(opened.as_ref(), manifest.entry(task, path))
+            })
+        };
+        let is_next_pool = manifest.is_new_pool && !Arc::ptr_eq(&self.tree.definition, next);
+        (manifest.is_reusable && self.tree.has_used_own_input())
+            || task.entries.keys().any(is_changed)
+            || (is_next_pool
+                && (self.opened_entries.keys().any(is_changed) || self.tree.has_cache_file()))
     }
 }
 
@@ -36,10 +60,12 @@ impl WorkspaceTaskRunner<'_> {
         task: &Arc<WorkspaceTask>,
         invocation: &TaskInvocation,
     ) -> Result<(FinishedTask, Option<ChangeArchive>), WorkspaceError> {
-        let earlier = self.worker.workspace.as_ref();
-        if earlier.is_some_and(|it| {
-            it.has_long_log() || it.tree.supplies_missed_path(self.definition, task)
-        }) {
+        if let Some(earlier) = &mut self.worker.workspace
+            && (earlier.has_long_log()
+                || earlier.tree.supplies_missed_path(self.definition, task)
+                || earlier.has_stale_state(self.definition, task))
+        {
+            earlier.tree.discard_caches();
             self.worker.stop();
         }
         let (mut state, replaced) = self.prepare_workspace(task)?;
@@ -65,6 +91,9 @@ impl WorkspaceTaskRunner<'_> {
         }
         let recorder = state.tree.recorder.as_ref();
         state.initial_log_len = state.initial_log_len.or(recorder.map(|it| it.path_count()));
+        if self.definition.manifest.is_new_pool {
+            state.opened_entries.extend(state.tree.opened_entries());
+        }
         let mut log = CommandLog::default();
         log.has_failed = !status.is_success();
         if self.take_network_attempt()? {
@@ -113,6 +142,7 @@ impl WorkspaceTaskRunner<'_> {
             // A surviving process could replace the mount points that the new command relies on.
             self.worker.stop();
             state.initial_log_len = None;
+            state.opened_entries.clear();
             state.tree.recorder.iter().for_each(|it| it.clear());
             let (tree, dirs) = (&mut state.tree, &self.worker.dirs);
             let command = worker_command(tree, dirs, self.options, self.blobs, invocation)?;
@@ -121,5 +151,25 @@ impl WorkspaceTaskRunner<'_> {
         }
         let finished = finished.expect("a new worker has no earlier task");
         Ok(fail_if_program_missing(finished, &self.worker.dirs)?)
+    }
+}
+
+/// Whether two entries stand for the same file, although only one may have its content.
+fn is_same_version(first: Option<&WorkspaceEntry>, second: Option<&WorkspaceEntry>) -> bool {
+    let Some((first, second)) = first.zip(second) else {
+        return first.is_none() && second.is_none();
+    };
+    match (&first.kind, &second.kind) {
+        (EntryKind::Directory(_), EntryKind::Directory(_)) => true,
+        (
+            EntryKind::File { len, content },
+            EntryKind::File {
+                len: second_len,
+                content: second_content,
+            },
+        ) if [content, second_content].contains(&&FileContent::Placeholder) => {
+            len == second_len && first.modified == second.modified
+        }
+        (first, second) => first == second,
     }
 }

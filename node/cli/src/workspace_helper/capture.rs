@@ -43,6 +43,8 @@ pub(super) struct CaptureCallsRequest {
     shared_directories: Vec<PathBuf>,
     #[serde(default)]
     reuse: bool,
+    #[serde(default)]
+    is_new_pool: bool,
 }
 
 /// The [`PathValue`]s of some calls.
@@ -187,6 +189,7 @@ impl CaptureCallsRequest {
             excludes: self.exclude,
             shared_directories: self.shared_directories,
             reuse: self.reuse,
+            is_new_pool: self.is_new_pool,
         })
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     DirectoryListing, EntryKind, FileContent, WorkspaceManifest, WorkspacePath, WorkspaceTask,
-    WriteScope,
+    WriteScope, is_cache_name,
 };
 use crate::types::is_default;
 
@@ -66,6 +66,10 @@ bitflags::bitflags! {
         const MOVED = 1 << 8;
         /// It opened the file in a way that keeps an existing one, and thereby created it.
         const CREATED = 1 << 9;
+        /// It wrote the path with a call that would have failed if anything had been there.
+        const EXCLUSIVE = 1 << 10;
+        /// It got to the path by way of a symbolic link into the cache of the home directory.
+        const LINKED_CACHE = 1 << 11;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()
@@ -94,9 +98,12 @@ impl WorkspaceManifest {
     ) -> bool {
         let is_discarded_write = !kinds.intersects(AccessKinds::OBSERVED)
             && self.write_scope(task, path) == WriteScope::Scratch;
+        // What the user has linked into the project is data, even if it lies among the caches.
+        let is_linked_data =
+            kinds.contains(AccessKinds::LINKED_CACHE) && !path.components().any(is_cache_name);
         !(self.describes(task, path)
             || is_discarded_write
-            || self.is_rebuilt(path)
+            || (self.is_rebuilt(path) && !is_linked_data)
             || path.ancestors().any(|it| self.without.contains(&it)))
     }
 

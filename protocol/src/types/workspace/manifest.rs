@@ -30,7 +30,7 @@ const CACHE_NAMES: [&str; 5] = [
     ".hypothesis",
 ];
 /// The default of `XDG_CACHE_HOME`.
-const HOME_CACHE_NAME: &str = ".cache";
+pub const HOME_CACHE_NAME: &str = ".cache";
 /// Starts the name of a temporary directory that every Java program lists.
 const JVM_STATISTICS_PREFIX: &[u8] = b"hsperfdata_";
 /// Files in the home directory in which common tools remember their state.
@@ -110,6 +110,10 @@ pub struct WorkspaceManifest {
     /// [access log](super::AccessLog) of each task, and keep nothing from one command to the next.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_reusable: bool,
+    /// Whether the tasks stand for a new process pool, so that a persistent worker must not remember
+    /// another version of a file.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_new_pool: bool,
 }
 
 /// The submitter's user and primary group.
@@ -310,6 +314,7 @@ impl WorkspaceManifest {
             halt: None,
             without: BTreeSet::new(),
             is_reusable: false,
+            is_new_pool: false,
         }
     }
 

@@ -132,6 +132,7 @@ class Executor(futures.Executor):
             batch_seconds_max=BATCH_SECONDS_MAX,
             calls_per_process_max=max_tasks_per_child,
             needs_fresh_modules=True,
+            is_new_pool=False,
         )
         if initializer is not None:
             # Its own capturer keeps a generator in `initargs` apart from those of calls.

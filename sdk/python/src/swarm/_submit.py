@@ -76,6 +76,7 @@ class JobSubmitter:
         detach: Whether the jobs must survive this process and its machine.
         reuse: Whether results come from earlier jobs. The calls must have keys.
         needs_fresh_modules: Whether the user's modules must not have state from other calls.
+        is_new_pool: Whether workers must not remember files that have changed since.
         modules: The modules of all calls so far. Adding to them instead of replacing them
             keeps the environment, and so the workers, from alternating.
     """
@@ -90,6 +91,7 @@ class JobSubmitter:
     detach: bool = False
     reuse: bool = False
     needs_fresh_modules: bool = False
+    is_new_pool: bool = True
     modules: set[str] = field(default_factory=set)
     private_worker_id: str = field(default_factory=lambda: uuid.uuid4().hex)
 
@@ -205,6 +207,7 @@ class JobSubmitter:
             search_directories={entry for path in search_paths for entry in path},
             name=name,
             reuse=self.reuse,
+            is_new_pool=self.is_new_pool,
         )
 
     def _encode_task(

@@ -111,6 +111,7 @@ def capture(
     *,
     name: str,
     reuse: bool,
+    is_new_pool: bool,
 ) -> CapturedWorkspace:
     """Upload the files that some tasks need, unless the node has them.
 
@@ -122,6 +123,7 @@ def capture(
         search_directories: Where the calls look for modules.
         name: The job's name, under which the files that its calls have needed are remembered.
         reuse: Whether later jobs may reuse the results.
+        is_new_pool: Whether workers must not remember files that have changed since.
 
     Raises:
         WorkspaceError: If a file or a variable cannot be sent.
@@ -148,6 +150,7 @@ def capture(
         "name": name,
         "shared_directories": as_strings(options.folders),
         "reuse": reuse,
+        "is_new_pool": is_new_pool,
     }
     response = connection.helper.request("capture", request)
     for warning in response["warnings"]:

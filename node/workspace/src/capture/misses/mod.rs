@@ -289,8 +289,7 @@ impl MissChecker {
         };
         let location = &resolved.path;
         let is_in_project = self.selector.is_in_project(location);
-        let is_program =
-            is_on_search_path(path, &self.search_path) && !self.selector.is_in_project(path);
+        let is_program = !self.selector.is_in_project(path) && self.is_program_search(path, kinds);
         if is_program || self.is_omitted(location) {
             return;
         }
@@ -298,7 +297,7 @@ impl MissChecker {
             .route()
             .any(|it| self.selector.is_within_credential(&it));
         let is_software = resolved.link.is_none() && is_machine_file(&resolved);
-        if !is_in_project && (is_credential || is_software) {
+        if !is_in_project && ((is_credential && !self.is_inherited_setting(path)) || is_software) {
             misses
                 .tolerated
                 .extend((!resolved.is_directory()).then(|| path.clone()));
@@ -322,6 +321,26 @@ impl MissChecker {
             is_entry: false,
             handling: self.handling(file_system, &resolved, need),
         });
+    }
+
+    /// Whether an access may be the search for a program, for which the job's environment is responsible.
+    fn is_program_search(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+        if self.search_path.contains(path) {
+            return !kinds.contains(AccessKinds::LISTED);
+        }
+        let local = local_path(path);
+        is_on_search_path(path, &self.search_path)
+            && local.is_file()
+            && rustix::fs::access(local, Access::EXEC_OK).is_ok()
+    }
+
+    /// Whether a file is one that a search upward from the working directory finds, as dotenv's does.
+    /// The others in the home directory, such as `.netrc`, are for the network.
+    fn is_inherited_setting(&self, path: &WorkspacePath) -> bool {
+        path.parent().is_some_and(|directory| {
+            self.working_directory.starts_with(&directory)
+                && (Some(directory) != self.home || path.file_name() == Some(b".env"))
+        })
     }
 
     fn handling(
@@ -401,7 +420,10 @@ fn need_of(
         return Some(Addition::Metadata);
     };
     if !resolved.is_directory() {
-        let is_lock_file = is_own && resolved.is_file() && file.len() == 0;
+        // An empty file whose existence is tested is a marker.
+        let is_marker = kinds.intersects(AccessKinds::LOOKED_UP | AccessKinds::INSPECTED)
+            && !kinds.contains(AccessKinds::LOCKED);
+        let is_lock_file = is_own && !is_marker && resolved.is_file() && file.len() == 0;
         return (!is_lock_file).then_some(Addition::Content);
     }
     if is_scratch && file_system.names_up_to(&resolved.path, 0).is_some() {

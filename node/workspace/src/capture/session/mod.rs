@@ -39,6 +39,8 @@ pub struct CallerContext {
     pub shared_directories: Vec<PathBuf>,
     /// Whether later jobs may reuse the results.
     pub reuse: bool,
+    /// Whether the calls stand for a new process pool.
+    pub is_new_pool: bool,
     /// See [`CaptureRequest::adjustments`].
     pub adjustments: WorkspaceAdjustments,
 }
@@ -169,6 +171,7 @@ impl CaptureSession {
         self.packs.update(&mut captured.manifest);
         let packs = &self.packs;
         captured.manifest.is_reusable = context.reuse;
+        captured.manifest.is_new_pool = context.is_new_pool;
         captured.tasks.iter_mut().for_each(|it| it.commands.clear());
         let manifest = captured.manifest;
         let contents = captured.tasks.iter().flat_map(WorkspaceTask::blobs);

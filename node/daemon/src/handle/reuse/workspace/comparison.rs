@@ -159,8 +159,7 @@ impl<'a> WorkspaceComparison<'a> {
             footprint,
         };
         let mut accesses = footprint.accesses.iter();
-        let difference = accesses.find_map(|(path, kinds)| comparison.difference_at(path, *kinds));
-        difference.or_else(|| comparison.changed_cached_file().map(FileDifference::Input))
+        accesses.find_map(|(path, kinds)| comparison.difference_at(path, *kinds))
     }
 }
 
@@ -244,20 +243,6 @@ impl TaskComparison<'_> {
             .cloned()
     }
 
-    /// A persistent worker may have cached a named file for an earlier task, whose log has it instead.
-    fn changed_cached_file(&self) -> Option<WorkspacePath> {
-        let named = self
-            .earlier
-            .entries
-            .keys()
-            .chain(&self.earlier.shared_inputs);
-        let mut named = named
-            .filter(|it| self.files.new.is_persistent && !self.files.outputs.contains_key(*it));
-        named
-            .find(|it| !self.entries(it).has_same_content())
-            .cloned()
-    }
-
     fn entries(&self, path: &WorkspacePath) -> EntryPair<'_> {
         EntryPair(
             self.files.new.manifest.entry(self.new, path),
@@ -312,7 +297,9 @@ pub(super) fn content_hash(entry: Option<&WorkspaceEntry>) -> Option<Hash> {
 fn may_replace(new: Option<&WorkspaceEntry>, left: &EntryKind, kinds: AccessKinds) -> bool {
     let Some(new) = new else { return true };
     match (&new.kind, left) {
-        (EntryKind::File { .. }, EntryKind::File { .. }) if kinds == AccessKinds::WRITTEN => {
+        (EntryKind::File { .. }, EntryKind::File { .. })
+            if kinds - AccessKinds::LINKED_CACHE == AccessKinds::WRITTEN =>
+        {
             new.mode & OWNER_WRITE != 0 || new.kind == *left
         }
         // Without the content, a task sees only the size.
