@@ -59,7 +59,7 @@ CACHED_IN_A_FILE = """import os, pathlib, shutil, swarm
 
 
 def weight(_):
-    if not os.path.exists(cache := "/tmp/" + "copy"):
+    if not os.path.exists(cache := os.path.join(os.sep, "tmp", "copy")):
         shutil.copy("weight", cache)
     return open(cache).read()
 

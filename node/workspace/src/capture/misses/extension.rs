@@ -119,6 +119,16 @@ impl MissChecker {
             entries, mut sent, ..
         } = extender;
         let mut changed = merge(&mut manifest.entries, entries);
+        // A tagged cache that is listed is an ordinary directory, whose changes are results.
+        let is_listed = |path: &_| {
+            manifest
+                .entries
+                .get(path)
+                .is_some_and(|it| it.kind == COMPLETE)
+        };
+        manifest
+            .caches
+            .retain(|it| !(changed.contains(it) && is_listed(it)));
         sent.retain(|path| {
             manifest.entries.get(path).is_some_and(is_placeholder) && !self.is_omitted(path)
         });
@@ -317,10 +327,11 @@ impl<'a> WorkspaceExtender<'a> {
         let mut subdirectories = Vec::new();
         for (path, file) in children {
             self.show(&path);
-            let is_cache = path.file_name().is_some_and(is_cache_name);
-            let is_listable =
-                self.checker.is_near(&path) && !is_cache && !is_temporary_directory(&path);
-            if file.file_type.is_dir() && is_listable {
+            let is_listable = file.file_type.is_dir()
+                && self.checker.is_near(&path)
+                && self.file_system.directory_kind(&path) != DirectoryKind::Cache
+                && !is_temporary_directory(&path);
+            if is_listable {
                 subdirectories.push(path);
             }
         }
