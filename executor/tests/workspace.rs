@@ -104,16 +104,17 @@ fn log_leaves_out_what_the_workspace_describes() {
 #[test]
 fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
     const STORM: &str = r#"
-        # The traps of bash nest until its stack overflows, with or without a tracer.
+        # The traps of bash nest until its stack overflows, with or without a tracer. Each signal
+        # stops a traced process for a moment, so an unbroken stream of them would starve it.
         dash -c '
             trap : USR1 ALRM
-            (while kill -USR1 $$ && kill -STOP $$ && kill -ALRM $$ && kill -CONT $$ && kill -WINCH $$; do :; done) 2>/dev/null &
-            i=0; while [ $((i += 1)) -le 1000 ]; do [ -e a.txt ] && [ ! -e none ] && true < a.txt || echo wrong; done
+            (while kill -USR1 $$ && kill -STOP $$ && kill -ALRM $$ && kill -CONT $$ && kill -WINCH $$; do /bin/true; done) 2>/dev/null &
+            i=0; while [ $((i += 1)) -le 10000 ]; do [ -e a.txt ] && [ ! -e none ] && true < a.txt || echo wrong; done
             i=0; while [ $((i += 1)) -le 30 ]; do (exit $i); echo -n "$? "; done'
         for signal in TERM KILL SEGV TRAP; do sh -c "kill -$signal \$\$"; echo -n "$? "; done 2>/dev/null
         sh -c 'kill -STOP $$; echo resumed' &
         until grep -q '^State:.[tT]' /proc/$!/status && grep -q STOP /proc/$!/cmdline; do :; done
-        while kill -CONT $! 2>/dev/null; do :; done"#;
+        while kill -CONT $! 2>/dev/null; do /bin/true; done"#;
 
     let outcomes = [true, false].map(|is_traced| {
         let mut slot = TestSlot::new()?;

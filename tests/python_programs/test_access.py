@@ -55,6 +55,19 @@ for text in "12":
     pathlib.Path("weight").write_text(text)
     print(*swarm.map(lambda _: weight(), range(4)))
 """
+CACHED_LISTING = """import functools, os, pathlib, swarm
+
+
+@functools.cache
+def count():
+    return len(os.listdir("parts"))
+
+
+os.mkdir("parts")
+for name in "ab":
+    pathlib.Path("parts", name).touch()
+    print(*swarm.map(lambda _: count(), range(4)))
+"""
 CACHED_IN_A_FILE = """import os, pathlib, shutil, swarm
 
 
@@ -110,7 +123,9 @@ def test_ignored_directory_of_200_megabytes_needs_no_option(workstations):
 
 
 @pytest.mark.parametrize(
-    "main", [CACHED_IN_MEMORY, CACHED_IN_A_FILE], ids=["memory", "file"]
+    "main",
+    [CACHED_IN_MEMORY, CACHED_LISTING, CACHED_IN_A_FILE],
+    ids=["memory", "listing", "file"],
 )
 def test_next_map_does_not_get_a_cached_file_that_has_changed(main, workstations):
     with workstations.create() as workstation:

@@ -41,6 +41,11 @@ class TestMissesInTheProject:
         assert ".git/HEAD" in sent_files(machine, "git log ::: a")
         assert sent_files(machine, "wc ::: a") == {"a"}
 
+        # An index that was refreshed on a node would not match the user's files.
+        machine.succeed(
+            "swarm run git status -- ::: a a && git diff-index --quiet HEAD"
+        )
+
     @pytest.mark.full
     def test_git_log_works_in_a_large_repository(self, machine):
         require_installed("git scenario", ["git"])
@@ -184,6 +189,24 @@ class TestMissesElsewhere:
         run = machine.run("PATH=~/bin:$PATH swarm run --once ./check.sh")
         assert_failed(run, os.path.basename(path))
 
+    def test_empty_marker_directory_counts(self, machine):
+        machine.write(
+            {
+                "check.sh": script(
+                    "[ -d ~/.to${x}ol/done ] && ls ~/.to${x}ol/done && echo skipped"
+                )
+            }
+        )
+        machine.succeed("mkdir -p ~/.tool/done")
+
+        assert machine.succeed("swarm run --once ./check.sh").stdout == "skipped\n"
+
+    def test_write_through_a_link_into_scratch_space_is_not_discarded(self, machine):
+        machine.write({"save.sh": script("echo new > res${x}ults/a")})
+        machine.succeed("mkdir -p ~/.local/results && ln -s ~/.local/results results")
+
+        assert_failed(machine.run("swarm run --once ./save.sh"), "results/a")
+
     def test_credential_in_a_directory_above_counts(self, machine):
         machine.write(
             {".env": SECRET, "a/b/find.sh": script("cat ../../.e${x}nv; true")}
@@ -322,6 +345,13 @@ class TestReuse:
 
         machine.succeed("swarm run --reuse --name noclobber --once ./make.sh")
         assert machine.read("out") == "edited\n"
+
+    def test_output_keeps_the_mode_that_the_user_has_given_it(self, machine):
+        machine.write({"make.sh": script("echo new > out")})
+        run = "swarm run --reuse --name mode --once ./make.sh"
+
+        modes = machine.succeed(f"{run} && chmod 600 out && {run} && stat -c %a out")
+        assert modes.stdout == "600\n"
 
     def test_nothing_passes_through_the_home_directory(self, machine):
         step = script(

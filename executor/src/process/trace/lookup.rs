@@ -8,7 +8,7 @@ use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, open, openat, readlinkat, statat};
-use swarm_protocol::workspace::{HOME_CACHE_NAME, WorkspacePath};
+use swarm_protocol::workspace::WorkspacePath;
 
 /// Maximum number of symbolic links in one path, as in the kernel.
 const SYMLINKS_MAX: usize = 40;
@@ -25,7 +25,8 @@ pub(super) struct PathLookup {
     pub(super) path: WorkspacePath,
     /// The symbolic links on the way, and the directories that were left through `..`.
     pub(super) detours: Vec<WorkspacePath>,
-    pub(super) has_link_into_cache: bool,
+    /// Only the symbolic links.
+    pub(super) symlinks: Vec<WorkspacePath>,
     /// The directory of `path`, if it exists and is not the root.
     directory: Option<OwnedFd>,
     pub(super) state: LookupState,
@@ -58,7 +59,7 @@ impl SandboxRoot {
         let mut lookup = PathLookup {
             path: WorkspacePath::root(),
             detours: Vec::new(),
-            has_link_into_cache: false,
+            symlinks: Vec::new(),
             directory: None,
             state: LookupState::Found {
                 is_executable_file: false,
@@ -93,9 +94,8 @@ impl SandboxRoot {
                     .ok()?
                     .into_bytes();
                 link_count += 1;
+                lookup.symlinks.push(child.clone());
                 lookup.detours.push(child);
-                let mut names = target.split(|byte| *byte == b'/');
-                lookup.has_link_into_cache |= names.any(|it| it == HOME_CACHE_NAME.as_bytes());
                 push_components(&target, &mut pending);
                 if target.starts_with(b"/") {
                     (lookup.path, lookup.directory) = (WorkspacePath::root(), None);

@@ -245,9 +245,8 @@ impl SyscallObserver {
         match recorder.owner_of(&lookup.path) {
             PathOwner::Workspace => {
                 let (path, mut access) = operation.access_for(&lookup);
-                access
-                    .kinds
-                    .set(AccessKinds::LINKED_CACHE, lookup.has_link_into_cache);
+                let is_linked = lookup.symlinks.iter().any(|it| recorder.is_in_project(it));
+                access.kinds.set(AccessKinds::VIA_PROJECT_LINK, is_linked);
                 recorder.record(path, access);
                 return Ok(Some(lookup));
             }

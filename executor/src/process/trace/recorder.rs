@@ -14,6 +14,7 @@ const MISSING_SOFTWARE_MAX: usize = 200;
 /// The accesses since the start of a task or of a persistent worker. It outlives their sandboxes.
 #[derive(Default)]
 pub(in crate::process) struct AccessRecorder {
+    working_directory: Option<WorkspacePath>,
     /// Where the job's environment is mounted in the workspace.
     software_mounts: BTreeSet<WorkspacePath>,
     /// Where tasks use the real files.
@@ -51,10 +52,12 @@ struct RecordedAccesses {
 
 impl AccessRecorder {
     pub(in crate::process) fn new(
+        working_directory: WorkspacePath,
         software_mounts: BTreeSet<WorkspacePath>,
         shared_mounts: BTreeSet<WorkspacePath>,
     ) -> Self {
         Self {
+            working_directory: Some(working_directory),
             software_mounts,
             shared_mounts,
             state: Mutex::default(),
@@ -123,6 +126,12 @@ impl AccessRecorder {
     /// Whether a process has connected to a port of `localhost` on which it never found a server.
     pub(in crate::process) fn has_unserved_port(&self) -> bool {
         self.state.lock().local_ports.values().any(|it| !it)
+    }
+
+    pub(super) fn is_in_project(&self, path: &WorkspacePath) -> bool {
+        self.working_directory
+            .as_ref()
+            .is_some_and(|it| path.starts_with(it))
     }
 
     pub(super) fn owner_of(&self, path: &WorkspacePath) -> PathOwner {

@@ -122,19 +122,38 @@ impl WorkspaceTree {
             .any(is_used)
     }
 
-    /// The paths of the workspace that the task has opened, with what it has found there.
-    pub(super) fn opened_entries(
+    /// The paths of the workspace that the task has examined or listed, with what it has found there.
+    pub(super) fn observed_entries(
         &self,
     ) -> impl Iterator<Item = (WorkspacePath, Option<WorkspaceEntry>)> {
-        let is_opened = |path: &WorkspacePath, kinds: AccessKinds| {
-            kinds.contains(AccessKinds::READ)
-                && self.definition.manifest.describes(&self.task, path)
+        let is_observed = |path: &WorkspacePath, kinds: AccessKinds| {
+            let is_directory = self.entry(path).is_some_and(WorkspaceEntry::is_directory);
+            let relevant = if is_directory {
+                AccessKinds::LISTED
+            } else {
+                AccessKinds::OBSERVED
+            };
+            kinds.intersects(relevant) && self.definition.manifest.describes(&self.task, path)
         };
-        let paths = self.recorder.as_ref().map(|it| it.log(is_opened).paths);
+        let paths = self.recorder.as_ref().map(|it| it.log(is_observed).paths);
         paths.into_iter().flatten().map(|(path, _)| {
             let entry = self.entry(&path).cloned();
             (path, entry)
         })
+    }
+
+    /// A file that the task has written by way of a link in the project, and that would be discarded.
+    pub(super) fn find_discarded_result(&mut self) -> Option<WorkspacePath> {
+        let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
+            kinds.contains(AccessKinds::VIA_PROJECT_LINK)
+                && kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+                && self.write_scope(path, false) == WriteScope::Scratch
+                && !path
+                    .ancestors()
+                    .any(|it| self.definition.manifest.is_cache(&it))
+        };
+        let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
+        paths.find(|path| self.root.status(path).is_ok_and(|it| it.is_some()))
     }
 
     /// Whether a persistent worker has looked for a file in scratch space, and then created it.

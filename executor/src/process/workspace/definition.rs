@@ -230,8 +230,13 @@ impl WorkspaceDefinition {
     pub(super) fn create_recorder(&self) -> Option<Arc<AccessRecorder>> {
         let software = self.environment_mounts.keys().cloned().collect();
         let shared = self.host_mounts.iter().cloned().collect();
-        self.is_traced
-            .then(|| Arc::new(AccessRecorder::new(software, shared)))
+        self.is_traced.then(|| {
+            Arc::new(AccessRecorder::new(
+                self.manifest.working_directory.clone(),
+                software,
+                shared,
+            ))
+        })
     }
 
     pub(super) fn is_environment_mount(&self, path: &WorkspacePath) -> bool {

@@ -13,10 +13,9 @@ use std::time::{Instant, SystemTime};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
-    WorkspaceViolation,
+    CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspaceEntry, WorkspacePath,
+    WorkspaceReport, WorkspaceTask, WorkspaceViolation,
 };
-use swarm_protocol::workspace::{WorkspaceEntry, WorkspacePath};
 use swarm_protocol::{AttemptStatus, format_size};
 
 use super::checkpoints::WorkspaceChanges;
@@ -47,8 +46,8 @@ pub(in crate::process) struct WorkspaceState {
     pub(super) tree: WorkspaceTree,
     /// The length of a persistent worker's access log after its first task.
     pub(super) initial_log_len: Option<usize>,
-    /// What a persistent worker has found at the paths that it has opened for a new pool.
-    pub(super) opened_entries: HashMap<WorkspacePath, Option<WorkspaceEntry>>,
+    /// What a persistent worker has found at the paths that it has examined for a new pool.
+    pub(super) observed_entries: HashMap<WorkspacePath, Option<WorkspaceEntry>>,
 }
 
 /// Runs one task.
@@ -182,7 +181,7 @@ impl WorkspaceTaskRunner<'_> {
                     &self.worker.dirs.temporary,
                 )?,
                 initial_log_len: None,
-                opened_entries: HashMap::new(),
+                observed_entries: HashMap::new(),
             },
         };
         // Locating a blob may verify it, and a pack is needed once for each of its members.
@@ -228,6 +227,9 @@ impl WorkspaceTaskRunner<'_> {
             &is_cancelled,
         )?;
         log.violations.extend(scanned.violations);
+        let discarded = state.tree.find_discarded_result();
+        log.violations
+            .extend(discarded.map(WorkspaceViolation::ForbiddenWrite));
         let root = state.tree.root.try_clone()?;
         let has_failed = log.has_failed || log.reports.iter().any(|it| !it.status.is_success());
         let accesses = state.tree.access_log(&scanned.changes, has_failed);

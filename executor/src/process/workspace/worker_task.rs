@@ -27,29 +27,29 @@ use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 /// By how many paths the access log of a worker may grow, since each of its results repeats them.
 const LOG_GROWTH_MAX: usize = 10_000;
 /// Maximum number of files whose versions are remembered for one worker.
-const OPENED_PATHS_MAX: usize = 100_000;
+const OBSERVED_PATHS_MAX: usize = 100_000;
 
 impl WorkspaceState {
     fn has_long_log(&self) -> bool {
         let lengths = self.tree.recorder.as_ref().zip(self.initial_log_len);
         lengths.is_some_and(|(recorder, initial)| recorder.path_count() > initial + LOG_GROWTH_MAX)
-            || self.opened_entries.len() > OPENED_PATHS_MAX
+            || self.observed_entries.len() > OBSERVED_PATHS_MAX
     }
 
     /// Whether the worker may remember something that `task` of `next` must not depend on.
     fn has_stale_state(&mut self, next: &Arc<WorkspaceDefinition>, task: &WorkspaceTask) -> bool {
         let manifest = &next.manifest;
         let is_changed = |path: &WorkspacePath| {
-            self.opened_entries.get(path).is_some_and(|opened| {
+            self.observed_entries.get(path).is_some_and(|observed| {
                 manifest.describes(task, path)
-                    && !is_same_version(opened.as_ref(), manifest.entry(task, path))
+                    && !is_same_version(observed.as_ref(), manifest.entry(task, path))
             })
         };
         let is_next_pool = manifest.is_new_pool && !Arc::ptr_eq(&self.tree.definition, next);
         (manifest.is_reusable && self.tree.has_used_own_input())
             || task.entries.keys().any(is_changed)
             || (is_next_pool
-                && (self.opened_entries.keys().any(is_changed) || self.tree.has_cache_file()))
+                && (self.observed_entries.keys().any(is_changed) || self.tree.has_cache_file()))
     }
 }
 
@@ -92,7 +92,7 @@ impl WorkspaceTaskRunner<'_> {
         let recorder = state.tree.recorder.as_ref();
         state.initial_log_len = state.initial_log_len.or(recorder.map(|it| it.path_count()));
         if self.definition.manifest.is_new_pool {
-            state.opened_entries.extend(state.tree.opened_entries());
+            state.observed_entries.extend(state.tree.observed_entries());
         }
         let mut log = CommandLog::default();
         log.has_failed = !status.is_success();
@@ -142,7 +142,7 @@ impl WorkspaceTaskRunner<'_> {
             // A surviving process could replace the mount points that the new command relies on.
             self.worker.stop();
             state.initial_log_len = None;
-            state.opened_entries.clear();
+            state.observed_entries.clear();
             state.tree.recorder.iter().for_each(|it| it.clear());
             let (tree, dirs) = (&mut state.tree, &self.worker.dirs);
             let command = worker_command(tree, dirs, self.options, self.blobs, invocation)?;
@@ -160,7 +160,8 @@ fn is_same_version(first: Option<&WorkspaceEntry>, second: Option<&WorkspaceEntr
         return first.is_none() && second.is_none();
     };
     match (&first.kind, &second.kind) {
-        (EntryKind::Directory(_), EntryKind::Directory(_)) => true,
+        // The time of a directory follows its entries.
+        (EntryKind::Directory(_), EntryKind::Directory(_)) => first.modified == second.modified,
         (
             EntryKind::File { len, content },
             EntryKind::File {

@@ -14,7 +14,7 @@ use swarm_protocol::workspace::{
     WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
     is_cache_name,
 };
-use swarm_protocol::{BlobRef, Hash};
+use swarm_protocol::{BlobRef, EnvName, EnvValue, Hash};
 
 use super::file_system::{LocalFileSystem, local_path};
 use super::hashing::{HashedFile, HashedFiles, hash_files};
@@ -75,7 +75,7 @@ pub(super) fn assemble(
         manifest: WorkspaceManifest {
             home: planner.home.clone(),
             umask: environment.umask,
-            variables: environment.variables.clone(),
+            variables: with_git_default(&environment.variables, &assembler.common_entries),
             entries: assembler.common_entries,
             writable: paths_used_as(&common, PathUse::Writable).cloned().collect(),
             read_only: all_uses
@@ -344,4 +344,16 @@ pub(super) fn blobs_of(hashed: &HashedFiles) -> impl Iterator<Item = CapturedBlo
         };
         Some(CapturedBlob { hash, len, source })
     })
+}
+
+/// Keeps `git status` from rewriting a repository's index for the inode numbers of a node.
+fn with_git_default(
+    variables: &[(EnvName, EnvValue)],
+    entries: &WorkspaceEntries,
+) -> Vec<(EnvName, EnvValue)> {
+    let name = EnvName::from_static("GIT_OPTIONAL_LOCKS");
+    let has_repository = entries.keys().any(|it| it.file_name() == Some(b".git"));
+    let is_set = variables.iter().any(|(it, _)| *it == name);
+    let default = (has_repository && !is_set).then(|| (name, EnvValue::from(0)));
+    variables.iter().cloned().chain(default).collect()
 }

@@ -68,8 +68,8 @@ bitflags::bitflags! {
         const CREATED = 1 << 9;
         /// It wrote the path with a call that would have failed if anything had been there.
         const EXCLUSIVE = 1 << 10;
-        /// It got to the path by way of a symbolic link into the cache of the home directory.
-        const LINKED_CACHE = 1 << 11;
+        /// It got to the path by way of a symbolic link in the working directory.
+        const VIA_PROJECT_LINK = 1 << 11;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()
@@ -100,7 +100,7 @@ impl WorkspaceManifest {
             && self.write_scope(task, path) == WriteScope::Scratch;
         // What the user has linked into the project is data, even if it lies among the caches.
         let is_linked_data =
-            kinds.contains(AccessKinds::LINKED_CACHE) && !path.components().any(is_cache_name);
+            kinds.contains(AccessKinds::VIA_PROJECT_LINK) && !path.components().any(is_cache_name);
         !(self.describes(task, path)
             || is_discarded_write
             || (self.is_rebuilt(path) && !is_linked_data)

@@ -30,7 +30,7 @@ const CACHE_NAMES: [&str; 5] = [
     ".hypothesis",
 ];
 /// The default of `XDG_CACHE_HOME`.
-pub const HOME_CACHE_NAME: &str = ".cache";
+const HOME_CACHE_NAME: &str = ".cache";
 /// Starts the name of a temporary directory that every Java program lists.
 const JVM_STATISTICS_PREFIX: &[u8] = b"hsperfdata_";
 /// Files in the home directory in which common tools remember their state.

@@ -28,9 +28,9 @@ pub use self::changes::{
 pub use self::continuation::{CONTINUES_LABEL, ContinuationRequest};
 pub use self::delivery::{HaltTiming, JobLogTarget, OutputGrouping, OutputOptions};
 pub use self::manifest::{
-    CommandPart, DirectoryListing, EntryKind, FileContent, FileTime, HOME_CACHE_NAME,
-    HaltCondition, InvalidWorkspace, LOCALE_DIRECTORY, SYSTEM_FILES_MAX, SharedPathCheck,
-    SystemFile, TRASH_NAME_PREFIX, WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand,
+    CommandPart, DirectoryListing, EntryKind, FileContent, FileTime, HaltCondition,
+    InvalidWorkspace, LOCALE_DIRECTORY, SYSTEM_FILES_MAX, SharedPathCheck, SystemFile,
+    TRASH_NAME_PREFIX, WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand,
     WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspaceTask, WorkspaceUser, WriteScope,
     is_cache_name, is_trash_name,
 };

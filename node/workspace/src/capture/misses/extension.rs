@@ -198,6 +198,12 @@ impl<'a> WorkspaceExtender<'a> {
             }
             resolved.route().for_each(|it| self.show(&it));
             match addition {
+                // That a directory is empty is no more than metadata, and spares a question.
+                Addition::Metadata
+                    if resolved.is_directory() && self.children(&resolved.path, 0).is_some() =>
+                {
+                    listed.push(resolved.path);
+                }
                 Addition::Metadata => {}
                 Addition::Content if resolved.is_directory() => {
                     sent_directories.push(resolved.path)

@@ -426,9 +426,8 @@ fn need_of(
         let is_lock_file = is_own && !is_marker && resolved.is_file() && file.len() == 0;
         return (!is_lock_file).then_some(Addition::Content);
     }
-    if is_scratch && file_system.names_up_to(&resolved.path, 0).is_some() {
-        None
-    } else if kinds.intersects(AccessKinds::LISTED | AccessKinds::MOVED) {
+    let is_empty = is_scratch && file_system.names_up_to(&resolved.path, 0).is_some();
+    if !is_empty && kinds.intersects(AccessKinds::LISTED | AccessKinds::MOVED) {
         Some(Addition::Names)
     } else {
         // Whatever the task looks for in a directory that it has created is in the log too.

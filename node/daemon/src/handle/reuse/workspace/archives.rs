@@ -5,8 +5,8 @@ use std::io::{self, Cursor, Read};
 
 use swarm_protocol::lattice::RecordedOutcomes;
 use swarm_protocol::workspace::{
-    AccessKinds, DirectoryListing, EntryKind, FileChangeKind, FileContent, WorkspacePath,
-    WorkspaceReport,
+    AccessKinds, DirectoryListing, EntryKind, FileChangeKind, FileContent, WorkspaceEntry,
+    WorkspacePath, WorkspaceReport,
 };
 use swarm_protocol::{CapturedOutputContent, Hash};
 use swarm_store::{BlobStore, VerifiedBlobReader};
@@ -99,7 +99,15 @@ fn read_footprint(mut archive: impl Read) -> Option<TaskFootprint> {
         if kinds.is_empty() {
             *kinds = AccessKinds::INSPECTED | AccessKinds::WRITTEN;
         }
-        outputs.insert(change.path, left);
+        let (mode, modified) = (change.mode, change.modified);
+        outputs.insert(
+            change.path,
+            left.map(|kind| WorkspaceEntry {
+                kind,
+                mode,
+                modified,
+            }),
+        );
     }
     Some(TaskFootprint { accesses, outputs })
 }

@@ -33,7 +33,7 @@ pub(super) struct StageWorkspace {
 }
 
 /// What tasks have left at the paths that they changed. `None` unless they have created it whole.
-pub(super) type TaskOutputs = BTreeMap<WorkspacePath, Option<EntryKind>>;
+pub(super) type TaskOutputs = BTreeMap<WorkspacePath, Option<WorkspaceEntry>>;
 
 /// What an earlier task did with its workspace.
 #[derive(Clone)]
@@ -294,13 +294,15 @@ pub(super) fn content_hash(entry: Option<&WorkspaceEntry>) -> Option<Hash> {
 }
 
 /// Whether a task that has `left` an output without reading it would leave the same if it found `new`.
-fn may_replace(new: Option<&WorkspaceEntry>, left: &EntryKind, kinds: AccessKinds) -> bool {
+fn may_replace(new: Option<&WorkspaceEntry>, left: &WorkspaceEntry, kinds: AccessKinds) -> bool {
     let Some(new) = new else { return true };
-    match (&new.kind, left) {
+    match (&new.kind, &left.kind) {
+        // Writing into a file keeps its mode.
+        (EntryKind::File { .. }, _) if new.mode != left.mode => false,
         (EntryKind::File { .. }, EntryKind::File { .. })
-            if kinds - AccessKinds::LINKED_CACHE == AccessKinds::WRITTEN =>
+            if kinds - AccessKinds::VIA_PROJECT_LINK == AccessKinds::WRITTEN =>
         {
-            new.mode & OWNER_WRITE != 0 || new.kind == *left
+            new.mode & OWNER_WRITE != 0 || new.kind == left.kind
         }
         // Without the content, a task sees only the size.
         (EntryKind::File { len, .. }, EntryKind::File { len: left_len, .. })
