@@ -137,23 +137,47 @@ def setup_statements(main: types.ModuleType) -> list[SetupStatement]:
 
 @functools.cache
 def skipped_statements(main: types.ModuleType) -> list[SkippedStatement]:
-    """Return the statements that workers may miss, of a script that is written for `spawn`."""
+    """Return the statements of a script that workers may miss."""
     _, tree = parse_script(main)
     origins: dict[str, str] = {}
     functions: dict[str, ast.FunctionDef] = {}
     skipped = []
-    for outer in unguarded_statements(tree):
+    unguarded = unguarded_statements(tree)
+    for outer in tree.body:
         for statement in executed_statements(outer):
             origins |= imported_names(statement)
             if isinstance(statement, ast.FunctionDef):
                 functions[statement.name] = statement
-            if statement is outer and configured_module(statement, origins):
-                continue
-            text = ast.unparse(statement).splitlines()[0][:STATEMENT_LENGTH_MAX]
-            description = f"line {statement.lineno}: {text}"
-            for module in affected_modules(statement, origins, functions):
-                skipped.append(SkippedStatement(module, description))
+            if outer not in unguarded:
+                skipped += own_module_assignments(statement, origins, functions)
+            elif statement is not outer or not configured_module(statement, origins):
+                for module in affected_modules(statement, origins, functions):
+                    skipped.append(SkippedStatement(module, describe(statement)))
     return skipped
+
+
+def own_module_assignments(
+    statement: ast.stmt, origins: dict[str, str], functions: dict[str, ast.FunctionDef]
+) -> Iterator[SkippedStatement]:
+    """Yield the assignments to the user's modules that a forked worker would inherit."""
+    match statement:
+        case (
+            ast.Assign(targets=[ast.Attribute() | ast.Subscript() as target])
+            | ast.AugAssign(target=ast.Attribute() | ast.Subscript() as target)
+        ):
+            module = imported_path(target, origins).partition(".")[0]
+            if module and is_own_module(module):
+                yield SkippedStatement(module, describe(statement))
+        case ast.Expr(value=ast.Call(func=ast.Name(id=name))) if name in functions:
+            others = {key: it for key, it in functions.items() if key != name}
+            for outer in functions[name].body:
+                for inner in executed_statements(outer):
+                    yield from own_module_assignments(inner, origins, others)
+
+
+def describe(statement: ast.stmt) -> str:
+    text = ast.unparse(statement).splitlines()[0][:STATEMENT_LENGTH_MAX]
+    return f"line {statement.lineno}: {text}"
 
 
 def warn_about_skipped_statements(modules: Set[str]) -> None:
