@@ -1,10 +1,14 @@
 """Calls run in a copy of the caller's directory, and their changes come back."""
 
+import gzip
 import logging
 import os
+import sys
 import tempfile
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import joblib
 import pytest
@@ -269,3 +273,27 @@ def test_model_is_found_in_the_hugging_face_cache(
     assert list(swarm.map(load, [0], models=["a/b"])) == [["0.5"]]
     with pytest.raises(swarm.Error, match="hf download a/c"):
         swarm.map(load, [0], models=["a/c"])
+
+
+@pytest.mark.parametrize("opener", [open, gzip.open])
+def test_buffered_writes_to_a_file_that_stays_open_arrive(opener: Any) -> None:
+    def open_file() -> None:
+        sys.modules["kept"] = opener(f"{uuid.uuid4().hex}.part", "wt")
+
+    def write(number: int) -> None:
+        print(number, file=sys.modules["kept"])
+
+    with swarm.Executor(initializer=open_file) as pool:
+        list(pool.map(write, range(3)))
+    lines = []
+    for path in Path().glob("*.part"):
+        with opener(path, "rt") as file:
+            lines += file.read().split()
+    assert sorted(lines) == ["0", "1", "2"]
+
+
+@pytest.mark.parametrize("change", ["os.chdir('/')", "os.environ['STAGE'] = 'a'"])
+def test_next_map_starts_in_the_callers_directory_and_environment(change: str) -> None:
+    list(swarm.map(lambda _: exec(f"import os; {change}"), range(8)))
+    states = swarm.map(lambda _: (os.getcwd(), os.getenv("STAGE")), range(8))
+    assert set(states) == {(os.getcwd(), None)}

@@ -229,6 +229,7 @@ class JobSubmitter:
             dynamic=self.dynamic,
             module_files=module_files,
             workspace=workspace,
+            pool_id=self.private_worker_id if self.is_new_pool else "",
         )
         task = _wire.WireTask(settings, list(map(encoder.encode_call, batch)))
         return EncodedTask(pickle.dumps(task, pickle.HIGHEST_PROTOCOL), encoder.files)

@@ -129,6 +129,7 @@ class WorkerSettings(NamedTuple):
         dynamic: Whether calls may spawn more calls.
         module_files: The caller's path of each own module in its working directory.
         workspace: What the workspace lacks.
+        pool_id: Differs between jobs that would have pools of their own.
     """
 
     timeout: float | None
@@ -139,6 +140,7 @@ class WorkerSettings(NamedTuple):
     dynamic: bool
     module_files: dict[str, str]
     workspace: WorkspaceSettings
+    pool_id: str
 
 
 class WireTask(NamedTuple):

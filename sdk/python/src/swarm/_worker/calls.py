@@ -25,7 +25,7 @@ import cloudpickle
 from .. import _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
-from .files import WorkspaceObserver
+from .files import WorkspaceObserver, has_open_file
 from .loading import CallLoader, LoadedCall
 from .replay import Replay
 from .scheduling import Fork, ScheduledCall
@@ -58,6 +58,18 @@ class CallFinished(NamedTuple):
     outcome: _wire.CallOutcome
     spawned: Sequence[_wire.WireCall] = ()
     fork: Fork | None = None
+
+
+class RequestFinished(NamedTuple):
+    """No more calls of a request will start.
+
+    Attributes:
+        has_open_file: Whether a file may lack data until the process exits.
+        has_changed_environment: Whether calls have changed the directory or a variable.
+    """
+
+    has_open_file: bool
+    has_changed_environment: bool
 
 
 @dataclass
@@ -143,7 +155,11 @@ class CallRunner:
                 seconds += finished.outcome.seconds
                 if seconds >= request.budget:
                     break
-            self.connection.send(None)
+            self.connection.send(
+                RequestFinished(
+                    has_open_file(), self.workspace.has_changed_environment()
+                )
+            )
 
     def initialize(self, task: TaskDirectory) -> CallFinished | None:
         """Prepare this process for its first call. Returns the result if that has failed."""

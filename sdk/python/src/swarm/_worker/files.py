@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import logging
 import os
+import stat
 import sys
 import types
 from collections.abc import Iterator, Mapping
@@ -22,6 +25,7 @@ class WorkspaceObserver:
     def __init__(self) -> None:
         self._environment = guard_environment()
         self._hidden: frozenset[str] = frozenset()
+        self._working_directory = os.getcwd()
 
     def apply(self, settings: _wire.WorkspaceSettings) -> None:
         """Adopt the settings of the next task."""
@@ -45,6 +49,14 @@ class WorkspaceObserver:
         existing = tuple(filter(os.path.exists, temporary))
         return _wire.FileUsage(existing) if existing else None
 
+    def has_changed_environment(self) -> bool:
+        """Return whether the user's code has changed the directory or a variable."""
+        try:
+            is_moved = os.getcwd() != self._working_directory
+        except OSError:  # it has been removed
+            is_moved = True
+        return is_moved or self._environment.is_changed_by_user
+
     def _hide_from_imports(self, directories: frozenset[str]) -> None:
         finders: dict[str, Any] = sys.path_importer_cache
         for entry in self._hidden - directories:
@@ -66,16 +78,27 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
     Attributes:
         withheld: Why the worker lacks each of the caller's variables.
         read_error: The last error that reading one of them has raised.
+        is_changed_by_user: Whether the user's code has changed or removed a variable.
     """
 
     withheld: Mapping[str, str] = types.MappingProxyType({})
     read_error: WorkspaceError | None = None
+    is_changed_by_user = False
+
+    def __setitem__(self, name: str, value: str) -> None:
+        if os.environb.get(os.fsencode(name)) != os.fsencode(value):
+            self.is_changed_by_user |= is_used_by_user()
+        super().__setitem__(name, value)
+
+    def __delitem__(self, name: str) -> None:
+        super().__delitem__(name)
+        self.is_changed_by_user |= is_used_by_user()
 
     def __getitem__(self, name: str) -> Any:
         try:
             return super().__getitem__(name)
         except KeyError:
-            if name not in self.withheld or not is_read_by_user():
+            if name not in self.withheld or not is_used_by_user():
                 raise
         self.read_error = WorkspaceError(
             f"a call read the variable `{name}`, which is not passed on because "
@@ -85,6 +108,36 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
         raise self.read_error
 
 
+def has_open_file() -> bool:
+    """Return whether this process has a file open for writing that may be a result."""
+    descriptors = {int(it) for it in os.listdir("/proc/self/fd")} - {0, 1, 2}
+    writable = set(filter(is_writable_file, descriptors))
+    return bool(writable and writable - log_descriptors())
+
+
+def is_writable_file(descriptor: int) -> bool:
+    try:
+        if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+            return False
+        status = os.fstat(descriptor)
+        if not stat.S_ISREG(status.st_mode) or status.st_nlink == 0:
+            return False
+        path = os.readlink(f"/proc/self/fd/{descriptor}")
+    except OSError:  # it has been closed
+        return False
+    return not path.startswith(
+        ("/dev/", "/run/swarm/", os.path.expanduser("~/.cache/"))
+    )
+
+
+def log_descriptors() -> set[int]:
+    """Return the descriptors of log files, which are flushed after each record."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    handlers = [it for logger in loggers for it in getattr(logger, "handlers", ())]
+    streams = [it.stream for it in handlers if isinstance(it, logging.FileHandler)]
+    return {it.fileno() for it in streams if it and not it.closed}
+
+
 def guard_environment() -> GuardedEnvironment:
     # Modules have already imported the object, so it cannot be replaced.
     environment: Any = os.environ
@@ -92,8 +145,8 @@ def guard_environment() -> GuardedEnvironment:
     return environment  # type: ignore[no-any-return]
 
 
-def is_read_by_user() -> bool:
-    """Return whether the user's code is reading a variable.
+def is_used_by_user() -> bool:
+    """Return whether the user's code is reading or changing a variable.
 
     Libraries probe for many, such as `DISPLAY`, and work without them.
     """

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from .. import _wire
-from .calls import CallFinished, CallRunner, CallStarted, RunRequest
+from .calls import CallFinished, CallRunner, CallStarted, RequestFinished, RunRequest
 from .scheduling import fork_line, return_line
 from .task import TaskDirectory
 
@@ -32,8 +32,12 @@ STATUS_FD = 3
 EXIT_POLL_SECONDS = 0.5
 # How long a child may take to run its exit handlers when it is retired.
 EXIT_TIMEOUT_SECONDS = 5
+# The same if it has files to complete, so that the task fails otherwise.
+CLOSE_TIMEOUT_SECONDS = 60
 # Spawned calls are grouped into tasks of about this duration.
 TARGET_TASK_SECONDS = 0.2
+
+ChildMessage = CallStarted | CallFinished | RequestFinished
 
 
 class CallProcess:
@@ -42,6 +46,7 @@ class CallProcess:
     def __init__(self, private_fds: list[int]) -> None:
         self.connection, child_connection = Pipe()
         self.call_count = 0
+        self.has_changed_environment = False
         self.exit_code: int | None = None
         self.pid = os.fork()
         if self.pid == 0:
@@ -51,8 +56,8 @@ class CallProcess:
             run_child(child_connection)
         child_connection.close()
 
-    def receive(self, deadline: float) -> CallStarted | CallFinished | None:
-        """Return the next message. ``None`` means that the child has run all that it will.
+    def receive(self, deadline: float) -> ChildMessage:
+        """Return the next message.
 
         Raises:
             EOFError: If the child has died.
@@ -65,7 +70,7 @@ class CallProcess:
                 raise EOFError
             if time.monotonic() > deadline:
                 raise TimeoutError
-        message: CallStarted | CallFinished | None = self.connection.recv()
+        message: ChildMessage = self.connection.recv()
         return message
 
     def has_exited(self) -> bool:
@@ -94,10 +99,15 @@ class Supervisor:
     def __init__(self, private_fds: list[int]) -> None:
         self.private_fds = private_fds
         self.process: CallProcess | None = None
+        self.pool_id = ""
 
     def run_task(self, path: Path) -> bool:
         """Run a task's calls and write its outputs. Returns whether the task succeeded."""
         task = TaskDirectory(path)
+        is_next_pool = task.settings.pool_id != self.pool_id
+        if is_next_pool and self.process and self.process.has_changed_environment:
+            self.retire_process(grace_seconds=0)
+        self.pool_id = task.settings.pool_id
         finished: list[CallFinished] = []
         budget = task.settings.batch_seconds_max or math.inf
         while len(finished) < len(task.calls) and budget > 0:
@@ -131,7 +141,7 @@ class Supervisor:
         deadline = math.inf
         try:
             process.connection.send(RunRequest(task.path, range(start, stop), budget))
-            while message := process.receive(deadline):
+            while not isinstance(message := process.receive(deadline), RequestFinished):
                 if isinstance(message, CallStarted):
                     description = message.description
                     deadline = time.monotonic() + (timeout or math.inf)
@@ -149,7 +159,12 @@ class Supervisor:
                 [*results, crashed(description, exit_code)] if is_call_lost else results
             )
         process.call_count += len(results)
-        if process.call_count >= calls_max:
+        process.has_changed_environment = message.has_changed_environment
+        if message.has_open_file:
+            # The node collects the task's files next, and never sees a later write.
+            if self.retire_process(CLOSE_TIMEOUT_SECONDS) != 0:
+                return [left_file_open()] * len(results)
+        elif process.call_count >= calls_max:
             self.retire_process(EXIT_TIMEOUT_SECONDS)
         return results
 
@@ -170,20 +185,20 @@ def main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.close(STATUS_FD)
     supervisor = Supervisor([task_fd, status_fd])
-    for line in os.fdopen(task_fd):
+    for line in os.fdopen(task_fd, closefd=False):
         succeeded = supervisor.run_task(Path(line.strip()))
         os.write(status_fd, b"0\n" if succeeded else b"1\n")
 
 
 def run_child(connection: Connection) -> NoReturn:
-    """Serve the supervisor in a forked process, without ever returning to its code."""
+    """Serve the supervisor in a forked process, and exit normally, with flushes and handlers."""
     try:
         os.setpgid(0, 0)
         CallRunner(connection).serve()
     except BaseException:
         traceback.print_exc()
         os._exit(1)
-    os._exit(0)
+    sys.exit(0)
 
 
 def crashed(description: str, exit_code: int) -> CallFinished:
@@ -196,6 +211,15 @@ def crashed(description: str, exit_code: int) -> CallFinished:
         if exit_code == -signal.SIGKILL:
             hint = 'if it ran out of memory, allow more, as in `memory="8GiB"`'
     details = f"the worker process {cause} during {description}\nhint: {hint}"
+    return CallFinished(_wire.CallOutcome("crashed", details=details))
+
+
+def left_file_open() -> CallFinished:
+    details = (
+        "the worker process had a file open for writing, and did not exit normally "
+        f"within {CLOSE_TIMEOUT_SECONDS} s, so the file may be incomplete\n"
+        "hint: close files before the call returns"
+    )
     return CallFinished(_wire.CallOutcome("crashed", details=details))
 
 
