@@ -7,6 +7,9 @@
 //!
 //! See also: the daemon's `handle::submissions`, which tracks `@last`.
 
+use std::collections::HashSet;
+
+use swarm_protocol::workspace::CONTINUES_LABEL;
 use swarm_protocol::{JobId, JobSummary};
 
 use super::view::NodeListEntry;
@@ -25,13 +28,20 @@ pub fn is_id_of(text: &str, job: &JobSummary) -> bool {
     text.starts_with(&job.name) && short_id(&job.name, job.job) == text
 }
 
-/// Resolves `text` to exactly one of `jobs`.
+/// Resolves `text` to exactly one of `jobs`, which are sorted newest first. A job and its
+/// continuations count as one, for which the latest stands.
 pub fn resolve_job(text: &str, jobs: &[JobSummary]) -> Result<JobId, ApiError> {
     let matches_id = |job: &JobSummary| is_id_of(text, job);
     let matches_name = |job: &JobSummary| job.name == text;
     let matches_id_prefix =
         |job: &JobSummary| is_id_prefix(strip_job_name(&job.name, text), || job.job.to_hex());
-    match first_matches(jobs, &[&matches_id, &matches_name, &matches_id_prefix]).as_slice() {
+    let mut matches = first_matches(jobs, &[&matches_id, &matches_name, &matches_id_prefix]);
+    let mut runs = HashSet::new();
+    matches.retain(|job| {
+        let first_job = job.labels.get(CONTINUES_LABEL).cloned();
+        runs.insert(first_job.unwrap_or_else(|| short_hex(&job.job.to_hex()).to_owned()))
+    });
+    match matches.as_slice() {
         [] => Err(unknown_job_error(text, jobs)),
         [job] => Ok(job.job),
         candidates => Err(ambiguity_error(
@@ -182,6 +192,16 @@ mod tests {
             slots_free: 1,
             ..NodeListEntry::default()
         }
+    }
+
+    #[test]
+    fn name_of_a_continued_job_resolves_to_the_continuation() {
+        let mut jobs = [job("poster", 0xac), job("poster", 0xab)];
+        assert!(resolve_job("poster", &jobs).is_err());
+        jobs[0]
+            .labels
+            .insert(CONTINUES_LABEL.to_owned(), "ab0707070707".to_owned());
+        assert_eq!(resolve_job("poster", &jobs), Ok(jobs[0].job));
     }
 
     #[test]
