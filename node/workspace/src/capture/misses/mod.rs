@@ -289,7 +289,7 @@ impl MissChecker {
         };
         let location = &resolved.path;
         let is_in_project = self.selector.is_in_project(location);
-        let is_program = !self.selector.is_in_project(path) && self.is_program_search(path, kinds);
+        let is_program = !self.selector.is_in_project(path) && self.is_program_search(path);
         if is_program || self.is_omitted(location) {
             return;
         }
@@ -324,9 +324,10 @@ impl MissChecker {
     }
 
     /// Whether an access may be the search for a program, for which the job's environment is responsible.
-    fn is_program_search(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+    fn is_program_search(&self, path: &WorkspacePath) -> bool {
+        // Python lists the directory of every script that it runs.
         if self.search_path.contains(path) {
-            return !kinds.contains(AccessKinds::LISTED);
+            return true;
         }
         let local = local_path(path);
         is_on_search_path(path, &self.search_path)
