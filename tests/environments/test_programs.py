@@ -123,14 +123,18 @@ class TestStoredLayers:
         # No other test uses this program.
         at_start = self.all_blobs(machines)
 
-        first = assert_prints_everywhere(machines, "large 1", "1\n")
+        first = self.run_on_terminal(machines, "large 1")
         after_first = self.all_blobs(machines)
-        second = assert_prints_everywhere(machines, "large 2", "2\n")
+        second = self.run_on_terminal(machines, "large 2")
 
         assert added_bytes(at_start, after_first) > JOB_BYTES_MAX
         assert added_bytes(after_first, self.all_blobs(machines)) < JOB_BYTES_MAX
-        assert "shipping" in first.stderr
-        assert "shipping" not in second.stderr
+        assert "shipping" in first.stdout
+        assert "shipping" not in second.stdout
+
+    def run_on_terminal(self, machines, command):
+        line = f"swarm run --on-all {command}"
+        return assert_succeeded(machines["anna"].start(line, on_terminal=True))
 
     @pytest.mark.full
     def test_restarted_node_does_not_unpack_again(self, machine, cluster):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.environments.support import require_programs
 from tests.harness.fixture import HOME
-from tests.harness.machine import assert_failed
+from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.servers import MINIO, PASSWORD, USER, LoopbackServers
 
 GENOME = "ACGT\n"
@@ -105,9 +105,11 @@ class TestUrls:
     ):
         line = "tr a-z A-Z < {} | tee {/.}.mp4 > {.}.log; mv {} {}.done"
 
-        run = machine.succeed(f"swarm run '{line}' ::: 's3://films/raw/*.mov'")
+        run = machine.start(
+            f"swarm run '{line}' ::: 's3://films/raw/*.mov'", on_terminal=True
+        )
 
-        assert "fetched 2 items" in run.stderr, str(run)
+        assert "fetched 2 items" in assert_succeeded(run).stdout, str(run)
         expected = {
             "a b.mp4": "ONE\n",
             "c.mp4": "TWO\n",
