@@ -141,7 +141,7 @@ def skipped_statements(main: types.ModuleType) -> list[SkippedStatement]:
     _, tree = parse_script(main)
     origins: dict[str, str] = {}
     functions: dict[str, ast.FunctionDef] = {}
-    skipped = []
+    skipped: list[SkippedStatement] = []
     unguarded = unguarded_statements(tree)
     for outer in tree.body:
         for statement in executed_statements(outer):
