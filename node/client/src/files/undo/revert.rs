@@ -9,7 +9,7 @@ use std::io::{self, Seek as _, SeekFrom};
 
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, is_ignore_file};
+use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 use walkdir::WalkDir;
 
 use super::{UndoAction, UndoReport};
@@ -762,8 +762,8 @@ impl<'a> RunReverter<'a> {
         }
     }
 
-    /// Renames `link` to `path` in a new directory, as near as possible. The file keeps its name, by
-    /// which it may be excluded.
+    /// Renames `link` to `path` in a new directory, as near as possible. The directory is excluded,
+    /// because a pattern that withheld the file may match only its former path.
     fn move_beside(&mut self, link: &WorkspacePath, path: &WorkspacePath) -> Option<WorkspacePath> {
         let is_usable =
             |it: &WorkspacePath| it.parent().is_some_and(|it| as_std_path(&it).is_dir());
@@ -771,6 +771,7 @@ impl<'a> RunReverter<'a> {
         let directory = self.tree.unused_path(&nearest, ORIGINAL_SUFFIX).ok()?;
         let location = directory.join(path.file_name()?).ok()?;
         self.tree.create_directory(&directory, 0o700).ok()?;
+        std::fs::write(as_std_path(&directory).join(IGNORE_FILE_NAME), "*").ok()?;
         self.tree.rename(link, &location).ok()?;
         Some(location)
     }

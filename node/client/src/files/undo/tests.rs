@@ -430,7 +430,14 @@ fn moved_original_whose_path_is_occupied_does_not_stay_in_the_trash() {
     fs::write(run.local("log"), "edited").unwrap();
 
     assert_eq!(undo_latest(&run).skipped.len(), 1);
-    assert_eq!(run.files(), ["log=edited", "log.swarm-original/log=old"]);
+    assert_eq!(
+        run.files(),
+        [
+            "log=edited",
+            "log.swarm-original/.swarmignore=*",
+            "log.swarm-original/log=old"
+        ]
+    );
 }
 
 #[test]
