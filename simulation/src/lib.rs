@@ -17,10 +17,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 pub use real::{bench, cluster, crash_points, damage};
 pub use virtual_time::{
     AttemptExclusivityKind, DEFAULT_NODE_COUNT, DEFAULT_TASK_COUNT, DataTrafficOptions,
-    DataTrafficReport, EnabledFaults, FaultKind, FaultKindSet, InjectedBugKind, InvariantViolation,
+    DataTrafficReport, EnabledFaults, FaultKind, FaultKindSet, FleetMachine, InjectedBugKind,
+    InvariantViolation, MakespanComparison, MakespanMeasurement, MakespanSummary, MakespanWorkload,
     MembershipSimOptions, MembershipSimReport, NodeCountRange, NodeDataTraffic,
     ParseNodeCountRangeError, ScriptedFaultSimulation, SimAdmissionAndAttackMode,
     SimFaultAndEventCounts, SimRunReport, SimScenario, SimTaskOutputKind, SimTaskScript,
-    SimTraceRecordingMode, UnknownFaultError, run, shrink, simulate_data_traffic,
-    simulate_membership, sweep,
+    SimTraceRecordingMode, UnknownFaultError, WorkloadClass, map_in_order, measure_makespan, run,
+    shrink, simulate_data_traffic, simulate_membership, sweep,
 };

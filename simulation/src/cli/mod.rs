@@ -1,6 +1,7 @@
 //! The subcommands of `swarm-sim`.
 
 mod bugs;
+mod makespan;
 mod options;
 mod output;
 mod totals;
@@ -22,6 +23,7 @@ use swarm_simulation::{
 };
 
 use bugs::PlantedBugSearchArgs;
+use makespan::MakespanArgs;
 use options::{ScenarioArgs, SeedSweepArgs};
 use output::print_line;
 use totals::SeedSweepTotals;
@@ -84,6 +86,10 @@ enum SimCliSubcommand {
     /// Plant each known bug in turn and print the seed that detects it. Exits with 1 if a bug goes
     /// undetected.
     Bugs(PlantedBugSearchArgs),
+    /// Run generated jobs on fleets of unlike machines, and compare their makespans with those of an
+    /// all-knowing scheduler and of the fleet without its slowest machine. Exits with 1 if a bound is
+    /// exceeded too often.
+    Makespan(MakespanArgs),
     Membership(MembershipSimOptions),
     DataTraffic(DataTrafficOptions),
     Cluster(ClusterFaultTestOptions),
@@ -123,6 +129,7 @@ impl SimCli {
             } => Ok(replay_as_json(seed, &shape)),
             SimCliSubcommand::Shrink { seed, shape } => Ok(shrink_seed(seed, &shape)),
             SimCliSubcommand::Bugs(args) => Ok(args.run()),
+            SimCliSubcommand::Makespan(args) => Ok(args.run()),
             SimCliSubcommand::Membership(options) => {
                 let report = simulate_membership(&options);
                 print_line(&report);

@@ -54,6 +54,9 @@ pub(crate) struct ScenarioArgs {
     /// Make small stages long commands, which are checkpointed and restarted from their checkpoints.
     #[arg(long)]
     checkpoints: bool,
+    /// Run one generated job on unlike machines without faults, and check its makespan.
+    #[arg(long)]
+    makespan: bool,
     /// Plant a known bug in the simulated machines or the protocol core, to check that it is
     /// detected.
     #[arg(long, value_enum)]
@@ -76,6 +79,7 @@ impl ScenarioArgs {
             slow_links,
             environments,
             checkpoints,
+            makespan,
             bug,
         } = self.clone();
         let mode = match (open, hostile, outsider) {
@@ -96,6 +100,7 @@ impl ScenarioArgs {
             slow_links,
             environments,
             checkpoints,
+            makespan,
             bug,
         }
     }

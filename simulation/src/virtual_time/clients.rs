@@ -132,6 +132,8 @@ const EXPLICIT_RETENTION_ONE_IN: u32 = 5;
 /// One in this many jobs cannot run anywhere, until a run has such a job.
 const PARKED_ONE_IN: u32 = 5;
 
+/// The memory that each simulated task declares and occupies.
+pub(crate) const TASK_MEMORY_BYTES: u64 = 1 << 24;
 /// Run timeout that no well-behaved simulated task reaches.
 pub(crate) const RUN_MS_MAX: u64 = 60_000;
 
@@ -845,7 +847,7 @@ fn build_stage_spec(index: usize, plan: &SimStageSpec, wasm: Hash, nodes: usize)
         run_ms_max: plan.run_ms_max,
         queue_ms_max: None,
         resources: TaskResourceRequirements {
-            memory_bytes_max: Some(1 << 24),
+            memory_bytes_max: Some(TASK_MEMORY_BYTES),
             slots: plan.slots,
         },
         limits: TaskOutputLimits {

@@ -347,6 +347,9 @@ impl SimWorld {
             if let Some(process) = &mut self.machines[node].process {
                 process.slots.stop(lease, &ranges);
             }
+            if let Some(probe) = &mut self.makespan_probe {
+                probe.on_stopped(self.queue.now(), node, lease, &ranges);
+            }
             self.fill_slots(node);
         });
         for (lease, state) in freezer {
@@ -621,6 +624,12 @@ impl SimWorld {
                     scripts[stage].draw_run_time(&mut self.timing_rng)
                 }
             };
+            if let Some(probe) = &mut self.makespan_probe {
+                wait = probe.on_started(now, node, attempt);
+            }
+            if behavior != SimTaskBehavior::Hangs {
+                wait = wait.div_f64(self.machines[node].speed);
+            }
             if behavior == SimTaskBehavior::CrashesNode {
                 wait = self.draw_crash_delay(wait);
             }
@@ -673,6 +682,9 @@ impl SimWorld {
             .extend(files.map(|file| (file.hash, file.len)));
         self.store_blobs(node, outcome.blobs());
         self.counts.increment("task run");
+        if let Some(probe) = &mut self.makespan_probe {
+            probe.on_finished(self.queue.now(), node, attempt);
+        }
         self.observe(&SimObservation::AttemptFinished {
             node: id,
             lease,

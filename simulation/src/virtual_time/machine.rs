@@ -8,6 +8,7 @@ use fastrand::Rng;
 use swarm_protocol::{DiskUsage, Event, Hash, Node, NodeId, Time};
 
 use crate::virtual_time::checkpoints::SimCheckpointer;
+use crate::virtual_time::clients::TASK_MEMORY_BYTES;
 use crate::virtual_time::disk::SimDisk;
 use crate::virtual_time::disk_space::AMPLE_CAPACITY_BYTES;
 use crate::virtual_time::faults::INSTALLED_VERSION;
@@ -22,6 +23,10 @@ pub(crate) struct SimMachine {
     pub(crate) id: NodeId,
     pub(crate) key: SigningKey,
     pub(crate) slots: u32,
+    /// The memory that the machine offers to tasks.
+    pub(crate) memory_bytes: u64,
+    /// A task takes its scripted time divided by this.
+    pub(crate) speed: f64,
     pub(crate) address: String,
     pub(crate) disk: SimDisk,
     /// The blobs that are durably stored on this machine.
@@ -67,6 +72,8 @@ impl SimMachine {
             id,
             key,
             slots,
+            memory_bytes: 1 << 30,
+            speed: 1.0,
             address,
             disk,
             blobs: BTreeSet::new(),
@@ -104,6 +111,8 @@ impl SimMachine {
             id,
             key,
             slots,
+            memory_bytes: self.memory_bytes,
+            speed: self.speed,
             address,
             disk,
             blobs,
@@ -123,6 +132,12 @@ impl SimMachine {
     /// The machine's wall clock time, in milliseconds since the Unix epoch.
     pub(crate) fn wall_clock_ms(&self, now: Time) -> u64 {
         (START_UNIX_MS + now.as_micros() / 1000).saturating_add_signed(self.wall_clock_offset_ms)
+    }
+
+    /// How many tasks the machine can run at once.
+    pub(crate) fn concurrency(&self) -> u32 {
+        let by_memory = self.memory_bytes / TASK_MEMORY_BYTES;
+        by_memory.min(self.slots.into()) as u32
     }
 
     pub(crate) const fn is_up(&self) -> bool {

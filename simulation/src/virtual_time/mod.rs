@@ -26,6 +26,7 @@ mod invariants;
 mod job_inputs;
 mod links;
 mod machine;
+mod makespan;
 mod membership;
 mod network;
 mod queue;
@@ -52,6 +53,10 @@ pub use event_counts::SimFaultAndEventCounts;
 pub use faults::gaps::AttemptExclusivityKind;
 pub use faults::{EnabledFaults, FaultKind, FaultKindSet, UnknownFaultError};
 pub use invariants::InvariantViolation;
+pub use makespan::{
+    FleetMachine, MakespanComparison, MakespanMeasurement, MakespanSummary, MakespanWorkload,
+    WorkloadClass, measure_makespan,
+};
 pub use membership::{MembershipSimOptions, MembershipSimReport, simulate_membership};
 pub use run::{SimRunReport, run};
 pub use scenario::{
@@ -60,6 +65,6 @@ pub use scenario::{
 };
 pub use scripted::ScriptedFaultSimulation;
 pub use shrink::shrink;
-pub use sweep::sweep;
+pub use sweep::{map_in_order, sweep};
 pub use tasks::{SimTaskOutputKind, SimTaskScript};
 pub use trace::SimTraceRecordingMode;

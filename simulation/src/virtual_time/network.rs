@@ -37,7 +37,7 @@ pub(crate) struct MessageArrival {
 pub(crate) struct SimNetwork {
     rng: Rng,
     /// Minimum and maximum one-way latency without faults.
-    latency_us: (u64, u64),
+    pub(crate) latency_us: (u64, u64),
     pub(crate) rates: MessageFaultRates,
     links: BTreeMap<(usize, usize), SimLink>,
     /// For each node, its open link ends as (peer, link ID), sorted by peer.

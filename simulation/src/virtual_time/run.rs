@@ -12,6 +12,7 @@ use crate::virtual_time::faults::untrusted::forbids_disk_loss;
 use crate::virtual_time::faults::{EnabledFaults, FaultKind};
 use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::invariants::InvariantViolation;
+use crate::virtual_time::makespan::run_generated_workload;
 use crate::virtual_time::scenario::{SimAdmissionAndAttackMode, SimScenario};
 use crate::virtual_time::trace::SimTraceRecordingMode;
 use crate::virtual_time::world::SimWorld;
@@ -102,6 +103,27 @@ fn run_to_end(
     faults: EnabledFaults,
     trace: SimTraceRecordingMode,
 ) -> SimRunReport {
+    let mut world = if scenario.makespan {
+        run_generated_workload(scenario, trace)
+    } else {
+        run_with_faults(scenario, &faults, trace)
+    };
+    world.counts.add("event", world.steps);
+    SimRunReport {
+        scenario: scenario.clone(),
+        faults,
+        violation: world.violation,
+        trace_hash: world.tracer.hash(),
+        counts: world.counts,
+        time: world.queue.now(),
+    }
+}
+
+fn run_with_faults(
+    scenario: &SimScenario,
+    faults: &EnabledFaults,
+    trace: SimTraceRecordingMode,
+) -> SimWorld {
     let mut world = SimWorld::new(scenario.clone(), faults.clone(), trace);
     let nodes: Vec<_> = world.machines.iter().map(|machine| machine.id).collect();
     world.trace_swarm(format_args!(
@@ -135,15 +157,7 @@ fn run_to_end(
             phase(&mut world);
         }
     }
-    world.counts.add("event", world.steps);
-    SimRunReport {
-        scenario: scenario.clone(),
-        faults,
-        violation: world.violation,
-        trace_hash: world.tracer.hash(),
-        counts: world.counts,
-        time: world.queue.now(),
-    }
+    world
 }
 
 impl SimWorld {

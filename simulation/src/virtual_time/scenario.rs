@@ -32,6 +32,8 @@ pub struct SimScenario {
     pub environments: bool,
     /// Whether small stages are long commands with checkpoints.
     pub checkpoints: bool,
+    /// Whether to check the makespan of one job on unlike machines, instead of injecting faults.
+    pub makespan: bool,
     /// A planted bug, which must cause an invariant violation.
     pub bug: Option<InjectedBugKind>,
 }
@@ -89,6 +91,7 @@ impl SimScenario {
             slow_links: false,
             environments: false,
             checkpoints: false,
+            makespan: false,
             bug: None,
         }
     }
@@ -138,6 +141,9 @@ impl SimScenario {
         }
         if self.checkpoints {
             command += " --checkpoints";
+        }
+        if self.makespan {
+            command += " --makespan";
         }
         if let Some(bug) = self.bug {
             command += &format!(" --bug {}", bug.name());

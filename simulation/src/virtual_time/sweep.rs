@@ -18,20 +18,28 @@ const DETERMINISM_CHECK_ONE_IN: u64 = 50;
 pub fn sweep(
     scenarios: &[SimScenario],
     threads: usize,
-    mut on_report: impl FnMut(SimRunReport) -> bool,
+    on_report: impl FnMut(SimRunReport) -> bool,
+) {
+    map_in_order(scenarios, threads, run_with_determinism_check, on_report);
+}
+
+/// Applies `work` to all items on `threads` threads, and passes the results to `on_result` in order
+/// until it returns false.
+pub fn map_in_order<T: Sync, R: Send>(
+    items: &[T],
+    threads: usize,
+    work: impl Fn(&T) -> R + Sync,
+    mut on_result: impl FnMut(R) -> bool,
 ) {
     let next = AtomicUsize::new(0);
-    let (sender, reports) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     thread::scope(|scope| {
         for _ in 0..threads.max(1) {
             let sender = sender.clone();
-            let next = &next;
+            let (next, work) = (&next, &work);
             scope.spawn(move || {
-                while let Some((index, scenario)) = claim_next(next, scenarios) {
-                    if sender
-                        .send((index, run_with_determinism_check(scenario)))
-                        .is_err()
-                    {
+                while let Some((index, item)) = claim_next(next, items) {
+                    if sender.send((index, work(item))).is_err() {
                         return;
                     }
                 }
@@ -40,12 +48,12 @@ pub fn sweep(
         drop(sender);
         let mut out_of_order = BTreeMap::new();
         let mut expected = 0;
-        for (index, report) in reports {
-            out_of_order.insert(index, report);
-            while let Some(report) = out_of_order.remove(&expected) {
+        for (index, result) in results {
+            out_of_order.insert(index, result);
+            while let Some(result) = out_of_order.remove(&expected) {
                 expected += 1;
-                if !on_report(report) {
-                    next.store(scenarios.len(), Ordering::Relaxed);
+                if !on_result(result) {
+                    next.store(items.len(), Ordering::Relaxed);
                     return;
                 }
             }
@@ -53,12 +61,9 @@ pub fn sweep(
     });
 }
 
-fn claim_next<'a>(
-    next: &AtomicUsize,
-    scenarios: &'a [SimScenario],
-) -> Option<(usize, &'a SimScenario)> {
+fn claim_next<'a, T>(next: &AtomicUsize, items: &'a [T]) -> Option<(usize, &'a T)> {
     let index = next.fetch_add(1, Ordering::Relaxed);
-    scenarios.get(index).map(|scenario| (index, scenario))
+    items.get(index).map(|item| (index, item))
 }
 
 /// Runs a scenario, and for a sample of seeds runs it again to check determinism.

@@ -40,6 +40,7 @@ use crate::virtual_time::garbage_collection::GC_INTERVAL;
 use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::invariants::{InvariantChecker, InvariantViolation};
 use crate::virtual_time::machine::{SimMachine, SimMonotonicClock, SimProcess};
+use crate::virtual_time::makespan::MakespanProbe;
 use crate::virtual_time::membership::MembershipSimCounters;
 use crate::virtual_time::network::SimNetwork;
 use crate::virtual_time::queue::SimEventQueue;
@@ -232,6 +233,8 @@ pub(crate) struct SimWorld {
     pub(crate) membership_metrics: Option<MembershipSimCounters>,
     /// Traffic counters per node, set only while data traffic is measured.
     pub(crate) data_traffic: Option<DataTrafficCounters>,
+    /// Set only while a job's makespan is measured.
+    pub(crate) makespan_probe: Option<MakespanProbe>,
     /// One RNG per fault kind.
     fault_rngs: BTreeMap<FaultKind, Rng>,
 }
@@ -346,6 +349,7 @@ impl SimWorld {
             faults,
             membership_metrics: None,
             data_traffic: None,
+            makespan_probe: None,
             fault_rngs: BTreeMap::new(),
             scenario,
         };
@@ -562,7 +566,7 @@ impl SimWorld {
                         skew,
                         drift_ppm,
                     },
-                    machine.slots,
+                    machine.concurrency(),
                     usage,
                 );
                 process.inbox.push_back(Event::DiskMeasured(usage));
@@ -655,7 +659,7 @@ pub(crate) fn node_record(machine: &SimMachine, node: usize) -> NodeRecord {
         addresses: Vec::new(),
         slots: machine.slots,
         slots_free: machine.slots,
-        memory_bytes: 1 << 30,
+        memory_bytes: machine.memory_bytes,
         labels: BTreeMap::new(),
         arch: MACHINE_ARCH.into(),
         version: "0".into(),
