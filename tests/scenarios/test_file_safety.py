@@ -111,6 +111,14 @@ class TestDroppedHalves:
         assert_failed(machine.run("swarm run ./put ::: a.txt"), "moved `a.txt` to")
         assert machine.files() == files
 
+    def test_write_to_a_temporary_path_in_a_variable_is_not_dropped(self, machine):
+        machine.write({"put": '#!/bin/sh\nmkdir -p "$OUT"; echo 1 > "$OUT/$1"\n'})
+
+        run = machine.run("OUT=/tmp/results swarm run ./put ::: a")
+        assert_failed(run, "/tmp/results")
+        named = "OUT=/tmp/results swarm run './put {} $OUT' ::: a; cat /tmp/results/a"
+        assert machine.succeed(named).stdout == "1\n"
+
     def test_temporary_copy_of_a_moved_file_is_harmless(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run 'f=$(mktemp); cp {} $f; mv {} b' ::: a")

@@ -33,7 +33,8 @@ pub(super) enum PathUse {
     /// A path in a shared directory to which output is redirected.
     WrittenInPlace,
     Writable,
-    /// The hidden target of a named link.
+    /// Scratch space in which a change is an error: the hidden target of a named link, or a temporary
+    /// path that a variable names.
     ReadOnly,
     Appended,
     Item,
@@ -128,6 +129,7 @@ impl<'a> WorkspacePlanner<'a> {
             let route = directory.route().map(|path| (PathUse::Visible, path));
             planner.common.extend(route);
         }
+        planner.guard_temporary_paths_in_variables();
         Ok(planner)
     }
 

@@ -122,6 +122,29 @@ fn only_named_places_outside_the_working_directory_are_writable() {
 }
 
 #[test]
+fn temporary_path_in_a_variable_is_not_scratch_space() {
+    let mut submitter = TestSubmitter::with_files(&[]);
+    let variables = [
+        ("OUT", "/tmp/absent-results/today/"),
+        ("REPORT", "/var/tmp/absent-report.txt"),
+        ("NUMBA_CACHE_DIR", "/tmp/absent-cache"),
+    ];
+    let parse = |(name, value): (&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+    submitter.environment.variables = variables.map(parse).into();
+
+    let unnamed = submitter.run("make", &["1"]);
+    for path in ["/tmp/absent-results/today/a", "/var/tmp/absent-report.txt"] {
+        assert_eq!(unnamed.scope(path), WriteScope::Forbidden, "{path}");
+    }
+    assert_eq!(unnamed.scope("/tmp/absent-cache/a"), WriteScope::Scratch);
+    let named = submitter.run("make $OUT", &["1"]);
+    assert_eq!(
+        named.scope("/tmp/absent-results/today/a"),
+        WriteScope::Result
+    );
+}
+
+#[test]
 fn targets_of_symbolic_links_are_part_of_the_workspace() {
     let submitter = TestSubmitter::with_files(&["../a/deep/file", "../b/deep/old"]);
     symlink("../a/deep/file", submitter.local("link")).unwrap();

@@ -8,12 +8,14 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::file_system::{DirectoryKind, ResolvedPath};
 use super::named::split_extension;
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
-use crate::selector::guarded_file;
+use crate::selector::{guarded_file, is_temporary_directory};
 
 /// What tools append to the name of a file that they compress, back up or index.
 const DERIVED_SUFFIXES: [&str; 12] = [
     ".bai", ".bak", ".bz2", ".csi", ".fai", ".gz", ".lz4", ".orig", ".tbi", ".xz", ".zst", "~",
 ];
+/// What the names of variables contain whose purpose is to point programs to scratch space.
+const SCRATCH_VARIABLE_WORDS: [&str; 4] = ["CACHE", "SCRATCH", "TEMP", "TMP"];
 
 impl WorkspacePlanner<'_> {
     pub(super) fn make_writable(&mut self, resolved: &ResolvedPath, uses: &mut PathUses) {
@@ -39,6 +41,32 @@ impl WorkspacePlanner<'_> {
             Some(link) if resolved.is_directory() => self.grant(link.clone(), uses),
             Some(link) => self.grant_neighbors(link, uses),
             None => {}
+        }
+    }
+
+    /// Makes it an error to write to a place in `/tmp` that only a variable names. A script that does
+    /// so usually leaves a result there, which would be discarded as scratch space. Allowing it
+    /// instead would let any task change, say, the environment in `$VIRTUAL_ENV`.
+    pub(super) fn guard_temporary_paths_in_variables(&mut self) {
+        for (name, value) in &self.request.environment.variables {
+            let is_scratch = SCRATCH_VARIABLE_WORDS
+                .iter()
+                .any(|word| name.as_str().contains(word));
+            let value = value.as_str();
+            if is_scratch || !value.starts_with('/') || value.contains(':') {
+                continue;
+            }
+            let root = WorkspacePath::root();
+            let Some(resolved) = self.file_system.resolve(&root, value.as_bytes()) else {
+                continue;
+            };
+            // The outermost directory, so that whatever a line names inside it takes precedence.
+            let mut ancestors = resolved.path.ancestors();
+            let top =
+                ancestors.find(|it| it.parent().is_some_and(|it| is_temporary_directory(&it)));
+            if let Some(top) = top.filter(|it| !it.starts_with(&self.working_directory)) {
+                self.common.insert((PathUse::ReadOnly, top));
+            }
         }
     }
 
