@@ -110,6 +110,7 @@ impl FuzzNode {
             is_partially_connected: false,
             disk: None,
 pause: None,
+speed: None,
         };
         let config = ProtocolCoreConfig {
             record,

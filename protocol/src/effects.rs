@@ -147,6 +147,9 @@ pub enum Event {
     /// Whether a batch from [`Effects::start`] is waiting for its input files, so that the node can
     /// run other tasks meanwhile.
     WaitingForInputs { lease: LeaseId, is_waiting: bool },
+    /// Tasks of a batch from [`Effects::start`] needed more memory than was reserved, so each attempt
+    /// of their stage now reserves this many bytes.
+    ReservationRaised { lease: LeaseId, bytes: u64 },
     /// Tasks of a batch from [`Effects::start`] will not run here: they go to other nodes, and no
     /// attempt is charged.
     Released {
@@ -251,9 +254,9 @@ pub struct Effects {
     /// caller gives up the unstarted tasks of a frozen lease, and reports them in
     /// [`Event::Released`].
     pub freezer: Vec<(LeaseId, FreezerState)>,
-    /// Whether the caller must give up all leased tasks that have not started and report them in
-    /// [`Event::Released`], so that other jobs can run.
-    pub release_unstarted: bool,
+    /// Leases of which the caller must give up the tasks that wait for a slot, and report them in
+    /// [`Event::Released`], so that they can run elsewhere or other jobs can run here.
+    pub release_unstarted: Vec<LeaseId>,
     /// Notifications for the local node's clients.
     pub notify: Vec<ClientNotification>,
     /// State changes for event stream subscribers. The protocol does not depend on them.
@@ -388,7 +391,7 @@ impl Effects {
         self.start.append(&mut later.start);
         self.stop.append(&mut later.stop);
         self.freezer.append(&mut later.freezer);
-        self.release_unstarted |= later.release_unstarted;
+        self.release_unstarted.append(&mut later.release_unstarted);
         self.notify.append(&mut later.notify);
         self.state_changes.append(&mut later.state_changes);
         self.has_released_checkpoint |= later.has_released_checkpoint;
@@ -432,6 +435,8 @@ pub struct LeasedTaskBatch {
     pub checkpoints: BTreeMap<u32, CheckpointSet>,
     /// Nodes that may hold the job's blobs, most likely first.
     pub sources: Vec<NodeId>,
+    /// Whether these are second attempts of tasks that still run on another node.
+    pub is_speculative: bool,
 }
 
 impl LeasedTaskBatch {

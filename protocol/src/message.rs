@@ -12,8 +12,8 @@ use crate::wait_reports::{JobDiagnosticsReport, ShardDiagnosticsReport};
 use crate::{
     BlobFetchPriority, Checkpoint, CheckpointSet, EnvironmentFindings, Epoch,
     GenericResourcesInUse, Hash, HeldContent, HoldStatus, JobDataReport, JobDataState,
-    JobDiskUsage, JobId, JobSpec, LeaseId, NodeId, QueueHeadPriority, ShardId, SignedJob,
-    TaskIndexRange, UserPause,
+    JobDiskUsage, JobId, JobSpec, LeaseId, LoadReport, NodeId, QueueHeadPriority, ShardId,
+    SignedJob, TaskIndexRange, UserPause,
 };
 
 pub use crate::types::{GOSSIP_BYTES_MAX, NodeRecord, SharedNodeRecord};
@@ -321,6 +321,9 @@ pub enum Message {
         /// The GPUs and other generic resources that the sender's leases occupy.
         #[serde(default, skip_serializing_if = "GenericResourcesInUse::is_empty")]
         in_use: GenericResourcesInUse,
+        /// The sender's load; `None` if it runs an older version.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        load: Option<LoadReport>,
     },
     /// Grants a lease on tasks to the receiver.
     Grant(Grant),
@@ -473,7 +476,7 @@ impl Message {
 }
 
 /// The state of the work that two linked nodes share.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// Tasks that the sender could grant to the receiver now.
     pub claimable: u32,
@@ -486,6 +489,19 @@ pub struct Heartbeat {
     pub interval_ms: u16,
     /// Whether the sender wants to keep the link.
     pub keep_link: bool,
+    /// The most tasks that the sender could grant to any one node.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub backlog: u32,
+    /// The sender's load; `None` if it has nothing to do, or runs an older version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<LoadReport>,
+    /// The receiver's speculative leases whose tasks all still run elsewhere, too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redundant_leases: Vec<LeaseId>,
+}
+
+const fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// A shard's id and the hash of a node's task state for that shard, used to compare replicas.
@@ -511,8 +527,8 @@ pub struct StageThroughput {
     pub job: JobId,
     pub stage: u16,
     /// Tasks per second over all slots, at least 1, and capped while there are few samples. Zero
-    /// means that the node is still waiting for the stage's files and must not be granted more of
-    /// its tasks.
+    /// means that the node is still waiting for the stage's files, or has no memory left for it,
+    /// and must not be granted more of its tasks.
     pub rate: u32,
 }
 
@@ -527,6 +543,10 @@ pub struct Grant {
     /// The checkpoints from which tasks are restarted, by task index.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<u32, CheckpointSet>,
+    /// Whether the tasks already run on another node. Such a grant answers no work request, and is
+    /// only for slots that would otherwise be idle.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_speculative: bool,
 }
 
 /// A worker's report of how far it has got with the tasks of a lease. Leased tasks that are in

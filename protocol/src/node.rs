@@ -317,6 +317,9 @@ impl Node {
             Event::Released { lease, tasks } => {
                 self.worker.on_released(&mut self.cx, lease, &tasks)
             }
+            Event::ReservationRaised { lease, bytes } => {
+                self.worker.on_reservation_raised(&self.cx, lease, bytes)
+            }
             Event::WaitingForInputs { lease, is_waiting } => {
                 self.worker
                     .on_input_wait_changed(&mut self.cx, lease, is_waiting)
@@ -378,13 +381,7 @@ impl Node {
         match message {
             Message::Hello(record) => self.cx.on_hello(from, record),
             Message::Peers(peers) => self.cx.on_peers(from, peers),
-            Message::Heartbeat(heartbeat) => {
-                self.shards
-                    .renew_leases(&mut self.cx, from, &heartbeat.leases);
-                let expected = self.expected_interval(from);
-                self.cx.on_heartbeat(from, heartbeat, expected);
-                self.worker.work_request_due = true;
-            }
+            Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat),
             Message::MembershipDigest(slices) => self.cx.on_membership_digest(from, &slices),
             Message::MembershipDiff { slices, records } => {
                 self.cx.on_membership_diff(from, &slices, records)
@@ -547,7 +544,11 @@ impl Node {
                 rates,
                 batch_ms,
                 in_use,
+                load,
             } => {
+                if load.is_some() {
+                    self.shards.on_load_report(&self.cx, &self.jobs, from, load);
+                }
                 self.shards
                     .on_work_request(&self.cx, from, slots, rates, batch_ms, in_use);
             }

@@ -124,4 +124,13 @@ named_enum! {
     ReleasesNeededCheckpoints = "releases-needed-checkpoints",
     /// A holder never asks whether its checkpoints are obsolete.
     KeepsObsoleteCheckpoints = "keeps-obsolete-checkpoints",
+    /// Tasks go to whichever node asks first, and only the last twentieth of a shard gets second
+    /// attempts.
+    IgnoresSpeeds = "ignores-speeds",
+    /// A worker keeps its queued tasks, however long they turn out to be.
+    KeepsQueuedTasks = "keeps-queued-tasks",
+    /// A worker takes a task for each slot, even if it lacks the memory to start it.
+    RequestsUnusableSlots = "requests-unusable-slots",
+    /// Tasks with side effects get speculative attempts.
+    RepeatsSideEffects = "repeats-side-effects",
 }

@@ -27,6 +27,7 @@ fn sample_messages() -> Vec<Message> {
             }],
             batch_ms: 200,
             in_use: Default::default(),
+            load: None,
         },
         Message::Heartbeat(Heartbeat {
             claimable: 1,
@@ -38,6 +39,9 @@ fn sample_messages() -> Vec<Message> {
             }],
             interval_ms: 250,
             keep_link: true,
+            backlog: 0,
+            load: None,
+            redundant_leases: Vec::new(),
         }),
     ]
 }

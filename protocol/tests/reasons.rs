@@ -127,6 +127,7 @@ fn member(number: u8, slots_free: u32) -> MemberView {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: None,
     };
     MemberView {
         record: record.into(),
@@ -153,6 +154,7 @@ fn arbiter_report(
         at_parallel_limit: false,
         ahead: None,
         workers: vec![],
+        held_back: Vec::new(),
     };
     change(&mut arbiter);
     let counts = FinishedTaskCounts::default();

@@ -340,6 +340,11 @@ fn format_cause(cause: &TaskStateCause, now_unix_ms: u64) -> String {
                 format_duration(*wait_ms)
             )
         }
+        TaskStateCause::WaitsForFasterNodes { idle } => format!(
+            "waiting for a faster node; {} {} idle on purpose, and would finish later",
+            format_node_names(idle),
+            if idle.len() == 1 { "is" } else { "are" }
+        ),
         TaskStateCause::Starting => "about to start".into(),
         TaskStateCause::Running { nodes } => {
             let node = |it: &RunningTasksSummary| {

@@ -650,6 +650,10 @@ pub(super) struct StartNodeArgs {
     /// A stand-in for /sys/class/power_supply, for tests
     #[arg(long, value_name = "DIR", hide = true)]
     pub(super) power_supply_dir: Option<PathBuf>,
+
+    /// Advertise this speed, where 1 is a desktop core, instead of measuring it; for benchmarks
+    #[arg(long, value_name = "FACTOR", hide = true)]
+    pub(super) speed: Option<swarm_protocol::NodeSpeed>,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -76,6 +76,7 @@ impl TableRow for NodeListEntry {
         "ROLE",
         "INVITED BY",
         "FREE/SLOTS",
+        "SPEED",
         "MEMORY",
         "FREE DISK",
         "VERSION",
@@ -90,6 +91,7 @@ impl TableRow for NodeListEntry {
         "HEARD",
         "ROLE",
         "LINK",
+        "SPEED",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -110,6 +112,7 @@ impl TableRow for NodeListEntry {
                 .unwrap_or_default()
                 .into(),
             format!("{}/{}", self.slots_free, self.slots),
+            self.speed.map(format_speed).unwrap_or_default(),
             format_bytes(self.memory_bytes),
             self.disk
                 .map(|disk| format_bytes(disk.available_bytes))
@@ -251,6 +254,10 @@ pub(super) fn print_object<T: Serialize>(
     })
 }
 
+fn format_speed(relative: f64) -> String {
+    format!("{:.0}%", relative * 100.0)
+}
+
 /// Formats a node for `swarm show`.
 pub(super) fn format_node(node: &NodeListEntry) -> String {
     let mut lines = vec![
@@ -273,6 +280,8 @@ pub(super) fn format_node(node: &NodeListEntry) -> String {
         ("arch", sanitize(&node.arch)),
         ("address", sanitize(&node.address)),
     ];
+    let relative = |speed| format!("{} of the fastest node's", format_speed(speed));
+    lines.extend(node.speed.map(|speed| ("speed", relative(speed))));
     lines.extend(node.disk.map(|disk| {
         let [used, capacity, available] =
             [disk.used_bytes, disk.capacity_bytes, disk.available_bytes].map(format_bytes);
@@ -573,6 +582,7 @@ mod tests {
             state: NodeState::Alive,
             slots: 4,
             slots_free: 3,
+            speed: Some(0.25),
             version: "0.1.0".into(),
             address: "/ip4/127.0.0.1/tcp/4001".into(),
             last_seen_ago_ms: 61_000,
@@ -646,9 +656,9 @@ mod tests {
     fn piped_table_has_plain_columns() {
         let nodes = ListResponse::new(NODES_SCHEMA, vec![node("anna"), node("")]);
         assert_snapshot!(format_list(CliOutputFormat::Table, &nodes, None).unwrap(), @r"
-        ID            NAME  STATE  LINK      ROLE  INVITED-BY  FREE/SLOTS  MEMORY   FREE-DISK  VERSION  HEARD  ADDRESS
-        abababababab  anna  alive  over vps  -     -           3/4         24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
-        abababababab  -     alive  over vps  -     -           3/4         24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
+        ID            NAME  STATE  LINK      ROLE  INVITED-BY  FREE/SLOTS  SPEED  MEMORY   FREE-DISK  VERSION  HEARD  ADDRESS
+        abababababab  anna  alive  over vps  -     -           3/4         25%    24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
+        abababababab  -     alive  over vps  -     -           3/4         25%    24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
         ");
     }
 
@@ -659,7 +669,7 @@ mod tests {
         let text = format_list(CliOutputFormat::Json, &nodes, None)
             .unwrap()
             .replace(&id, "ID");
-        assert_snapshot!(text, @r#"{"schema":"swarm.nodes/1","items":[{"id":"ID","name":"anna","state":"alive","slots":4,"slots_free":3,"version":"0.1.0","address":"/ip4/127.0.0.1/tcp/4001","last_seen_ago_ms":61000,"memory_bytes":25769803776,"arch":"x86_64","labels":["zone=a"],"link":"over vps"}]}"#);
+        assert_snapshot!(text, @r#"{"schema":"swarm.nodes/1","items":[{"id":"ID","name":"anna","state":"alive","slots":4,"slots_free":3,"speed":0.25,"version":"0.1.0","address":"/ip4/127.0.0.1/tcp/4001","last_seen_ago_ms":61000,"memory_bytes":25769803776,"arch":"x86_64","labels":["zone=a"],"link":"over vps"}]}"#);
         assert_eq!(
             format_list(CliOutputFormat::Id, &nodes, None).unwrap(),
             format!("{id}\n")

@@ -261,6 +261,7 @@ pub(super) fn runtime_options(
             usize::try_from(slots).unwrap_or(usize::MAX)
         }),
         memory_bytes: args.memory.unwrap_or(defaults.memory_bytes),
+        speed: args.speed,
         task_priority: args
             .task_priority
             .map_or(defaults.task_priority, Into::into),

@@ -510,8 +510,8 @@ impl ProtocolCoreDriver {
         for (lease, state) in effects.freezer {
             self.work.set_freezer_state(lease, state);
         }
-        if effects.release_unstarted {
-            self.work.release_queued();
+        for lease in effects.release_unstarted {
+            self.work.release_queued(lease);
         }
         for notice in effects.notify {
             self.notify(notice, inbox);

@@ -179,6 +179,7 @@ fn to_node_record(node: &NodeListEntry) -> NodeRecord {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: None,
     }
 }
 

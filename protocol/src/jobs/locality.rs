@@ -16,6 +16,8 @@ use crate::{BundleUsage, JobDataState, NodeId, NodeRecord, ShardId, TaskIndexRan
 
 /// Maximum number of nodes that a worker is given as sources of a lease's inputs.
 const SOURCES_MAX: usize = 64;
+/// The assumed rate at which a worker fetches inputs: that of mediocre Wi-Fi.
+const TRANSFER_BYTES_PER_SECOND: f64 = 10e6;
 
 /// The tasks of a shard that one worker should get later than others, or not at all.
 #[derive(Debug, Default)]
@@ -129,6 +131,24 @@ impl LocalJobEntry {
 }
 
 impl JobTable {
+    /// Estimates how many seconds `worker` needs to fetch the inputs of a task.
+    pub(crate) fn input_transfer_secs(&self, shard: ShardId, task: u32, worker: NodeId) -> f64 {
+        let Some(job) = self.get(shard.job).filter(|it| it.spec.submitter != worker) else {
+            return 0.0;
+        };
+        let bundles = job.bundles();
+        let missing = bundles.filter(|(index, _)| !job.locations_of(*index).contains(&worker));
+        let bytes = missing.map(|(_, bundle)| match bundle.usage {
+            // A node that has had tasks of the job has fetched what they all share.
+            BundleUsage::Shared if !job.data.state.cached.contains_key(&worker) => bundle.bytes,
+            BundleUsage::Tasks { stage, tasks } if stage == shard.stage && tasks.contains(task) => {
+                bundle.bytes / u64::from(tasks.count)
+            }
+            _ => 0,
+        });
+        bytes.fold(0, u64::saturating_add) as f64 / TRANSFER_BYTES_PER_SECOND
+    }
+
     /// Prepares a grant: tells the worker where the tasks' inputs are, and notes that it is about
     /// to have them, so that they are not sent to another node as well.
     pub(crate) fn announce_input_locations(

@@ -73,6 +73,18 @@ impl Node {
 
     // ---- heartbeats
 
+    pub(super) fn on_heartbeat(&mut self, from: NodeId, mut heartbeat: Heartbeat) {
+        self.shards
+            .renew_leases(&mut self.cx, from, &heartbeat.leases);
+        self.shards
+            .on_load_report(&self.cx, &self.jobs, from, heartbeat.load.take());
+        self.worker
+            .on_redundant_leases(from, &heartbeat.redundant_leases);
+        let expected = self.expected_interval(from);
+        self.cx.on_heartbeat(from, heartbeat, expected);
+        self.worker.work_request_due = true;
+    }
+
     /// Sends the heartbeats that are due.
     pub(super) fn send_heartbeats(&mut self) {
         // Heartbeats are sent at ticks, and a tick may come a little early.
@@ -99,6 +111,8 @@ impl Node {
         let keep_link = self
             .cx
             .on_heartbeat_sent(peer, claimable, self.next_heartbeat_delay(peer));
+        let backlog = self.shards.backlog(&self.cx, &self.jobs);
+        let load = self.worker.load_report(&self.cx, &self.jobs, &self.shards);
         self.cx.send(
             peer,
             Message::Heartbeat(Heartbeat {
@@ -107,6 +121,9 @@ impl Node {
                 leases,
                 interval_ms,
                 keep_link,
+                backlog,
+                load,
+                redundant_leases: self.shards.redundant_leases_of(peer),
             }),
         );
     }

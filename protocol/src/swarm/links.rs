@@ -157,6 +157,17 @@ impl PeerLinks {
         self.up.values().map(|link| link.last_heartbeat.claimable)
     }
 
+    /// The number of tasks that wait at all linked peers, by their last heartbeats.
+    pub(crate) fn backlog(&self) -> u64 {
+        let links = self.up.values();
+        links.map(|it| u64::from(it.last_heartbeat.backlog)).sum()
+    }
+
+    /// The most tasks that this node's last heartbeats offered to any one peer.
+    pub(crate) fn most_offered(&self) -> u32 {
+        self.up.values().map(|link| link.offered).max().unwrap_or(0)
+    }
+
     /// For each linked peer, when the last heartbeat was sent and the interval promised for the
     /// next.
     pub(crate) fn heartbeats_sent(&self) -> impl Iterator<Item = (NodeId, Time, Duration)> + '_ {
@@ -364,11 +375,9 @@ impl NodeContext {
             message_received: now,
             bytes_received: None,
             last_heartbeat: Heartbeat {
-                claimable: 0,
-                queue_head: None,
-                leases: Vec::new(),
                 interval_ms,
                 keep_link: true,
+                ..Heartbeat::default()
             },
             heartbeat_received: now,
             silence_max: LINK_SILENCE_MAX,
@@ -433,7 +442,9 @@ impl NodeContext {
         expected: Duration,
     ) {
         if !self.is_trusted(from) {
-            heartbeat.claimable = 0; // only trusted nodes grant tasks
+            // Only trusted nodes grant tasks.
+            heartbeat.claimable = 0;
+            heartbeat.backlog = 0;
         }
         if let Some(link) = self.membership.links.up.get_mut(&from) {
             let every = Duration::from_millis(heartbeat.interval_ms.into()).min(expected);

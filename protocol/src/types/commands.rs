@@ -249,6 +249,7 @@ mod tests {
             is_partially_connected: false,
             disk: None,
             pause: None,
+            speed: None,
         };
         let offers = |node: &NodeRecord| {
             ["ffmpeg", "R"]

@@ -451,6 +451,7 @@ mod tests {
             is_partially_connected: false,
             disk: None,
             pause: None,
+            speed: None,
         }
     }
 

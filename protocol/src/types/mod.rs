@@ -14,6 +14,7 @@ mod job;
 mod job_data;
 pub mod lattice;
 pub mod limits;
+mod load;
 pub mod modules;
 mod named;
 mod node_name;
@@ -79,6 +80,8 @@ pub use self::job_data::{
     BLOB_REPLICAS, BlobFetchPriority, BundlesByNode, DataRelease, DiskSpace, DiskUsage,
     HeldContent, HoldStatus, JobCompletion, JobDataReport, JobDataState, JobDiskUsage, OutputBlob,
 };
+pub(crate) use self::load::TaskFootprint;
+pub use self::load::{InvalidNodeSpeed, LoadReport, NodeSpeed, StageTiming};
 pub(crate) use self::named::named_enum;
 pub use self::node_name::{InvalidNodeName, NODE_NAME_BYTES_MAX, NodeName};
 pub use self::node_references::{PlacementConstraintNode, ResolveNodeConstraintError};

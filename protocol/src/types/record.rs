@@ -227,6 +227,7 @@ mod tests {
             is_partially_connected: false,
             disk: Some([u64::MAX; 3].into()),
             pause: None,
+            speed: Some(crate::NodeSpeed::from_factor(f64::MAX)),
         }
     }
 
@@ -389,6 +390,9 @@ pub struct NodeRecord {
     /// Set while the node yields to its owner. It remains a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<PauseReason>,
+    /// The speed that the node measured when it started; `None` if it runs an older version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speed: Option<crate::NodeSpeed>,
 }
 
 /// A reference-counted [`NodeRecord`] with the same encoding.

@@ -75,6 +75,9 @@ pub struct ArbiterTaskWaitReport {
     /// Nodes to which the arbiter temporarily avoids granting tasks, because tasks failed or were
     /// rejected there, each with the milliseconds remaining.
     pub avoids: Vec<(NodeId, u64)>,
+    /// Nodes that ask for tasks and get none, because faster nodes would finish them sooner.
+    #[serde(default)]
+    pub held_back: Vec<NodeId>,
     /// Whether the job's `max_parallel` allows no more running tasks.
     pub at_parallel_limit: bool,
     /// Another job whose tasks are granted first.

@@ -11,6 +11,7 @@
 //!
 //! See also: the daemon's `runner` and the `executor` crate run the tasks.
 
+mod load;
 mod pause;
 mod rates;
 mod running_tasks;
@@ -31,7 +32,7 @@ use crate::placement::PlacementKey;
 use crate::planted::PlantedBug;
 use crate::shards::{SHARED_BATCH_MS, ShardTable, batch_ms};
 use crate::swarm::NodeContext;
-use crate::types::{TaskIndexSet, most_urgent};
+use crate::types::{TaskFootprint, TaskIndexSet, most_urgent};
 use crate::{
     AttemptStatus, ClientNotification, GenericResourcesInUse, Gossip, Hash, JobId, LeaseId,
     LeasedTaskBatch, Message, NodeId, Outcome, QueueHeadPriority, ResourceQuantity, ShardId,
@@ -118,13 +119,16 @@ struct HeldLease {
     /// Tasks that were started and have no outcome yet.
     running: TaskIndexSet,
     frozen: FrozenTasks,
-    /// The number of slots that each task occupies.
-    slots: u32,
+    /// What each task occupies. Those beyond its `concurrency_max` wait without occupying a slot.
+    footprint: TaskFootprint,
     /// The generic resources, such as GPUs, that each task occupies.
     resources: BTreeMap<String, ResourceQuantity>,
-    /// How many of the tasks this node's generic resources can run at once. The others wait without
-    /// occupying a slot.
-    concurrency_max: u32,
+    /// Whether these are speculative attempts of tasks that still run elsewhere.
+    is_redundant: bool,
+    /// When the tasks that have not started are to be released.
+    queue_deadline: Time,
+    /// Whether that deadline has passed.
+    is_overdue: bool,
     /// Whether the tasks' input files are still being fetched.
     awaits_inputs: bool,
     /// How long fetching them took, if the runner reported a wait.
@@ -155,7 +159,7 @@ impl HeldLease {
     }
 
     fn tasks_with_slots(&self) -> u32 {
-        self.active().count().min(self.concurrency_max)
+        self.active().count().min(self.footprint.concurrency_max)
     }
 
     /// The tasks that succeeded on this node, but whose outcomes the arbiter has not acknowledged
@@ -196,7 +200,7 @@ impl HeldLease {
     }
 
     fn slots_taken(&self) -> u32 {
-        self.tasks_with_slots().saturating_mul(self.slots)
+        self.tasks_with_slots().saturating_mul(self.footprint.slots)
     }
 
     /// Removes tasks from the lease, whether they are running, frozen or finished.
@@ -218,6 +222,7 @@ impl HeldLease {
 
     /// Starts looking for the shard's current arbiter.
     fn start_arbiter_search(&mut self, cx: &mut NodeContext) {
+        self.is_redundant = false; // the other attempt may be gone with the arbiter
         self.resume = Some(ArbiterDiscoveryState {
             next: cx.now,
             idle_since: cx.now,
@@ -247,6 +252,9 @@ pub(crate) struct Worker {
     pub(crate) work_request_due: bool,
     pub(crate) parked_changed: bool,
     rates: TaskDurationEstimator,
+    /// The memory that the executor reserves for an attempt, for stages that needed more than it
+    /// first assumed.
+    raised_reservations: BTreeMap<(JobId, u16), u64>,
     pub(crate) work_search: WorkSearchState,
     /// Moving average of the response time of arbiters.
     response_time: Duration,
@@ -287,9 +295,14 @@ impl Worker {
         self.held.len() + self.seen_leases.len() + self.parked.len()
     }
 
-    /// The number of slots that all held tasks occupy.
+    /// The leases that do not give way to other tasks.
+    fn first_attempts(&self) -> impl Iterator<Item = (&LeaseId, &HeldLease)> {
+        self.held.iter().filter(|(_, held)| !held.is_redundant)
+    }
+
+    /// The number of slots that all first attempts occupy or wait for.
     fn held_slots(&self) -> u32 {
-        self.held.values().map(HeldLease::slots_taken).sum()
+        self.first_attempts().map(|(_, it)| it.slots_taken()).sum()
     }
 
     /// The number of occupied slots. Tasks that are still fetching their inputs do not count, so
@@ -297,26 +310,29 @@ impl Worker {
     /// that it does not hoard tasks that could run elsewhere.
     fn busy_slots(&self, slots: u32) -> u32 {
         let waiting: u32 = self
-            .held
-            .values()
-            .filter(|held| held.awaits_inputs)
-            .map(HeldLease::slots_taken)
+            .first_attempts()
+            .filter(|(_, held)| held.awaits_inputs)
+            .map(|(_, held)| held.slots_taken())
             .sum();
         self.held_slots() - waiting.min(slots)
     }
 
     fn resource_usage(&self) -> GenericResourcesInUse {
         let mut usage = GenericResourcesInUse::default();
-        self.held
-            .values()
-            .for_each(|held| usage.add(&held.resources, held.tasks_with_slots()));
+        self.first_attempts()
+            .for_each(|(_, held)| usage.add(&held.resources, held.tasks_with_slots()));
         usage
     }
 
     /// Returns this node's throughput for each stage in tasks per second, by which arbiters size
     /// their grants. A stage whose inputs are still being fetched, or did not arrive, gets rate
-    /// zero, which tells arbiters not to grant more of it.
-    fn rates_for_arbiter(&self, slots: u32, batch_ms: u16) -> Vec<StageThroughput> {
+    /// zero, which tells arbiters not to grant more of it. So do the stages in `full`.
+    fn rates_for_arbiter(
+        &self,
+        slots: u32,
+        batch_ms: u16,
+        full: &[(JobId, u16)],
+    ) -> Vec<StageThroughput> {
         let waiting = self
             .held
             .iter()
@@ -324,7 +340,7 @@ impl Worker {
             .map(|(lease, _)| lease.shard);
         // Deduplicate by stage, since a request can carry only a few rates.
         let mut stages: BTreeSet<_> = waiting.map(|shard| (shard.job, shard.stage)).collect();
-        stages.extend(self.paused_stages.keys());
+        stages.extend(self.paused_stages.keys().chain(full));
         let awaited = stages.into_iter().map(|(job, stage)| StageThroughput {
             job,
             stage,
@@ -346,7 +362,10 @@ impl Worker {
                     .saturating_mul(held.slots_taken()),
             )
         };
-        let work = self.held.iter().map(work_of).sum::<Option<Duration>>()?;
+        let work = self
+            .first_attempts()
+            .map(work_of)
+            .sum::<Option<Duration>>()?;
         let mean_duration = work / self.held_slots().max(1);
         let skip_prefetch = mean_duration > ALWAYS_PREFETCH_DURATION_MAX
             && self.lead_time() < mean_duration / NO_PREFETCH_DIVISOR;
@@ -508,7 +527,8 @@ impl Worker {
             self.pending_requests.insert(arbiter, cx.now);
             let slots = self.free_slots(cx).max(1);
             let batch_ms = batch_ms(cx, jobs);
-            let rates = self.rates_for_arbiter(cx.record().slots, batch_ms);
+            let full = self.stages_without_memory(cx.record());
+            let rates = self.rates_for_arbiter(cx.record().slots, batch_ms, &full);
             cx.send(
                 arbiter,
                 Message::WorkRequest {
@@ -516,6 +536,7 @@ impl Worker {
                     rates,
                     batch_ms,
                     in_use: self.resource_usage(),
+                    load: Some(self.current_load(cx)),
                 },
             );
         }
@@ -531,7 +552,7 @@ impl Worker {
             |(work, mean_duration): (Duration, Duration)| work / slots > mean_duration + short;
         if self.prefetch_estimate().is_some_and(keeps_waiting) {
             self.yielded_to = Some(to);
-            cx.effects.release_unstarted = true;
+            cx.effects.release_unstarted.extend(self.held.keys());
         }
     }
 
@@ -549,7 +570,9 @@ impl Worker {
             self.continue_lease(cx, from, grant);
             return;
         }
-        if let Some(asked) = self.pending_requests.remove(&from) {
+        if !grant.is_speculative
+            && let Some(asked) = self.pending_requests.remove(&from)
+        {
             self.response_time =
                 (self.response_time * 3 + cx.now.since(asked).min(RESPONSE_TIME_MAX)) / 4;
         }
@@ -593,11 +616,17 @@ impl Worker {
         let is_outline = jobs.get(job).is_some_and(|job| job.signed.is_none());
         let submitter = jobs.get(job).map_or(cx.me(), |job| job.spec.submitter);
         let is_paused = !accepts_jobs_of(cx, submitter);
-        if slots == 0 || is_paused || is_withheld || stage.is_some_and(lacks_resources) {
+        let acceptable = stage.map_or(u32::MAX, |it| self.acceptable_tasks(cx, &grant, it));
+        let lacks_capacity = slots == 0 || acceptable == 0 || stage.is_some_and(lacks_resources);
+        if lacks_capacity || is_paused || is_withheld {
             // This node has advertised that it cannot run such tasks, so the arbiter has stale
             // information or ignores it. Return the tasks, and do not ask again right away.
             self.release_grant(cx, from, &grant);
             self.work_request_due = false;
+            if acceptable == 0 && !grant.is_speculative {
+                // The arbiter may not know how much memory the tasks need, and would repeat the grant.
+                self.pending_requests.insert(from, cx.now);
+            }
         } else if self.resume_earlier_attempts(cx, &grant) {
             self.release_grant(cx, from, &grant);
             // The arbiter does not know yet that these tasks already ran or are running here, and
@@ -608,6 +637,7 @@ impl Worker {
             jobs.notify_if_stopped(cx, from, job);
             self.release_grant(cx, from, &grant);
         } else if jobs.get(job).is_some() {
+            let grant = release_surplus(cx, from, grant, acceptable);
             self.begin_lease(cx, jobs, from, grant);
         } else if self.parked.len() < PARKED_GRANTS_MAX && jobs.pull_granted_job(cx, job, from) {
             self.parked.push((received_at, from, grant));
@@ -676,11 +706,13 @@ impl Worker {
             started_at: cx.now,
             running,
             frozen: FrozenTasks::default(),
-            slots: stage.resources_on(cx.record()).map_or(1, |it| it.slots),
+            footprint: self
+                .footprint_of(cx, lease.shard, stage)
+                .unwrap_or(TaskFootprint::ONE_SLOT),
             resources: stage.program.generic_resources().clone(),
-            concurrency_max: GenericResourcesInUse::default()
-                .capacity_for(stage.program.generic_resources(), cx.record())
-                .max(1),
+            is_redundant: grant.is_speculative,
+            queue_deadline: cx.now,
+            is_overdue: false,
             awaits_inputs: false,
             input_wait: Duration::ZERO,
             outcomes: Vec::new(),
@@ -688,6 +720,10 @@ impl Worker {
             resume: None,
         };
         self.held.insert(lease, held);
+        self.set_queue_deadline(cx, lease);
+        if !grant.is_speculative {
+            self.preempt_for(cx, lease);
+        }
         self.seen_leases.insert(lease, cx.now);
         self.running_tasks_dirty = true;
         cx.effects.start.push(LeasedTaskBatch {
@@ -696,6 +732,7 @@ impl Worker {
             tasks: grant.tasks,
             checkpoints: grant.checkpoints,
             sources,
+            is_speculative: grant.is_speculative,
         });
     }
 
@@ -805,6 +842,8 @@ impl Worker {
         }
         held.input_wait = cx.now.since(held.started_at);
         let own_slots = held.slots_taken();
+        let slots_per_task = held.footprint.slots;
+        self.set_queue_deadline(cx, started);
         if self.held_slots() == own_slots {
             self.last_progress_at = cx.now; // the tasks start only now
         }
@@ -812,15 +851,17 @@ impl Worker {
         // grant more tasks of this stage.
         self.pending_requests.clear();
         let slots = cx.record().slots;
-        if self.busy_slots(slots) > slots && self.prefetch_estimate().is_none() {
-            // Long tasks took the slots while this lease's inputs were being fetched, so return its
-            // tasks to the arbiter. The inputs stay cached for later.
-            let tasks = self
-                .held
-                .get(&started)
-                .map(HeldLease::tasks)
-                .unwrap_or_default();
-            self.on_released(cx, started, &tasks);
+        let excess = self.busy_slots(slots).saturating_sub(slots);
+        if excess > 0 && self.prefetch_estimate().is_none() {
+            // Long tasks took the slots while this lease's inputs were being fetched, so return the
+            // tasks that have none to the arbiter. The inputs stay cached for later.
+            let tasks = self.held.get(&started).map(|held| {
+                let surplus = excess.div_ceil(slots_per_task);
+                let kept = held.tasks_with_slots().saturating_sub(surplus);
+                let surplus = held.running.tasks().skip(kept as usize);
+                surplus.map(TaskIndexRange::one).collect::<TaskIndexSet>()
+            });
+            self.release_running(cx, started, tasks.unwrap_or_default().ranges().collect());
         }
     }
 
@@ -849,17 +890,33 @@ impl Worker {
             self.paused_stages
                 .insert(stage, cx.now + MISSING_INPUTS_PAUSE);
         }
+        if held.is_overdue {
+            self.rates.forget_mean(started.shard);
+        }
+        self.release_running(cx, started, released);
+    }
+
+    /// Stops unfinished tasks of a lease, and returns them to its arbiter if it has one.
+    fn release_running(
+        &mut self,
+        cx: &mut NodeContext,
+        started: LeaseId,
+        tasks: Vec<TaskIndexRange>,
+    ) {
+        let Some(held) = self.held.get(&started).filter(|_| !tasks.is_empty()) else {
+            return;
+        };
         if held.resume.is_none() {
             cx.send(
                 held.arbiter,
                 Message::Release {
                     lease: held.current,
-                    tasks: released.clone(),
+                    tasks: tasks.clone(),
                     are_frozen: false,
                 },
             );
         }
-        self.drop_tasks(cx, started, released);
+        self.drop_tasks(cx, started, tasks);
     }
 
     // ---- outcomes
@@ -900,11 +957,16 @@ impl Worker {
         let searching = held.resume.is_some();
         let has_running_tasks = !held.running.is_empty();
         let input_wait = held.input_wait;
+        if held.footprint.concurrency_max < cx.record().slots / held.footprint.slots {
+            // The pending requests say that the memory of these tasks is taken.
+            self.pending_requests.clear();
+        }
         hold_outputs(cx, jobs, references, started.shard, &new);
         self.running_tasks_dirty = true;
         self.last_progress_at = cx.now;
         self.rates.record_input_wait(started.shard, input_wait);
         self.rates.record(
+            cx.now,
             started.shard,
             new.iter().map(|(range, _)| range.count).sum(),
             busy,
@@ -975,6 +1037,8 @@ impl Worker {
     ) {
         self.work_request_due = true;
         self.drop_obsolete_frozen_tasks(cx, jobs);
+        self.release_overdue_tasks(cx);
+        self.remove_obsolete_reservations(jobs);
         let mut abandoned = Vec::new();
         let resume_max = if cx.record().draining {
             RESUME_TIMEOUT_DRAINING
@@ -1082,6 +1146,33 @@ impl Worker {
     }
 }
 
+/// Returns all but the first `count` tasks of a grant to its arbiter, and the rest to the caller.
+fn release_surplus(cx: &mut NodeContext, arbiter: NodeId, mut grant: Grant, count: u32) -> Grant {
+    let mut left = count;
+    let mut surplus = Vec::new();
+    for (range, _) in &mut grant.tasks {
+        let kept = range.count.min(left);
+        left -= kept;
+        if kept < range.count {
+            surplus.push(TaskIndexRange {
+                first: range.first.saturating_add(kept),
+                count: range.count - kept,
+            });
+            range.count = kept;
+        }
+    }
+    if !surplus.is_empty() {
+        grant.tasks.retain(|(range, _)| range.count > 0);
+        let release = Message::Release {
+            lease: grant.lease,
+            tasks: surplus,
+            are_frozen: false,
+        };
+        cx.send(arbiter, release);
+    }
+    grant
+}
+
 /// Makes this node a holder of the outputs of its tasks. A volunteer is none, and keeps them only
 /// until they are acknowledged.
 fn hold_outputs(
@@ -1175,9 +1266,11 @@ mod tests {
                 started_at: Time::ZERO,
                 running,
                 frozen: FrozenTasks::default(),
-                slots: 1,
+                footprint: TaskFootprint::ONE_SLOT,
                 resources: BTreeMap::new(),
-                concurrency_max: u32::MAX,
+                is_redundant: false,
+                queue_deadline: Time::ZERO,
+                is_overdue: false,
                 awaits_inputs,
                 input_wait: Duration::ZERO,
                 outcomes,
@@ -1193,7 +1286,7 @@ mod tests {
             held: BTreeMap::from([lease(1, left, false)]),
             ..Worker::default()
         };
-        worker.rates.record(SHARD, 100, TASK * 100);
+        worker.rates.record(Time::ZERO, SHARD, 100, TASK * 100);
         worker
     }
 
@@ -1215,8 +1308,8 @@ mod tests {
         worker.held = (0..9).map(|number| lease(number, 1, true)).collect();
         worker
             .rates
-            .record(ShardId { stage: 1, ..SHARD }, 100, TASK * 100);
-        let sent = worker.rates_for_arbiter(1, 200);
+            .record(Time::ZERO, ShardId { stage: 1, ..SHARD }, 100, TASK * 100);
+        let sent = worker.rates_for_arbiter(1, 200, &[]);
         assert_eq!(
             sent.iter()
                 .map(|it| (it.stage, it.rate > 0))

@@ -7,10 +7,10 @@ use ed25519_dalek::SigningKey;
 use swarm_protocol::lattice::TerminalTaskState;
 use swarm_protocol::{
     AttemptStatus, ClientNotification, Effects, Event, Hash, JobId, JobOptions, JobSpec, JobState,
-    JobStatus, LeasedTaskBatch, Node, NodeId, NodeRecord, Outcome, ProtocolCoreConfig, Query,
-    QueryResponse, RetryPolicy, RetryableFailureKind, ShardId, SignedJob, StageSpec, StoreWrite,
-    Table, TaskArray, TaskOutputLimits, TaskResourceRequirements, Time, UserRequestRejection,
-    decode_segment_record,
+    JobStatus, LeasedTaskBatch, Node, NodeId, NodeRecord, NodeSpeed, Outcome, ProtocolCoreConfig,
+    Query, QueryResponse, RetryPolicy, RetryableFailureKind, ShardId, SignedJob, StageSpec,
+    StoreWrite, Table, TaskArray, TaskOutputLimits, TaskResourceRequirements, Time,
+    UserRequestRejection, decode_segment_record,
 };
 
 /// The memory limit for jobs, enough for a thousand small ones.
@@ -61,6 +61,7 @@ impl SingleNodeFixture {
             is_partially_connected: false,
             disk: None,
             pause: None,
+            speed: Some(NodeSpeed::from_factor(1.0)),
         };
         change(&mut record);
         let records = disk

@@ -9,9 +9,10 @@ use swarm_protocol::message::Grant;
 use swarm_protocol::{
     AttemptStatus, CapturedOutputContent, ClientNotification, Effects, Event, Hash, JobId,
     JobOptions, JobSpec, JobStatus, LeaseId, LeasedTaskBatch, Message, Node, NodeId, NodeRecord,
-    Outcome, PROTOCOL_VERSION, ProtocolCoreConfig, Query, QueryResponse, RetryPolicy, ShardId,
-    SignedJob, StageOptions, StageSpec, StdinSource, StoreWrite, Table, TaskArray, TaskIndexRange,
-    TaskOutputLimits, TaskResourceRequirements, Time, WasmModuleProgram, decode_segment_record,
+    NodeSpeed, Outcome, PROTOCOL_VERSION, ProtocolCoreConfig, Query, QueryResponse, RetryPolicy,
+    ShardId, SignedJob, StageOptions, StageSpec, StdinSource, StoreWrite, Table, TaskArray,
+    TaskIndexRange, TaskOutputLimits, TaskResourceRequirements, Time, WasmModuleProgram,
+    decode_segment_record,
 };
 
 /// The length of a shard's storage key, which is the prefix of the keys of its segments.
@@ -56,7 +57,12 @@ pub(crate) struct TestCluster {
     /// If `Some`, blob fetches are queued here for the test to complete, instead of completing
     /// immediately.
     pub(crate) pending_fetches: Option<Vec<(NodeId, u64)>>,
-    slots: u32,
+    /// The slots of nodes started from now on.
+    pub(crate) slots: u32,
+    /// The memory of nodes started from now on; zero stands for unknown.
+    pub(crate) memory_bytes: u64,
+    /// The speed of nodes started from now on.
+    pub(crate) speed: NodeSpeed,
     /// The protocol version of nodes started from now on.
     pub(crate) protocol_version: u16,
     /// Whether nodes without a swarm create an open one.
@@ -91,6 +97,8 @@ impl TestCluster {
             wakeups,
             pending_fetches,
             slots,
+            memory_bytes: 0,
+            speed: NodeSpeed::from_factor(1.0),
             protocol_version,
             open,
             offers_commands_as_volunteer: false,
@@ -110,7 +118,7 @@ impl TestCluster {
             addresses: vec![],
             slots: self.slots,
             slots_free: self.slots,
-            memory_bytes: 0,
+            memory_bytes: self.memory_bytes,
             labels: self.labels.clone(),
             arch: "x86_64".into(),
             version: "0".into(),
@@ -119,6 +127,7 @@ impl TestCluster {
             is_partially_connected: false,
             disk: None,
             pause: None,
+            speed: Some(self.speed),
         };
         let is_summarised =
             |key: &[u8]| disk.contains_key(&(Table::Summaries, key[..SHARD_KEY_BYTES].to_vec()));

@@ -30,6 +30,7 @@ fn record(node: NodeId, incarnation: u64) -> SharedNodeRecord {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: None,
     };
     record.into()
 }
@@ -67,6 +68,7 @@ fn invalid_task_range_fails_to_decode() {
             continues: None,
             tasks,
             checkpoints: Default::default(),
+            is_speculative: false,
         });
         codec::decode::<Message>(&codec::encode(&grant), FRAME_BYTES_MAX).is_ok()
     };

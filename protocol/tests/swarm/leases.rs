@@ -224,6 +224,7 @@ fn second_grant_for_same_slot_is_released() {
         continues: None,
         tasks,
         checkpoints: Default::default(),
+        is_speculative: false,
     };
     cluster.handle(
         busy,
@@ -256,6 +257,7 @@ fn arbiter_granting_tasks_of_stopped_job_is_notified() {
         continues: None,
         tasks: vec![(TaskIndexRange { first: 0, count: 1 }, 0)],
         checkpoints: Default::default(),
+        is_speculative: false,
     };
     cluster.handle(
         id(1),

@@ -15,6 +15,7 @@ mod paged_out;
 mod partitions;
 mod records;
 mod slow_links;
+mod speeds;
 mod strategies;
 mod task_rejection;
 mod unresponsive_nodes;

@@ -120,6 +120,7 @@ fn late_grant_of_paged_out_job_starts_with_the_full_spec() {
             continues: None,
             tasks: vec![(TaskIndexRange { first, count: 1 }, 0)],
             checkpoints: Default::default(),
+            is_speculative: false,
         };
         cluster.handle(
             id(1),

@@ -141,6 +141,7 @@ fn a_job_that_does_not_opt_in_never_reaches_a_volunteer() {
             rates: vec![],
             batch_ms: 1000,
             in_use: Default::default(),
+            load: None,
         },
         Message::JobPull(job),
     ] {

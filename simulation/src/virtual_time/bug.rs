@@ -148,6 +148,15 @@ impl InjectedBugKind {
                 checkpoints: true,
                 ..SimScenario::new(seed, 4)
             },
+            Self::Core(
+                PlantedBug::IgnoresSpeeds
+                | PlantedBug::KeepsQueuedTasks
+                | PlantedBug::RequestsUnusableSlots
+                | PlantedBug::RepeatsSideEffects,
+            ) => SimScenario {
+                makespan: true,
+                ..SimScenario::new(seed, 3)
+            },
             _ => SimScenario::new(seed, nodes),
         };
         SimScenario {

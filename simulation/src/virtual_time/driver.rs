@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use swarm_protocol::{
-    ClientNotification, DataRelease, Effects, Event, Gossip, JobId, LeasedTaskBatch,
+    ClientNotification, DataRelease, Effects, Event, Gossip, JobId, LeaseId, LeasedTaskBatch,
     MemberLivenessState, MemberView, Message, Node, NodeId, NodeRecord, NodeStateChange, Outcome,
     Purity, ShardId, StoreWrite, Table, Time, codec,
 };
@@ -176,6 +176,7 @@ impl SimWorld {
                 node,
                 lease: batch.lease,
                 tasks: &batch.tasks,
+                is_speculative: batch.is_speculative,
             });
         }
         for change in &effects.state_changes {
@@ -355,8 +356,8 @@ impl SimWorld {
         for (lease, state) in freezer {
             self.set_freezer_state(node, lease, state);
         }
-        if release_unstarted {
-            self.release_unstarted_tasks(node);
+        for lease in release_unstarted {
+            self.release_unstarted_tasks(node, lease);
         }
         notify
             .into_iter()
@@ -552,14 +553,14 @@ impl SimWorld {
         }
     }
 
-    /// Releases the tasks that have not started, so that a new job gets its share of slots.
-    fn release_unstarted_tasks(&mut self, node: usize) {
-        let released = self.machines[node]
-            .process
-            .as_mut()
-            .map(|process| process.slots.release_attempts(false));
-        for (lease, tasks) in released.into_iter().flatten() {
-            self.counts.increment("lease given back for a new job");
+    /// Releases the tasks of a lease that have not started.
+    fn release_unstarted_tasks(&mut self, node: usize, lease: LeaseId) {
+        let Some(process) = &mut self.machines[node].process else {
+            return;
+        };
+        let tasks = process.slots.take_unstarted(lease);
+        if !tasks.is_empty() {
+            self.counts.increment("unstarted tasks given back");
             self.release_tasks(node, lease, tasks);
         }
     }
@@ -567,6 +568,9 @@ impl SimWorld {
     fn start_batch(&mut self, node: usize, batch: LeasedTaskBatch) {
         if let Some(process) = &mut self.machines[node].process {
             process.checkpointer.on_batch(&batch);
+        }
+        if batch.is_speculative {
+            self.counts.increment("speculative lease");
         }
         let LeasedTaskBatch {
             lease, spec, tasks, ..
@@ -601,6 +605,12 @@ impl SimWorld {
             }
         }
         self.on_prepare(node, boot, lease, self.now());
+        let machine = &self.machines[node];
+        if machine.memory_bytes < machine.advertised_memory_bytes {
+            // A real node finds this out when the first tasks run out of memory.
+            let bytes = machine.advertised_memory_bytes / u64::from(machine.concurrency());
+            self.deliver_event(node, boot, Event::ReservationRaised { lease, bytes });
+        }
     }
 
     /// Starts queued attempts while slots are free.

@@ -128,6 +128,7 @@ pub(crate) enum SimObservation<'a> {
         node: NodeId,
         lease: LeaseId,
         tasks: &'a [(TaskIndexRange, u16)],
+        is_speculative: bool,
     },
     /// A node's core releases tasks that were waiting for their files, because it no longer has a
     /// free slot.

@@ -27,6 +27,11 @@ pub(crate) struct SimMachine {
     pub(crate) memory_bytes: u64,
     /// A task takes its scripted time divided by this.
     pub(crate) speed: f64,
+    /// The speed in the node's record.
+    pub(crate) advertised_speed: f64,
+    /// The memory in the node's record. If it is more than `memory_bytes`, it is as if tasks needed
+    /// more than they declare.
+    pub(crate) advertised_memory_bytes: u64,
     pub(crate) address: String,
     pub(crate) disk: SimDisk,
     /// The blobs that are durably stored on this machine.
@@ -74,6 +79,8 @@ impl SimMachine {
             slots,
             memory_bytes: 1 << 30,
             speed: 1.0,
+            advertised_speed: 1.0,
+            advertised_memory_bytes: 1 << 30,
             address,
             disk,
             blobs: BTreeSet::new(),
@@ -113,6 +120,8 @@ impl SimMachine {
             slots,
             memory_bytes: self.memory_bytes,
             speed: self.speed,
+            advertised_speed: self.advertised_speed,
+            advertised_memory_bytes: self.advertised_memory_bytes,
             address,
             disk,
             blobs,

@@ -13,6 +13,7 @@ use crate::virtual_time::faults::{EnabledFaults, FaultKind};
 use crate::virtual_time::history::SimObservation;
 use crate::virtual_time::invariants::InvariantViolation;
 use crate::virtual_time::makespan::run_generated_workload;
+use crate::virtual_time::random;
 use crate::virtual_time::scenario::{SimAdmissionAndAttackMode, SimScenario};
 use crate::virtual_time::trace::SimTraceRecordingMode;
 use crate::virtual_time::world::SimWorld;
@@ -40,6 +41,8 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
 const EXCLUDED_WITH_UNTRUSTED_NODE: [FaultKind; 2] = [FaultKind::Twin, FaultKind::WipeAfterAck];
 /// Faults that are also disabled if the run must not lose any disk.
 const DISK_LOSS_FAULTS: [FaultKind; 3] = [FaultKind::Wipe, FaultKind::OldDisk, FaultKind::Drain];
+/// The speeds of unlike machines. None is below 1, for which the deadlines are chosen.
+const SPEEDS: [f64; 4] = [1.0, 1.0, 3.0, 8.0];
 /// How often simulated users poll whether jobs have finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -131,6 +134,7 @@ fn run_with_faults(
         faults.kinds()
     ));
     world.draw_disk_capacities();
+    world.draw_speeds();
     world.fault_phase_end = world.now() + scenario.fault_phase_duration();
     world.start_fault_phase();
     if faults.is_enabled(FaultKind::WipeAfterAck) {
@@ -161,6 +165,22 @@ fn run_with_faults(
 }
 
 impl SimWorld {
+    /// In half of the runs, makes some machines faster than others. A third of them advertise a
+    /// speed that they do not have.
+    fn draw_speeds(&mut self) {
+        let mut rng = random::fork(self.scenario.seed, "speeds");
+        if rng.bool() {
+            return;
+        }
+        for machine in &mut self.machines {
+            machine.speed = SPEEDS[rng.usize(..SPEEDS.len())];
+            machine.advertised_speed = match rng.u32(..3) {
+                0 => SPEEDS[rng.usize(..SPEEDS.len())],
+                _ => machine.speed,
+            };
+        }
+    }
+
     /// Checks that the healed swarm accepts new work: submits a small job, retrying until it is
     /// acknowledged.
     pub(crate) fn check_accepts_jobs(&mut self) {

@@ -499,17 +499,29 @@ impl SimTaskSlots {
             return Vec::new();
         }
         self.frozen.insert(lease);
+        self.take_unstarted(lease)
+    }
+
+    /// Removes the attempts of a lease that have not started, and returns their tasks.
+    pub(crate) fn take_unstarted(&mut self, lease: LeaseId) -> Vec<TaskIndexRange> {
         let is_running = |attempt: &SimAttempt| self.running.values().any(|(it, _)| it == attempt);
         let unstarted: Vec<_> = self
             .active
-            .iter()
-            .filter(|it| it.lease == lease && !is_running(it))
+            .range(
+                SimAttempt { lease, task: 0 }..=SimAttempt {
+                    lease,
+                    task: u32::MAX,
+                },
+            )
+            .filter(|it| !is_running(it))
             .map(|it| TaskIndexRange {
                 first: it.task,
                 count: 1,
             })
             .collect();
-        self.stop(lease, &unstarted);
+        if !unstarted.is_empty() {
+            self.stop(lease, &unstarted);
+        }
         unstarted
     }
 

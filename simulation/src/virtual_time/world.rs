@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use swarm_protocol::{
-    Event, Gossip, Hash, JobId, JobSpec, LeaseId, Message, Node, NodeId, NodeRecord,
+    Event, Gossip, Hash, JobId, JobSpec, LeaseId, Message, Node, NodeId, NodeRecord, NodeSpeed,
     ProtocolCoreConfig, ShardId, Time,
 };
 
@@ -659,7 +659,7 @@ pub(crate) fn node_record(machine: &SimMachine, node: usize) -> NodeRecord {
         addresses: Vec::new(),
         slots: machine.slots,
         slots_free: machine.slots,
-        memory_bytes: machine.memory_bytes,
+        memory_bytes: machine.advertised_memory_bytes,
         labels: BTreeMap::new(),
         arch: MACHINE_ARCH.into(),
         version: "0".into(),
@@ -668,5 +668,6 @@ pub(crate) fn node_record(machine: &SimMachine, node: usize) -> NodeRecord {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: Some(NodeSpeed::from_factor(machine.advertised_speed)),
     }
 }

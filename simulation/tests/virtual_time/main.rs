@@ -3,6 +3,7 @@
 
 mod data;
 mod gaps;
+mod makespan;
 mod membership;
 mod planted_bugs;
 mod regression_seeds;

@@ -40,6 +40,10 @@ pub struct NodeListEntry {
     pub slots: u32,
     /// Number of free task slots.
     pub slots_free: u32,
+    /// The speed of one slot as the node measured it at startup, where 1 is that of the fastest
+    /// trusted node that is alive. Absent if it has not reported any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speed: Option<f64>,
     /// The version of `swarm` that the node runs.
     pub version: String,
     /// An address at which the node can be dialled. Empty if unknown.

@@ -176,9 +176,14 @@ pub(super) fn member_items(
     let now = handle.clock.now();
     let admission = handle.admission();
     let members = handle.members();
+    let is_dependable = |member: &&MemberView| {
+        member.state.is_live() && admission.role(member.record.node) == Some(Role::Trusted)
+    };
+    let dependable = members.iter().filter(is_dependable);
+    let fastest = dependable.filter_map(|member| member.record.speed).max();
     let members = members.iter().filter(|member| predicate(member));
     members
-        .map(|member| convert::node_item(member, admission.roster(), now))
+        .map(|member| convert::node_item(member, admission.roster(), fastest, now))
         .collect()
 }
 

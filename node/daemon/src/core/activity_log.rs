@@ -202,6 +202,10 @@ impl RecentlyLoggedStages {
         if self.insert(shard.job, shard.stage) {
             info!(parent: &lease_span(batch.lease), name = batch.spec.name, stage, "running tasks");
         }
+        if let Some((range, _)) = batch.tasks.first().filter(|_| batch.is_speculative) {
+            let first_task = range.first;
+            info!(parent: &lease_span(batch.lease), stage, first_task, "repeating tasks that are slow on another node");
+        }
         let mut retried = batch
             .tasks
             .iter()

@@ -1155,6 +1155,7 @@ fn node_record(node: NodeId) -> NodeRecord {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: None,
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use swarm_protocol::{
     AttemptStatus, CapturedOutputContent, Event, FreezerState, LeaseId, LeasedTaskBatch, Outcome,
-    TaskIndexRange,
+    StageSpec, TaskIndexRange,
 };
 use swarm_store::BlobGuard;
 use tokio::sync::mpsc;
@@ -51,6 +51,8 @@ const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct LeaseStopHandle {
     tasks: Arc<LeasedTaskQueue>,
     has_checkpoints: bool,
+    /// Whether a task that was interrupted here may start again elsewhere, just to save time.
+    may_repeat_tasks: bool,
     abort_handle: AbortHandle,
 }
 
@@ -62,6 +64,7 @@ impl TaskRunner {
         let tasks = Arc::new(LeasedTaskQueue::new(&batch.tasks));
         let stage = batch.spec.stages.get(usize::from(id.shard.stage));
         let has_checkpoints = stage.is_some_and(|it| it.options.checkpoint.is_some());
+        let may_repeat_tasks = stage.is_some_and(StageSpec::allows_speculation);
         let runner = self.clone();
         let lease = LeasedBatchRunner {
             batch,
@@ -74,6 +77,7 @@ impl TaskRunner {
             LeaseStopHandle {
                 tasks: Arc::clone(&tasks),
                 has_checkpoints,
+                may_repeat_tasks,
                 abort_handle: run.abort_handle(),
             },
         );
@@ -149,16 +153,17 @@ impl TaskRunner {
         }
     }
 
-    /// Gives up all leased tasks that have not started, so that they can run elsewhere, and
-    /// notifies the protocol core with [`Event::Released`].
-    pub(crate) fn release_queued(&self) {
-        let released = self.release_tasks(false);
-        let send_event = Arc::clone(&self.0.services.send_event);
-        tokio::spawn(async move {
-            for (lease, tasks) in released {
-                send_event(Event::Released { lease, tasks }).await;
-            }
-        });
+    /// Gives up the tasks of a lease that wait for a slot, so that they can run elsewhere, and
+    /// notifies the protocol core with [`Event::Released`] if there are any.
+    pub(crate) fn release_queued(&self, lease: LeaseId) {
+        let leases = self.0.leases.lock();
+        let tasks = leases
+            .get(&lease)
+            .map(|it| it.tasks.take_waiting(it.may_repeat_tasks));
+        if let Some(tasks) = tasks.filter(|tasks| !tasks.is_empty()) {
+            let released = Event::Released { lease, tasks };
+            tokio::spawn((self.0.services.send_event)(released));
+        }
     }
 
     /// Gives up and returns the leased tasks that have not started, and with `include_running` also
@@ -330,6 +335,7 @@ impl LeasedBatchRunner {
             .stages
             .lease_checkpoints(&self.batch, &self.tasks)
             .await;
+        self.tasks.mark_dispatched();
         let (done_guard, mut slots_done) = mpsc::channel(1);
         let work_request = |done| WorkRequest {
             stage: Arc::clone(&stage),
@@ -347,7 +353,9 @@ impl LeasedBatchRunner {
         }
         let weak_guard = done_guard.downgrade();
         drop(done_guard);
+        let mut reserved_bytes = stage.reserved_bytes();
         while let Some(trigger) = next_report_trigger(&mut slots_done).await {
+            self.report_reservation(&stage, &mut reserved_bytes).await;
             self.report_outcomes(self.tasks.take_outcomes()).await;
             if trigger == ReportTrigger::IdleSlot {
                 // A slot that gave up on the lease would otherwise be asked again at once.
@@ -361,7 +369,17 @@ impl LeasedBatchRunner {
                 });
             }
         }
+        self.report_reservation(&stage, &mut reserved_bytes).await;
         self.report_outcomes(self.tasks.take_outcomes()).await;
+    }
+
+    /// Tells the core if the stage's attempts now reserve more than `known_bytes`, so that it
+    /// requests fewer of them.
+    async fn report_reservation(&self, stage: &PreparedStage, known_bytes: &mut u64) {
+        let (lease, bytes) = (self.batch.lease, stage.reserved_bytes());
+        if bytes > std::mem::replace(known_bytes, bytes) {
+            (self.runner.0.services.send_event)(Event::ReservationRaised { lease, bytes }).await;
+        }
     }
 
     async fn on_prepare_failed(&self, LeasePrepareFailure { kind, reason }: LeasePrepareFailure) {

@@ -31,6 +31,8 @@ struct LeaseTaskQueueState {
     stopped: Vec<TaskIndexRange>,
     /// Whether the tasks were stopped in order to continue on another node.
     is_migrating: bool,
+    /// Whether the tasks have been offered to slots, rather than being prepared.
+    is_dispatched: bool,
     freezer_state: FreezerState,
     /// Outcomes that were not reported yet.
     unreported: RunLengthEncodedOutcomes,
@@ -62,6 +64,7 @@ impl LeasedTaskQueue {
             running,
             stopped,
             is_migrating: false,
+            is_dispatched: false,
             freezer_state: FreezerState::Thawed,
             unreported: RunLengthEncodedOutcomes::default(),
         };
@@ -121,6 +124,29 @@ impl LeasedTaskQueue {
                     .map(|(range, _)| range),
             )
             .collect()
+    }
+
+    /// Records that the tasks are prepared, and only wait for slots or other resources.
+    pub(super) fn mark_dispatched(&self) {
+        self.state.lock().is_dispatched = true;
+    }
+
+    /// Removes and returns the tasks that wait for a slot, but not those that are being prepared.
+    /// Tasks that have run before, until they were out of memory, are included only with
+    /// `include_reruns`.
+    pub(super) fn take_waiting(&self, include_reruns: bool) -> Vec<TaskIndexRange> {
+        let mut state = self.state.lock();
+        if !state.is_dispatched {
+            return Vec::new();
+        }
+        let mut tasks = Vec::from_iter(state.queued.drain(..).map(|(range, _)| range));
+        if include_reruns {
+            tasks.extend(state.isolated.drain(..).map(|task| TaskIndexRange {
+                first: task.index,
+                count: 1,
+            }));
+        }
+        tasks
     }
 
     /// Returns the queued tasks of a lease that has not started any, with their previous attempts.
@@ -334,6 +360,19 @@ mod tests {
             Outcome::without_output(AttemptStatus::Exited(0)),
             Duration::ZERO,
         );
+    }
+
+    #[test]
+    fn only_tasks_that_wait_for_a_slot_are_given_up() {
+        let tasks = LeasedTaskQueue::new(&[(range(0, 4), 0)]);
+        assert_eq!(tasks.take_waiting(true), [], "the lease is being prepared");
+
+        tasks.mark_dispatched();
+        let process = fake_process();
+        let _running = take(&tasks, &process).unwrap();
+        tasks.requeue_isolated(take(&tasks, &process).unwrap());
+        assert_eq!(tasks.take_waiting(false), [range(2, 2)]);
+        assert_eq!(tasks.take_waiting(true), [range(1, 1)]);
     }
 
     #[test]

@@ -30,6 +30,7 @@ mod error;
 pub(crate) mod lock;
 mod machine;
 mod options;
+mod speed;
 
 #[cfg(test)]
 mod tests;
@@ -207,6 +208,9 @@ impl NodeComponents {
         let (offered, generic_resources) = discover_capabilities(&mut options, closed).await;
         let availability =
             Availability::load(options.availability.clone(), options.data.clone()).await;
+        if options.speed.is_none() {
+            options.speed = Some(blocking(speed::measure_speed).await);
+        }
         let config = core_config(&options, &identity, &availability);
         config.record.check()?;
         let initial_core = Node::start(config.clone(), clock.now(), records)
@@ -579,5 +583,6 @@ fn node_record(options: &NodeRuntimeOptions, node: NodeId) -> NodeRecord {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: options.speed,
     }
 }

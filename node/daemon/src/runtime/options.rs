@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use swarm_executor::{AllowCommandsFlag, TaskPriority};
 use swarm_protocol::admission::InvitationCode;
-use swarm_protocol::{EnvValue, NodeName, REPAIR_DELAY_DEFAULT, SecretName};
+use swarm_protocol::{EnvValue, NodeName, NodeSpeed, REPAIR_DELAY_DEFAULT, SecretName};
 
 use super::machine::memory_bytes;
 use crate::api::HttpServerOptions;
@@ -61,6 +61,8 @@ pub struct NodeRuntimeOptions {
     pub slots: usize,
     /// The total memory available to tasks and the compiler, in bytes.
     pub memory_bytes: u64,
+    /// The speed to advertise. With `None`, the node measures it when it starts.
+    pub speed: Option<NodeSpeed>,
     /// How tasks compete with the machine's other programs.
     pub task_priority: TaskPriority,
     /// When the node runs tasks.
@@ -137,6 +139,7 @@ impl NodeRuntimeOptions {
             lan: false,
             slots: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: memory_bytes() / 2,
+            speed: None,
             task_priority: TaskPriority::Low,
             availability: AvailabilityRules::default(),
             notify: None,
@@ -167,6 +170,8 @@ impl NodeRuntimeOptions {
         Self {
             no_listen: true,
             open: true,
+            // There is no other node to compare with.
+            speed: Some(NodeSpeed::from_factor(1.0)),
             task_priority: TaskPriority::Normal,
             availability: AvailabilityRules::always(),
             ..Self::new(data)

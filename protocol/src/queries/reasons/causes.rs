@@ -123,6 +123,12 @@ pub enum TaskStateCause {
         /// How much longer the nodes are avoided, in milliseconds.
         wait_ms: u64,
     },
+    /// The tasks are kept for faster nodes, which are expected to finish them sooner than the idle
+    /// ones would.
+    WaitsForFasterNodes {
+        /// The slower nodes, which are idle on purpose.
+        idle: Vec<NodeIdAndName>,
+    },
     /// The tasks are about to be granted.
     Starting,
     /// The tasks are running.

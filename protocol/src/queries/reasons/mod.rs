@@ -59,6 +59,7 @@ const fn rank(cause: &TaskStateCause) -> u8 {
         TaskStateCause::ParallelReached { .. } => 4,
         TaskStateCause::Behind { .. }
         | TaskStateCause::Busy { .. }
+        | TaskStateCause::WaitsForFasterNodes { .. }
         | TaskStateCause::Avoids { .. } => 5,
         TaskStateCause::Starting => 6,
         TaskStateCause::Running { .. } => 7,

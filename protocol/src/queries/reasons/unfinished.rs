@@ -231,6 +231,16 @@ impl JobExplanationInputs<'_> {
         {
             return TaskStateCause::ParallelReached { parallel_max };
         }
+        let held_back = suitable
+            .iter()
+            .filter(|it| arbiter.held_back.contains(&it.node));
+        let idle: Vec<_> = held_back
+            .take(NODES_LISTED_MAX)
+            .map(|node| self.node_label(node.node))
+            .collect();
+        if !idle.is_empty() {
+            return TaskStateCause::WaitsForFasterNodes { idle };
+        }
         let free: Vec<&NodeRecord> = suitable
             .iter()
             .copied()
@@ -431,7 +441,9 @@ impl JobExplanationInputs<'_> {
 }
 
 const fn waits_for_node(cause: &TaskStateCause) -> bool {
-    use TaskStateCause::{Avoids, Behind, Busy, NoNode, NodesGone, NodesPaused, Starting};
+    use TaskStateCause::{
+        Avoids, Behind, Busy, NoNode, NodesGone, NodesPaused, Starting, WaitsForFasterNodes,
+    };
     matches!(
         cause,
         NoNode { .. }
@@ -440,6 +452,7 @@ const fn waits_for_node(cause: &TaskStateCause) -> bool {
             | Busy { .. }
             | Behind { .. }
             | Avoids { .. }
+            | WaitsForFasterNodes { .. }
             | Starting
     )
 }

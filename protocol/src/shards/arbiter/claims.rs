@@ -87,9 +87,7 @@ impl ShardTable {
     fn pending_of(&self, cx: &NodeContext, jobs: &JobTable, id: ShardId) -> u32 {
         let is_open = self.shard(id).is_some_and(|shard| !shard.is_finished());
         let arbiter = self.granting_arbiter(cx, jobs, id).filter(|_| is_open);
-        arbiter.map_or(0, |arbiter| {
-            arbiter.pending.count() + arbiter.speculation.offered.count()
-        })
+        arbiter.map_or(0, |arbiter| arbiter.pending.count())
     }
 
     /// The number of a shard's tasks that are currently leased.
@@ -154,6 +152,16 @@ impl ShardTable {
         let all =
             all.saturating_sub(self.count_throttled(jobs, |group| self.may_claim(cx, node, group)));
         u32::try_from(all).unwrap_or(u32::MAX)
+    }
+
+    /// The most tasks that could be granted to any one node, which leaves out those that no node can
+    /// run.
+    pub(crate) fn backlog(&self, cx: &NodeContext, jobs: &JobTable) -> u32 {
+        let offered = cx.links().most_offered();
+        match self.scheduler.claimable {
+            claimable if claimable <= offered => claimable,
+            _ => offered.max(self.claimable_for(cx, jobs, cx.me())),
+        }
     }
 
     /// The priority and fair-share rank of the first task that `node` would be granted.

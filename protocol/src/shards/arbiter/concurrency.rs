@@ -161,7 +161,7 @@ impl ShardTable {
         {
             let pending = self
                 .granting_arbiter(cx, jobs, id)
-                .map_or(0, |arbiter| arbiter.pending.count());
+                .map_or(0, |it| it.pending.count() + it.speculation.throttled);
             let want = wants.entry(id.job).or_default();
             *want = want
                 .saturating_add(pending)

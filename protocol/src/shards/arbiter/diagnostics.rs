@@ -1,7 +1,7 @@
 //! Builds a replica's report on why a shard's tasks are waiting. Queries never modify state.
 
 use core::time::Duration;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::Arbiter;
 use super::claim_queue::FairShareGroupKey;
@@ -18,6 +18,28 @@ use crate::{CapturedOutputContent, NodeId, ShardId, TaskIndexRange};
 
 /// Maximum number of workers in one response, about 10 KiB.
 const WORKERS_MAX: usize = 128;
+/// Maximum number of lease duration samples kept per shard.
+const SAMPLES_MAX: usize = 64;
+
+/// Durations between grant and first report, or between two reports, of the leases of a shard.
+#[derive(Debug, Default)]
+pub(super) struct LeaseReportIntervals(VecDeque<Duration>);
+
+impl LeaseReportIntervals {
+    pub(super) fn push(&mut self, duration: Duration) {
+        if self.0.len() == SAMPLES_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(duration);
+    }
+
+    /// The median lease duration; `None` before the first report.
+    fn median(&self) -> Option<Duration> {
+        let mut sorted: Vec<_> = self.0.iter().copied().collect();
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied()
+    }
+}
 
 impl ShardTable {
     pub(crate) fn shard_report(
@@ -125,6 +147,13 @@ impl ShardTable {
             avoids: avoids
                 .take(ITEMS_MAX)
                 .map(|(node, until)| (node, ms(until.since(now))))
+                .collect(),
+            held_back: self
+                .scheduler
+                .holds
+                .keys()
+                .copied()
+                .take(ITEMS_MAX)
                 .collect(),
             at_parallel_limit: self.is_throttled(jobs, id.job),
             ahead: self.job_ahead_of(cx, jobs, id),

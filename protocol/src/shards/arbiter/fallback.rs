@@ -75,9 +75,9 @@ impl ShardTable {
         }
         let are_all_reserved = || {
             shard.arbiter.as_deref().is_some_and(|arbiter| {
-                let offered = arbiter.speculation.offered.tasks();
-                let mut grantable = arbiter.pending.tasks().chain(offered);
-                grantable.all(|task| shard.needs_reference_node(task))
+                let mut grantable = arbiter.pending.tasks();
+                !arbiter.pending.is_empty()
+                    && grantable.all(|task| shard.needs_reference_node(task))
             })
         };
         (has_fallen_back(jobs, shard.id) || are_all_reserved())

@@ -4,13 +4,14 @@
 //! only to eligible nodes.
 //!
 //! See also: `claim_queue` orders the shards; `claims` decides eligibility; `concurrency` enforces
-//! a job's concurrency limit; `leases` tracks granted tasks.
+//! a job's concurrency limit; `holding` keeps tasks for faster workers; `leases` tracks granted tasks.
 
 use core::cell::LazyCell;
 use core::time::Duration;
 use std::collections::BTreeMap;
 
 use super::claim_queue::FairShareShardQueue;
+use super::holding::HoldDecision;
 use super::leases::InheritedLeaseState;
 use super::volunteers::volunteer_lease_duration;
 use super::{Arbiter, ArbiterPhase};
@@ -20,9 +21,10 @@ use crate::message::{Grant, RATES_MAX, StageThroughput};
 use crate::planted::PlantedBug;
 use crate::shards::{LocalShardReplica, ShardTable};
 use crate::swarm::NodeContext;
-use crate::types::{CHECKPOINTED_TASKS_MAX, TaskIndexSet};
+use crate::types::{CHECKPOINTED_TASKS_MAX, TaskFootprint, TaskIndexSet};
 use crate::{
-    GenericResourcesInUse, JobId, LeaseId, Message, NodeId, ShardId, TaskIndexRange, Time,
+    GenericResourcesInUse, JobId, LeaseId, Message, NodeId, NodeRecord, ShardId, TaskIndexRange,
+    Time,
 };
 
 /// Bounds on how much work one grant contains, in milliseconds of the worker's run time. Large
@@ -49,6 +51,26 @@ pub(crate) struct WorkRequest {
     batch_ms: u16,
     in_use: GenericResourcesInUse,
     pub(super) at: Time,
+}
+
+/// The reason for a new lease.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum GrantKind {
+    /// The worker requested tasks.
+    Requested,
+    /// The tasks run on another node, and the worker has idle slots.
+    Speculative,
+    /// The worker has started the tasks under an earlier lease.
+    Continued(InheritedLeaseState),
+}
+
+impl GrantKind {
+    pub(super) const fn inherited(self) -> Option<InheritedLeaseState> {
+        match self {
+            Self::Continued(inherited) => Some(inherited),
+            Self::Requested | Self::Speculative => None,
+        }
+    }
 }
 
 impl WorkRequest {
@@ -80,7 +102,7 @@ impl WorkRequest {
             .min(BATCH_TASKS_MAX)
     }
 
-    /// The maximum number of tasks in a grant if the worker's generic resources, such as GPUs,
+    /// The maximum number of tasks in a grant if the worker's memory or generic resources
     /// allow only `at_once` to run concurrently: `at_once` tasks, or more if they are short enough
     /// to fit in `batch_ms_max`. The worker's measured rate assumes all of its `slots`, so it is
     /// scaled down.
@@ -204,6 +226,7 @@ impl ShardTable {
                 self.scheduler.work_requests.insert(worker, request);
                 continue;
             }
+            self.scheduler.holds.remove(&worker);
             self.recount_claims(cx, jobs);
             remaining = self.count_claimable(jobs);
         }
@@ -234,11 +257,11 @@ impl ShardTable {
         let mut left = BATCH_FRACTION_SCALE;
         let mut shares: BTreeMap<JobId, u32> = BTreeMap::new();
         let mut in_use = request.in_use.clone();
-        let groups: Vec<_> = queue
+        let (groups, counts): (Vec<_>, Vec<u64>) = queue
             .groups()
-            .map(|(group, _)| group)
-            .filter(|it| self.may_claim(cx, worker, it))
-            .collect();
+            .filter(|(group, _)| self.may_claim(cx, worker, group))
+            .unzip();
+        let claimable = counts.into_iter().sum();
         for (id, pending) in queue
             .in_grant_order(groups)
             .filter(|(id, _)| request.rate(*id) != Some(0))
@@ -269,20 +292,32 @@ impl ShardTable {
             let Some((shard, record)) = self.shard(id).zip(cx.record_of(worker)) else {
                 continue;
             };
+            let Some(footprint) = shard.stage().footprint_on(record) else {
+                continue;
+            };
             let resources = shard.stage().program.generic_resources().clone();
-            let at_once = in_use.capacity_for(&resources, record);
+            let by_memory = self
+                .memory_limit(cx, id, footprint, record)
+                .unwrap_or(u32::MAX);
+            let at_once = in_use.capacity_for(&resources, record).min(by_memory);
             let most = most
                 .min(request.batch_for_resources(id, at_once, record.slots, batch_ms_max))
                 .min(shard.granted_tasks_max());
-            let tasks = if most > 0 {
-                self.take_tasks(cx, jobs, id, worker, most)
-            } else {
-                TaskIndexSet::default()
+            if most == 0 {
+                continue;
+            }
+            let decision = self.decide_hold(cx, jobs, id, worker, claimable);
+            let tasks = match decision {
+                HoldDecision::Grant => self.take_tasks(cx, jobs, id, worker, most),
+                HoldDecision::Probe => self.take_tasks(cx, jobs, id, worker, 1),
+                HoldDecision::Hold => continue,
             };
             let taken = tasks.count();
             if taken == 0 {
                 continue;
             }
+            let loads = &mut self.scheduler.loads;
+            loads.on_granted(cx, worker, id, footprint, taken);
             shares
                 .entry(id.job)
                 .and_modify(|share| *share = share.saturating_sub(taken));
@@ -291,13 +326,31 @@ impl ShardTable {
             left = left.saturating_sub(u64::from(taken) * BATCH_FRACTION_SCALE / batch);
             let suits = |(shard, record)| self.is_preferred(cx, shard, record);
             let is_preferred = self.shard(id).zip(cx.record_of(worker)).is_some_and(suits);
-            if let Some(arbiter) = self.arbiter_mut(id).filter(|_| is_preferred) {
-                arbiter.preferred_at = Some(cx.now);
+            if let Some(arbiter) = self.arbiter_mut(id) {
+                arbiter.has_probed |= decision == HoldDecision::Probe;
+                if is_preferred {
+                    arbiter.preferred_at = Some(cx.now);
+                }
             }
             jobs.announce_input_locations(cx, id, &tasks, worker, request.rate(id).is_none());
-            self.send_grant(cx, id, worker, tasks, None);
+            self.send_grant(cx, id, worker, tasks, GrantKind::Requested);
         }
         granted
+    }
+
+    /// How many more of a shard's tasks fit in a worker's memory; `None` if that is no constraint.
+    fn memory_limit(
+        &self,
+        cx: &NodeContext,
+        id: ShardId,
+        footprint: TaskFootprint,
+        worker: &NodeRecord,
+    ) -> Option<u32> {
+        if cx.has_bug(PlantedBug::RequestsUnusableSlots) {
+            return None;
+        }
+        let load = &self.scheduler.loads.get(worker.node)?.report;
+        load.memory_limit_for((id.job, id.stage), footprint, worker)
     }
 
     /// Takes up to `count` tasks of a shard that `worker` may run.
@@ -320,12 +373,7 @@ impl ShardTable {
         picked
             .ranges()
             .for_each(|range| arbiter.pending.remove(range));
-        // Volunteers get no speculative attempts, which could race an attempt on a trusted node.
-        if picked.is_empty() && cx.is_trusted(worker) {
-            arbiter.take_speculative_tasks(worker, count)
-        } else {
-            picked
-        }
+        picked
     }
 
     /// Selects the next pending tasks for a worker, starting with those whose inputs it has. A task
@@ -403,8 +451,9 @@ impl ShardTable {
         id: ShardId,
         worker: NodeId,
         tasks: TaskIndexSet,
-        continues: Option<InheritedLeaseState>,
+        kind: GrantKind,
     ) {
+        let continues = kind.inherited();
         let Some(shard) = self.shard_mut(id) else {
             return;
         };
@@ -433,7 +482,7 @@ impl ShardTable {
             return;
         };
         arbiter.waiting_since = None;
-        let number = arbiter.create_lease(worker, tasks, cx.now, until, continues);
+        let number = arbiter.create_lease(worker, tasks, cx.now, until, kind);
         let lease = LeaseId {
             shard: id,
             epoch: arbiter.epoch,
@@ -447,6 +496,7 @@ impl ShardTable {
                 continues,
                 tasks: with_attempts,
                 checkpoints,
+                is_speculative: matches!(kind, GrantKind::Speculative),
             }),
         );
     }

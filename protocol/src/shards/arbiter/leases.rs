@@ -12,7 +12,9 @@
 
 use core::time::Duration;
 
+use super::grants::GrantKind;
 use super::group_commit::LeaseTaskOutcomes;
+use super::loads::ReleasedLease;
 use super::records::PendingAcks;
 use super::silence::SIDE_EFFECT_HOLD;
 use super::{Arbiter, replication_targets};
@@ -59,6 +61,8 @@ pub(super) struct Lease {
     pub(super) continues: Option<LeaseId>,
     /// The id under which those attempts were started.
     pub(super) started_as: Option<AttemptId>,
+    /// Whether the tasks were granted while they ran on another node.
+    pub(super) is_speculative: bool,
     granted: Time,
     /// How long the attempts had already run under earlier leases when this lease was granted.
     earlier_run_time: Duration,
@@ -128,8 +132,9 @@ impl Arbiter {
         tasks: TaskIndexSet,
         now: Time,
         deadline: Option<Time>,
-        continues: Option<InheritedLeaseState>,
+        kind: GrantKind,
     ) -> u64 {
+        let continues = kind.inherited();
         self.last_lease += 1;
         if tasks.is_empty() {
             return self.last_lease; // a response to `Resume` that continues no tasks
@@ -143,6 +148,7 @@ impl Arbiter {
             renewed: None,
             continues: continues.map(|earlier| earlier.lease),
             started_as: continues.map(|earlier| earlier.started_as),
+            is_speculative: matches!(kind, GrantKind::Speculative),
             granted: now,
             earlier_run_time: continues.map_or(Duration::ZERO, |earlier| earlier.run_time),
         };
@@ -163,9 +169,6 @@ impl Arbiter {
     /// Makes tasks pending again, except those that another node is also running.
     pub(super) fn requeue(&mut self, tasks: &TaskIndexSet) {
         self.pending.extend(tasks.ranges());
-        tasks
-            .ranges()
-            .for_each(|range| self.speculation.offered.remove(range));
         if self.has_speculative_attempts() {
             let leased = self.leases.values().flat_map(|lease| lease.tasks.ranges());
             leased.for_each(|range| self.pending.remove(range));
@@ -217,6 +220,7 @@ impl ShardTable {
     pub(crate) fn on_worker_unlinked(&mut self, cx: &mut NodeContext, worker: NodeId) {
         let expires = cx.now + LEASE_TTL_UNLINKED;
         self.scheduler.work_requests.remove(&worker);
+        self.scheduler.loads.remove(worker);
         let arbiters = self
             .shards
             .values_mut()
@@ -248,10 +252,15 @@ impl ShardTable {
         };
         let released = lease.tasks.take(tasks);
         let run_time = lease.run_time(cx.now);
+        let released_lease = ReleasedLease::new(lease, cx.now);
+        if lease.is_speculative {
+            arbiter.speculation.mark_released(&released);
+        }
         if lease.tasks.is_empty() {
             arbiter.leases.remove(&id.number);
         }
         arbiter.requeue(&released);
+        self.scheduler.loads.on_released(cx.now, released_lease);
         // Any other delay would let a worker that cannot run the tasks claim them again.
         if are_frozen {
             self.await_last_checkpoints(cx, id.shard, &released, run_time);

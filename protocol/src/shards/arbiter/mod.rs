@@ -7,7 +7,8 @@
 //! - A report without a matching lease changes nothing.
 //!
 //! A shard passes through `takeover` → `grants` → `leases` → `reports` → `group_commit` →
-//! `records`. `checkpoints` records the progress of running tasks,
+//! `records`. `holding` and `stragglers` keep slow nodes from delaying a job, based on `loads`.
+//! `checkpoints` records the progress of running tasks,
 //! `termination` ends tasks without a report, and `diagnostics` reports why tasks are
 //! waiting. Leases are not persisted: workers offer theirs to the next arbiter (`resumption`).
 //!
@@ -22,7 +23,9 @@ mod diagnostics;
 mod fallback;
 mod grants;
 mod group_commit;
+mod holding;
 mod leases;
+mod loads;
 mod records;
 mod reports;
 mod resumption;
@@ -38,12 +41,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::claim_queue::FairShareShardQueue;
 use self::concurrency::JobConcurrencyQuotas;
 use self::dependencies::FinishedTasksByStage;
+use self::diagnostics::LeaseReportIntervals;
 use self::grants::WorkRequest;
 use self::group_commit::ReportedOutcomeBuffer;
+use self::holding::HeldBackWorkers;
 use self::leases::Lease;
+use self::loads::WorkerLoadTable;
 use self::records::UnconfirmedTaskUpdates;
 use self::silence::UnresponsivePeerTracker;
-use self::stragglers::{LeaseReportIntervals, SpeculativeAttemptTracker};
+use self::stragglers::SpeculativeAttemptTracker;
 use super::{LocalShardReplica, ShardTable};
 use crate::jobs::JobTable;
 use crate::lattice::Span;
@@ -84,6 +90,8 @@ pub(crate) struct SharedArbiterState {
     /// Volunteers that overran a lease deadline, and until when they get no tasks.
     penalized_volunteers: BTreeMap<NodeId, Time>,
     silent_peers: UnresponsivePeerTracker,
+    loads: WorkerLoadTable,
+    holds: HeldBackWorkers,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -117,6 +125,8 @@ pub(crate) struct Arbiter {
     leases: BTreeMap<u64, Lease>,
     lease_durations: LeaseReportIntervals,
     speculation: SpeculativeAttemptTracker,
+    /// Whether a task was granted to a worker that seemed too slow, in order to measure it.
+    has_probed: bool,
     /// Since when tasks have been pending without any grant.
     waiting_since: Option<Time>,
     /// When the shard's tasks first became grantable.
@@ -246,6 +256,8 @@ impl ShardTable {
 
     pub(crate) fn every_heartbeat(&mut self, cx: &mut NodeContext, jobs: &JobTable) {
         self.scheduler.silent_peers.update(cx);
+        self.remove_obsolete_timings();
+        self.grant_speculative_attempts(cx, jobs);
         self.request_quotas(cx, jobs);
         self.maintain_outputs(cx, jobs);
     }
@@ -261,7 +273,6 @@ impl ShardTable {
             self.advance_phase(cx, jobs, id);
             self.requeue_after_back_off(cx, id);
             self.expire_leases(cx, jobs, id);
-            self.find_stragglers(cx, id);
             self.enforce_queue_timeout(cx, jobs, id);
             self.enforce_total_timeout(cx, jobs, id);
         }
@@ -277,6 +288,10 @@ impl ShardTable {
         self.scheduler
             .penalized_volunteers
             .retain(|_, until| *until > cx.now);
+        let has_tasks = self.scheduler.queue.pending() > 0;
+        self.scheduler
+            .holds
+            .retain(|_, hold| has_tasks && !hold.has_expired(cx.now));
         self.send_digests_if_due(cx);
     }
 

@@ -133,14 +133,6 @@ impl ShardTable {
         if lease.tasks.is_empty() {
             arbiter.leases.remove(&id.number);
         }
-        if !cx.is_trusted(from) {
-            // Stop offering these tasks for speculative execution, since a new attempt would race
-            // the transfer of the outputs that the volunteer has just reported.
-            report
-                .outcomes
-                .iter()
-                .for_each(|(range, _)| arbiter.speculation.offered.remove(*range));
-        }
         if report.outcomes.is_empty() {
         } else if report.blobs().next().is_none() {
             self.buffer_report(cx, jobs, report);
@@ -344,10 +336,6 @@ impl ShardTable {
                 });
             let arbiter = shard.arbiter.as_deref_mut()?;
             // The task becomes grantable again after the back-off, preferably to other nodes.
-            arbiter
-                .speculation
-                .offered
-                .remove(TaskIndexRange::one(task));
             if !arbiter.has_speculative_attempts()
                 || !arbiter
                     .leases

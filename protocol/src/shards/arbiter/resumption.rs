@@ -17,7 +17,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use super::Arbiter;
-use super::grants::attempts_of;
+use super::grants::{GrantKind, attempts_of};
 use super::leases::{InheritedLeaseState, Lease};
 use crate::jobs::JobTable;
 use crate::message::{Grant, LeaseProgress};
@@ -93,7 +93,7 @@ impl ShardTable {
             old.shard,
             worker,
             continued,
-            Some(InheritedLeaseState {
+            GrantKind::Continued(InheritedLeaseState {
                 lease: old,
                 started_as: progress.started_as.unwrap_or(old.into()),
                 deadline: None,
@@ -123,6 +123,7 @@ impl ShardTable {
             continues: Some(old),
             tasks: attempts_of(shard, &lease.tasks),
             checkpoints: BTreeMap::new(),
+            is_speculative: false,
         })
     }
 }

@@ -11,6 +11,7 @@
 use core::time::Duration;
 
 use super::Arbiter;
+use super::grants::GrantKind;
 use super::leases::{InheritedLeaseState, Lease};
 use crate::jobs::JobTable;
 use crate::message::LeaseProgress;
@@ -132,7 +133,7 @@ impl ShardTable {
             old.shard,
             from,
             continued,
-            Some(InheritedLeaseState {
+            GrantKind::Continued(InheritedLeaseState {
                 lease: old,
                 started_as: progress.started_as.unwrap_or(old.into()),
                 deadline,

@@ -212,5 +212,6 @@ fn placeholder_record(node: NodeId) -> NodeRecord {
         is_partially_connected: false,
         disk: None,
         pause: None,
+        speed: None,
     }
 }

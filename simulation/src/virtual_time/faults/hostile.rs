@@ -32,9 +32,9 @@ use swarm_protocol::modules::{ModuleRegistryEntry, ModuleVersion, SignedModuleRe
 use swarm_protocol::{
     AttemptStatus, BlobFetchPriority, BundlesByNode, CapturedOutputContent, DataRelease, Epoch,
     Gossip, Hash, HeldContent, HoldStatus, JobCompletion, JobDataState, JobId, JobSpec, JobStatus,
-    JobStopCause, LeaseId, Message, NODE_NAME_BYTES_MAX, NodeId, NodeRecord, Outcome, OutputBlob,
-    Query, QueryResponse, QueueHeadPriority, STAGE_TASKS_MAX, ShardId, SharedNodeRecord, SignedJob,
-    StageSpec, TaskIndexRange, codec,
+    JobStopCause, LeaseId, LoadReport, Message, NODE_NAME_BYTES_MAX, NodeId, NodeRecord, NodeSpeed,
+    Outcome, OutputBlob, Query, QueryResponse, QueueHeadPriority, STAGE_TASKS_MAX, ShardId,
+    SharedNodeRecord, SignedJob, StageSpec, StageTiming, TaskIndexRange, codec,
 };
 
 use crate::virtual_time::clients::{SimStageSpec, build_job_spec};
@@ -401,12 +401,34 @@ impl ForgedMessageGenerator {
             draining: self.rng.bool(),
             is_partially_connected: self.rng.bool(),
             pause: None,
+            speed: Some(NodeSpeed::from_factor(self.arbitrary_u32().into())),
             disk: self
                 .rng
                 .bool()
                 .then(|| [(); 3].map(|()| self.arbitrary_u64()).into()),
         };
         record.into()
+    }
+
+    fn load_report(&mut self) -> Option<LoadReport> {
+        let timing = |it: &mut Self| StageTiming {
+            job: it.job(),
+            stage: it.arbitrary_u16(),
+            finished: it.arbitrary_u64(),
+            mean_us: it.arbitrary_u64(),
+            longest_us: it.arbitrary_u64(),
+            is_steady: it.rng.bool(),
+        };
+        self.rng.bool().then(|| LoadReport {
+            free_slots: self.arbitrary_u32(),
+            busy_slots: self.arbitrary_u32(),
+            speculative_slots: self.arbitrary_u32(),
+            idle_slots: self.arbitrary_u32(),
+            reserved_bytes: self.arbitrary_u64(),
+            free_in_ms: self.rng.bool().then(|| self.arbitrary_u64()),
+            only_stage: Some((self.job(), self.arbitrary_u16())),
+            timings: self.list(timing),
+        })
     }
 
     fn signed_job(&mut self) -> Option<SignedJob> {
@@ -483,6 +505,9 @@ impl ForgedMessageGenerator {
                 leases: self.list(Self::lease),
                 interval_ms: self.arbitrary_u16(),
                 keep_link: self.rng.bool(),
+                backlog: self.arbitrary_u32(),
+                load: self.load_report(),
+                redundant_leases: self.list(Self::lease),
             }),
             3 => Message::MembershipDigest(self.list(Self::arbitrary_u64)),
             4 => Message::MembershipDiff {
@@ -610,6 +635,7 @@ impl ForgedMessageGenerator {
                     rates,
                     batch_ms: self.arbitrary_u16(),
                     in_use: Default::default(),
+                    load: self.load_report(),
                 }
             }
             43 | 44 => {
@@ -620,6 +646,7 @@ impl ForgedMessageGenerator {
                     continues,
                     tasks,
                     checkpoints: Default::default(),
+                    is_speculative: self.rng.bool(),
                 })
             }
             45 => {

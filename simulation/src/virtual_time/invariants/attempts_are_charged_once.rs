@@ -70,7 +70,9 @@ impl Invariant for AttemptsChargedOnceInvariant {
                 ..
             } if grant.continues.is_none() => self.on_grant(*to, grant.lease, &grant.tasks),
             // An arbiter's grants to itself are not sent.
-            SimObservation::Accepted { node, lease, tasks } => self.on_grant(*node, *lease, tasks),
+            SimObservation::Accepted {
+                node, lease, tasks, ..
+            } => self.on_grant(*node, *lease, tasks),
             // Only a node's whole state of a task shows the facts that different nodes recorded.
             SimObservation::QueryAnswered {
                 query: Query::Shard { shard, .. },

@@ -10,6 +10,7 @@
 //!   describe. Workers must report their run time accurately.
 //! - For the same reason, an attempt counts as alive until the last message that renews it has
 //!   arrived.
+//! - A speculative attempt may be stopped to make room for other tasks.
 //! - A draining node may discard a success that no arbiter accepts.
 //! - Frozen time is not run time. A frozen attempt may also be stopped if its node drains, needs the
 //!   slot on battery, or has resumed the lease without it while it was paused.
@@ -58,7 +59,7 @@ struct AttemptExpectedToSurvive {
     latest_start: Time,
     has_succeeded: bool,
     frozen_since: Option<Time>,
-    /// Whether its node may stop the attempt because of a pause.
+    /// Whether its node may stop the attempt because of a pause, or because it is speculative.
     is_dispensable: bool,
     /// When the attempt failed, was stopped or released, or its node went down.
     ended_at: Option<Time>,
@@ -87,6 +88,7 @@ impl AttemptSurvivesDisconnectInvariant {
         node: NodeId,
         lease: LeaseId,
         tasks: &[(TaskIndexRange, u16)],
+        is_speculative: bool,
     ) {
         self.mark_frozen_dispensable(|_, attempt| attempt.node == node);
         let earliest_start = self.granted.get(&lease).copied().unwrap_or(now);
@@ -102,7 +104,7 @@ impl AttemptSurvivesDisconnectInvariant {
                     latest_start: now,
                     has_succeeded: false,
                     frozen_since: None,
-                    is_dispensable: false,
+                    is_dispensable: is_speculative,
                     ended_at: None,
                 });
         }
@@ -312,9 +314,12 @@ impl Invariant for AttemptSurvivesDisconnectInvariant {
     ) -> Result<(), String> {
         let now = history.now;
         match *observation {
-            SimObservation::Accepted { node, lease, tasks } => {
-                self.on_accepted(now, node, lease, tasks)
-            }
+            SimObservation::Accepted {
+                node,
+                lease,
+                tasks,
+                is_speculative,
+            } => self.on_accepted(now, node, lease, tasks, is_speculative),
             SimObservation::SendDecided {
                 to,
                 message: Message::Grant(grant),
@@ -420,6 +425,7 @@ mod tests {
                 node: id(node),
                 lease: job.lease(3, node.into()),
                 tasks: &[(single_task(0), 0)],
+                is_speculative: false,
             })
         };
         accepts(
@@ -483,6 +489,7 @@ mod tests {
             node: id(4),
             lease: job.lease(3, 4),
             tasks: &[(single_task(0), 0)],
+            is_speculative: false,
         };
         stops(history.observe(&third), &job, 4).assert_violation("without a reason");
     }

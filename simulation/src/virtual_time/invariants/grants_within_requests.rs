@@ -1,7 +1,8 @@
 //! Invariant: a worker is granted no more than it requested. An arbiter grants at most one batch
 //! per work request. A batch is the worker's free slots or, if larger, the number of tasks of a
 //! stage that it claims to finish in the requested time. A batch may be split between stages.
-//! Leases continued under a new arbiter do not count as new work.
+//! Leases continued under a new arbiter do not count as new work, and speculative ones are not
+//! requested.
 //!
 //! A work request replaces the previous one, unless the arbiter answers the previous one earlier in
 //! the same event loop turn.
@@ -143,7 +144,9 @@ impl Invariant for GrantsWithinRequestsInvariant {
                 node,
                 to,
                 message: Message::Grant(grant),
-            } if grant.continues.is_none() => self.on_grant(*node, *to, grant),
+            } if grant.continues.is_none() && !grant.is_speculative => {
+                self.on_grant(*node, *to, grant)
+            }
             // The arbiter lost its state or was replaced by a machine with the same ID, so it is
             // unknown which work requests it has received. Allow it the maximum amount of grants.
             SimObservation::StateLost { node } => {
@@ -186,6 +189,7 @@ mod tests {
                     rates,
                     batch_ms: 200,
                     in_use: Default::default(),
+                    load: None,
                 },
             )
     }
@@ -258,6 +262,7 @@ mod tests {
                     rates: vec![],
                     batch_ms: 200,
                     in_use: Default::default(),
+                    load: None,
                 },
             )
         };

@@ -41,6 +41,7 @@ mod roles_are_enforced;
 mod rosters_converge;
 mod rosters_list_only_invited_nodes;
 mod silence_delays_repair;
+mod speculation_is_harmless;
 mod stops_have_a_cause;
 mod terminal_states_are_stable;
 #[cfg(test)]
@@ -121,6 +122,7 @@ impl InvariantChecker {
             Box::new(roles_are_enforced::NodeRolesEnforcedInvariant::default()),
             Box::new(rosters_converge::RosterConvergenceInvariant),
             Box::new(rosters_list_only_invited_nodes::OnlyInvitedNodesInRosterInvariant),
+            Box::new(speculation_is_harmless::SpeculationIsHarmlessInvariant::default()),
             Box::new(stops_have_a_cause::JobStopHasCauseInvariant),
             Box::new(terminal_states_are_stable::StableTerminalStateInvariant::default()),
             Box::new(reported_results_persist::ReportedResultsPersistInvariant::default()),
@@ -175,6 +177,9 @@ impl InvariantChecker {
             volunteers_need_opt_in::VolunteerOptInInvariant::default(),
         ));
         if !was_trusted {
+            checker.invariants.push(Box::new(
+                speculation_is_harmless::SpeculationIsHarmlessInvariant::default(),
+            ));
             checker.invariants.extend(blob_invariants());
         }
         checker

@@ -490,6 +490,7 @@ pub(super) fn grant(lease: LeaseId, task: u32) -> Message {
         continues: None,
         tasks: vec![(single_task(task), 0)],
         checkpoints: Default::default(),
+        is_speculative: false,
     })
 }
 

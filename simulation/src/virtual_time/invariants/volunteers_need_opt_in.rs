@@ -92,6 +92,7 @@ mod tests {
             continues: None,
             tasks: vec![(TaskIndexRange { first: 0, count: 1 }, 0)],
             checkpoints: Default::default(),
+            is_speculative: false,
         });
         let volunteer = SimObservation::SimAttackerNode {
             node: id(9),

@@ -149,7 +149,11 @@ impl SimWorld {
         for (machine, planned) in world.machines.iter_mut().zip(&workload.machines) {
             machine.slots = planned.slots;
             machine.memory_bytes = u64::from(planned.tasks_in_memory) * TASK_MEMORY_BYTES;
+            if planned.is_memory_predictable {
+                machine.advertised_memory_bytes = machine.memory_bytes;
+            }
             machine.speed = planned.speed;
+            machine.advertised_speed = planned.advertised_speed;
         }
         world
     }

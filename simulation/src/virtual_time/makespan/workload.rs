@@ -31,15 +31,21 @@ pub struct FleetMachine {
     pub tasks_in_memory: u32,
     /// A task takes its duration divided by this.
     pub speed: f64,
+    /// The speed that the machine claims to have.
+    pub advertised_speed: f64,
+    /// Whether the scheduler can tell `tasks_in_memory` from what the tasks declare.
+    pub is_memory_predictable: bool,
 }
 
 impl FleetMachine {
-    /// A machine with enough memory for all its slots.
+    /// An honest machine with enough memory for all its slots.
     pub const fn new(slots: u32, speed: f64) -> Self {
         Self {
             slots,
             tasks_in_memory: slots,
             speed,
+            advertised_speed: speed,
+            is_memory_predictable: true,
         }
     }
 

@@ -3,9 +3,15 @@
 use crate::core::clock::unix_ms;
 use swarm_api::view::{NodeDiskSpace, NodeListEntry, NodePause, NodeState};
 use swarm_protocol::admission::{Roster, RosterEntry};
-use swarm_protocol::{MemberView, Time};
+use swarm_protocol::{MemberView, NodeSpeed, Time};
 
-pub(in crate::api) fn node_item(member: &MemberView, roster: &Roster, now: Time) -> NodeListEntry {
+/// Builds the API list entry for a member, whose speed is given relative to `fastest`.
+pub(in crate::api) fn node_item(
+    member: &MemberView,
+    roster: &Roster,
+    fastest: Option<NodeSpeed>,
+    now: Time,
+) -> NodeListEntry {
     let record = &member.record;
     let standing = roster.get(record.node).filter(|_| roster.is_closed());
     NodeListEntry {
@@ -18,6 +24,9 @@ pub(in crate::api) fn node_item(member: &MemberView, roster: &Roster, now: Time)
             .map(|reason| NodePause::new(reason, unix_ms())),
         slots: record.slots,
         slots_free: record.slots_free,
+        speed: record
+            .speed
+            .map(|speed| speed.relative_to(fastest.unwrap_or(speed))),
         version: record.version.clone(),
         address: record.addresses.first().cloned().unwrap_or_default(),
         last_seen_ago_ms: u64::try_from(now.since(member.last_seen).as_millis())

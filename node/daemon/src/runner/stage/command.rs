@@ -28,10 +28,6 @@ use crate::runner::idle_workers::{WorkerKey, workspace_worker_key};
 use crate::runner::reservations::TaskResourceReservation;
 use crate::runner::shared_directories::shared_file_matches;
 
-/// Initial memory reservation for a command without a memory limit, enough for HD video or PyTorch.
-/// The reservation grows with usage.
-const INITIAL_RESERVATION_BYTES: u64 = 512 << 20;
-
 /// What to do after a command has run out of memory.
 pub(in crate::runner) enum OutOfMemoryAction {
     /// Rerun the task with a larger reservation.
@@ -100,8 +96,13 @@ impl StagePreparer {
             Some(_) => Some(workspace_worker_key(shard.job, shard.stage)),
             None => None,
         };
+        let initial_reservation = stage.initial_reservation(
+            self.capacity.select_resources(stage),
+            u32::try_from(self.capacity.slots).unwrap_or(u32::MAX),
+            self.capacity.memory_bytes,
+        );
         let memory_estimate = (!stage.has_memory_limit()).then(|| TaskMemoryEstimator {
-            reserved_bytes: AtomicU64::new(limits.memory_bytes_max.min(INITIAL_RESERVATION_BYTES)),
+            reserved_bytes: AtomicU64::new(initial_reservation),
             offered_bytes: self.capacity.memory_bytes,
         });
         Ok(PreparedProcess {

@@ -1143,6 +1143,7 @@ async fn commands_competing_for_memory_are_rerun_sequentially() {
         statuses,
         [(1, AttemptStatus::Exited(0)), (1, AttemptStatus::Exited(0))]
     );
+    assert!(node.raised_reservation >= Some(700 << 20));
 }
 
 /// With two slots and one GPU, one slot waits while the other holds the GPU.

@@ -887,6 +887,8 @@ pub(super) struct TestNode {
     remote_blobs: RemoteBlobs,
     upstream_results: Arc<std::sync::Mutex<Vec<Span>>>,
     lease_count: std::cell::Cell<u64>,
+    /// The memory per attempt that the runner last reported as raised.
+    pub(super) raised_reservation: Option<u64>,
     pub(super) dir: TempDir,
 }
 
@@ -953,6 +955,7 @@ impl TestNode {
             remote_blobs,
             upstream_results,
             lease_count: std::cell::Cell::new(0),
+            raised_reservation: None,
             dir,
         }
     }
@@ -1097,6 +1100,7 @@ impl TestNode {
             tasks,
             checkpoints: Default::default(),
             sources: vec![HOLDER],
+            is_speculative: false,
         }
     }
 
@@ -1151,6 +1155,10 @@ impl TestNode {
                 Event::TasksFinished {
                     lease, outcomes, ..
                 } => (lease, outcomes),
+                Event::ReservationRaised { bytes, .. } => {
+                    self.raised_reservation = Some(bytes);
+                    continue;
+                }
                 Event::WaitingForInputs { .. }
                 | Event::CommandProbed { .. }
                 | Event::SystemChanged { .. } => continue,
