@@ -569,6 +569,9 @@ impl SimWorld {
         if let Some(process) = &mut self.machines[node].process {
             process.checkpointer.on_batch(&batch);
         }
+        if let Some(probe) = &mut self.makespan_probe {
+            probe.on_accepted(self.queue.now(), batch.lease);
+        }
         if batch.is_speculative {
             self.counts.increment("speculative lease");
         }

@@ -27,6 +27,8 @@ const WARM_UP: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A run is abandoned after this many times the reference's makespan, plus a minute.
 const TIMEOUT_FACTOR: u32 = 200;
+/// The longest that a task may wait on one machine while others could run it.
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A run timeout that no task reaches.
 const RUN_MS_MAX: u64 = 24 * 3600 * 1000;
 
@@ -41,6 +43,8 @@ pub struct MakespanMeasurement {
     pub lost_slot_time: Duration,
     /// The number of attempts that occupied a slot.
     pub attempts: usize,
+    /// The longest that an attempt waited on its machine before it started.
+    pub longest_wait: Duration,
 }
 
 impl MakespanMeasurement {
@@ -55,6 +59,8 @@ impl MakespanMeasurement {
 pub(crate) struct MakespanProbe {
     durations: Vec<Duration>,
     submitted_at: Time,
+    /// When each lease was handed to its machine's executor.
+    accepted: BTreeMap<LeaseId, Time>,
     /// The start time of each running attempt, by machine.
     running: BTreeMap<(usize, SimAttempt), Time>,
     finished: BTreeSet<u32>,
@@ -62,10 +68,16 @@ pub(crate) struct MakespanProbe {
 }
 
 impl MakespanProbe {
+    pub(crate) fn on_accepted(&mut self, now: Time, lease: LeaseId) {
+        self.accepted.insert(lease, now);
+    }
+
     /// Records that an attempt occupies a slot, and returns its duration at speed 1.
     pub(crate) fn on_started(&mut self, now: Time, node: usize, attempt: SimAttempt) -> Duration {
         self.running.insert((node, attempt), now);
         self.measurement.attempts += 1;
+        let wait = now.since(self.accepted[&attempt.lease]);
+        self.measurement.longest_wait = self.measurement.longest_wait.max(wait);
         self.durations[attempt.task as usize]
     }
 
@@ -103,7 +115,8 @@ impl MakespanProbe {
 /// Runs a workload in the swarm that `seed` determines.
 ///
 /// # Errors
-/// If an invariant is violated, a task with side effects runs twice, or the job does not finish.
+/// If an invariant is violated, a task with side effects runs twice, a granted task waits long for
+/// a slot, or the job does not finish.
 pub fn measure_makespan(
     seed: u64,
     workload: &MakespanWorkload,
@@ -163,6 +176,7 @@ impl SimWorld {
         self.makespan_probe = Some(MakespanProbe {
             durations: workload.durations.clone(),
             submitted_at: self.now(),
+            accepted: BTreeMap::new(),
             running: BTreeMap::new(),
             finished: BTreeSet::new(),
             measurement: MakespanMeasurement::default(),
@@ -183,6 +197,11 @@ impl SimWorld {
         if workload.has_side_effects && attempts > workload.durations.len() {
             let message = format!("{attempts} attempts for {workload}");
             self.report_violation("side_effects_happen_once", message);
+        }
+        let wait = probe.measurement.longest_wait;
+        if workload.machines.len() > 1 && wait > QUEUE_WAIT_MAX {
+            let message = format!("a granted task waited for {wait:.1?} in {workload}");
+            self.report_violation("granted_tasks_start_soon", message);
         }
         probe.measurement
     }
