@@ -36,6 +36,8 @@ const AGE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 const AGE_CHECKPOINTS: u32 = 16;
 /// Maximum number of expired job ids to remember: three months at a thousand jobs a day, or 4 MB.
 const EXPIRED_MAX: usize = 100_000;
+/// The number of removals that a node repeats on every new link, about 8 KiB.
+const REPEATED_REMOVALS_MAX: usize = 256;
 /// Retention period of delivered jobs, and of all jobs under memory pressure, unless they set their
 /// own.
 const RETENTION_MIN: Duration = Duration::from_secs(24 * 3600);
@@ -301,6 +303,24 @@ impl JobTable {
             cx.effects
                 .persist
                 .extend(oldest.map(|(job, _)| StoreWrite::remove(Table::Expired, job.as_bytes())));
+        }
+    }
+
+    /// Tells a peer that has just connected of the latest removals. It may have missed them, and
+    /// would mention the jobs only to their replicas.
+    pub(crate) fn send_latest_removals(&self, cx: &mut NodeContext, to: NodeId) {
+        // A sparse swarm opens links all the time.
+        if cx.is_sparse() || !cx.is_trusted(to) || !cx.is_trusted(cx.me()) {
+            return;
+        }
+        let tombstones = self.expiry.expired.iter();
+        let removed = tombstones.filter(|(_, it)| it.cause() == JobDeletionCause::Removed);
+        let mut removed: Vec<_> = removed.map(|(job, it)| (it.number(), *job)).collect();
+        removed.sort_unstable();
+        let latest = removed.iter().rev().take(REPEATED_REMOVALS_MAX);
+        let jobs: Vec<_> = latest.map(|(_, job)| *job).collect();
+        if !jobs.is_empty() {
+            cx.send(to, JobDeletionCause::Removed.message(jobs));
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - Any trusted node can remove a job. A node that hears of it from one trusted peer deletes the
-//!   job, and repeats the removal to every peer that still mentions the job.
+//!   job, and repeats the removal to every peer that still mentions the job. It repeats the latest
+//!   ones to every peer that connects.
 //! - The later generations of a job are removed with it.
 //!
 //! See also: `expiry` keeps the tombstones.

@@ -24,6 +24,7 @@ impl Node {
         self.cx.compare_roster_with(peer);
         self.cx.send_members(peer);
         self.send_heartbeat(peer);
+        self.jobs.send_latest_removals(&mut self.cx, peer);
         for message in waiting {
             self.cx.send(peer, message);
         }

@@ -135,6 +135,24 @@ fn removal_names_an_offline_node_which_deletes_the_job_when_it_returns() {
     }
 }
 
+/// Other nodes mention a job only to its replicas, which the remover need not be.
+#[test]
+fn removal_on_an_isolated_node_reaches_the_others_when_it_returns() {
+    const NODES: u8 = 5;
+    for remover in 0..NODES {
+        let mut cluster = TestCluster::new(NODES);
+        let job = run(&mut cluster, 0);
+        cluster.disconnect(remover);
+        let jobs = vec![job];
+        cluster.handle(id(remover), Event::RemoveJobs { token: 3, jobs });
+
+        cluster.link(remover, (remover + 1) % NODES);
+        for node in 0..NODES {
+            assert_eq!(record_count(&cluster, node, Table::Jobs), 0);
+        }
+    }
+}
+
 fn cluster_with_disks(count: u8, capacity_bytes: u64) -> TestCluster {
     let mut cluster = TestCluster::new(count);
     let usage = DiskUsage {
