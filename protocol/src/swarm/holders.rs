@@ -67,7 +67,9 @@ impl NodeContext {
             }
             None => tracker.is_past_startup,
         };
-        if is_gone || !self.is_trusted(node) {
+        // A node that has just joined may not have the roster's entry for a holder yet.
+        let is_unknown = self.admission.roster().get(node).is_none();
+        if is_gone || !(self.is_trusted(node) || (is_unknown && !tracker.is_past_startup)) {
             HolderState::Gone
         } else if self.is_reachable(node) {
             HolderState::Reachable
