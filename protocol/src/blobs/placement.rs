@@ -156,7 +156,13 @@ impl BundlePlacer {
             let is_leaving = |node: &NodeId| {
                 cx.is_reachable(*node) && cx.record_of(*node).is_some_and(|it| it.draining)
             };
-            if (unverified.is_empty() && !lacks_copy) || holders.iter().any(is_leaving) {
+            if holders.iter().any(is_leaving) {
+                // The other holders must still be verified once it has left.
+                let postponed = verified_at.filter(|_| !unverified.is_empty());
+                placement.verified_at = postponed.unwrap_or(placement.verified_at);
+                continue;
+            }
+            if unverified.is_empty() && !lacks_copy {
                 continue;
             }
             placement.active.insert(index);
