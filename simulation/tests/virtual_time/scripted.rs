@@ -311,7 +311,7 @@ fn short_job_usually_waits_for_at_most_one_task_of_long_job() {
             swarm.advance(secs(5));
             elapsed.push(swarm.measure_job_time(1, 1, tasks_of(10)));
         }
-        assert!(swarm.counts().event_count("lease given back for a new job") > 0);
+        assert!(swarm.counts().event_count("unstarted tasks given back") > 0);
     }
     elapsed.sort_unstable();
     let [median, p90, max] =
