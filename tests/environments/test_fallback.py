@@ -27,7 +27,11 @@ class TestNodesLeftOut:
         run = machine.start(
             f"swarm run -k --ship never 'render {{}}; {gate}' ::: a b c"
         )
-        run.wait_until("it names cleo", lambda: gate.waiting() and "cleo" in run.stderr)
+        # A node may first be named for another reason, such as its speed.
+        run.wait_until(
+            "it names what cleo lacks",
+            lambda: gate.waiting() and re.search("cleo.*`render`", run.stderr),
+        )
         explanation = machine.succeed("swarm explain @last").stdout
         assert_succeeded(gate.open_for(run))
 
