@@ -547,6 +547,8 @@ pub enum UserRequestRejection {
     Roster(#[from] RosterChangeError),
     #[error("this machine is a volunteer; run this command on a trusted machine of the swarm")]
     Volunteer,
+    #[error("this node is temporary, so it can neither invite nor remove machines")]
+    TemporaryNode,
     /// The node's memory budget for jobs is exhausted. Sizes are in MiB.
     #[error(
         "the job needs {needs} MiB of this node's memory, but {has} of the {max} MiB reserved for jobs are in use. Finished jobs are removed \

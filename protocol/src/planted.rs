@@ -133,4 +133,6 @@ named_enum! {
     RequestsUnusableSlots = "requests-unusable-slots",
     /// Tasks with side effects get speculative attempts.
     RepeatsSideEffects = "repeats-side-effects",
+    /// Temporary nodes are replicas, and their copies count.
+    CountsTemporaryNodes = "counts-temporary-nodes",
 }

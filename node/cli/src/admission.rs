@@ -23,6 +23,8 @@ pub(super) async fn invite(
     }
     let role = if args.volunteer {
         NodeRole::Volunteer
+    } else if args.temporary {
+        NodeRole::Temporary
     } else {
         NodeRole::Trusted
     };

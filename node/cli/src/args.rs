@@ -424,8 +424,12 @@ pub(super) struct InviteArgs {
     /// Invite volunteers, which run tasks of jobs that opt in but cannot submit or list jobs
     #[arg(long)]
     pub(super) volunteer: bool,
+    /// Invite temporary nodes, such as those of a cluster allocation, which run any task but store
+    /// nothing; they can return after an absence until the invitation expires
+    #[arg(long, conflicts_with = "volunteer")]
+    pub(super) temporary: bool,
     /// Revoke all outstanding invitations instead; machines that already joined stay
-    #[arg(long, conflicts_with_all = ["uses", "ttl", "volunteer"])]
+    #[arg(long, conflicts_with_all = ["uses", "ttl", "volunteer", "temporary"])]
     pub(super) revoke: bool,
 }
 

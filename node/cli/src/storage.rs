@@ -45,7 +45,7 @@ pub(super) async fn df(
         .items
         .into_iter()
         .filter(|node| {
-            matches!(node.state, NodeState::Suspect | NodeState::Down) && !node.is_volunteer()
+            matches!(node.state, NodeState::Suspect | NodeState::Down) && node.is_permanent()
         })
         .map(|node| sanitize(&node.name))
         .collect();

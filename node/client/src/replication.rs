@@ -103,17 +103,17 @@ pub async fn replicate_before_leaving(
     ));
 }
 
-/// Warns if a job was acknowledged although none of the swarm's other trusted nodes has it.
+/// Warns if a job was acknowledged although none of the swarm's other permanent nodes has it.
 pub async fn warn_if_alone(client: &SwarmClient, job: &str) {
     let Ok(nodes) = client.nodes().await else {
         return;
     };
-    let is_trusted_member =
-        |node: &&NodeListEntry| node.state != NodeState::Left && !node.is_volunteer();
+    let is_permanent_member =
+        |node: &&NodeListEntry| node.state != NodeState::Left && node.is_permanent();
     let others = nodes
         .items
         .iter()
-        .filter(is_trusted_member)
+        .filter(is_permanent_member)
         .count()
         .saturating_sub(1);
     if others == 0 {

@@ -54,6 +54,12 @@ impl InvitationTable {
         }
     }
 
+    /// The invitations that have not expired, whether or not they have uses left.
+    pub(super) fn unexpired(&self, now_unix_ms: u64) -> impl Iterator<Item = &Invitation> {
+        let invitations = self.0.values();
+        invitations.filter(move |it| it.expires_unix_ms > now_unix_ms)
+    }
+
     pub(super) fn consume_use(&mut self, secret: InvitationSecret) {
         if let Some(invitation) = self.0.get_mut(&secret.hash()) {
             invitation.uses_left = invitation.uses_left.saturating_sub(1);

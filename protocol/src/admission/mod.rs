@@ -9,8 +9,8 @@
 //!   its own inviter or, after losing its records, from a trusted node that it admitted.
 //! - A node whose protocol version is older than the swarm's jobs require has no role until it is
 //!   upgraded.
-//! - Only invitations expire, by the clock of the issuing node, which is the only node that stores
-//!   them.
+//! - Invitations expire by the clock of the issuing node, which is the only node that stores them.
+//!   The admission of a temporary node expires when its signer says so.
 //!
 //! # Usage
 //!
@@ -53,6 +53,7 @@ mod invitations;
 mod roster;
 mod secrets;
 mod statement;
+mod temporary;
 
 use std::collections::BTreeSet;
 
@@ -60,7 +61,7 @@ use ed25519_dalek::SigningKey;
 use serde::de::DeserializeOwned;
 
 use crate::codec::{self, DecodeError};
-use crate::{NodeId, PROTOCOL_VERSION, PlantedBug, StoreWrite, Table};
+use crate::{Hash, NodeId, PROTOCOL_VERSION, PlantedBug, StoreWrite, Table};
 
 pub use self::code::{InvitationCode, InvitationSecret, ParseInvitationError};
 pub use self::handshake::{
@@ -71,19 +72,20 @@ use self::invitations::InvitationTable;
 pub use self::invitations::{INVITATIONS_MAX, Invitation};
 pub use self::roster::{Role, Roster, RosterEntry, STATEMENTS_MAX};
 pub use self::secrets::SecretsRefused;
-pub use self::statement::{InvitationRedemption, SignedRosterChange, SwarmId};
+pub use self::statement::{ExpiredAdmissions, InvitationRedemption, SignedRosterChange, SwarmId};
 
 /// Fixed keys in [`Table::Roster`]. Every other key is two node ids: the signer and the subject of
 /// a statement.
 const SWARM_KEY: &[u8] = b"swarm";
 const PASS_KEY: &[u8] = b"pass";
+const REDEEMED_KEY: &[u8] = b"redeemed";
 const INVITATIONS_KEY: &[u8] = b"invitations";
 /// Maximum number of roster statements signed when removing one node, including removals of its
 /// invitees and re-signed copies of its own statements.
 const REMOVALS_MAX: usize = STATEMENTS_MAX / 4;
 /// Once a branch of the invitation tree has signed this many roster statements, it admits no more
-/// volunteers. Volunteer invitations may be public, so the remaining capacity is reserved for
-/// admitting trusted nodes and for removals, which would otherwise evict earlier statements.
+/// volunteers or temporary nodes. Their invitations have many uses, so the remaining capacity is
+/// reserved for admitting permanent nodes and for removals, which would otherwise evict earlier statements.
 const VOLUNTEER_STATEMENTS_MAX: usize = STATEMENTS_MAX / 2;
 /// Domain separation for deriving invitation ids from the node's key.
 const INVITATION_ID_CONTEXT: &str = "swarm invitation id 1";
@@ -103,6 +105,8 @@ pub struct NodeAdmissionState {
     /// The invitation with which this node was started.
     code: Option<InvitationCode>,
     pass: Option<SignedAdmissionProof>,
+    /// The hash of the invitation secret with which a temporary node obtained its `pass`.
+    redeemed: Option<Hash>,
     pub(crate) protocol_version: u16,
     /// The minimum protocol version required for admission.
     required_version: u16,
@@ -182,6 +186,7 @@ impl NodeAdmissionState {
             invitations,
             code,
             pass: None,
+            redeemed: None,
             protocol_version,
             required_version,
             outdated,
@@ -203,6 +208,7 @@ impl NodeAdmissionState {
                 self.pass = Some(codec::decode(value, RECORD_BYTES_MAX)?)
                     .filter(|it: &SignedAdmissionProof| it.role_of(self.me).is_some())
             }
+            (REDEEMED_KEY, _) => self.redeemed = Some(codec::decode(value, RECORD_BYTES_MAX)?),
             (INVITATIONS_KEY, _) => {
                 self.invitations = decode_if_role_is_known(value)?.unwrap_or_default()
             }
@@ -292,7 +298,9 @@ impl NodeAdmissionState {
     pub fn handshake(&self, peer: NodeId) -> HandshakeMessage {
         let credential = match (&self.pass, self.code.filter(|code| code.is_issued_by(peer))) {
             (Some(pass), None) => HandshakeCredential::Pass(pass.clone()),
-            (Some(pass), _) if pass.inviter == peer => HandshakeCredential::Pass(pass.clone()),
+            (Some(pass), Some(code)) if pass.inviter == peer && !self.is_invited_anew(code) => {
+                HandshakeCredential::Pass(pass.clone())
+            }
             (_, Some(code)) => HandshakeCredential::Invitation(code.secret()),
             (None, None) if !self.roster.is_closed() => HandshakeCredential::OpenSwarm,
             (None, None) => HandshakeCredential::KnownMember,
@@ -366,9 +374,14 @@ impl NodeAdmissionState {
             return Err(NodeAdmissionError::Outdated);
         }
         if let Some(role) = self.role_once_upgraded(peer) {
-            let pass = matches!(handshake.credential, HandshakeCredential::Invitation(_))
-                .then(|| self.pass_for(peer))
-                .flatten();
+            let lacks_pass = match &handshake.credential {
+                HandshakeCredential::Invitation(_) => true,
+                HandshakeCredential::Pass(pass) => {
+                    self.roster.has_expired(pass.inviter, &pass.statement)
+                }
+                HandshakeCredential::KnownMember | HandshakeCredential::OpenSwarm => false,
+            };
+            let pass = lacks_pass.then(|| self.pass_for(peer)).flatten();
             let needs_pass = pass.is_none() && self.is_invited_again(peer, handshake, now_unix_ms);
             return Ok(AdmittedPeer {
                 role,
@@ -385,6 +398,12 @@ impl NodeAdmissionState {
             }
             HandshakeCredential::Pass(pass) if !is_own_swarm(pass.swarm) => {
                 return Err(NodeAdmissionError::OtherSwarm);
+            }
+            HandshakeCredential::Pass(pass)
+                if self.roster.has_expired(pass.inviter, &pass.statement) =>
+            {
+                self.invitation_for_return(peer, pass, now_unix_ms)?;
+                (Role::Temporary, self.me)
             }
             HandshakeCredential::Pass(pass) => {
                 let role = pass.role_of(peer).ok_or(NodeAdmissionError::Uninvited)?;
@@ -404,9 +423,9 @@ impl NodeAdmissionState {
         };
         // The lower roster size limit for admitting volunteers applies only to invitations. An
         // admission presented as a pass was already checked against it by the inviter.
-        let invites_volunteer = role == Role::Volunteer
+        let has_lower_limit = !role.is_permanent()
             && matches!(handshake.credential, HandshakeCredential::Invitation(_));
-        let max = if invites_volunteer {
+        let max = if has_lower_limit {
             VOLUNTEER_STATEMENTS_MAX
         } else {
             STATEMENTS_MAX
@@ -444,10 +463,10 @@ impl NodeAdmissionState {
             .roster
             .get(peer)
             .is_some_and(|entry| entry.role == Some(invitation.role));
-        let max = if invitation.role == Role::Volunteer {
-            VOLUNTEER_STATEMENTS_MAX
-        } else {
+        let max = if invitation.role.is_permanent() {
             STATEMENTS_MAX
+        } else {
+            VOLUNTEER_STATEMENTS_MAX
         };
         has_that_role && peer != self.roster.founder() && self.roster.has_capacity(self.me, max)
     }
@@ -506,6 +525,17 @@ impl NodeAdmissionState {
                 self.store_invitations();
             }
             HandshakeCredential::Pass(pass)
+                if entry.is_new && self.roster.has_expired(pass.inviter, &pass.statement) =>
+            {
+                let invitation = self.invitation_for_return(peer, pass, now_unix_ms)?;
+                let admission = SignedRosterChange {
+                    invitation: Some(self.next_use(invitation)),
+                    ..SignedRosterChange::admits(Role::Temporary)
+                };
+                self.issue_statement(peer, admission);
+                entry.pass = self.pass_for(peer);
+            }
+            HandshakeCredential::Pass(pass)
                 if entry.is_new && self.has_lost_records(peer, pass) =>
             {
                 self.apply_pass(pass, peer)
@@ -527,11 +557,7 @@ impl NodeAdmissionState {
     /// Describes the next redemption of an invitation that the local node accepts: the invitation's
     /// public id, the sequence number and the sponsor, if any.
     fn next_use(&self, invitation: &Invitation) -> InvitationRedemption {
-        // Derive the invitation's id with a keyed hash: every member can read the id, and could
-        // brute-force the 60-bit secret from a plain hash.
-        let key = blake3::derive_key(INVITATION_ID_CONTEXT, self.key.as_bytes());
-        let hash = blake3::keyed_hash(&key, invitation.secret.as_bytes());
-        let id = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        let id = self.invitation_id(invitation);
         let earlier = self
             .roster
             .statements_by(self.me)
@@ -541,6 +567,11 @@ impl NodeAdmissionState {
             .map(|it| it.number)
             .max()
             .unwrap_or(0);
+        // Numbers must not repeat, although expired admissions are no longer in the roster.
+        let last = match invitation.role {
+            Role::Temporary => last.max(self.next_serial()),
+            Role::Volunteer | Role::Trusted => last,
+        };
         let sponsor = invitation
             .sponsor
             .map(|node| (node, self.roster.get(node).map_or(0, |it| it.round)));
@@ -549,6 +580,14 @@ impl NodeAdmissionState {
             number: last.saturating_add(1),
             sponsor,
         }
+    }
+
+    /// The public id of a local invitation. The hash is keyed, because every member can read the
+    /// id, and could brute-force the 60-bit secret from a plain hash.
+    fn invitation_id(&self, invitation: &Invitation) -> u64 {
+        let key = blake3::derive_key(INVITATION_ID_CONTEXT, self.key.as_bytes());
+        let hash = blake3::keyed_hash(&key, invitation.secret.as_bytes());
+        u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 
     /// Sets the protocol version that the swarm's jobs require. Older nodes are excluded until they
@@ -599,6 +638,9 @@ impl NodeAdmissionState {
                 codec::encode(&pass),
             ));
             self.pass = Some(pass);
+        }
+        if self.pass.as_ref().is_some_and(|it| it.inviter == from) {
+            self.record_redemption(from);
         }
     }
 
@@ -724,7 +766,7 @@ impl NodeAdmissionState {
         // public.
         let invitation = self
             .last_known_use(node, is_being_removed)
-            .filter(|_| known.role == Some(Role::Trusted));
+            .filter(|_| known.role.is_some_and(Role::is_trusted));
         SignedRosterChange {
             removes: true,
             round,
@@ -894,8 +936,15 @@ impl NodeAdmissionState {
         let me = self.me;
         let swarm = self.roster.swarm();
         let key = self.key.clone();
+        let mut next_serial = self.next_serial();
         self.update_roster(|roster| {
-            for (about, statement) in statements {
+            for (about, mut statement) in statements {
+                let own_serial = roster.statement(me, about).and_then(|it| it.serial);
+                let has_own_serial = own_serial.is_some() && own_serial == statement.serial;
+                if statement.admits_temporary_node() && !has_own_serial {
+                    statement.serial = Some(next_serial);
+                    next_serial = next_serial.saturating_add(1);
+                }
                 roster.insert_statement(me, about, statement.sign(swarm, about, &key));
             }
         });

@@ -2,7 +2,8 @@
 //! them.
 //!
 //! Invariants:
-//! - The roster only grows: merging is set union, in any order.
+//! - Merging is set union, in any order. The roster only grows, except that an inviter can let its
+//!   admissions of temporary nodes expire.
 //! - A node is a member if a chain of admission statements leads to it from the founder, the node
 //!   that created the swarm.
 //! - A removed node's statements are void; its remover reissues the valid ones.
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::statement::{EXPIRY_SUBJECT, ExpiredAdmissions};
 use super::{APPEAL_BYTES_MAX, InvitationRedemption, SignedRosterChange, SwarmId};
 use crate::{Hash, NodeId, PlantedBug, codec};
 
@@ -36,6 +38,10 @@ pub enum Role {
     /// nodes.
     #[serde(rename = "helper")]
     Volunteer,
+    /// Trusted to compute and to submit jobs, but expected to vanish, like the nodes of a cluster
+    /// allocation. Stores no replicas, is no part of a majority, and cannot change the roster.
+    #[serde(rename = "temporary")]
+    Temporary,
     /// Has all privileges: a machine that belongs to the swarm's owner.
     #[serde(rename = "own")]
     Trusted,
@@ -46,8 +52,19 @@ impl Role {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Volunteer => "volunteer",
+            Self::Temporary => "temporary",
             Self::Trusted => "trusted",
         }
+    }
+
+    /// Whether the node may see all jobs, and its results are believed.
+    pub const fn is_trusted(self) -> bool {
+        matches!(self, Self::Temporary | Self::Trusted)
+    }
+
+    /// Whether the node stores replicas, counts towards a majority, and may change the roster.
+    pub const fn is_permanent(self) -> bool {
+        matches!(self, Self::Trusted)
     }
 }
 
@@ -158,7 +175,7 @@ impl Roster {
         self.get(node).is_some_and(|entry| entry.role.is_none())
     }
 
-    /// Whether a node is listed as trusted.
+    /// Whether a node is listed as trusted and permanent, so that its statements count.
     pub(super) fn is_trusted(&self, node: NodeId) -> bool {
         self.get(node)
             .is_some_and(|entry| entry.role == Some(Role::Trusted))
@@ -221,6 +238,17 @@ impl Roster {
     /// The statement signed by `by` about `about`.
     pub(super) fn statement(&self, by: NodeId, about: NodeId) -> Option<&SignedRosterChange> {
         self.statements.get(&by)?.get(&about)
+    }
+
+    /// Which of its admissions of temporary nodes `by` has declared expired.
+    pub(super) fn expired_admissions(&self, by: NodeId) -> Option<&ExpiredAdmissions> {
+        self.statement(by, EXPIRY_SUBJECT)?.expired.as_ref()
+    }
+
+    /// Whether `statement` is an admission that its signer `by` has declared expired.
+    pub(super) fn has_expired(&self, by: NodeId, statement: &SignedRosterChange) -> bool {
+        self.expired_admissions(by)
+            .is_some_and(|expired| expired.covers(statement))
     }
 
     /// All statements about `node`, with their signers.
@@ -391,6 +419,7 @@ impl Roster {
     /// Recomputes the membership, and drops statements that can never take effect or exceed the
     /// limit.
     pub(super) fn recompute(&mut self, bug: Option<PlantedBug>) {
+        self.drop_expired_admissions();
         loop {
             self.entries = self.resolve_entries(bug);
             let known = self.len();
@@ -399,6 +428,15 @@ impl Roster {
             // recomputes.
             if self.len() == known {
                 return;
+            }
+        }
+    }
+
+    fn drop_expired_admissions(&mut self) {
+        for statements in self.statements.values_mut() {
+            let expiry = statements.get(&EXPIRY_SUBJECT);
+            if let Some(expired) = expiry.and_then(|it| it.expired.clone()) {
+                statements.retain(|_, statement| !expired.covers(statement));
             }
         }
     }

@@ -1,11 +1,12 @@
 //! Roster statements: admissions and removals, signed so that third parties cannot forge them.
 
 use core::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 
-use super::Role;
+use super::{Role, STATEMENTS_MAX};
 use crate::types::{is_signed, sign};
 use crate::{NodeId, codec};
 
@@ -13,6 +14,9 @@ use crate::{NodeId, codec};
 const SIGNING_CONTEXT: &[u8] = b"swarm statement 1\0";
 /// Node names in statements are truncated to this length.
 const NAME_BYTES_MAX: usize = 64;
+/// The subject of the statement that has a signer's [`ExpiredAdmissions`]. It sorts first, so the
+/// limit on statements never drops it.
+pub(super) const EXPIRY_SUBJECT: NodeId = NodeId::from_bytes([0; 32]);
 
 /// The id of a swarm. Derived from the founder's key, so that the founder can rejoin after losing
 /// its records.
@@ -45,6 +49,24 @@ pub struct InvitationRedemption {
     pub sponsor: Option<(NodeId, u32)>,
 }
 
+/// The admissions of temporary nodes that have expired, among those of one signer. Its size depends
+/// only on how many are still valid, so a swarm can admit any number of such nodes over time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiredAdmissions {
+    /// Admissions with a lower [serial number](SignedRosterChange::serial) have expired.
+    pub(super) below: u32,
+    /// The exceptions.
+    pub(super) except: BTreeSet<u32>,
+}
+
+impl ExpiredAdmissions {
+    /// Whether the statement has expired. A removal never does.
+    pub(super) fn covers(&self, statement: &SignedRosterChange) -> bool {
+        let is_expired = |serial| serial < self.below && !self.except.contains(&serial);
+        statement.admits_temporary_node() && statement.serial.is_some_and(is_expired)
+    }
+}
+
 /// One node's signed admission or removal of another node, the subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedRosterChange {
@@ -66,6 +88,13 @@ pub struct SignedRosterChange {
     /// since the removed node knows the secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<InvitationRedemption>,
+    /// In the admission of a temporary node, its number among such admissions of the signer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<u32>,
+    /// Set in the one statement of each signer that has no real subject. A later `round` of it
+    /// replaces an earlier one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expired: Option<ExpiredAdmissions>,
     /// Ed25519 signature over `SIGNING_CONTEXT`, the swarm id, the subject and the other fields.
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
@@ -81,8 +110,14 @@ impl SignedRosterChange {
             is_founder: false,
             name: String::new(),
             invitation: None,
+            serial: None,
+            expired: None,
             signature: Vec::new(),
         }
+    }
+
+    pub(super) fn admits_temporary_node(&self) -> bool {
+        self.role == Some(Role::Temporary) && !self.removes
     }
 
     /// Signs the statement with `about` as its subject.
@@ -95,7 +130,9 @@ impl SignedRosterChange {
 
     /// Verifies that `by` signed the statement with `about` as its subject.
     pub fn is_signed_by(&self, by: NodeId, swarm: SwarmId, about: NodeId) -> bool {
+        let exceptions = self.expired.as_ref().map_or(0, |it| it.except.len());
         self.name.len() <= NAME_BYTES_MAX
+            && exceptions <= STATEMENTS_MAX
             && is_signed(
                 by,
                 SIGNING_CONTEXT,
@@ -114,15 +151,20 @@ impl SignedRosterChange {
             self.is_founder,
             &self.name,
         );
+        // Optional fields are left out, so that the signatures in stored rosters remain valid.
         match self.invitation {
+            _ if self.serial.is_some() || self.expired.is_some() => {
+                codec::encode(&(fields, self.invitation, self.serial, &self.expired))
+            }
             None => codec::encode(&fields),
             Some(invitation) => codec::encode(&(fields, invitation)),
         }
     }
 
     /// Sort key that picks the winner among statements with the same signer and subject: the later
-    /// round wins, then a removal over an admission, then the lower role, then the removal that
-    /// revokes more redemptions of an invitation.
+    /// round wins, then a removal over an admission, then the lower role, then the later
+    /// admission of a temporary node, then the removal that revokes more redemptions of an
+    /// invitation.
     pub(super) fn rank(&self) -> impl Ord + '_ {
         let uses = self
             .invitation
@@ -131,6 +173,7 @@ impl SignedRosterChange {
             self.round,
             self.removes,
             Reverse(self.role),
+            self.serial,
             Reverse(uses),
             &self.name,
             &self.signature,

@@ -1,7 +1,7 @@
 //! The second half of a submission: waiting until the job's bundles are replicated.
 //!
 //! Invariants:
-//! - A job is acknowledged only when each bundle that it still needs is on two reachable, trusted
+//! - A job is acknowledged only when each bundle that it still needs is on two reachable, permanent
 //!   nodes besides the submitter, or on all of them if there are fewer (decision 0003).
 //! - A job whose bundles cannot fit is refused before anything is copied, unless it is attached.
 //!
@@ -131,7 +131,8 @@ impl JobTable {
         };
         let possible = replicas_possible(cx, id, job.spec.submitter);
         // Without a user who waits, nobody would learn that the other nodes were offline.
-        let is_unattended = pending.tokens.is_empty() && cx.has_known_others();
+        let is_unattended =
+            pending.tokens.is_empty() && cx.has_known_others() && !cx.is_only_permanent_node();
         pending.replicas_min = pending.replicas_min.max(possible.min(1));
         let need = possible
             .max(pending.replicas_min)
@@ -265,7 +266,7 @@ impl LocalJobEntry {
     /// arrives later gets its record long before its bundles.
     fn has_replica(&self, cx: &NodeContext) -> bool {
         let is_other_holder =
-            |node: &NodeId| *node != cx.me() && cx.is_trusted(*node) && cx.is_responsive(*node);
+            |node: &NodeId| *node != cx.me() && cx.is_permanent(*node) && cx.is_responsive(*node);
         let fewest = self.fewest_replicas(cx);
         self.confirmed_by.iter().any(is_other_holder) && fewest.is_none_or(|(others, _)| others > 0)
     }

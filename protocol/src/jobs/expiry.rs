@@ -227,7 +227,9 @@ impl JobTable {
         let is_past = |job: &LocalJobEntry| {
             job.replicas.contains(&me) && now.since(job.last_progress_at) >= keep(job)
         };
-        if self.get(id).is_some_and(is_past) {
+        // A temporary node's copy is only a cache, and there may be no second node to ask.
+        let is_cache = cx.is_trusted(me) && !cx.is_permanent(me) && cx.is_permanent(from);
+        if is_cache || self.get(id).is_some_and(is_past) {
             return true;
         }
         if self.expiry.first_reporters.len() >= UNCONFIRMED_MAX {

@@ -108,7 +108,7 @@ impl JobTable {
     }
 }
 
-/// The nodes that a removal waits for, and reports if they are offline: all trusted ones, or in a
+/// The nodes that a removal waits for, and reports if they are offline: all permanent ones, or in a
 /// sparse swarm the jobs' replicas and the members that are down.
 fn nodes_to_confirm(cx: &NodeContext, jobs: &[JobId]) -> BTreeSet<NodeId> {
     let members = cx.members();
@@ -124,6 +124,6 @@ fn nodes_to_confirm(cx: &NodeContext, jobs: &[JobId]) -> BTreeSet<NodeId> {
         .map(|member| member.record.node)
         .chain(replicas)
         .chain(unseen)
-        .filter(|node| *node != cx.me() && cx.is_trusted(*node))
+        .filter(|node| *node != cx.me() && cx.is_permanent(*node))
         .collect()
 }

@@ -4,6 +4,7 @@
 //! - A volunteer can affect only tasks that it was granted, whatever it sends.
 //! - A volunteer can read only jobs that allow volunteers.
 //! - A volunteer stores nothing for the swarm, whichever node asks it to.
+//! - A temporary node stores nothing for the swarm either, and cannot change the roster.
 //! - An unknown node has no permissions.
 //!
 //! See also: `admission` assigns roles; `membership` restricts replicas to trusted nodes.
@@ -21,20 +22,22 @@ impl Node {
         self.may_send(from, message) && self.may_handle(message)
     }
 
-    /// Whether this node's own role allows handling the message. Only trusted nodes store data for
+    /// Whether this node's own role allows handling the message. Only permanent nodes store data for
     /// others, and only its owner pauses or resumes a volunteer.
     fn may_handle(&self, message: &Message) -> bool {
-        let needs_trust = message.is_replication_request()
-            || matches!(message, Message::Prepare(_) | Message::PauseRequest(_));
-        !needs_trust
-            || self.cx.is_trusted(self.cx.me())
-            || self.cx.has_bug(PlantedBug::TrustsEveryRole)
+        let me = self.cx.me();
+        let is_allowed = match message {
+            Message::PauseRequest(_) => self.cx.is_trusted(me),
+            Message::Prepare(_) => self.cx.is_permanent(me),
+            _ => !message.is_replication_request() || self.cx.is_permanent(me),
+        };
+        is_allowed || self.cx.has_bug(PlantedBug::TrustsEveryRole)
     }
 
     fn may_send(&self, from: NodeId, message: &Message) -> bool {
         match self.cx.admission.role(from) {
             None => false,
-            Some(Role::Trusted) => true,
+            Some(Role::Trusted | Role::Temporary) => true,
             Some(Role::Volunteer) => self.may_volunteer_send(from, message),
         }
     }
@@ -81,24 +84,29 @@ impl Node {
     /// Returns an error notification if `event` is a user request that this node's role does not
     /// allow.
     pub(super) fn reject_user_command(&self, event: &Event) -> Option<ClientNotification> {
-        let token = match *event {
-            Event::Submit { token, .. } | Event::Cancel { token, .. } => token,
-            Event::Detach { token, .. }
+        let (token, changes_roster) = match *event {
+            Event::Submit { token, .. }
+            | Event::Cancel { token, .. }
+            | Event::Detach { token, .. }
             | Event::CheckpointTaken { token, .. }
             | Event::ResultsDelivered { token, .. }
-            | Event::RemoveJobs { token, .. } => token,
-            Event::PublishModule { token, .. }
-            | Event::Invite { token, .. }
-            | Event::RevokeInvitations { token } => token,
-            Event::Remove { token, .. }
+            | Event::RemoveJobs { token, .. }
+            | Event::PublishModule { token, .. } => (token, false),
+            Event::Invite { token, .. }
+            | Event::RevokeInvitations { token }
+            | Event::Remove { token, .. }
             | Event::UndoRemoval { token, .. }
-            | Event::Close { token } => token,
+            | Event::Close { token } => (token, true),
             _ => return None,
         };
-        let is_volunteer = self.cx.admission.role(self.cx.me()) == Some(Role::Volunteer);
-        is_volunteer.then_some(ClientNotification::Done {
+        let rejection = match self.cx.admission.role(self.cx.me())? {
+            Role::Volunteer => UserRequestRejection::Volunteer,
+            Role::Temporary if changes_roster => UserRequestRejection::TemporaryNode,
+            Role::Temporary | Role::Trusted => return None,
+        };
+        Some(ClientNotification::Done {
             token,
-            result: Err(UserRequestRejection::Volunteer),
+            result: Err(rejection),
         })
     }
 
@@ -106,7 +114,7 @@ impl Node {
     pub(super) fn may_gossip(&self, from: NodeId, gossip: &Gossip) -> bool {
         match self.cx.admission.role(from) {
             None => false,
-            Some(Role::Trusted) => true,
+            Some(Role::Trusted | Role::Temporary) => true,
             Some(Role::Volunteer) => matches!(gossip, Gossip::Alive(_) | Gossip::Left { .. }),
         }
     }

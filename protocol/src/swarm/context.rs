@@ -308,7 +308,9 @@ impl NodeContext {
                 .retain(|node| *node != me && !others.contains(node) && self.is_reachable(*node));
             others.extend(fallbacks.into_iter().take(wanted - others.len()));
         }
-        (others.len().min(2), others)
+        // A temporary node's own copy does not count.
+        let need_min = usize::from(!self.is_permanent(me));
+        (others.len().clamp(need_min, 2), others)
     }
 
     /// Returns the highest-ranked reachable replica of a key.

@@ -21,7 +21,7 @@ pub(crate) enum HolderState {
     Reachable,
     /// Unreachable for less than the repair delay.
     Silent,
-    /// Draining, departed, removed, untrusted, or unreachable for longer than the repair delay.
+    /// Draining, departed, removed, not permanent, or unreachable for longer than the repair delay.
     Gone,
 }
 
@@ -69,7 +69,7 @@ impl NodeContext {
         };
         // A node that has just joined may not have the roster's entry for a holder yet.
         let is_unknown = self.admission.roster().get(node).is_none();
-        if is_gone || !(self.is_trusted(node) || (is_unknown && !tracker.is_past_startup)) {
+        if is_gone || !(self.is_permanent(node) || (is_unknown && !tracker.is_past_startup)) {
             HolderState::Gone
         } else if self.is_reachable(node) {
             HolderState::Reachable
@@ -113,7 +113,7 @@ impl NodeContext {
     /// Notes a new link. A sparse swarm opens links on demand, so there only a new incarnation
     /// counts as a reconnection.
     pub(crate) fn on_holder_linked(&mut self, node: NodeId) {
-        if !self.is_sparse() && self.is_trusted(node) {
+        if !self.is_sparse() && self.is_permanent(node) {
             self.membership.holders.on_reconnected(node);
         }
     }

@@ -1,8 +1,8 @@
 //! Detects whether this node is isolated from the majority, which may then proceed without it.
 //!
 //! Invariants: an isolated node knows that it is isolated before the others replace it, and until
-//! it has reconciled its data with theirs. Volunteers are not counted, since they cannot replace
-//! it.
+//! it has reconciled its data with theirs. Volunteers and temporary nodes are not counted, since
+//! they cannot replace it.
 //!
 //! See also: `shards::arbiter::group_commit` holds back outcomes on an isolated node (decision
 //! 0080).
@@ -89,12 +89,12 @@ impl NodeContext {
             links,
             unavailable,
             sparse,
-            volunteers,
+            non_replicas,
             ..
         } = &self.membership;
         let others = self.count_trusted_peers();
         let trusted = members.len()
-            - volunteers
+            - non_replicas
                 .iter()
                 .filter(|node| members.contains_key(node))
                 .count();
@@ -106,7 +106,7 @@ impl NodeContext {
         !has_majority(
             self.possibly_unreachable()
                 .iter()
-                .filter(|node| !volunteers.contains(node) && !self.is_link_healthy(**node))
+                .filter(|node| !non_replicas.contains(node) && !self.is_link_healthy(**node))
                 .count(),
         )
     }
@@ -138,23 +138,23 @@ impl NodeContext {
             members,
             live_ring,
             unavailable,
-            volunteers,
+            non_replicas,
             ..
         } = &self.membership;
         let is_lost = |member: &&Member| {
             member.state == MemberLivenessState::Down
                 && self.now.since(member.since) < PARTITION_ASSUMED_FOR
         };
-        let living_volunteers = volunteers
+        let living_non_replicas = non_replicas
             .iter()
             .filter(|node| self.membership.is_alive(**node))
             .count();
         let lost = unavailable
-            .difference(volunteers)
+            .difference(non_replicas)
             .filter_map(|node| members.get(node))
             .filter(is_lost)
             .count();
-        let known = (live_ring.len() - 1).saturating_sub(living_volunteers) + lost;
+        let known = (live_ring.len() - 1).saturating_sub(living_non_replicas) + lost;
         let was_restarted = self.now.since(self.started) < PARTITION_ASSUMED_FOR;
         if was_restarted {
             known.max(self.membership.isolation.peers_before_restart)

@@ -186,8 +186,8 @@ pub(crate) struct Membership {
     has_disk_changed: bool,
     /// Whether this node has left the swarm, with all its data handed over.
     pub(crate) has_left: bool,
-    /// The volunteers, which store no replicas.
-    pub(super) volunteers: BTreeSet<NodeId>,
+    /// The volunteers and temporary nodes, which store no replicas and are no part of a majority.
+    pub(super) non_replicas: BTreeSet<NodeId>,
     /// The final state of members that were removed from the roster, kept until the next `Members`
     /// notification reports it.
     expelled: Vec<MemberView>,
@@ -216,7 +216,7 @@ impl Membership {
             holders: HolderChangeTracker::default(),
             has_disk_changed: false,
             has_left: false,
-            volunteers: BTreeSet::new(),
+            non_replicas: BTreeSet::new(),
             expelled: Vec::new(),
         }
     }
@@ -242,14 +242,14 @@ impl Membership {
         );
         if self
             .replica_ring
-            .set(node, can_replicate && !self.volunteers.contains(&node))
+            .set(node, can_replicate && !self.non_replicas.contains(&node))
         {
             self.replica_ring_changed = true;
             self.links.neighbours_changed = true;
         }
         // Ignore a volunteer's connectivity flag. Changing it in the replica ring triggers a review
         // of every shard, which an untrusted node must not be able to cause at will.
-        let is_apart = member.record.is_partially_connected && !self.volunteers.contains(&node);
+        let is_apart = member.record.is_partially_connected && !self.non_replicas.contains(&node);
         self.replica_ring_changed |= self.replica_ring.set_partially_connected(node, is_apart);
         if self.live_ring.set(node, member.is_alive()) {
             self.links.neighbours_changed = true;
@@ -293,7 +293,7 @@ impl Membership {
         member.record = record;
         member.is_indirect = false;
         member.last_heard = now;
-        if is_new_incarnation && !self.volunteers.contains(&node) {
+        if is_new_incarnation && !self.non_replicas.contains(&node) {
             self.holders.on_reconnected(node);
         }
         if is_new_incarnation || differs || member.state != state {
@@ -314,10 +314,10 @@ impl Membership {
         }
     }
 
-    pub(super) fn set_volunteers(&mut self, nodes: BTreeSet<NodeId>) {
-        let before = core::mem::replace(&mut self.volunteers, nodes);
+    pub(super) fn set_non_replicas(&mut self, nodes: BTreeSet<NodeId>) {
+        let before = core::mem::replace(&mut self.non_replicas, nodes);
         let changed: Vec<_> = self
-            .volunteers
+            .non_replicas
             .symmetric_difference(&before)
             .copied()
             .collect();
@@ -332,7 +332,7 @@ impl Membership {
     pub(super) fn neighbours(&self) -> BTreeSet<NodeId> {
         let me = self.me.node;
         let mut neighbours = self.live_ring.neighbours(me);
-        if !self.volunteers.is_empty() && !self.volunteers.contains(&me) {
+        if !self.non_replicas.is_empty() && !self.non_replicas.contains(&me) {
             neighbours.extend(self.replica_ring.neighbours(me));
         }
         neighbours
@@ -344,7 +344,7 @@ impl Membership {
         let draining = self.me.draining;
         self.replica_ring_changed |= self
             .replica_ring
-            .set(me, !draining && !self.volunteers.contains(&me));
+            .set(me, !draining && !self.non_replicas.contains(&me));
     }
 
     /// Removes a member that is no longer admitted to the swarm.
@@ -859,6 +859,7 @@ impl NodeContext {
         }
         self.update_connectivity_flag();
         self.update_isolation();
+        self.expire_temporary_nodes();
         self.compare_members();
         if self.now >= self.membership.next_gossip {
             self.gossip_alive(slots_free);
@@ -881,7 +882,7 @@ impl NodeContext {
             .membership
             .members
             .iter()
-            .filter(|(node, _)| !self.membership.volunteers.contains(node));
+            .filter(|(node, _)| !self.membership.non_replicas.contains(node));
         let mut living = trusted.filter(|(_, member)| member.is_alive());
         let is_apart = !self.membership.sparse && living.any(missed);
         if self.membership.me.is_partially_connected != is_apart {

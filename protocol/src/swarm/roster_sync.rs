@@ -13,15 +13,17 @@
 //! See also: `admission` defines the roster and validates handshakes.
 
 use core::time::Duration;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::context::{ANTI_ENTROPY_INTERVAL, NodeContext};
-use crate::admission::{HandshakeMessage, Invitation, Role, Roster, RosterChangeError};
+use crate::admission::{
+    HandshakeMessage, Invitation, Role, Roster, RosterChangeError, RosterEntry,
+};
 use crate::planted::PlantedBug;
 use crate::{
-    COMMAND_LABEL_PREFIX, ClientNotification, Hash, Message, NodeId, NodeRecord,
-    RosterPropagationStatus, Time, UserRequestRejection,
+    COMMAND_LABEL_PREFIX, ClientNotification, Hash, MemberLivenessState, Message, NodeId,
+    NodeRecord, RosterPropagationStatus, Time, UserRequestRejection,
 };
 
 /// How long the reply to a user's roster change, such as a node's removal, waits for connected
@@ -29,6 +31,12 @@ use crate::{
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of roster statements per message, about 300 KiB.
 const STATEMENTS_PER_MESSAGE: usize = 1024;
+/// How long after a temporary node has left its admission expires. A restart is faster.
+const EXPIRY_AFTER_LEAVING: Duration = Duration::from_secs(30);
+/// The same for a temporary node that is down, and so may only be cut off.
+const EXPIRY_AFTER_FAILURE: Duration = Duration::from_secs(300);
+/// The protocol version that introduced temporary nodes. Older nodes cannot read a roster with one.
+const TEMPORARY_NODES_VERSION: u16 = 2;
 
 /// Tracks the propagation of the roster to peers.
 #[derive(Debug)]
@@ -39,6 +47,8 @@ pub(crate) struct RosterSyncState {
     /// Users' roster changes that await confirmation by peers: the token that identifies each
     /// request, and the deadline for replying to it.
     pending_changes: Vec<(u64, Time)>,
+    /// Since when the temporary nodes that this node has admitted are absent.
+    absent_since: BTreeMap<NodeId, Time>,
 }
 
 impl RosterSyncState {
@@ -47,6 +57,7 @@ impl RosterSyncState {
             in_sync_peers: BTreeSet::new(),
             next_round: now,
             pending_changes: Vec::new(),
+            absent_since: BTreeMap::new(),
         }
     }
 }
@@ -59,7 +70,28 @@ impl NodeContext {
 
     /// Whether a node is trusted according to the signed roster.
     pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
-        self.admission.role(node) == Some(Role::Trusted)
+        self.admission.role(node).is_some_and(Role::is_trusted)
+    }
+
+    /// Whether a node is trusted and not temporary, so that it may store data for the swarm.
+    pub(crate) fn is_permanent(&self, node: NodeId) -> bool {
+        match self.admission.role(node) {
+            Some(Role::Temporary) => self.has_bug(PlantedBug::CountsTemporaryNodes),
+            role => role.is_some_and(Role::is_permanent),
+        }
+    }
+
+    /// Whether this node has founded a closed swarm in which all others are volunteers or temporary.
+    pub(crate) fn is_only_permanent_node(&self) -> bool {
+        let (me, roster) = (self.me(), self.admission.roster());
+        let cannot_store = |(node, entry): (NodeId, &RosterEntry)| {
+            node == me || (entry.role.is_some() && !self.is_permanent(node))
+        };
+        // A roster without statements may be that of a node that has lost its records.
+        roster.is_closed()
+            && !roster.is_empty()
+            && roster.get(me).is_some_and(|it| it.invited_by == me)
+            && roster.nodes().all(cannot_store)
     }
 
     /// Whether this node refuses to run native commands because it joined as a volunteer and is not
@@ -130,6 +162,15 @@ impl NodeContext {
     // ---- users
 
     pub(crate) fn on_invite(&mut self, token: u64, invitation: Invitation, now_unix_ms: u64) {
+        if invitation.role == Role::Temporary
+            && let Err(rejection) = self.check_swarm_supports(TEMPORARY_NODES_VERSION)
+        {
+            let result = Err(rejection);
+            return self
+                .effects
+                .notify
+                .push(ClientNotification::Done { token, result });
+        }
         let me = self.me();
         let name = self.membership.me.name.to_string();
         if self
@@ -261,10 +302,16 @@ impl NodeContext {
     pub(crate) fn apply_roster(&mut self) {
         self.send_roster_updates();
         let listed = self.admission.roster().nodes();
-        let volunteers = listed.filter(|(_, it)| it.role == Some(Role::Volunteer));
-        let volunteers = volunteers.filter(|_| !self.has_bug(PlantedBug::TrustsEveryRole));
-        let volunteers = volunteers.map(|(node, _)| node).collect();
-        self.membership.set_volunteers(volunteers);
+        let is_no_replica = |(node, entry): &(NodeId, &RosterEntry)| match entry.role {
+            Some(Role::Volunteer) => !self.has_bug(PlantedBug::TrustsEveryRole),
+            Some(Role::Temporary) => !self.is_permanent(*node),
+            Some(Role::Trusted) | None => false,
+        };
+        let mut non_replicas: BTreeSet<_> = listed.filter(is_no_replica).map(|it| it.0).collect();
+        // The roster does not list a node that has just joined, or whose admission has expired.
+        let me = self.me();
+        non_replicas.extend((self.is_trusted(me) && !self.is_permanent(me)).then_some(me));
+        self.membership.set_non_replicas(non_replicas);
         let unadmitted = self
             .membership
             .members
@@ -291,6 +338,29 @@ impl NodeContext {
             .push(ClientNotification::Admission(Arc::new(
                 self.admission.clone(),
             )));
+    }
+
+    /// Lets the admissions of temporary nodes expire that have been absent for long enough. Called
+    /// every heartbeat.
+    pub(super) fn expire_temporary_nodes(&mut self) {
+        let previous = core::mem::take(&mut self.roster_sync.absent_since);
+        let mut expired = BTreeSet::new();
+        for node in self.admission.own_temporary_nodes() {
+            let delay = match self.membership.members.get(&node).map(|it| it.state) {
+                Some(MemberLivenessState::Left) => EXPIRY_AFTER_LEAVING,
+                Some(MemberLivenessState::Down) | None => EXPIRY_AFTER_FAILURE,
+                Some(_) => continue,
+            };
+            let since = previous.get(&node).copied().unwrap_or(self.now);
+            if self.now.since(since) >= delay {
+                expired.insert(node);
+            } else {
+                self.roster_sync.absent_since.insert(node, since);
+            }
+        }
+        if !expired.is_empty() {
+            self.admission.expire_admissions(&expired);
+        }
     }
 
     fn send_roster_updates(&mut self) {

@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::pause::{FrozenTasks, accepts_jobs_of, accepts_work};
 use self::rates::TaskDurationEstimator;
 use self::work_search::{SEARCH_BACKOFF_MIN, WorkSearchState};
-use crate::admission::Role;
 use crate::blobs::{BlobReferences, BlobReplicator};
 use crate::jobs::JobTable;
 use crate::lattice::AttemptId;
@@ -1173,8 +1172,8 @@ fn release_surplus(cx: &mut NodeContext, arbiter: NodeId, mut grant: Grant, coun
     grant
 }
 
-/// Makes this node a holder of the outputs of its tasks. A volunteer is none, and keeps them only
-/// until they are acknowledged.
+/// Makes this node a holder of the outputs of its tasks. A volunteer or temporary node is none,
+/// and keeps them only until they are acknowledged.
 fn hold_outputs(
     cx: &mut NodeContext,
     jobs: &mut JobTable,
@@ -1182,8 +1181,8 @@ fn hold_outputs(
     shard: ShardId,
     outcomes: &[(TaskIndexRange, Outcome)],
 ) {
-    let is_volunteer = cx.admission.role(cx.me()) == Some(Role::Volunteer);
-    if is_volunteer || cx.has_bug(PlantedBug::ForgetsUses) {
+    let is_no_holder = cx.is_admitted(cx.me()) && !cx.is_permanent(cx.me());
+    if is_no_holder || cx.has_bug(PlantedBug::ForgetsUses) {
         return;
     }
     let Some(stage) = jobs.get(shard.job).and_then(|job| job.spec.stage_of(shard)) else {

@@ -54,6 +54,9 @@ pub(crate) struct ScenarioArgs {
     /// Make small stages long commands, which are checkpointed and restarted from their checkpoints.
     #[arg(long)]
     checkpoints: bool,
+    /// Make all but one to three nodes temporary, and let those vanish together.
+    #[arg(long, conflicts_with_all = ["open", "hostile", "outsider"])]
+    temporary_nodes: bool,
     /// Run one generated job on unlike machines without faults, and check its makespan.
     #[arg(long)]
     makespan: bool,
@@ -79,6 +82,7 @@ impl ScenarioArgs {
             slow_links,
             environments,
             checkpoints,
+            temporary_nodes,
             makespan,
             bug,
         } = self.clone();
@@ -100,6 +104,7 @@ impl ScenarioArgs {
             slow_links,
             environments,
             checkpoints,
+            temporary_nodes,
             makespan,
             bug,
         }

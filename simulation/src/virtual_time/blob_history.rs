@@ -215,6 +215,8 @@ pub(crate) struct BlobStorageHistory {
     /// By node and peer. A node is also its own peer.
     contacts: BTreeMap<NodeId, BTreeMap<NodeId, PeerContact>>,
     pub(crate) untrusted: BTreeSet<NodeId>,
+    /// Temporary nodes. Like those of untrusted nodes, their copies do not count.
+    pub(crate) temporary: BTreeSet<NodeId>,
     /// Nodes whose disk can be too small for a copy.
     pub(crate) small_disks: BTreeSet<NodeId>,
 }
@@ -223,11 +225,12 @@ impl BlobStorageHistory {
     pub(super) fn apply(&mut self, at: Time, observation: &SimObservation<'_>) {
         match observation {
             SimObservation::BlobStored { node, blob } => {
+                let is_counted = self.counts_copies_of(*node);
                 let copies = self.copies.entry(*blob).or_insert_with(|| BlobCopies {
                     created_at: at,
                     ..BlobCopies::default()
                 });
-                if !self.untrusted.contains(node) {
+                if is_counted {
                     copies.stored.insert(*node);
                 }
             }
@@ -242,6 +245,7 @@ impl BlobStorageHistory {
                 }
             }
             SimObservation::SimAttackerNode { node, .. } => _ = self.untrusted.insert(*node),
+            SimObservation::TemporaryNode { node } => _ = self.temporary.insert(*node),
             SimObservation::SmallDisk { node } => _ = self.small_disks.insert(*node),
             SimObservation::Received { node, from, .. } => {
                 let heard = &mut self.contact(*node, *from).heard;
@@ -264,6 +268,11 @@ impl BlobStorageHistory {
             }
             _ => {}
         }
+    }
+
+    /// Whether the swarm may rely on what a node stores.
+    pub(crate) fn counts_copies_of(&self, node: NodeId) -> bool {
+        !self.untrusted.contains(&node) && !self.temporary.contains(&node)
     }
 
     fn contact(&mut self, node: NodeId, peer: NodeId) -> &mut PeerContact {
@@ -300,7 +309,7 @@ impl BlobStorageHistory {
                 it.is_available && (**peer == node || it.heard.is_some_and(is_regular))
             })
             .map(|(peer, _)| *peer)
-            .filter(|peer| !self.untrusted.contains(peer))
+            .filter(|peer| self.counts_copies_of(*peer))
             .collect()
     }
 }

@@ -110,6 +110,8 @@ impl InjectedBugKind {
         // bugs takes more seeds than a test can afford.
         let mode = if self.needs_untrusted_node() {
             SimAdmissionAndAttackMode::ClosedWithUntrustedNode
+        } else if self == Self::Core(PlantedBug::CountsTemporaryNodes) {
+            SimAdmissionAndAttackMode::Closed
         } else {
             SimAdmissionAndAttackMode::Open
         };
@@ -156,6 +158,10 @@ impl InjectedBugKind {
             ) => SimScenario {
                 makespan: true,
                 ..SimScenario::new(seed, 3)
+            },
+            Self::Core(PlantedBug::CountsTemporaryNodes) => SimScenario {
+                temporary_nodes: true,
+                ..SimScenario::new(seed, 5)
             },
             _ => SimScenario::new(seed, nodes),
         };

@@ -239,6 +239,8 @@ pub(crate) enum SimObservation<'a> {
     },
     /// Identifies the untrusted machine and its role. `None` means that it has no rights at all.
     SimAttackerNode { node: NodeId, role: Option<Role> },
+    /// The machine will join as a temporary node, so nothing that it stores counts.
+    TemporaryNode { node: NodeId },
     /// A user removes a machine from the swarm, losing any data that only it holds.
     Removed { node: NodeId },
     /// After convergence: the nodes that still refer to a removed or never admitted machine, each

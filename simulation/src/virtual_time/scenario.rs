@@ -32,6 +32,8 @@ pub struct SimScenario {
     pub environments: bool,
     /// Whether small stages are long commands with checkpoints.
     pub checkpoints: bool,
+    /// Whether all but the first few nodes are temporary, and vanish together during the faults.
+    pub temporary_nodes: bool,
     /// Whether to check the makespan of one job on unlike machines, instead of injecting faults.
     pub makespan: bool,
     /// A planted bug, which must cause an invariant violation.
@@ -91,6 +93,7 @@ impl SimScenario {
             slow_links: false,
             environments: false,
             checkpoints: false,
+            temporary_nodes: false,
             makespan: false,
             bug: None,
         }
@@ -141,6 +144,9 @@ impl SimScenario {
         }
         if self.checkpoints {
             command += " --checkpoints";
+        }
+        if self.temporary_nodes {
+            command += " --temporary-nodes";
         }
         if self.makespan {
             command += " --makespan";

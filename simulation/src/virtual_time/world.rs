@@ -163,6 +163,8 @@ pub(crate) enum SimEvent {
     Attack,
     /// A user removes the stolen machine from the swarm.
     RemoveStolen,
+    /// All temporary nodes vanish with their disks.
+    EndAllocation,
     /// The process of a drained node exits.
     Leave { node: usize, boot: u64 },
     /// A node runs its periodic blob garbage collection.
@@ -363,6 +365,7 @@ impl SimWorld {
             world.observe(&SimObservation::UnreliableLinks);
         }
         world.preload_foreign_roster();
+        world.observe_temporary_nodes();
         world
     }
 
@@ -480,6 +483,7 @@ impl SimWorld {
             SimEvent::EndShortage => self.on_end_shortage(),
             SimEvent::Upgrade => self.on_upgrade(),
             SimEvent::Attack => self.on_attack(),
+            SimEvent::EndAllocation => self.on_end_of_allocation(),
             SimEvent::RemoveStolen => self.on_remove_stolen(),
             SimEvent::RetentionAction => self.on_retention_action(),
             SimEvent::DrainRelease {

@@ -20,6 +20,8 @@ pub enum NodeRole {
     /// The node has all permissions.
     #[default]
     Trusted,
+    /// The node runs and submits any job, but stores nothing for the swarm.
+    Temporary,
     /// The node may only run tasks of jobs that opt in to volunteers.
     Volunteer,
 }
@@ -28,6 +30,7 @@ impl From<Role> for NodeRole {
     fn from(role: Role) -> Self {
         match role {
             Role::Trusted => Self::Trusted,
+            Role::Temporary => Self::Temporary,
             Role::Volunteer => Self::Volunteer,
         }
     }
@@ -37,6 +40,7 @@ impl From<NodeRole> for Role {
     fn from(role: NodeRole) -> Self {
         match role {
             NodeRole::Trusted => Self::Trusted,
+            NodeRole::Temporary => Self::Temporary,
             NodeRole::Volunteer => Self::Volunteer,
         }
     }

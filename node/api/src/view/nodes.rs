@@ -112,6 +112,8 @@ impl fmt::Display for NodeState {
 pub enum RosterRole {
     /// The node has all permissions.
     Trusted,
+    /// The node runs and submits any job, but stores nothing for the swarm.
+    Temporary,
     /// The node may only run tasks of jobs that opt in to volunteers.
     Volunteer,
     /// The node was removed.
@@ -122,6 +124,7 @@ impl From<Option<Role>> for RosterRole {
     fn from(role: Option<Role>) -> Self {
         match role {
             Some(Role::Trusted) => Self::Trusted,
+            Some(Role::Temporary) => Self::Temporary,
             Some(Role::Volunteer) => Self::Volunteer,
             None => Self::None,
         }
@@ -167,6 +170,11 @@ impl NodeListEntry {
     /// Returns whether the roster lists the node as a volunteer.
     pub fn is_volunteer(&self) -> bool {
         self.role == Some(RosterRole::Volunteer)
+    }
+
+    /// Whether the node stores jobs and results for the swarm.
+    pub fn is_permanent(&self) -> bool {
+        matches!(self.role, None | Some(RosterRole::Trusted))
     }
 }
 

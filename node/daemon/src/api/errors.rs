@@ -69,6 +69,10 @@ pub(super) fn core_api_error(error: &ProtocolCoreCommandError) -> ApiError {
         ProtocolCoreCommandError::Refused(UserRequestRejection::Volunteer) => {
             return ApiError::refused_to_volunteer();
         }
+        ProtocolCoreCommandError::Refused(UserRequestRejection::TemporaryNode) => (
+            ErrorCode::NotAllowed,
+            "run the command on a permanent node; `swarm nodes` shows the roles",
+        ),
         ProtocolCoreCommandError::Refused(UserRequestRejection::Draining) => {
             (ErrorCode::NotAllowed, "use another node with `--node DIR`")
         }

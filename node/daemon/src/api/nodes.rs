@@ -177,7 +177,10 @@ pub(super) fn member_items(
     let admission = handle.admission();
     let members = handle.members();
     let is_dependable = |member: &&MemberView| {
-        member.state.is_live() && admission.role(member.record.node) == Some(Role::Trusted)
+        member.state.is_live()
+            && admission
+                .role(member.record.node)
+                .is_some_and(Role::is_trusted)
     };
     let dependable = members.iter().filter(is_dependable);
     let fastest = dependable.filter_map(|member| member.record.speed).max();

@@ -38,7 +38,7 @@ impl NodeHandle {
     /// Fails if this node is a volunteer.
     pub(crate) fn require_trusted(&self) -> Result<(), UserRequestError> {
         match self.role() {
-            Role::Trusted => Ok(()),
+            Role::Trusted | Role::Temporary => Ok(()),
             Role::Volunteer => {
                 Err(ProtocolCoreCommandError::from(UserRequestRejection::Volunteer).into())
             }
@@ -93,7 +93,8 @@ impl NodeHandle {
             expires_unix_ms,
             sponsor: None,
         };
-        if let Some((relay, relay_address)) = relay_of(&self.addresses())
+        if self.role().is_permanent()
+            && let Some((relay, relay_address)) = relay_of(&self.addresses())
             && self.admission().role(relay) == Some(Role::Trusted)
             && self.network.invite_at(relay, &invitation).await.is_ok()
         {
@@ -129,7 +130,7 @@ impl NodeHandle {
         let others = self
             .known_nodes()
             .into_iter()
-            .filter(|node| !node.is_volunteer && node.id != self.node());
+            .filter(|node| self.network.is_permanent(node.id) && node.id != self.node());
         let revoke = async |node: PlacementConstraintNode| {
             let response =
                 timeout(REVOKE_TIMEOUT, self.network.revoke_invitations_at(node.id)).await;

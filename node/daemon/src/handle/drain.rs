@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use swarm_api::format_error_chain;
-use swarm_protocol::{Event, Hash, MemberLivenessState, NodeId};
+use swarm_protocol::{Event, Hash, MemberLivenessState, MemberView, NodeId};
 use tokio::time::Instant;
 
 use crate::handle::{NodeHandle, UserRequestError};
@@ -124,7 +124,7 @@ impl NodeHandle {
     /// Retries unreachable nodes.
     async fn hand_over_pins(&self, pins: &mut BTreeSet<Hash>) {
         while !pins.is_empty() {
-            let mut others = self.remaining_trusted_peers();
+            let mut others = self.remaining_permanent_peers();
             fastrand::shuffle(&mut others);
             others.truncate(PIN_TARGETS_MAX);
             let mut all_responded = true;
@@ -161,7 +161,7 @@ impl NodeHandle {
         true
     }
 
-    fn remaining_trusted_peers(&self) -> Vec<NodeId> {
+    fn remaining_permanent_peers(&self) -> Vec<NodeId> {
         let members = self.members();
         let alive = members
             .iter()
@@ -170,7 +170,7 @@ impl NodeHandle {
             .map(|member| member.record.node)
             .filter(|node| *node != self.node());
         others
-            .filter(|node| self.network.is_trusted(*node))
+            .filter(|node| self.network.is_permanent(*node))
             .collect()
     }
 
@@ -220,8 +220,12 @@ impl NodeHandle {
             .iter()
             .filter(|member| member.record.node != self.node())
             .peekable();
-        others.peek().is_none()
-            || others.any(|member| member.state.is_live() && !member.record.draining)
+        let can_take_over = |member: &MemberView| {
+            member.state.is_live()
+                && !member.record.draining
+                && self.network.is_permanent(member.record.node)
+        };
+        others.peek().is_none() || others.any(can_take_over)
     }
 
     async fn release_unstarted_tasks(&self) {

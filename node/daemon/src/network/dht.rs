@@ -43,7 +43,7 @@ impl Dht {
 
     /// Adds a trusted peer's address to the DHT routing table.
     pub(super) fn add_address(&mut self, peer: &PeerId, address: Multiaddr) {
-        if self.gate.are_both_trusted(peer) {
+        if self.gate.may_store_for(peer) {
             self.kad.add_address(peer, address);
         }
     }
@@ -59,7 +59,7 @@ impl Dht {
         )
             -> Result<THandler<kad::Behaviour<DhtProviderRecordStore>>, ConnectionDenied>,
     ) -> Result<THandler<Self>, ConnectionDenied> {
-        if !self.gate.are_both_trusted(&peer) {
+        if !self.gate.may_store_for(&peer) {
             return Ok(Either::Right(dummy::ConnectionHandler));
         }
         self.connections.insert(connection);

@@ -395,7 +395,7 @@ impl NetworkDriver {
             .dialled
             .values()
             .flatten()
-            .filter(|(peer, _)| self.gate.is_trusted(peer));
+            .filter(|(peer, _)| self.gate.is_permanent(peer));
         if let Some((relay, address)) = self.relay_reservations.next_relay(now, trusted)
             && let Ok(listener) = self.swarm.listen_on(address)
         {

@@ -99,13 +99,21 @@ impl PeerAdmissionGate {
     /// Returns whether a peer is trusted. Only trusted peers may learn what other nodes store and
     /// run; an unknown peer has no rights.
     pub(super) fn is_trusted(&self, peer: &PeerId) -> bool {
-        node_of(peer).is_some_and(|node| self.admission().role(node) == Some(Role::Trusted))
+        self.role_of(peer).is_some_and(Role::is_trusted)
     }
 
-    /// Returns whether this node and the peer are both trusted, which they must be to store data
-    /// for each other.
-    pub(super) fn are_both_trusted(&self, peer: &PeerId) -> bool {
-        self.is_trusted(&peer_of(self.identity.node())) && self.is_trusted(peer)
+    /// Returns whether a peer stores data for the swarm, and may invite machines.
+    pub(super) fn is_permanent(&self, peer: &PeerId) -> bool {
+        self.role_of(peer).is_some_and(Role::is_permanent)
+    }
+
+    /// Returns whether this node may store data at the request of a peer.
+    pub(super) fn may_store_for(&self, peer: &PeerId) -> bool {
+        self.is_permanent(&peer_of(self.identity.node())) && self.is_trusted(peer)
+    }
+
+    fn role_of(&self, peer: &PeerId) -> Option<Role> {
+        self.admission().role(node_of(peer)?)
     }
 
     /// Starts admitting nodes that present this invitation.

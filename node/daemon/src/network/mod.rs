@@ -377,6 +377,11 @@ impl Network {
         self.gate.is_trusted(&addresses::peer_of(node))
     }
 
+    /// Whether a node stores data for the swarm.
+    pub(crate) fn is_permanent(&self, node: NodeId) -> bool {
+        self.gate.is_permanent(&addresses::peer_of(node))
+    }
+
     /// Returns the automatically chosen port, if no listen address was configured.
     pub(crate) const fn port(&self) -> Option<u16> {
         self.port

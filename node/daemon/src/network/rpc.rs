@@ -245,6 +245,7 @@ impl PeerRequestHandler {
         peer: NodeId,
     ) -> Result<(), PeerTransferError> {
         let is_trusted = self.gate.is_trusted(&peer_of(peer));
+        let is_permanent = self.gate.is_permanent(&peer_of(peer));
         let uploads = &self.pool(peer).uploads;
         let reply = match read_frame(&mut stream).await? {
             Some(Ok(PeerRequest::LogChunk(request))) if is_trusted => PeerResponseFrame::LogChunk(
@@ -260,14 +261,14 @@ impl PeerRequestHandler {
                 PeerResponseFrame::Runs(self.live_logs.timeline(&request))
             }
             Some(Ok(PeerRequest::Pins { blobs, keep }))
-                if self.gate.are_both_trusted(&peer_of(peer)) =>
+                if self.gate.may_store_for(&peer_of(peer)) =>
             {
                 PeerResponseFrame::Pins(
                     self.handle_pin_request(&mut stream, peer, blobs, keep)
                         .await?,
                 )
             }
-            Some(Ok(PeerRequest::Invite(invitation))) if is_trusted => {
+            Some(Ok(PeerRequest::Invite(invitation))) if is_permanent => {
                 let invited = self
                     .gate
                     .invite(Invitation {
@@ -277,7 +278,7 @@ impl PeerRequestHandler {
                     .await;
                 invited.map_or(PeerResponseFrame::Unknown, |()| PeerResponseFrame::Invited)
             }
-            Some(Ok(PeerRequest::RevokeInvitations)) if is_trusted => self
+            Some(Ok(PeerRequest::RevokeInvitations)) if is_permanent => self
                 .gate
                 .revoke_invitations()
                 .await

@@ -163,8 +163,13 @@ impl ShardTable {
         mut report: LeaseTaskOutcomes,
         cache: Option<NodeId>,
     ) {
-        if cx.is_trusted(report.from) || cx.has_bug(PlantedBug::CountsVolunteerCopy) {
+        let is_trusted = cx.is_trusted(report.from);
+        let counts_volunteer = !is_trusted && cx.has_bug(PlantedBug::CountsVolunteerCopy);
+        let mut cache = cache;
+        if cx.is_permanent(report.from) || counts_volunteer {
             report.holders.insert(report.from);
+        } else if is_trusted {
+            cache = Some(report.from);
         }
         report.held_since = Some(cx.reconnection_mark());
         self.request_report_copy(
@@ -236,8 +241,9 @@ impl ShardTable {
         let is_enough = copies >= BLOB_REPLICAS
             || (copies > 0 && (outcome.is_complete || is_with_client))
             || (outcome.is_complete && is_released);
-        let is_here = pending.cache.is_some() || outcome.holders.contains(&cx.me());
-        let is_lost = !is_here && (copies == 0 || outcome.has_failed_fetches);
+        let is_here = pending.cache == Some(cx.me()) || outcome.holders.contains(&cx.me());
+        let has_source = copies > 0 || pending.cache.is_some_and(|node| cx.is_reachable(node));
+        let is_lost = !is_here && (!has_source || outcome.has_failed_fetches);
         let outcomes = pending.report.outcomes.iter().map(|(_, outcome)| outcome);
         let lengths = shard.output_blobs(outcomes).into_iter().map(|it| it.len);
         let bytes = lengths.fold(0, u64::saturating_add);

@@ -20,7 +20,7 @@ use crate::{
 
 /// The protocol version of this build. Incremented when jobs can use a feature that older versions
 /// would misinterpret, but not for messages and fields that they can safely skip.
-pub const PROTOCOL_VERSION: u16 = 1;
+pub const PROTOCOL_VERSION: u16 = 2;
 /// Maximum number of stages per job. Keeps a spec within one frame and dependency lists short.
 pub const STAGES_MAX: usize = 256;
 /// Maximum number of tasks per stage. 2^24 keeps shard numbers and task indexes small while fitting

@@ -36,7 +36,11 @@ const NODES_MIN: usize = 3;
 impl SimWorld {
     /// Starts a clone of a random node, from its current disk or from an older snapshot.
     pub(crate) fn inject_clone(&mut self) {
-        if self.scenario.nodes < NODES_MIN || !self.clones.is_empty() {
+        // The harness tells temporary nodes by their position, which a clone does not keep.
+        if self.scenario.nodes < NODES_MIN
+            || !self.clones.is_empty()
+            || self.scenario.temporary_nodes
+        {
             return;
         }
         let is_active = |machine: &SimMachine| {
@@ -174,6 +178,7 @@ impl SimWorld {
     pub(crate) fn is_avoided_by_clients(&self, node: usize) -> bool {
         let duplicate = self.clones.get(&self.machines[node].id);
         self.is_hostile(node)
+            || self.is_unjoined_temporary_node(node)
             || duplicate.is_some_and(|duplicate| *duplicate == node || !self.in_fault_phase)
     }
 

@@ -251,7 +251,10 @@ impl SimWorld {
 
     /// Whether the node is up and all of its data is durable on other running, non-draining nodes.
     pub(crate) fn is_fully_replicated(&self, node: usize) -> bool {
+        // Temporary nodes cannot return the roster to a swarm that has lost all its other disks.
+        let is_only_permanent = node == 0 && self.is_temporary(1);
         self.machines[node].is_up()
+            && !is_only_permanent
             && self.find_unreplicated_data(node).is_none()
             && !self.has_only_tombstone(node)
     }
@@ -283,7 +286,7 @@ impl SimWorld {
                 .is_some_and(|it| !it.draining)
         };
         let others: Vec<_> = (0..self.machines.len())
-            .filter(|other| *other != node && is_active(other))
+            .filter(|other| *other != node && is_active(other) && !self.is_temporary(*other))
             .collect();
         // Skip cores that are syncing, since their state may not be durable yet.
         let processes = others

@@ -51,11 +51,19 @@ impl SimWorld {
             return;
         }
         let cloned_ids: Vec<_> = self.clones.keys().copied().collect();
-        if let Some(node) = self.pick_node(FaultKind::Drain, |it| {
+        let picked = self.pick_node(FaultKind::Drain, |it| {
             it.is_responsive() && !cloned_ids.contains(&it.id)
-        }) {
+        });
+        if let Some(node) = picked.filter(|it| self.can_do_without(*it)) {
             self.drain(node);
         }
+    }
+
+    /// Whether enough permanent nodes remain without this node.
+    fn can_do_without(&self, node: usize) -> bool {
+        let permanent = &self.machines[..self.temporary_nodes().start];
+        let remaining = permanent.iter().filter(|it| !it.is_decommissioned).count();
+        !self.scenario.temporary_nodes || self.is_temporary(node) || remaining > REMAINING_NODES_MIN
     }
 
     /// Asks a node to drain.

@@ -26,6 +26,7 @@ impl SimWorld {
         self.start_attack();
         self.start_untrusted_node();
         self.schedule_upgrade();
+        self.schedule_end_of_allocation();
         for (fault, interval_secs_max) in self.faults.periodic_faults() {
             self.schedule_injection(fault, interval_secs_max);
         }

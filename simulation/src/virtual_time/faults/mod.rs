@@ -18,6 +18,7 @@ mod owners;
 mod partitions;
 mod rosters;
 mod slowdowns;
+mod temporary_nodes;
 pub(super) mod untrusted;
 mod upgrades;
 

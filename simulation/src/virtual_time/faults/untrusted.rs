@@ -116,6 +116,7 @@ enum SimInvitationRecipient {
     Trusted,
     Volunteer,
     Stolen,
+    Temporary,
 }
 
 impl SimInvitationRecipient {
@@ -148,7 +149,11 @@ pub(crate) fn invitation_events(scenario: &SimScenario, node: usize) -> Vec<Even
         (SimInvitationRecipient::Volunteer, Role::Volunteer),
         (SimInvitationRecipient::Stolen, Role::Trusted),
     ];
-    all.into_iter().filter(|_| invites).map(invite).collect()
+    let temporary = (SimInvitationRecipient::Temporary, Role::Temporary);
+    let all = all
+        .into_iter()
+        .chain(scenario.temporary_nodes.then_some(temporary));
+    all.filter(|_| invites).map(invite).collect()
 }
 
 impl SimWorld {
@@ -163,6 +168,7 @@ impl SimWorld {
             Some(UntrustedNodeKind::Uninvited) => return None,
             Some(UntrustedNodeKind::Volunteer) => SimInvitationRecipient::Volunteer,
             Some(UntrustedNodeKind::Stolen { .. }) => SimInvitationRecipient::Stolen,
+            None if self.is_temporary(node) => SimInvitationRecipient::Temporary,
             Some(UntrustedNodeKind::ForeignMember) | None => SimInvitationRecipient::Trusted,
         };
         let invited = self.scenario.mode.is_closed() && node != INVITER;
@@ -182,11 +188,12 @@ impl SimWorld {
         self.hostile.is_some() && (self.untrusted.is_none() || is_stolen(self.scenario.seed))
     }
 
-    /// Whether a machine is running, trusted, and not about to leave.
+    /// Whether a machine is running, permanent, and not about to leave.
     pub(crate) fn may_hold_replicas(&self, node: usize) -> bool {
         let process = self.machines[node].process.as_ref();
         let untrusted = self.untrusted.as_ref().filter(|it| it.node == node);
         process.is_some_and(|process| !process.draining)
+            && !self.is_temporary(node)
             && untrusted.is_none_or(SimAttackerNode::is_still_trusted)
     }
 

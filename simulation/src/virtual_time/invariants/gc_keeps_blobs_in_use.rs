@@ -59,8 +59,8 @@ impl GcKeepsUsedBlobsInvariant {
                 let blobs = required_blobs(&history.jobs.get(id)?.spec);
                 Some((*id, blobs.map(|blob| (blob, None)).collect()))
             }
-            // No node relies on a volunteer's copy.
-            Message::Report { lease, outcomes } if !history.blobs.untrusted.contains(&node) => {
+            // No node relies on the copy of a volunteer or a temporary node.
+            Message::Report { lease, outcomes } if history.blobs.counts_copies_of(node) => {
                 let stage = history
                     .jobs
                     .get(&lease.shard.job)?

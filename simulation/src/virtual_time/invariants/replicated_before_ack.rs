@@ -42,6 +42,7 @@ pub(super) struct ReplicatedBeforeAckInvariant {
 /// has converged.
 fn stable_swarm_size(history: &SimObservationHistory) -> Option<usize> {
     let (at, nodes) = history.linked?;
+    let nodes = nodes.saturating_sub(history.blobs.temporary.len()).max(1);
     (!history.disrupted && history.now >= at + MEMBERSHIP_CONVERGENCE_TIME).then_some(nodes)
 }
 
@@ -56,7 +57,8 @@ impl ReplicatedBeforeAckInvariant {
             return Ok(());
         };
         let have = self.published.get(&(node, job)).map_or(0, BTreeSet::len);
-        let need = JOB_COPIES.min(nodes - 1);
+        let others = nodes - usize::from(!history.blobs.temporary.contains(&node));
+        let need = JOB_COPIES.min(others);
         if have >= need {
             Ok(())
         } else {

@@ -27,7 +27,7 @@ impl Invariant for RosterConvergenceInvariant {
         let role = |node| roster.get(node).and_then(|standing| standing.role);
         match rosters
             .iter()
-            .find(|(node, _)| role(*node) != Some(Role::Trusted))
+            .find(|(node, _)| !role(*node).is_some_and(Role::is_trusted))
         {
             Some((node, _)) => Err(format!(
                 "{node:?} is trusted, but the roster has it listed as {:?}",
