@@ -7,6 +7,7 @@
 
 mod client;
 pub mod display;
+mod durable_file;
 mod error;
 mod ids;
 mod remedy;
@@ -17,6 +18,7 @@ pub use client::{
     BlobReader, JsonLinesReader, SOCKET_NAME, SocketDir, TEMP_SOCKET_NAME, connect_socket,
     default_node_dir,
 };
+pub use durable_file::{replace_file_durably, sync_directory_of};
 pub use error::{
     ApiError, Diagnostic, ErrorCode, JobFileDiagnosticCode, ProblemDetails, format_error_chain,
 };

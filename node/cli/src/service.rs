@@ -5,14 +5,14 @@
 //!
 //! See also: the Debian package, which ships the same units.
 
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
 use clap::Parser as _;
 use rustix::process::geteuid;
-use swarm_api::{ApiError, ErrorCode};
+use swarm_api::{ApiError, ErrorCode, replace_file_durably, sync_directory_of};
 use swarm_jobfile::text::expand_tilde;
 
 use super::args::{self, Cli};
@@ -106,6 +106,8 @@ fn install(system_wide: bool, start: &[String]) -> Result<(), ApiError> {
     if !system_wide {
         run_command("loginctl", &["enable-linger"])?; // keeps the service running after logout
     }
+    // systemd does not sync the links that enable the unit.
+    rustix::fs::sync();
     let log = if system_wide {
         "journalctl -u swarm"
     } else {
@@ -182,12 +184,11 @@ impl SystemdServiceFiles {
         };
         let written = match self.environment.is_empty() {
             true => remove_if_present(environment_path),
-            false => write_private(environment_path, &self.environment),
+            false => replace_file_durably(environment_path, self.environment.as_bytes(), 0o600),
         };
         written.map_err(|error| failed(environment_path, error))?;
-        let directory = unit_path.parent().unwrap_or(unit_path);
-        let written = fs::create_dir_all(directory).and_then(|()| fs::write(unit_path, &self.unit));
-        written.map_err(|error| failed(unit_path, error))
+        replace_file_durably(unit_path, self.unit.as_bytes(), 0o644)
+            .map_err(|error| failed(unit_path, error))
     }
 }
 
@@ -235,20 +236,10 @@ fn absolute_path(path: &str) -> Result<String, ApiError> {
     })
 }
 
-/// Atomically replaces a file with one that is never readable by anyone but its owner.
-fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(path);
-    fs::create_dir_all(directory)?;
-    // Temporary files have mode 0600.
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(text.as_bytes())?;
-    file.persist(path)?.sync_all()
-}
-
 fn remove_if_present(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        removed => removed.and_then(|()| sync_directory_of(path)),
     }
 }
 

@@ -8,8 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use swarm_api::replace_file_durably;
 use swarm_protocol::UserPause;
-use tempfile::NamedTempFile;
 
 const FILE_NAME: &str = "node.json";
 
@@ -65,11 +65,7 @@ impl SavedNodeSettings {
     }
 
     fn write(&self, dir: &Path) -> io::Result<()> {
-        let file = NamedTempFile::new_in(dir)?;
-        serde_json::to_writer(&file, self)?;
-        file.as_file().sync_all()?;
-        file.persist(dir.join(FILE_NAME))?;
-        Ok(())
+        replace_file_durably(&dir.join(FILE_NAME), &serde_json::to_vec(self)?, 0o600)
     }
 }
 

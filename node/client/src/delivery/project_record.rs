@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{self, Write as _};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use swarm_api::replace_file_durably;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
@@ -100,14 +100,8 @@ impl ProjectRecord {
             .insert(0, (self.program.clone(), adjustments.additions.clone()));
         stored.programs.truncate(PROGRAMS_MAX);
         let directory = self.path.parent().unwrap_or(&self.path);
-        let write = || -> io::Result<()> {
-            fs::create_dir_all(directory)?;
-            let mut file = tempfile::NamedTempFile::new_in(directory)?;
-            file.write_all(&codec::encode(&stored))?;
-            file.persist(&self.path)?;
-            Ok(())
-        };
-        write().map_err(|error| state_error(directory, &error))?;
+        replace_file_durably(&self.path, &codec::encode(&stored), 0o600)
+            .map_err(|error| state_error(directory, &error))?;
         remove_expired_records(directory);
         Ok(())
     }

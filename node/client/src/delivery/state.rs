@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use etcetera::BaseStrategy;
 use rustix::process::geteuid;
+use swarm_api::replace_file_durably;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
 
@@ -98,8 +99,11 @@ impl LocalRunState {
     pub(super) fn record_submission(&self, job: &WorkspaceJob) -> Result<(), ApiError> {
         let records = self.directory.join(RECORDS_DIRECTORY);
         let write = || {
-            fs::create_dir_all(&records)?;
-            fs::write(self.record_path(), directory_identity(job)?)
+            replace_file_durably(
+                &self.record_path(),
+                directory_identity(job)?.as_ref(),
+                0o600,
+            )
         };
         write().map_err(|error| state_error(&records, &error))?;
         remove_expired_records(&records);

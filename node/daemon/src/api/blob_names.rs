@@ -1,11 +1,12 @@
 //! The file names under which users have pinned blobs on this node.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use swarm_api::replace_file_durably;
 use swarm_protocol::Hash;
 
 const FILE_NAME: &str = "blob-names.json";
@@ -48,10 +49,7 @@ impl BlobNameStore {
             return Ok(());
         }
 
-        let mut file = tempfile::NamedTempFile::new_in(&self.directory)?;
-        file.write_all(&serde_json::to_vec(&names)?)?;
-        file.as_file().sync_all()?;
-        file.persist(self.directory.join(FILE_NAME))?;
-        Ok(())
+        let content = serde_json::to_vec(&names)?;
+        replace_file_durably(&self.directory.join(FILE_NAME), &content, 0o600)
     }
 }

@@ -11,7 +11,7 @@
 //! - A revoked or expired token is rejected from the next request on.
 //! - Creating or revoking a token is acknowledged only after the change is on disk.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use axum::{Extension, Json};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use swarm_api::replace_file_durably;
 use swarm_api::view::{
     self, ApiTokenListEntry, CreateApiTokenRequest, CreatedApiToken, ListResponse,
 };
@@ -283,12 +284,7 @@ impl TokenStore {
 
     /// Atomically replaces the token file. Only its owner can read it.
     fn write(&self, tokens: &[ApiTokenRecord]) -> io::Result<()> {
-        let dir = self.path.parent().unwrap_or(Path::new("."));
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(&serde_json::to_vec(tokens)?)?;
-        file.as_file().sync_all()?;
-        file.persist(&self.path)?;
-        Ok(())
+        replace_file_durably(&self.path, &serde_json::to_vec(tokens)?, 0o600)
     }
 }
 

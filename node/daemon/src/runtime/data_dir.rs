@@ -46,7 +46,12 @@ pub enum InvalidDataDirError {
 
 /// Creates the data directory if it does not exist.
 pub(crate) fn create(dir: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(MODE).create(dir)
+    let missing: Vec<_> = dir.ancestors().take_while(|it| !it.exists()).collect();
+    DirBuilder::new().recursive(true).mode(MODE).create(dir)?;
+    for created in missing {
+        let _parent_may_be_unreadable = swarm_api::sync_directory_of(created);
+    }
+    Ok(())
 }
 
 /// Makes the directory accessible to its owner only, in case its mode was changed since the last

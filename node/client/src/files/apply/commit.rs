@@ -255,6 +255,10 @@ impl ChangeApplier {
         let problems = self.journal.problems(&plan.key).to_vec();
         let record = JournalRecord::Finished(plan.key.clone());
         self.journal.record(record)?;
+        if plan.copied_files().next().is_some() {
+            // Otherwise the plan could be resumed after a power loss, and miss these files.
+            self.journal.sync().map_err(ApplyError::Sync)?;
+        }
         self.discard(plan.copied_files());
         Ok(AppliedChanges { problems })
     }
