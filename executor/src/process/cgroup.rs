@@ -2,10 +2,11 @@
 //! `RLIMIT_NPROC` does not apply.
 //!
 //! A node running as root offers no commands unless it can create cgroups. Other users can create
-//! them where systemd delegates a subtree, as in a desktop session.
+//! them where the node has a cgroup to itself that is delegated, as in a service.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io, process, thread};
@@ -16,6 +17,7 @@ use super::proc_file::read_proc_file;
 use rustix::process::{Pid, geteuid};
 
 use super::THREADS_MAX;
+use super::usage::process_tree;
 
 /// Mount point of the cgroup file system, for both v1 and v2.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
@@ -25,6 +27,10 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The freezer is always the v2 one, which most v1 systems mount as `unified`. The v1 freezer
 /// defers SIGKILL, so a crashed node would leave frozen processes behind forever.
 const HIERARCHIES: [&str; 3] = ["pids", "memory", "unified"];
+/// The cgroup v2 controllers that are enabled for commands, as far as they are available.
+const CONTROLLERS: [&str; 4] = ["pids", "memory", "cpu", "io"];
+/// The v2 cgroup of the node's own processes, beside those of its commands.
+const NODE_LEAF: &str = "node";
 /// The `memory.stat` fields that count as user memory in cgroup v1 and v2. The page cache is
 /// excluded because it is reclaimable.
 const USER_MEMORY: [&str; 3] = ["anon", "rss", "shmem"];
@@ -225,18 +231,51 @@ fn read_number(cgroup: &Path, file: &str) -> Option<u64> {
         .ok()
 }
 
-/// The directory in which new cgroups are created: the root of the v1 hierarchy, or the parent of
-/// this process's v2 cgroup.
+/// The directory in which new cgroups are created: the root of the v1 hierarchy, or else
+/// [`unified_parent_dir`].
 fn parent_dir(hierarchy: &str) -> PathBuf {
+    static UNIFIED: OnceLock<PathBuf> = OnceLock::new();
     let v1_hierarchy = Path::new(CGROUP_ROOT).join(hierarchy);
     if v1_hierarchy.is_dir() {
         return v1_hierarchy;
     }
+    UNIFIED.get_or_init(unified_parent_dir).clone()
+}
+
+/// Returns this process's v2 cgroup, so that the limits and signals of a service or an allocation
+/// also reach the tasks. Moves the process into a leaf, because a cgroup with processes cannot
+/// enable controllers for its children.
+fn unified_parent_dir() -> PathBuf {
     let groups = read_proc_file::<ProcessCGroups>("/proc/self/cgroup");
     let unified = groups.into_iter().flatten().find(|it| it.hierarchy == 0);
     let current = unified.map(|it| it.pathname).unwrap_or_default();
-    let parent = Path::new(current.trim_start_matches('/')).parent();
-    Path::new(CGROUP_ROOT).join(parent.unwrap_or(Path::new("")))
+    let own = Path::new(CGROUP_ROOT).join(current.trim_start_matches('/'));
+    let parent = own.parent().filter(|it| it.starts_with(CGROUP_ROOT));
+    let members = fs::read_to_string(own.join("cgroup.procs")).unwrap_or_default();
+    let members: Vec<u32> = members.lines().filter_map(|it| it.parse().ok()).collect();
+    let descendants = process_tree(process::id(), THREADS_MAX as usize);
+    if members.iter().all(|it| descendants.contains(it)) {
+        let _not_delegated = move_into_leaf(&own, &members);
+        return own;
+    }
+    // The cgroup is shared, as with a login shell. Root still needs the `pids` controller.
+    match parent {
+        Some(parent) if geteuid().is_root() => parent.to_owned(),
+        _ => own,
+    }
+}
+
+fn move_into_leaf(cgroup: &Path, processes: &[u32]) -> io::Result<()> {
+    let leaf = cgroup.join(NODE_LEAF);
+    fs::create_dir_all(&leaf)?;
+    for process in processes {
+        let _has_exited = fs::write(leaf.join("cgroup.procs"), process.to_string());
+    }
+    for controller in CONTROLLERS {
+        let request = format!("+{controller}");
+        let _unavailable = fs::write(cgroup.join("cgroup.subtree_control"), request);
+    }
+    Ok(())
 }
 
 impl Drop for Cgroup {
