@@ -371,6 +371,7 @@ impl NativeCommandAttempt {
         {
             _ if self.is_stopped() => AttemptStatus::Cancelled,
             Some(status) => status,
+            None if processes.has_received_external_sigterm() => AttemptStatus::Lost,
             None if !exit_status.success() && !(limits.has_disk_space)() => {
                 usage::disk_full_status(limits.writable_dirs(), 0, limits.initial_free_bytes)
             }

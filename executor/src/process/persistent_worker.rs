@@ -250,7 +250,9 @@ impl PersistentWorker {
             )?
             .and_then(identity);
         let mut forced_status = response.clone().err();
-        if let Ok(Some(code)) = response {
+        if let Ok(Some(code)) = response
+            && !processes.has_received_external_sigterm()
+        {
             // Check the limits now: a short task finishes before the first periodic check, and
             // leaked memory and files accumulate across tasks.
             let suspension = ProcessSuspendMethod::suspend(processes, || {

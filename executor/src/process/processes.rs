@@ -328,6 +328,13 @@ impl SandboxProcesses {
         self.tracer.as_ref().is_some_and(|it| !it.is_idle())
     }
 
+    /// Whether a traced process has received a SIGTERM from outside the sandbox, as at a shutdown. Its
+    /// exit status then says nothing, because a program may trap the signal and stop early.
+    pub(super) fn has_received_external_sigterm(&self) -> bool {
+        let tracer = self.tracer.as_ref();
+        tracer.is_some_and(SandboxTracer::has_seen_external_sigterm)
+    }
+
     /// The sandbox's cgroup, if the node can create cgroups.
     pub(super) const fn cgroup(&self) -> Option<&Cgroup> {
         self.cgroup.as_ref()

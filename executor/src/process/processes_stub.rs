@@ -73,6 +73,10 @@ impl SandboxProcesses {
         match self.never {}
     }
 
+    pub(super) fn has_received_external_sigterm(&self) -> bool {
+        match self.never {}
+    }
+
     pub(super) fn cgroup(&self) -> Option<&Cgroup> {
         match self.never {}
     }

@@ -5,6 +5,7 @@
 //! - If the thread ends early, the kernel kills the processes. None runs unobserved.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::{io, thread};
 
@@ -20,6 +21,7 @@ use crate::process::seccomp::{NATIVE_ARCHITECTURE, X32_BIT};
 
 // The C libraries disagree about the type of a request, so these are passed to the kernel directly.
 const PTRACE_CONT: c_long = 7;
+const PTRACE_GETSIGINFO: c_long = 0x4202;
 const PTRACE_SEIZE: c_long = 0x4206;
 const PTRACE_LISTEN: c_long = 0x4208;
 const PTRACE_GET_SYSCALL_INFO: c_long = 0x420e;
@@ -33,6 +35,8 @@ const OPTIONS: c_int = libc::PTRACE_O_TRACESECCOMP
 /// The thread that traces one sandbox. It ends with the sandbox's last process.
 pub(in crate::process) struct SandboxTracer {
     thread_id: pid_t,
+    /// Set before a process receives a SIGTERM that was sent from outside the sandbox.
+    is_terminated: Arc<AtomicBool>,
 }
 
 /// `struct ptrace_syscall_info` at a seccomp stop.
@@ -52,14 +56,24 @@ impl SandboxTracer {
     /// Traces a sandbox's init process, which must be at its start gate, and all of its descendants.
     pub(in crate::process) fn attach(init: Pid, recorder: Arc<AccessRecorder>) -> io::Result<Self> {
         let (sender, attached) = channel();
+        let is_terminated = Arc::<AtomicBool>::default();
+        let flag = Arc::clone(&is_terminated);
         let trace = move || {
             let seized = request(PTRACE_SEIZE, init.as_raw_nonzero().get(), OPTIONS);
             let _caller_has_left = sender.send(seized.map(|()| own_thread_id()));
-            follow(SyscallObserver::new(recorder));
+            follow(SyscallObserver::new(recorder), &flag);
         };
         thread::Builder::new().name("tracer".into()).spawn(trace)?;
         let thread_id = attached.recv().map_err(io::Error::other)??;
-        Ok(Self { thread_id })
+        Ok(Self {
+            thread_id,
+            is_terminated,
+        })
+    }
+
+    /// Whether any process has received a SIGTERM from outside the sandbox.
+    pub(in crate::process) fn has_seen_external_sigterm(&self) -> bool {
+        self.is_terminated.load(Ordering::Acquire)
     }
 
     /// Whether no process is waiting for the tracer. Such a process looks as if it were suspended.
@@ -69,7 +83,7 @@ impl SandboxTracer {
     }
 }
 
-fn follow(mut observer: SyscallObserver) {
+fn follow(mut observer: SyscallObserver, is_terminated: &AtomicBool) {
     while let Some((thread, status)) = wait_for_tracee() {
         if !libc::WIFSTOPPED(status) {
             continue;
@@ -77,7 +91,12 @@ fn follow(mut observer: SyscallObserver) {
         let signal = libc::WSTOPSIG(status);
         // Requests fail only if the thread has been killed in the meantime.
         let _killed = match status >> 16 {
-            0 => request(PTRACE_CONT, thread, signal),
+            0 => {
+                if signal == libc::SIGTERM && is_sent_from_outside(thread) {
+                    is_terminated.store(true, Ordering::Release);
+                }
+                request(PTRACE_CONT, thread, signal)
+            }
             libc::PTRACE_EVENT_SECCOMP => {
                 observer.observe(stopped_call(thread));
                 request(PTRACE_CONT, thread, 0)
@@ -103,6 +122,26 @@ fn wait_for_tracee() -> Option<(pid_t, c_int)> {
         if io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
             return None;
         }
+    }
+}
+
+/// Whether the signal that a thread is about to receive comes from another PID namespace, whose
+/// processes have the id 0 in the sandbox.
+#[expect(unsafe_code, reason = "rustix lacks `ptrace`")]
+fn is_sent_from_outside(thread: pid_t) -> bool {
+    // SAFETY: any bits are valid for `siginfo_t`, and the kernel writes exactly one. Signals with a
+    // code of at most 0 come from a process, and so have a sender.
+    unsafe {
+        let mut info: libc::siginfo_t = std::mem::zeroed();
+        let thread = c_long::from(thread);
+        let result = libc::syscall(
+            libc::SYS_ptrace,
+            PTRACE_GETSIGINFO,
+            thread,
+            0_usize,
+            &raw mut info,
+        );
+        result == 0 && info.si_code <= 0 && info.si_code != libc::SI_TIMER && info.si_pid() == 0
     }
 }
 
