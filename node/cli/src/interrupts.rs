@@ -76,7 +76,7 @@ impl InterruptListener {
         let (sender, interrupts) = mpsc::channel(1);
         for (kind, interrupt) in [
             (SignalKind::interrupt(), UserInterrupt::Terminate),
-            (SignalKind::terminate(), UserInterrupt::Terminate),
+            (SignalKind::terminate(), UserInterrupt::Shutdown),
             (SignalKind::hangup(), UserInterrupt::Hangup),
         ] {
             if is_ignored(kind) {

@@ -48,6 +48,8 @@ use crate::replication::{REDRAW_INTERVAL, replicate_before_leaving};
 
 /// How long to wait for the swarm to confirm a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after SIGTERM the node may take to say whether the job is replicated.
+const SHUTDOWN_REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a second Ctrl-C waits for a cancellation that is not confirmed yet.
 const LAST_CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long after a cancellation results that were already finished are still accepted.
@@ -86,8 +88,10 @@ pub enum DeliveryRole {
 /// What the user asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserInterrupt {
-    /// SIGINT or SIGTERM.
+    /// SIGINT.
     Terminate,
+    /// SIGTERM, which is usually not about the job: the machine shuts down, or the session ends.
+    Shutdown,
     /// SIGHUP.
     Hangup,
     /// The key that detaches from the job.
@@ -138,6 +142,8 @@ struct RunningSession<'a> {
     frontend: &'a dyn Frontend,
     signals: Arc<WorkerSignals>,
     is_cancel_confirmed: Cell<bool>,
+    /// Whether the session has detached because of [`UserInterrupt::Shutdown`].
+    is_shutting_down: Cell<bool>,
     /// Set if tasks that miss files may be stopped.
     checker: Mutex<Option<MissChecker>>,
     /// What the running tasks have missed so far.
@@ -151,11 +157,20 @@ impl InterruptReceiver<'_> {
             None => std::future::pending().await,
         }
     }
+
+    /// Waits for an interrupt that asks the process to exit.
+    async fn wait_for_abort(&mut self) {
+        while !matches!(
+            self.next().await,
+            UserInterrupt::Terminate | UserInterrupt::Shutdown
+        ) {}
+    }
 }
 
 impl DeliverySession<'_> {
     /// Follows the job to its end, delivers its results to `destination`, and prints the summary.
-    /// [`UserInterrupt::Terminate`] cancels the job, and the other `interrupts` detach from it.
+    /// [`UserInterrupt::Terminate`] cancels the job, as does [`UserInterrupt::Shutdown`] if it has side
+    /// effects. The other `interrupts` detach from it.
     ///
     /// # Errors
     ///
@@ -209,6 +224,7 @@ impl DeliverySession<'_> {
                 frontend: &*self.client.frontend,
                 signals: Arc::clone(&signals),
                 is_cancel_confirmed: Cell::new(false),
+                is_shutting_down: Cell::new(false),
                 checker: Mutex::new(None),
                 running_misses: RefCell::default(),
             };
@@ -357,8 +373,14 @@ impl RunningSession<'_> {
         }
         drop(monitor);
         if matches!(cause, Some(StopCause::Detached)) && role == DeliveryRole::Submitter {
-            let ctrl_c = async { while interrupts.next().await != UserInterrupt::Terminate {} };
-            replicate_before_leaving(client, id, full_id, ctrl_c).await;
+            let is_shutting_down = self.is_shutting_down.get();
+            let give_up = async {
+                tokio::select! {
+                    () = interrupts.wait_for_abort() => {}
+                    () = sleep(SHUTDOWN_REPLICATION_TIMEOUT), if is_shutting_down => {}
+                }
+            };
+            replicate_before_leaving(client, id, full_id, give_up).await;
         }
         Ok((cause, worker))
     }
@@ -602,6 +624,15 @@ impl RunningSession<'_> {
                 (UserInterrupt::Terminate, DeliveryRole::Submitter | DeliveryRole::Owner) => {
                     return StopCause::Cancelled;
                 }
+                (UserInterrupt::Shutdown, DeliveryRole::Submitter | DeliveryRole::Owner)
+                    if self.job.plan.has_side_effects =>
+                {
+                    return StopCause::Cancelled;
+                }
+                (UserInterrupt::Shutdown, _) => {
+                    self.is_shutting_down.set(true);
+                    return StopCause::Detached;
+                }
                 _ => return StopCause::Detached,
             }
         }
@@ -719,7 +750,7 @@ impl RunningSession<'_> {
         interrupts: &mut InterruptReceiver<'_>,
         cause: &StopCause,
     ) -> ApiError {
-        while interrupts.next().await != UserInterrupt::Terminate {}
+        interrupts.wait_for_abort().await;
         match cause {
             StopCause::Detached | StopCause::Disconnected(_) => self.detached_error(),
             StopCause::Cancelled
@@ -893,8 +924,8 @@ impl RunningSession<'_> {
 
     fn detached_error(&self) -> ApiError {
         detached_error(self.session.id).hint(format!(
-            "run `{}` to receive its results",
-            self.attach_command
+            "run `{}` to receive its results, or `swarm cancel {}` to stop it",
+            self.attach_command, self.session.id
         ))
     }
 }
