@@ -368,6 +368,9 @@ fn format_cause(cause: &TaskStateCause, now_unix_ms: u64) -> String {
                 nodes.iter().map(node).collect::<Vec<_>>().join(", ")
             )
         }
+        TaskStateCause::WaitsForMajority => {
+            "finished, but a majority of the nodes is unreachable; in case of a network partition, the result is held back for up to two minutes".into()
+        }
         TaskStateCause::Recording => {
             "finished; waiting up to two minutes for the result to be replicated".into()
         }

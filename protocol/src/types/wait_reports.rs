@@ -72,6 +72,9 @@ pub struct ArbiterTaskWaitReport {
     /// The number of tasks that have finished running, but whose outcomes or output blobs are still
     /// being replicated.
     pub recording: u32,
+    /// Whether the arbiter holds these outcomes back, because it cannot reach a majority.
+    #[serde(default)]
+    pub lacks_majority: bool,
     /// Nodes to which the arbiter temporarily avoids granting tasks, because tasks failed or were
     /// rejected there, each with the milliseconds remaining.
     pub avoids: Vec<(NodeId, u64)>,

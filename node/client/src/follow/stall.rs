@@ -21,7 +21,8 @@ const ACTIVE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Stall causes that the user can act on, which are always reported.
-const BLOCKING_CAUSES: [&str; 5] = [
+const BLOCKING_CAUSES: [&str; 6] = [
+    "waits_for_majority",
     "no_node",
     "nodes_gone",
     "blobs_missing",
@@ -29,7 +30,7 @@ const BLOCKING_CAUSES: [&str; 5] = [
     "unreachable",
 ];
 /// Causes that show tasks on their way to a result.
-const ACTIVE_CAUSES: [&str; 3] = ["starting", "running", "recording"];
+const ACTIVE_CAUSES: [&str; 4] = ["starting", "running", "recording", "waits_for_majority"];
 /// Transient stall causes, which are reported only while none of the job's tasks is running.
 const TRANSIENT_CAUSES: [&str; 5] = [
     "backing_off",

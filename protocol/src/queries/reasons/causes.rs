@@ -135,6 +135,9 @@ pub enum TaskStateCause {
     Running { nodes: Vec<RunningTasksSummary> },
     /// The tasks have finished, and their results are being replicated to a second node.
     Recording,
+    /// The tasks have finished, but the node that records their results cannot reach a majority of
+    /// the permanent nodes, which may be running them too.
+    WaitsForMajority,
     /// The tasks are waiting for all tasks of an upstream stage.
     WaitsForStage {
         needs: String,

@@ -54,6 +54,7 @@ const fn rank(cause: &TaskStateCause) -> u8 {
         | TaskStateCause::NodesPaused { .. } => 1,
         TaskStateCause::BlobsMissing { .. }
         | TaskStateCause::InputsOffline { .. }
+        | TaskStateCause::WaitsForMajority
         | TaskStateCause::Unreachable { .. } => 2,
         TaskStateCause::BackingOff { .. } => 3,
         TaskStateCause::ParallelReached { .. } => 4,

@@ -140,7 +140,10 @@ impl JobExplanationInputs<'_> {
                 tasks: arbiter.recording,
                 first: tasks.first,
             },
-            TaskStateCause::Recording,
+            match arbiter.lacks_majority {
+                true => TaskStateCause::WaitsForMajority,
+                false => TaskStateCause::Recording,
+            },
         );
         for delay in &arbiter.delays {
             let amount = TaskIndexSetSummary {

@@ -144,6 +144,7 @@ impl ShardTable {
                 .take(ITEMS_MAX)
                 .collect(),
             recording: summary(&reported).tasks + summary(&arbiter.unreplicated_tasks()).tasks,
+            lacks_majority: cx.is_isolated() && self.scheduler.buffered_shards.contains(&id),
             avoids: avoids
                 .take(ITEMS_MAX)
                 .map(|(node, until)| (node, ms(until.since(now))))

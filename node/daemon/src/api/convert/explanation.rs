@@ -181,6 +181,9 @@ fn suggest_next_step(
         {
             "run `swarm resume NODE` to end a pause".into()
         }
+        Some(TaskStateCause::WaitsForMajority) => {
+            "run `swarm nodes` to check the nodes; invite those that vanish together with `--temporary`".into()
+        }
         Some(TaskStateCause::Done) => format!("run `swarm logs {id}` to see the job's output"),
         Some(
             TaskStateCause::NoNode { .. }
