@@ -7,6 +7,7 @@
 //! commands.
 
 use core::str::FromStr;
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
@@ -181,6 +182,27 @@ impl NodeAttribute {
 }
 
 impl NodeRecord {
+    /// The programs that the node has looked for in vain.
+    pub(crate) fn missing_commands(&self) -> impl Iterator<Item = &str> {
+        let labels = self.labels.keys();
+        labels.filter_map(|label| label.strip_prefix(MISSING_LABEL_PREFIX))
+    }
+
+    /// This record, as if the node lacked those of `commands` that it is not known to have.
+    pub(crate) fn assuming_missing(&self, commands: &BTreeSet<&str>) -> Self {
+        let mut record = self.clone();
+        for command in commands {
+            if !self
+                .labels
+                .contains_key(&format!("{COMMAND_LABEL_PREFIX}{command}"))
+            {
+                let label = format!("{MISSING_LABEL_PREFIX}{command}");
+                record.labels.insert(label, String::new());
+            }
+        }
+        record
+    }
+
     /// Replaces the fingerprint of the node's installed software. A node that does not advertise
     /// one keeps its labels, because it may have no room for another.
     pub(crate) fn record_system_fingerprint(&mut self, fingerprint: String) {

@@ -301,8 +301,15 @@ impl JobExplanationInputs<'_> {
     }
 
     fn no_node_cause(&self, stage: &StageSpec) -> TaskStateCause {
+        // A node that is switched off cannot look for a program. If others have found it missing, it
+        // is more likely misspelt than installed there.
+        let missing: BTreeSet<&str> = self
+            .live_records()
+            .flat_map(NodeRecord::missing_commands)
+            .collect();
         let gone = self.members.iter().filter(|member| {
-            member.state != MemberLivenessState::Alive && self.can_run(stage, &member.record)
+            member.state != MemberLivenessState::Alive
+                && self.can_run(stage, &member.record.assuming_missing(&missing))
         });
         let gone = gone.map(|member| OfflineNode {
             node: self.node_label(member.record.node),
