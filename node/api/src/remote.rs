@@ -192,6 +192,7 @@ impl RemoteNodeClient {
         let scope = match scope {
             JobRetryScope::All => String::new(),
             JobRetryScope::FailedOrChanged => "?failed=true".into(),
+            JobRetryScope::Missing => "?missing=true".into(),
             JobRetryScope::Stage(name) => format!("?task={}", percent_encode(name)),
             JobRetryScope::ProducedBy(node) => format!("?produced_by={}", node.to_hex()),
         };

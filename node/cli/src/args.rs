@@ -464,6 +464,9 @@ pub(super) struct RetryJobArgs {
     /// reuse all other results
     #[arg(long)]
     pub(super) failed: bool,
+    /// Like --failed, but also rerun tasks whose results no reachable node has
+    #[arg(long, conflicts_with = "produced_by")]
+    pub(super) missing: bool,
     /// Like --failed, but also rerun tasks whose results this node produced;
     /// NODE is its name or id
     #[arg(long, value_name = "NODE")]

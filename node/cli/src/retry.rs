@@ -29,6 +29,11 @@ pub(super) async fn retry(
         None => None,
     };
     let scope = match target.whole_stage() {
+        Some(_) if args.missing => {
+            let message = "--missing applies to a whole job, not to a single task";
+            let hint = format!("run `swarm retry {} --missing` instead", target.job);
+            return Err(ApiError::new(ErrorCode::Usage, message).hint(hint));
+        }
         Some(_) if producer.is_some() => {
             let failure = ApiError::new(
                 ErrorCode::Usage,
@@ -52,6 +57,7 @@ pub(super) async fn retry(
         }
         None => match producer {
             Some(node) => JobRetryScope::ProducedBy(node),
+            None if args.missing => JobRetryScope::Missing,
             None if args.failed => JobRetryScope::FailedOrChanged,
             None => JobRetryScope::All,
         },

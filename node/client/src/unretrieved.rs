@@ -98,8 +98,9 @@ impl UnretrievedTaskOutputs {
         };
         let names = sanitize(&display::abbreviate_list(&self.lost_names));
         let message = format!("some outputs are lost: {names}");
-        Err(ApiError::new(code, message)
-            .hint("run `swarm nodes` to look for an offline node that may still have a copy"))
+        Err(ApiError::new(code, message).hint(
+            "start a node that stored them, or compute them again with `swarm retry JOB --missing`",
+        ))
     }
 
     /// Fails with a list of the released outputs, if there are any.

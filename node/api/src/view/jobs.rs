@@ -224,4 +224,6 @@ pub enum JobRetryScope {
     Stage(String),
     /// Like [`Self::FailedOrChanged`], plus the tasks whose results came from the given node.
     ProducedBy(NodeId),
+    /// Like [`Self::FailedOrChanged`], plus the tasks whose results no reachable node has.
+    Missing,
 }

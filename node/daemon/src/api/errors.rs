@@ -37,6 +37,10 @@ pub(super) fn to_api_error(error: UserRequestError) -> ApiError {
         UserRequestError::Fetch(
             BlobUnavailable::Disk { .. } | BlobUnavailable::OutOfSpace { .. },
         ) => (ErrorCode::Failed, DISK_FULL_HINT),
+        UserRequestError::HoldersUnavailable { .. } => (
+            ErrorCode::NotFound,
+            "start one of these nodes; `swarm retry JOB --missing` computes a lost result again",
+        ),
         UserRequestError::Fetch(_) => (ErrorCode::NotFound, "run `swarm nodes` to check the nodes"),
         UserRequestError::Random(_)
         | UserRequestError::SaveSettings(_)

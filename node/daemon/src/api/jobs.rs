@@ -290,6 +290,9 @@ struct RetryJobQueryParams {
     /// Rerun only tasks that did not succeed or whose item has changed.
     #[serde(default)]
     failed: bool,
+    /// Like `failed`, but also rerun the tasks whose results no reachable node has.
+    #[serde(default)]
+    missing: bool,
     /// Like `failed`, but also rerun all tasks of this stage.
     task: Option<String>,
     /// Like `failed`, but also rerun the tasks whose results came from this node (name or id). The
@@ -329,6 +332,7 @@ async fn retry(
         (None, Some(node)) => {
             JobRetryScope::ProducedBy(resolve_current_or_removed(&api.handle, &node)?.0)
         }
+        (None, None) if query.missing => JobRetryScope::Missing,
         (None, None) if query.failed => JobRetryScope::FailedOrChanged,
         (None, None) => JobRetryScope::All,
     };

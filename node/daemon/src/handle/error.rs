@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use swarm_protocol::Hash;
 use swarm_protocol::codec::DecodeError;
 use swarm_protocol::modules::InvalidModuleRecordError;
 use swarm_protocol::{
@@ -42,6 +43,13 @@ pub enum UserRequestError {
     /// A blob could not be fetched from any reachable node.
     #[error(transparent)]
     Fetch(#[from] BlobUnavailable),
+    /// The nodes that are recorded to have a blob are unreachable, or have lost it.
+    #[error("no reachable node has {hash}; it was stored on {}", swarm_api::display::abbreviate_list(.holders))]
+    HoldersUnavailable {
+        hash: Hash,
+        /// The names of those nodes.
+        holders: Vec<String>,
+    },
     /// The operating system's random number generator failed.
     #[error("cannot read random bytes for an invitation")]
     Random(#[source] io::Error),

@@ -47,6 +47,7 @@ use tokio::time::timeout;
 
 use crate::availability::Availability;
 use crate::blobs::BlobFetcher;
+use crate::blobs::BlobUnavailable;
 use crate::blobs::collector::BlobGarbageCollector;
 use crate::blocking::blocking;
 use crate::core::clock::ProtocolTimeConverter;
@@ -199,6 +200,16 @@ impl NodeHandle {
         codec::decode(&bytes, bytes_max).map_err(UserRequestError::BlobList)
     }
 
+    /// The names of nodes, or the short ids of those that this node does not know.
+    fn names_of(&self, nodes: &[NodeId]) -> Vec<String> {
+        let known = self.known_nodes();
+        let name_of = |id: &NodeId| {
+            let named = known.iter().find(|it| it.id == *id && !it.name.is_empty());
+            named.map_or_else(|| format!("{id:?}"), |it| it.name.clone())
+        };
+        nodes.iter().map(name_of).collect()
+    }
+
     /// Runs `read` on a blob. A missing or corrupt blob is first fetched from the nodes in `from`,
     /// or from any other node that has it.
     async fn with_blob<T: Send + 'static>(
@@ -210,7 +221,13 @@ impl NodeHandle {
         let _guard = self.blobs.guard([hash]);
         let mut may_refetch = true;
         loop {
-            self.fetcher.ensure(vec![hash], from).await?;
+            match self.fetcher.ensure(vec![hash], from).await {
+                Err(BlobUnavailable::NoSource { .. }) if !from.is_empty() => {
+                    let holders = self.names_of(from);
+                    return Err(UserRequestError::HoldersUnavailable { hash, holders });
+                }
+                fetched => fetched?,
+            }
             let blobs = self.blobs.clone();
             let read = read.clone();
             match blocking(move || read(&blobs)).await {

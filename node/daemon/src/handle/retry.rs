@@ -285,6 +285,9 @@ impl NodeHandle {
                 retain_results(tasks, |outcome| outcome.truncated == [false; 2]);
             }
         }
+        if *scope == JobRetryScope::Missing {
+            self.drop_missing_results(&mut earlier).await;
+        }
         let mut kept = self.load_new_job(new, old.submitter).await?;
         let scope = scope.clone();
         let mut kept = blocking(move || { let is_forced = |stage: &StageSpec| matches!(&scope, JobRetryScope::Stage(name) if *name == stage.name);
@@ -293,6 +296,20 @@ impl NodeHandle {
             kept }).await;
         self.drop_lost_checkpoints(&mut kept).await;
         Ok(kept)
+    }
+
+    /// Leaves out the results of which a blob is on no reachable node.
+    async fn drop_missing_results(&self, tasks: &mut JobTasks) {
+        let (blobs, sources) = tasks.result_blobs();
+        let available = self
+            .fetcher
+            .locate_available(Vec::from_iter(blobs), &Vec::from_iter(sources))
+            .await;
+        for stage in &mut tasks.stages {
+            retain_results(stage, |outcome| {
+                outcome.blobs().all(|hash| available.contains_key(&hash))
+            });
+        }
     }
 
     /// Leaves out the checkpoints that no node has, and updates the holders of the others.

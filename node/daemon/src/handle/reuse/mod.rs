@@ -360,7 +360,7 @@ impl JobTasks {
     }
 
     /// The blobs of all results, and the nodes that are recorded as their holders.
-    fn result_blobs(&self) -> (BTreeSet<Hash>, BTreeSet<NodeId>) {
+    pub(super) fn result_blobs(&self) -> (BTreeSet<Hash>, BTreeSet<NodeId>) {
         let (mut blobs, mut holders) = (BTreeSet::new(), BTreeSet::new());
         let states = self.stages.iter().flat_map(|stage| stage.results.states());
         for results in states.filter_map(|(_, state)| state.results()) {
