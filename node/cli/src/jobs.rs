@@ -300,8 +300,10 @@ pub(super) async fn drain(
         }
         Some(false) => {
             let message = "the node has left, but the handoff is incomplete; the data remains in its data directory";
-            Err(ApiError::new(ErrorCode::TimedOut, message)
-                .hint("run `swarm start` to restart the node"))
+            Err(ApiError::new(ErrorCode::TimedOut, message).hint(format!(
+                "run `swarm start` on {} to restart the node",
+                sanitize(&drained.name)
+            )))
         }
         Some(true) => {
             stderr_line!("drained: all data was handed off and the node has left");

@@ -279,8 +279,7 @@ pub struct DrainResponse {
     pub node: String,
     /// The drained node's display name.
     pub name: String,
-    /// Whether all replicated data was handed over. Absent when draining another node, since only
-    /// that node knows.
+    /// Whether all replicated data was handed over. Absent in the responses of older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handed_over: Option<bool>,
     /// Pinned blobs that could not be handed over to another node, as `blake3:HEX`.

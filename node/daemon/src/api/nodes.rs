@@ -235,14 +235,15 @@ async fn drain_node(
     }
     api.handle.require_trusted().map_err(to_api_error)?;
     let timeout = query.timeout();
-    api.handle
+    let handed_over = api
+        .handle
         .drain_node(node, timeout)
         .await
         .map_err(to_api_error)?;
     Ok(Json(DrainResponse {
         node: node.to_hex(),
         name,
-        handed_over: None,
+        handed_over: Some(handed_over),
         remaining_pins: Vec::new(),
     }))
 }

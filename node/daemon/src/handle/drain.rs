@@ -280,12 +280,12 @@ impl NodeHandle {
     }
 
     /// Drains another node and waits until it has left. Its running tasks get `timeout` to finish,
-    /// by default that node's own setting.
+    /// by default that node's own setting. Returns whether it has announced a complete handover.
     pub async fn drain_node(
         &self,
         node: NodeId,
         timeout: Option<Duration>,
-    ) -> Result<(), UserRequestError> {
+    ) -> Result<bool, UserRequestError> {
         let started = Instant::now();
         let timeout_ms =
             timeout.map(|timeout| u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX));
@@ -293,13 +293,14 @@ impl NodeHandle {
         let mut is_draining = false;
         loop {
             match self.state_of(node) {
-                None | Some(MemberLivenessState::Down | MemberLivenessState::Left) => return Ok(()),
+                Some(MemberLivenessState::Left) => return Ok(true),
+                None | Some(MemberLivenessState::Down) => return Ok(false),
                 Some(MemberLivenessState::Draining) => is_draining = true,
                 // The draining node exited before completing its handover, and so did not announce
                 // its departure. It will soon be marked down.
                 Some(MemberLivenessState::Suspect) if is_draining => {}
-                // The node left and has already restarted.
-                Some(_) if is_draining => return Ok(()),
+                // The node has already restarted, so whatever it had is still in the swarm.
+                Some(_) if is_draining => return Ok(true),
                 Some(_) if started.elapsed() >= DRAIN_START_TIMEOUT => {
                     return Err(UserRequestError::DrainNotStarted);
                 }
