@@ -27,12 +27,13 @@ pub use backend::{
 pub use links::{link_temporarily, relative_to_host_dir};
 pub use priority::TaskPriority;
 pub use process::{
-    AllowCommandsFlag, BlobLocator, ChangeArchive, CheckpointOptions, CheckpointStore,
+    AllowCommandsFlag, BUBBLEWRAP_BUNDLE_DIRECTORY, BUBBLEWRAP_BUNDLE_LOADER,
+    BUBBLEWRAP_BUNDLE_PROGRAM, BlobLocator, ChangeArchive, CheckpointOptions, CheckpointStore,
     EnvironmentSetupError, LIMIT_CHECK_INTERVAL, LiveAccessLog, MemoryReservation,
     NativeCommandAttempt, OfferedCommands, PackIndex, ParseAllowCommandsError, PersistentWorker,
     ProcessBackend, ProcessBackendOptions, ProcessReuseMode, SandboxHostMount, SandboxUnavailable,
     SandboxedProgram, TASK_INPUTS_MOUNT, WORKER_DIRECTORY, WorkspaceDefinition, WorkspaceError,
-    WorkspaceProgram, has_memory_cgroup, probe_sandbox, probe_tracing,
+    WorkspaceProgram, find_installed_bubblewrap, has_memory_cgroup, probe_sandbox,
 };
 pub use scratch::ScratchDir;
 pub use task::{CaptureFileRegion, CapturedStreamSize, FinishedTask, TaskInvocation, TaskStdin};

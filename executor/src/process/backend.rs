@@ -19,8 +19,9 @@ use super::checkpoint::{
 };
 use super::environment::fail_if_program_missing;
 use super::persistent_worker::{PersistentWorker, task_request};
+use super::probe::check_sandbox;
 use super::processes::SandboxCommand;
-use super::sandbox::{AttemptDirs, check_sandbox};
+use super::sandbox::AttemptDirs;
 use super::workspace::{
     BlobLocator, ChangeArchive, WorkspaceDefinition, WorkspaceProgram, WorkspaceTaskRunner,
 };
@@ -144,7 +145,7 @@ impl<'a> ProcessBackend<'a> {
             } => launcher.run_in_workspace(worker, definition, blobs, progress)?,
         };
         if !finished.status.is_success() && changes.is_none() {
-            check_sandbox(&files[1]).map_err(io::Error::other)?;
+            check_sandbox(&files[1], dir).map_err(io::Error::other)?;
         }
         for (region, captured) in output.iter_mut().zip(finished.captured) {
             region.len = captured.len;

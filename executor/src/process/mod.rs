@@ -4,6 +4,7 @@
 //!
 //! `backend` runs a task, using the other modules:
 //! - `allowed` parses `--allow-commands`.
+//! - `bubblewrap` finds that program, and `probe` tests whether it works.
 //! - `sandbox` builds the bubblewrap command line, and `seccomp` its system call filter.
 //! - `environment`, `drivers` and `host_directories` provide the mounts.
 //! - `host_files` protects root-owned files if the node runs as root.
@@ -19,6 +20,7 @@
 mod allowed;
 mod attempt;
 mod backend;
+mod bubblewrap;
 #[cfg_attr(
     not(target_os = "linux"),
     expect(dead_code, reason = "there are no processes to limit")
@@ -32,6 +34,7 @@ mod host_directories;
 mod host_files;
 mod network;
 mod persistent_worker;
+mod probe;
 mod proc_file;
 #[cfg_attr(not(target_os = "linux"), path = "processes_stub.rs")]
 mod processes;
@@ -46,9 +49,8 @@ mod trace;
 mod usage;
 mod workspace;
 
-use std::error::Error as _;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -58,15 +60,18 @@ use std::time::Duration;
 use swarm_layers::system_fingerprint;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{
-    ANY_COMMAND, Argument, AttemptStatus, COMMAND_LABEL_PREFIX, ExecutableName, NETWORK_LABEL,
+    ANY_COMMAND, Argument, COMMAND_LABEL_PREFIX, CommandObstacle, ExecutableName, NETWORK_LABEL,
     SYSTEM_LABEL, TRACING_LABEL,
 };
 
 pub use self::allowed::{AllowCommandsFlag, ParseAllowCommandsError};
-use self::attempt::ProcessLimits;
 pub use self::attempt::{LIMIT_CHECK_INTERVAL, NativeCommandAttempt};
 pub use self::backend::{
     MemoryReservation, ProcessBackend, ProcessBackendOptions, ProcessReuseMode,
+};
+pub use self::bubblewrap::{
+    BUBBLEWRAP_BUNDLE_DIRECTORY, BUBBLEWRAP_BUNDLE_LOADER, BUBBLEWRAP_BUNDLE_PROGRAM,
+    find_installed_bubblewrap,
 };
 use self::cgroup::Cgroup;
 pub use self::checkpoint::{CheckpointOptions, CheckpointStore};
@@ -75,9 +80,9 @@ use self::environment::SandboxEnvironment;
 pub use self::host_directories::SandboxHostMount;
 use self::host_directories::resolve;
 pub use self::persistent_worker::PersistentWorker;
+pub use self::probe::{SandboxUnavailable, probe_sandbox};
+pub use self::sandbox::TASK_INPUTS_MOUNT;
 use self::sandbox::{AttemptDirs, Sandbox};
-pub use self::sandbox::{SandboxUnavailable, TASK_INPUTS_MOUNT, probe_sandbox, probe_tracing};
-use self::trace::AccessRecorder;
 pub use self::workspace::{
     BlobLocator, ChangeArchive, LiveAccessLog, PackIndex, WORKER_DIRECTORY, WorkspaceDefinition,
     WorkspaceError, WorkspaceProgram,
@@ -101,6 +106,8 @@ const REDIRECTABLE_REASON: &str = "the path is inside a directory that commands 
 pub struct OfferedCommands {
     /// `None` if native commands are disabled.
     sandbox: Option<Arc<Sandbox>>,
+    /// Why the node does not run every command, with a detail that may be empty.
+    obstacle: Option<(CommandObstacle, String)>,
     /// Whether a command may use the host network if its task requests it.
     pub network: bool,
     /// Host directories that are mounted for a command if its task requests them.
@@ -127,59 +134,56 @@ pub struct SandboxedProgram {
 }
 
 impl OfferedCommands {
-    /// Checks that the sandbox works, if commands are allowed. Logs why they cannot be offered.
+    /// Like [`Self::with_default_policy`], for tasks whose files are in the temporary directory.
     pub fn discover(allowed: AllowCommandsFlag, network: bool) -> Self {
-        if allowed == AllowCommandsFlag::Disabled {
-            if network {
-                tracing::warn!(
-                    "--allow-network has no effect because native commands are disabled"
-                );
-            }
-            return Self {
-                network,
-                ..Self::default()
-            };
-        }
-        match Sandbox::find() {
-            Ok(sandbox) => {
-                if let Some(reason) = &sandbox.tracing_failure {
-                    tracing::warn!(
-                        "this node cannot trace commands, so of `swarm run` and Python it runs only \
-                         jobs with `--no-trace`: {reason}"
-                    );
-                }
-                Self {
-                    sandbox: Some(sandbox),
-                    network,
-                    shared_dirs: Vec::new(),
-                }
-            }
-            Err(error) => {
-                let cause = error
-                    .source()
-                    .map(|source| format!(": {source}"))
-                    .unwrap_or_default();
-                tracing::warn!("native commands are unavailable: {error}{cause}");
-                Self::default()
-            }
-        }
+        Self::with_default_policy(Some(allowed), true, network, &std::env::temp_dir())
     }
 
-    /// Like `discover`, but without `--allow-commands`, native commands are enabled in a closed
-    /// (invitation-only) swarm and disabled in an open one. If this node is a volunteer (an
-    /// untrusted member) that did not enable them explicitly, the protocol core stops advertising
-    /// them.
+    /// Checks that the sandbox can run a task whose files are in `directory`, if commands are
+    /// allowed. Blocks, for up to several minutes on a machine that is stalled.
+    ///
+    /// Without `--allow-commands`, native commands are enabled in a closed (invitation-only) swarm
+    /// and disabled in an open one. If this node is a volunteer (an untrusted member) that did not
+    /// enable them explicitly, the protocol core stops advertising them.
     pub fn with_default_policy(
         allowed: Option<AllowCommandsFlag>,
         closed: bool,
         network: bool,
+        directory: &Path,
     ) -> Self {
-        let default = if closed {
-            AllowCommandsFlag::Any
-        } else {
-            AllowCommandsFlag::Disabled
+        let disabled_by = match allowed {
+            Some(AllowCommandsFlag::Disabled) => Some(CommandObstacle::Disabled),
+            None if !closed => Some(CommandObstacle::OpenSwarm),
+            Some(AllowCommandsFlag::Any) | None => None,
         };
-        Self::discover(allowed.unwrap_or(default), network)
+        if let Some(obstacle) = disabled_by {
+            return Self {
+                obstacle: Some((obstacle, String::new())),
+                network,
+                ..Self::default()
+            };
+        }
+        match Sandbox::find(directory) {
+            Ok(sandbox) => {
+                let tracing_failure = sandbox.tracing_failure.clone();
+                Self {
+                    obstacle: tracing_failure.map(|detail| (CommandObstacle::Untraced, detail)),
+                    sandbox: Some(sandbox),
+                    network,
+                    ..Self::default()
+                }
+            }
+            Err(error) => Self {
+                obstacle: Some(error.obstacle()),
+                ..Self::default()
+            },
+        }
+    }
+
+    /// Why the node does not run every command, with a detail that may be empty.
+    pub fn obstacle(&self) -> Option<(CommandObstacle, &str)> {
+        let (obstacle, detail) = self.obstacle.as_ref()?;
+        Some((*obstacle, detail))
     }
 
     /// Whether native commands are enabled and the sandbox works on this machine.
@@ -226,6 +230,10 @@ impl OfferedCommands {
         {
             labels.push((TRACING_LABEL.to_owned(), String::new()));
         }
+        labels.extend(
+            self.obstacle()
+                .map(|(obstacle, detail)| obstacle.label(detail)),
+        );
         if self.network {
             labels.push((NETWORK_LABEL.to_owned(), String::new()));
         }
@@ -295,7 +303,12 @@ impl SandboxedProgram {
     /// Parses the version from the output of `--version`. Returns an empty string if there is none.
     pub fn version(&self) -> String {
         let output = self
-            .probe(&[Argument::from_static("--version")], None)
+            .probe(
+                &[Argument::from_static("--version")],
+                None,
+                &std::env::temp_dir(),
+                PROBE_TIMEOUT,
+            )
             .map_or_else(|_| String::new(), |(_, output)| output);
         parse_version(&output).unwrap_or_default().to_owned()
     }
@@ -318,28 +331,6 @@ impl SandboxedProgram {
     fn shared_paths(&self) -> impl Iterator<Item = WorkspacePath> {
         let paths = self.shared_dirs.iter().map(|directory| &directory.path);
         paths.filter_map(|path| WorkspacePath::new(path.as_os_str().as_bytes()).ok())
-    }
-
-    /// Runs the program briefly, and returns its status and its combined stdout and stderr.
-    fn probe(
-        &self,
-        args: &[Argument],
-        recorder: Option<Arc<AccessRecorder>>,
-    ) -> io::Result<(AttemptStatus, String)> {
-        let dir = tempfile::tempdir()?;
-        let dirs = AttemptDirs::create(dir.path(), None, None)?;
-        let capture_files = create_capture_files(dir.path())?;
-        let limits = ProcessLimits {
-            run_max: PROBE_TIMEOUT,
-            ..ProcessLimits::for_probe(&dirs)
-        };
-        let mut command = self.command(&dirs, args, &[], &[], limits.memory_bytes_max)?;
-        command.recorder = recorder;
-        command.forbids_network = false;
-        let finished =
-            NativeCommandAttempt::default().run(command, None, &capture_files, &limits)?;
-        let output = |name| fs::read_to_string(dir.path().join(name)).unwrap_or_default();
-        Ok((finished.status, CAPTURE_FILES.map(output).concat()))
     }
 }
 

@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::{self, PipeReader, PipeWriter, Read as _, Seek as _, Write as _, pipe};
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -80,9 +79,8 @@ pub(super) struct SandboxProcesses {
 
 impl SandboxCommand {
     /// Creates a bubblewrap command that inherits neither the node's terminal nor its environment.
-    pub(super) fn new(bwrap: &Path, set_id_bits: SetuidPolicy) -> io::Result<Self> {
+    pub(super) fn new(mut command: Command, set_id_bits: SetuidPolicy) -> io::Result<Self> {
         let ((info, info_writer), (gate_reader, start_gate)) = (pipe()?, pipe()?);
-        let mut command = Command::new(bwrap);
         command.env_clear();
         let filter = File::from(memfd_create("filter", MemfdFlags::CLOEXEC)?);
         let child_fds = [

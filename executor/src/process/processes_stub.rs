@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ pub(super) struct SandboxProcesses {
 }
 
 impl SandboxCommand {
-    pub(super) fn new(_bwrap: &Path, _set_id_bits: SetuidPolicy) -> io::Result<Self> {
+    pub(super) fn new(_command: Command, _set_id_bits: SetuidPolicy) -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

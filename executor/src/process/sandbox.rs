@@ -7,26 +7,22 @@
 //! - Text from a job reaches bubblewrap only as an operand of a known option, or after `--`. The
 //!   source of every mount is chosen by the node or its owner.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::{env, io};
+use std::process::Command;
 
 use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_protocol::{Argument, AttemptStatus, EnvName, EnvValue};
+use swarm_protocol::{Argument, EnvName, EnvValue};
 
-use super::cgroup::Cgroup;
+use super::bubblewrap::Bubblewrap;
 use super::drivers::{DRIVER_DIRECTORY, mount_drivers};
 use super::environment::EnvironmentMountKind;
 #[cfg(target_os = "linux")]
 use super::host_files;
 use super::processes::SandboxCommand;
-use super::trace::AccessRecorder;
 use super::{SYSTEM_BIN_DIRS, SandboxHostMount, SandboxedProgram};
-use crate::spawning::spawn;
 
 /// The bubblewrap options common to all sandboxes.
 const BASE_OPTIONS: [&str; 12] = [
@@ -66,8 +62,6 @@ const INIT_MEMORY_FILES: [&str; 2] = ["/proc/1/mem", "/proc/1/task/1/mem"];
 /// Options that prevent a command from creating user namespaces, in which it would be root and
 /// reach more of the kernel. Requires bubblewrap 0.8.
 const DISABLE_USERNS: [&str; 2] = ["--unshare-user", "--disable-userns"];
-/// The prefix of bubblewrap's error messages.
-const BWRAP_ERROR_PREFIX: &str = "bwrap:";
 /// Top-level directories that are symlinks into `/usr`, or real directories on older systems.
 const SYSTEM_DIRS: [&str; 5] = ["bin", "sbin", "lib", "lib32", "lib64"];
 
@@ -103,55 +97,15 @@ pub const TASK_INPUTS_MOUNT: &str = "/tasks";
 /// Directories that programs expect to be writable.
 pub(super) const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 
-/// Why the command sandbox does not work on this machine.
-#[derive(Debug, thiserror::Error)]
-pub enum SandboxUnavailable {
-    /// Bubblewrap is not installed.
-    #[error("`bwrap` is missing (on Linux: apt install bubblewrap)")]
-    Missing,
-    /// Bubblewrap failed to start.
-    #[error("cannot start `bwrap`")]
-    Start(#[from] io::Error),
-    /// The node runs as root, whose process count only a cgroup can limit, and cannot create one.
-    #[error("this node runs as root but cannot create a cgroup; run it as a dedicated user")]
-    Cgroup(#[source] io::Error),
-    /// Bubblewrap could not create a sandbox, with its error message.
-    #[error("`bwrap` cannot create a sandbox on this machine: {0}")]
-    Refused(String),
-}
-
-/// If a failed command's stderr looks like a bubblewrap error, tests whether sandboxes still work
-/// on this machine. An error means that the machine is at fault, so the task can be retried on
-/// another node.
-pub(crate) fn check_sandbox(stderr: &File) -> Result<(), SandboxUnavailable> {
-    let mut prefix = [0; 8];
-    let read = stderr.read_at(&mut prefix, 0).unwrap_or(0);
-    if prefix[..read].starts_with(BWRAP_ERROR_PREFIX.as_bytes()) {
-        probe_sandbox()
-    } else {
-        Ok(())
-    }
-}
-
-/// Checks whether the command sandbox works on this machine.
-pub fn probe_sandbox() -> Result<(), SandboxUnavailable> {
-    Sandbox::find().map(drop)
-}
-
-/// Returns why commands cannot be traced on this machine, if the sandbox works but that does not.
-pub fn probe_tracing() -> Option<String> {
-    Sandbox::find().ok()?.tracing_failure.clone()
-}
-
 /// The bubblewrap executable and the features that it supports.
 #[derive(Clone, Debug)]
 pub(crate) struct Sandbox {
-    bwrap: PathBuf,
+    pub(super) bwrap: Bubblewrap,
     /// Whether bubblewrap can prevent commands from creating user namespaces.
-    can_disable_userns: bool,
+    pub(super) can_disable_userns: bool,
     /// Whether bubblewrap can mount a directory by descriptor (`--bind-fd`). Requires version 0.10
     /// or a distribution backport.
-    supports_bind_fd: bool,
+    pub(super) supports_bind_fd: bool,
     /// Why commands cannot be traced, if they cannot.
     pub(super) tracing_failure: Option<String>,
 }
@@ -226,64 +180,9 @@ impl AttemptDirs {
 }
 
 impl Sandbox {
-    /// Locates bubblewrap and verifies that it can create a sandbox.
-    pub(super) fn find() -> Result<Arc<Self>, SandboxUnavailable> {
-        let path = env::var_os("PATH").unwrap_or_default();
-        let paths = env::split_paths(&path).chain(SYSTEM_BIN_DIRS.iter().map(PathBuf::from));
-        let bwrap = paths
-            .map(|path| path.join("bwrap"))
-            .find(|bwrap| bwrap.is_file())
-            .ok_or(SandboxUnavailable::Missing)?;
-        Cgroup::remove_stale();
-        if geteuid().is_root() {
-            Cgroup::create().map_err(SandboxUnavailable::Cgroup)?;
-        }
-        let help =
-            spawn(Command::new(&bwrap).arg("--help").stdout(Stdio::piped()))?.wait_with_output()?;
-        let supports_bind_fd = String::from_utf8_lossy(&help.stdout).contains("--bind-fd");
-        let strict = Self {
-            bwrap: bwrap.clone(),
-            can_disable_userns: true,
-            supports_bind_fd,
-            tracing_failure: None,
-        };
-        strict.verify().or_else(|_| {
-            Self {
-                bwrap,
-                can_disable_userns: false,
-                supports_bind_fd,
-                tracing_failure: None,
-            }
-            .verify()
-        })
-    }
-
-    fn verify(mut self) -> Result<Arc<Self>, SandboxUnavailable> {
-        let recorder = Arc::new(AccessRecorder::default());
-        self.tracing_failure = self.run_probe(Some(Arc::clone(&recorder))).err();
-        if self.tracing_failure.is_some() {
-            self.run_probe(None).map_err(SandboxUnavailable::Refused)?;
-        } else if recorder.log(|_, _| false).is_incomplete {
-            self.tracing_failure = Some("the memory of their processes is unreadable".to_owned());
-        }
-        Ok(Arc::new(self))
-    }
-
-    /// Runs a program that does nothing. The error is the message of its failure.
-    fn run_probe(&self, recorder: Option<Arc<AccessRecorder>>) -> Result<(), String> {
-        let program = SandboxedProgram::new(&Arc::new(self.clone()), "/usr/bin/true".into(), false);
-        match program
-            .probe(&[], recorder)
-            .map_err(|error| error.to_string())?
-        {
-            (AttemptStatus::Exited(0), _) => Ok(()),
-            (_, output) => Err(output.trim().chars().take(300).collect()),
-        }
-    }
-
     /// Builds a sandbox command that mounts only `/proc` and `/dev`.
     fn base_command(&self, set_id_bits: SetuidPolicy) -> io::Result<SandboxCommand> {
-        let mut sandboxed = SandboxCommand::new(&self.bwrap, set_id_bits)?;
+        let mut sandboxed = SandboxCommand::new(self.bwrap.command(), set_id_bits)?;
         let command = sandboxed.command.args(BASE_OPTIONS);
         for path in READ_ONLY_PROC_PATHS {
             command.args(["--ro-bind-try", path, path]);

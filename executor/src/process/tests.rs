@@ -8,9 +8,10 @@ use std::time::Duration;
 use swarm_protocol::{Argument, AttemptStatus};
 use swarm_test_support::skip_missing_prerequisite;
 
+use super::attempt::ProcessLimits;
 use super::{
     AllowCommandsFlag, AttemptDirs, CAPTURE_FILES, NativeCommandAttempt, OfferedCommands,
-    ProcessLimits, create_capture_files, parse_version, probe_sandbox,
+    create_capture_files, parse_version, probe_sandbox,
 };
 
 #[test]
@@ -120,7 +121,8 @@ fn commands_are_enabled_by_default_only_in_a_closed_swarm() {
     }
     let are_enabled = |value: Option<&str>, closed| {
         let allowed = value.map(|value| value.parse().unwrap());
-        OfferedCommands::with_default_policy(allowed, closed, false).are_enabled()
+        OfferedCommands::with_default_policy(allowed, closed, false, &std::env::temp_dir())
+            .are_enabled()
     };
     assert!(are_enabled(None, true) && !are_enabled(None, false));
     assert!(are_enabled(Some("any"), false) && !are_enabled(Some("none"), true));

@@ -12,18 +12,20 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 use swarm_api::view::{
-    JobListEntry, ListResponse, NodeDiskSpace, NodeListEntry, NodeState, NodeStatus,
+    JobListEntry, ListResponse, NodeCommandLimitation, NodeDiskSpace, NodeListEntry, NodeState,
+    NodeStatus,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, format_error_chain};
 use swarm_daemon::{
-    AllowCommandsFlag, NodeRuntimeOptions, PORT_DEFAULT, SandboxUnavailable, SavedNodeSettings,
-    check_data_dir, check_port, probe_protections, probe_sandbox, to_socket, to_sockets,
+    NodeRuntimeOptions, PORT_DEFAULT, SavedNodeSettings, check_data_dir, check_port,
+    probe_commands, probe_protections, to_socket, to_sockets,
 };
 use swarm_executor::WasmHostKernelProtections;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::args::{self, GlobalArgs};
+use super::node::node_dir;
 use super::output::{TableRow, format_bytes, format_short_duration, print_list, sanitize};
 use super::start::runtime_options;
 
@@ -116,14 +118,16 @@ pub(super) async fn doctor(
     global: &GlobalArgs,
     start: args::StartNodeArgs,
 ) -> Result<(), ApiError> {
+    let has_data_flag = start.data.is_some();
     let options = runtime_options(global, start)?;
-    let client = RemoteNodeClient::new(&options.data);
+    // The default may be the system service's node.
+    let client = match has_data_flag {
+        true => RemoteNodeClient::new(&options.data),
+        false => RemoteNodeClient::new(&node_dir(global)?),
+    };
     let mut checks = vec![data_dir_check(&options.data)];
     checks.extend(check_disk_space(&options.data));
-    checks.extend([
-        check_wasm_sandbox(&options),
-        check_native_commands(&options),
-    ]);
+    checks.push(check_wasm_sandbox(&options));
     checks.extend(match client.status().await {
         Ok(status) => check_running_node(&client, &status, &options).await,
         Err(failure) if failure.code == ErrorCode::Unreachable && failure != client.silent() => {
@@ -231,57 +235,40 @@ fn check_wasm_sandbox(options: &NodeRuntimeOptions) -> DoctorCheckResult {
     }
 }
 
-/// Checks whether tasks can run this machine's native programs in a sandbox.
-fn check_native_commands(options: &NodeRuntimeOptions) -> DoctorCheckResult {
+/// Reports which native commands the running node runs, as it says itself.
+async fn check_commands_of_node(
+    client: &RemoteNodeClient,
+    status: &NodeStatus,
+) -> Option<DoctorCheckResult> {
+    let nodes = client.nodes().await.ok()?.items;
+    let node = nodes.into_iter().find(|node| node.id == status.node)?;
+    Some(commands_result("the node", node.command_limitation))
+}
+
+/// Runs the test that a node would run when it starts.
+fn probe_commands_without_node(options: &NodeRuntimeOptions) -> DoctorCheckResult {
+    let is_writable = |it: &&Path| rustix::fs::access(*it, rustix::fs::Access::WRITE_OK).is_ok();
+    let existing = options.data.ancestors().find(|it| it.exists());
+    let directory = existing
+        .filter(is_writable)
+        .map_or_else(std::env::temp_dir, Path::to_owned);
+    let offered = probe_commands(options, !options.open, &directory);
+    let limitation = offered
+        .obstacle()
+        .map(|(it, detail)| NodeCommandLimitation::new(it, detail));
+    commands_result("a node here", limitation)
+}
+
+fn commands_result(subject: &str, limitation: Option<NodeCommandLimitation>) -> DoctorCheckResult {
     const NAME: &str = "commands";
-    let error = match probe_sandbox() {
-        Ok(()) if let Some(reason) = swarm_daemon::probe_tracing() => {
-            return DoctorCheckResult::warning(
-                NAME,
-                format!(
-                    "commands cannot be traced, so jobs need `--no-trace` to run here: {reason}"
-                ),
-                "allow `ptrace`: check the sysctl kernel.yama.ptrace_scope, and the service's or container's seccomp profile",
-            );
-        }
-        Ok(()) => {
-            return DoctorCheckResult::ok(
-                NAME,
-                "sandbox available; enabled on a trusted node of a closed swarm, or with --allow-commands",
-            );
-        }
-        // An unavailable sandbox is a problem only if the user explicitly enabled native commands
-        // with --allow-commands.
-        Err(error) if options.commands != Some(AllowCommandsFlag::Any) => {
-            return DoctorCheckResult::ok(
-                NAME,
-                format!(
-                    "native commands are unavailable: {}",
-                    format_error_chain(&error)
-                ),
-            );
-        }
-        Err(error) => error,
+    let Some(limitation) = limitation else {
+        return DoctorCheckResult::ok(NAME, format!("{subject} runs commands in a sandbox"));
     };
-    let next = match error {
-        SandboxUnavailable::Missing => {
-            "install bubblewrap, for example with `sudo apt install bubblewrap`"
-        }
-        SandboxUnavailable::Cgroup(_) => {
-            "start the node as a non-root user with `sudo -u USER swarm start …`"
-        }
-        _ => {
-            "on Ubuntu, install the Debian package of swarm, which has an AppArmor profile, or run `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`"
-        }
-    };
-    DoctorCheckResult::warning(
-        NAME,
-        format!(
-            "native commands are disabled: {}",
-            format_error_chain(&error)
-        ),
-        next,
-    )
+    let found = format!("{subject} {}", limitation.summary());
+    match limitation.is_intended {
+        true => DoctorCheckResult::ok(NAME, found),
+        false => DoctorCheckResult::warning(NAME, found, limitation.remedy),
+    }
 }
 
 /// Runs the checks for when no node is running: whether one could listen and join the swarm.
@@ -292,10 +279,14 @@ async fn check_stopped_node(options: &NodeRuntimeOptions) -> Vec<DoctorCheckResu
         format!("not running at {data}"),
         format!("run `swarm start --data {data}` to start a node"),
     );
-    [node, check_listen_port(options)]
-        .into_iter()
-        .chain(check_bootstrap(&options.bootstrap).await)
-        .collect()
+    [
+        probe_commands_without_node(options),
+        node,
+        check_listen_port(options),
+    ]
+    .into_iter()
+    .chain(check_bootstrap(&options.bootstrap).await)
+    .collect()
 }
 
 fn check_listen_port(options: &NodeRuntimeOptions) -> DoctorCheckResult {
@@ -372,10 +363,9 @@ async fn check_running_node(
     status: &NodeStatus,
     options: &NodeRuntimeOptions,
 ) -> Vec<DoctorCheckResult> {
-    let mut checks = vec![
-        check_node_storage(status),
-        check_listen_addresses(&status.addresses),
-    ];
+    let mut checks = Vec::from_iter(check_commands_of_node(client, status).await);
+    checks.push(check_node_storage(status));
+    checks.push(check_listen_addresses(&status.addresses));
     checks.extend(check_version(status));
     if status.removed {
         checks.push(DoctorCheckResult::problem(

@@ -1,6 +1,7 @@
 //! Commands for jobs and nodes: `swarm ls`, `show`, `wait`, `cancel`, `status`, `nodes` and
 //! `drain`.
 
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use swarm_api::view::{
     DRAINED_SCHEMA, JobDetail, JobStageSummary, NODE_SCHEMA, NodeRole, STATUS_SCHEMA,
     TaskListEntry, TaskRangeListEntry, parse_hash,
 };
+use swarm_api::view::{NodeListEntry, NodeState};
 use swarm_api::{ApiError, ErrorCode, UNKNOWN_JOB_PREFIX, resolve_node};
 use swarm_client::SwarmClient;
 use swarm_client::delivery::abbreviate_item;
@@ -265,7 +267,41 @@ pub(super) async fn status(client: &SwarmClient, global: &GlobalArgs) -> Result<
 
 /// Runs `swarm nodes`.
 pub(super) async fn nodes(client: &SwarmClient, global: &GlobalArgs) -> Result<(), ApiError> {
-    output::print_list(global.output, &client.nodes().await?)
+    let nodes = client.nodes().await?;
+    output::print_list(global.output, &nodes)?;
+    if global.output == output::CliOutputFormat::Table {
+        print_command_limitations(&nodes.items);
+    }
+    Ok(())
+}
+
+/// Names the live nodes that cannot run every command although they are meant to, with the remedy.
+fn print_command_limitations(nodes: &[NodeListEntry]) {
+    let mut names = BTreeMap::<_, Vec<_>>::new();
+    for node in nodes
+        .iter()
+        .filter(|it| it.state == NodeState::Alive && it.slots > 0)
+    {
+        if let Some(limitation) = node
+            .command_limitation
+            .as_ref()
+            .filter(|it| !it.is_intended)
+        {
+            let key = (limitation.summary(), &limitation.remedy);
+            names.entry(key).or_default().push(node.name.clone());
+        }
+    }
+    for ((summary, remedy), names) in names {
+        let subject = match &names[..] {
+            [name] => name.clone(),
+            names => format!("each of {}", display::abbreviate_list(names)),
+        };
+        stderr_line!(
+            "warning: {} {}\nhint: {remedy}",
+            sanitize(&subject),
+            sanitize(&summary)
+        );
+    }
 }
 
 /// Runs `swarm drain`.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use schemars::JsonSchema;
 use serde::Serialize;
+use swarm_api::view::RunnableCommands;
 use swarm_client::replication::{describe_missing_space, describe_progress};
 
 use super::excluded_nodes::describe_excluded_nodes;
@@ -76,6 +77,7 @@ impl TableRow for NodeListEntry {
         "ROLE",
         "INVITED BY",
         "FREE/SLOTS",
+        "COMMANDS",
         "SPEED",
         "MEMORY",
         "FREE DISK",
@@ -92,6 +94,7 @@ impl TableRow for NodeListEntry {
         "ROLE",
         "LINK",
         "SPEED",
+        "COMMANDS",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -112,6 +115,15 @@ impl TableRow for NodeListEntry {
                 .unwrap_or_default()
                 .into(),
             format!("{}/{}", self.slots_free, self.slots),
+            match self.command_limitation.as_ref().map(|it| it.runs) {
+                // Nothing is known about a node that has not been seen.
+                None if self.version.is_empty() => "",
+                None => "yes",
+                Some(RunnableCommands::None) => "no",
+                Some(RunnableCommands::InPlace) => "no sandbox",
+                Some(RunnableCommands::Untraced) => "untraced",
+            }
+            .into(),
             self.speed.map(format_speed).unwrap_or_default(),
             format_bytes(self.memory_bytes),
             self.disk
@@ -656,9 +668,9 @@ mod tests {
     fn piped_table_has_plain_columns() {
         let nodes = ListResponse::new(NODES_SCHEMA, vec![node("anna"), node("")]);
         assert_snapshot!(format_list(CliOutputFormat::Table, &nodes, None).unwrap(), @r"
-        ID            NAME  STATE  LINK      ROLE  INVITED-BY  FREE/SLOTS  SPEED  MEMORY   FREE-DISK  VERSION  HEARD  ADDRESS
-        abababababab  anna  alive  over vps  -     -           3/4         25%    24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
-        abababababab  -     alive  over vps  -     -           3/4         25%    24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
+        ID            NAME  STATE  LINK      ROLE  INVITED-BY  FREE/SLOTS  COMMANDS  SPEED  MEMORY   FREE-DISK  VERSION  HEARD  ADDRESS
+        abababababab  anna  alive  over vps  -     -           3/4         yes       25%    24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
+        abababababab  -     alive  over vps  -     -           3/4         yes       25%    24.0GiB  -          0.1.0    1m     /ip4/127.0.0.1/tcp/4001
         ");
     }
 

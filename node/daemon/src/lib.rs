@@ -34,10 +34,10 @@ pub use network::{
 pub use runner::{AllowedDirectory, ParseAllowedDirectoryError};
 pub use runtime::data_dir::{archive_node_data, check as check_data_dir};
 pub use runtime::lock::{DataDirLockHolder, is_data_dir_locked};
-pub use runtime::{NodeRuntime, NodeRuntimeOptions, NodeStartError};
+pub use runtime::{NodeRuntime, NodeRuntimeOptions, NodeStartError, probe_commands};
 pub use saved_settings::{SavedLabelChange, SavedNodeSettings};
 pub use supervisor::FatalServiceError;
 pub use swarm_executor::{
     AllowCommandsFlag, ParseAllowCommandsError, SandboxUnavailable, TaskPriority,
-    probe_protections, probe_sandbox, probe_tracing, run_wasm_host_if_requested,
+    probe_protections, probe_sandbox, run_wasm_host_if_requested,
 };

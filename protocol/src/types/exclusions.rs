@@ -246,7 +246,7 @@ impl ExclusionReason {
 
 impl NodeRecord {
     /// Whether the node offers any native command.
-    pub(super) fn runs_commands(&self) -> bool {
+    pub fn runs_commands(&self) -> bool {
         let mut labels = self.labels.keys();
         labels.any(|label| label.starts_with(COMMAND_LABEL_PREFIX))
     }

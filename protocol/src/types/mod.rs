@@ -2,6 +2,7 @@
 
 mod checkpoint;
 pub mod codec;
+mod command_obstacle;
 mod commands;
 mod constraints;
 mod dependencies;
@@ -38,6 +39,7 @@ mod write;
 
 pub(crate) use self::checkpoint::CHECKPOINTED_TASKS_MAX;
 pub use self::checkpoint::{Checkpoint, CheckpointPolicy, CheckpointPosition, CheckpointSet};
+pub use self::command_obstacle::{COMMAND_OBSTACLE_LABEL, CommandObstacle};
 pub use self::commands::{
     ANY_COMMAND, COMMAND_LABEL_PREFIX, DIRECTORY_LABEL_PREFIX, ExecutableName, InvalidCommandName,
     NETWORK_LABEL, RESOURCE_LABEL_PREFIX, TRACING_LABEL, check_command,

@@ -277,7 +277,7 @@ impl fmt::Display for UnmetRequirement {
             }
             Self::NativeCommands { nodes } => write!(
                 f,
-                "{} support for native commands (run `swarm doctor` there to see why)",
+                "{} support for native commands (`swarm nodes` says why)",
                 format_nodes_lack(nodes)
             ),
             Self::Environment { mismatches } => write!(

@@ -6,6 +6,7 @@
 
 mod admission;
 mod blobs;
+mod commands;
 mod events;
 mod exclusions;
 mod explanation;
@@ -32,6 +33,7 @@ pub use self::blobs::{
     BlobHashes, BlobInfo, BlobListEntry, BlobPresence, COLLECTED_SCHEMA, GcReport, STORED_SCHEMA,
     VERIFIED_SCHEMA,
 };
+pub use self::commands::{NodeCommandLimitation, RunnableCommands};
 pub use self::events::{EVENTS_SCHEMA, StageTaskRange, StateChangeEventView};
 pub use self::exclusions::{ExcludedNode, ExcludedNodesReport};
 pub use self::explanation::{

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_bytes::ByteBuf;
 use swarm_api::display::{sanitize, short_hex};
+use swarm_api::view::{NodeListEntry, RunnableCommands};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::delivery::{CommandLabel, DeliveryPlan, HaltRule, WorkspaceJob};
 use swarm_client::environment::{EnvironmentSummary, record_images};
@@ -50,7 +51,7 @@ impl<'a> CommandJobBuilder<'a> {
         check_checkpoint(args, &captured)?;
         check_reuse(args, &captured)?;
         let machines = if args.on_all {
-            machines_with_slots(target)?
+            machines_that_run_commands(args, target)?
         } else {
             Vec::new()
         };
@@ -267,18 +268,36 @@ fn check_reuse(args: &RunArgs, captured: &CapturedCommands) -> Result<(), ApiErr
         .hint("leave out `--reuse`; `swarm retry JOB --failed` reruns only what has failed"))
 }
 
-/// Returns the targets of `--on-all`, and reports the nodes that run no tasks.
-fn machines_with_slots(target: &RunTarget) -> Result<Vec<RunOnAllTarget>, ApiError> {
-    let nodes = target.nodes.iter().cloned();
-    let (workers, idle): (Vec<_>, Vec<_>) = nodes.partition(|node| node.slots > 0);
+/// Returns the targets of `--on-all`, and reports the nodes that cannot run the command.
+fn machines_that_run_commands(
+    args: &RunArgs,
+    target: &RunTarget,
+) -> Result<Vec<RunOnAllTarget>, ApiError> {
+    let obstacle_of = |node: &NodeListEntry| {
+        if node.slots == 0 {
+            return Some("has `--slots 0`".to_owned());
+        }
+        let limitation = node.command_limitation.as_ref()?;
+        let is_able = match limitation.runs {
+            RunnableCommands::Untraced => args.no_trace,
+            RunnableCommands::None | RunnableCommands::InPlace => false,
+        };
+        (!is_able).then(|| limitation.summary())
+    };
+    let mut workers = Vec::new();
+    for node in &target.nodes {
+        match obstacle_of(node) {
+            Some(obstacle) => {
+                let (name, obstacle) = (sanitize(&node.name), sanitize(&obstacle));
+                stderr_line!("warning: skipping the node {name}, which {obstacle}");
+            }
+            None => workers.push(node.clone()),
+        }
+    }
     if workers.is_empty() {
-        let message = "no node can run the command: every node has `--slots 0`";
+        let message = "no node can run the command";
         return Err(ApiError::new(ErrorCode::NeverRunnable, message)
             .hint("run `swarm nodes` to check the nodes"));
-    }
-    for node in idle {
-        let name = sanitize(&node.name);
-        stderr_line!("warning: skipping the node {name}, which has `--slots 0`");
     }
     RunOnAllTarget::all_alive(&workers)
 }

@@ -104,9 +104,12 @@ fn flags_override_environment_which_overrides_config_file() {
         );
         let seen = dir.swarm(&["nodes", "-o", "json"]).finish().json()["items"][0].clone();
         node.stop_gracefully();
-        assert_eq!(
-            (&seen["name"], &seen["labels"][0]),
-            (&"anna".into(), &"zone=a".into())
+        assert_eq!(seen["name"], "anna");
+        assert!(
+            seen["labels"]
+                .as_array()
+                .unwrap()
+                .contains(&"zone=a".into())
         );
         seen["slots"].as_u64().unwrap()
     };

@@ -37,9 +37,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use swarm_api::view::NodeCommandLimitation;
 use swarm_executor::{AllowCommandsFlag, OfferedCommands};
 use swarm_protocol::admission::SecretsRefused;
 use swarm_protocol::{
@@ -514,15 +515,33 @@ fn limit_memory(options: &mut NodeRuntimeOptions) {
     }
 }
 
+/// Tests which commands a node with these options can run if its files are in `directory`, as a node
+/// does when it starts. Blocks.
+pub fn probe_commands(
+    options: &NodeRuntimeOptions,
+    is_swarm_closed: bool,
+    directory: &Path,
+) -> OfferedCommands {
+    let (allowed, network) = (options.commands, options.allow_network);
+    OfferedCommands::with_default_policy(allowed, is_swarm_closed, network, directory)
+}
+
 /// Finds out what the node can offer to tasks, and adds the labels that announce it.
 async fn discover_capabilities(
     options: &mut NodeRuntimeOptions,
     is_swarm_closed: bool,
 ) -> (OfferedCommands, GenericResources) {
-    let (allowed, network) = (options.commands, options.allow_network);
+    let probed = options.clone();
     let mut offered =
-        blocking(move || OfferedCommands::with_default_policy(allowed, is_swarm_closed, network))
-            .await;
+        blocking(move || probe_commands(&probed, is_swarm_closed, &probed.data)).await;
+    if let Some((obstacle, detail)) = offered.obstacle() {
+        let limitation = NodeCommandLimitation::new(obstacle, detail);
+        if !limitation.is_intended {
+            tracing::warn!("this node {}; {}", limitation.summary(), limitation.remedy);
+        } else if options.allow_network && !offered.are_enabled() {
+            tracing::warn!("--allow-network has no effect because native commands are disabled");
+        }
+    }
     share_directories(&mut offered, &options.folders, &options.data);
     let generic_resources = GenericResources::discover(&options.resources);
     let secret_labels = options

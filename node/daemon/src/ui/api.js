@@ -12,6 +12,7 @@
  * @typedef {{ capacity_bytes: number, used_bytes: number, available_bytes: number }} DiskSpace
  * @typedef {{ id: string, name: string, state: string, slots: number, slots_free: number, version: string, address: string,
  *   last_seen_ago_ms: number, memory_bytes: number, disk?: DiskSpace, arch: string, labels: string[],
+ *   command_limitation?: { runs: string, reason: string, remedy: string, is_intended: boolean },
  *   role?: string, pause?: { reason: string, description: string } }} Member
  * @typedef {{ job: string, stage: number, first: number, last: number, tasks: number, failed: number, ago_ms: number,
  *   duration_ms?: number, busy_ms: number }} Run

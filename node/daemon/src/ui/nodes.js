@@ -59,6 +59,12 @@ function stateBadge(node) {
     : h(`span.state.${node.state}`, null, node.state);
 }
 
+/** @param {import('./api.js').Member} node */
+function commandSupport(node) {
+  if (!node.command_limitation) return node.version ? 'yes' : '';
+  return { in_place: 'no sandbox', untraced: 'untraced' }[node.command_limitation.runs] ?? 'no';
+}
+
 function headline() {
   const count = (/** @type {string} */ state) => live.nodes.filter((node) => node.state === state).length;
   const others = ['suspect', 'draining', 'down', 'left'].filter(count).map((state) => `${count(state)} ${state}`);
@@ -99,9 +105,13 @@ function detail(node, running, timeline) {
     h('dl', null,
       row('Paused', node.pause?.description),
       row('Capacity', `${pluralize(node.slots, 'slot')}, ${bytes(node.memory_bytes)} of memory each`),
+      row('Role', node.role),
+      row('Commands', commandSupport(node)),
+      row('Reason', node.command_limitation?.reason),
+      row('Remedy', node.command_limitation?.remedy),
       row('Disk', node.disk && `${bytes(node.disk.used_bytes)} used of ${bytes(node.disk.capacity_bytes)}, ${bytes(node.disk.available_bytes)} available`),
       row('Architecture', node.arch),
-      row('Labels', node.labels.filter((label) => !label.startsWith('system-fingerprint=')).join(', ')),
+      row('Labels', node.labels.filter((label) => !/^(system-fingerprint|commands-limited)=/.test(label)).join(', ')),
       row('Version', node.version),
       isLocal && row('Storage', `${bytes(status.blob_bytes)} of files, ${pluralize(status.jobs, 'job')}`),
       isLocal && row('Transferred', `${bytes(status.transfers.sent_bytes)} out, ${bytes(status.transfers.received_bytes)} in`),
@@ -114,10 +124,11 @@ function detail(node, running, timeline) {
 /** @param {HTMLElement} list @param {string | undefined} selected */
 function table(list, selected) {
   return h('table', null,
-    h('thead', null, h('tr', null, ['Node', 'State', 'Slots', 'Memory', 'Free disk', 'Architecture', 'Version', 'Last seen'].map((title) => h('th', { scope: 'col' }, title)))),
+    h('thead', null, h('tr', null, ['Node', 'State', 'Commands', 'Slots', 'Memory', 'Free disk', 'Architecture', 'Version', 'Last seen'].map((title) => h('th', { scope: 'col' }, title)))),
     h('tbody', null, virtualRows(list.querySelector('tbody'), live.nodes, (node) => h('tr', { key: node.id, 'aria-selected': node.id === selected && 'true' },
       h('td', null, h('a', { href: `#/nodes/${node.id}` }, node.name)),
       h('td', null, stateBadge(node)),
+      h('td', { title: node.command_limitation?.reason }, commandSupport(node)),
       h('td.number', null, number(node.slots)),
       h('td.number', null, bytes(node.memory_bytes)),
       h('td.number', null, node.disk && bytes(node.disk.available_bytes)),

@@ -1,7 +1,9 @@
 //! Builds the API responses about the members of the swarm.
 
 use crate::core::clock::unix_ms;
+use swarm_api::view::NodeCommandLimitation;
 use swarm_api::view::{NodeDiskSpace, NodeListEntry, NodePause, NodeState};
+use swarm_protocol::admission::Role;
 use swarm_protocol::admission::{Roster, RosterEntry};
 use swarm_protocol::{MemberView, NodeSpeed, Time};
 
@@ -43,6 +45,9 @@ pub(in crate::api) fn node_item(
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect(),
+        command_limitation: record
+            .command_obstacle(standing.is_some_and(|it| it.role == Some(Role::Volunteer)))
+            .map(|(obstacle, detail)| NodeCommandLimitation::new(obstacle, detail)),
         link: None,
         role: standing.map(|standing| standing.role.into()),
         invited_by: standing.map(|standing| standing.invited_by.to_hex()),
