@@ -522,6 +522,9 @@ pub enum UserRequestRejection {
     /// resubmitting.
     #[error("only {have} of {need} replicas confirmed the write in time")]
     TooFewReplicas { have: usize, need: usize },
+    /// This node is temporary, so its own copy of a job does not count.
+    #[error("this node is temporary, and no permanent node is reachable to store the job")]
+    NoPermanentNode,
     /// The other nodes cannot store the replicas of the job's inputs, or of the results that its
     /// attached client was to receive.
     #[error(

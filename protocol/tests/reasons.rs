@@ -148,6 +148,7 @@ fn arbiter_report(
         delays: vec![],
         blocked: TaskIndexSetSummary::default(),
         blocked_by: None,
+        lacks_majority: false,
         leases: vec![],
         recording: 0,
         avoids: vec![],

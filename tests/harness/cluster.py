@@ -84,6 +84,7 @@ class NodeOptions:
         slots: How many tasks it runs at once.
         flags: Further flags of `swarm start`.
         is_volunteer: Whether it joins as a volunteer.
+        is_temporary: Whether it joins as a temporary node.
         mounts: For paths that differ on this node, the directory that it sees there.
         wrapper: Words that run the node's command on a machine of its own.
     """
@@ -92,6 +93,7 @@ class NodeOptions:
     slots: int = SLOTS_PER_NODE
     flags: tuple[str, ...] = ()
     is_volunteer: bool = False
+    is_temporary: bool = False
     mounts: dict[str, pathlib.Path] = dataclasses.field(default_factory=dict)
     wrapper: tuple[str, ...] = ()
 
@@ -136,10 +138,16 @@ class Cluster:
 
     def start(self, nodes: Sequence[NodeOptions]) -> None:
         """Start the nodes, and wait until the first sees them all."""
-        self._nodes = {node.name: node for node in nodes}
+        self._nodes[nodes[0].name] = nodes[0]
         self._start_node(nodes[0])
-        for node in nodes[1:]:
+        self.add(nodes[1:])
+
+    def add(self, nodes: Sequence[NodeOptions]) -> None:
+        """Invite and start further nodes, and wait until the first sees them all."""
+        for node in nodes:
+            self._nodes[node.name] = node
             role = ["--volunteer"] if node.is_volunteer else []
+            role += ["--temporary"] if node.is_temporary else []
             invitation = self.query("invite", *role, "-o", "id")
             self._start_node(node, "--bootstrap", invitation.strip())
         self._wait_until("all nodes are alive", self._has_all_nodes)
@@ -148,6 +156,21 @@ class Cluster:
         """Kill the nodes, whose sandboxes end with them."""
         for process in self._processes.values():
             _kill_group(process)
+
+    def process_ids(self, name: str) -> list[int]:
+        """Return a node's process and all its descendants, parents first."""
+        found = [self._processes[name].pid]
+        for parent in found:
+            for children in pathlib.Path(f"/proc/{parent}").glob("task/*/children"):
+                with contextlib.suppress(OSError):
+                    found += map(int, children.read_text().split())
+        return found
+
+    def wait_for_exit(self, name: str) -> int:
+        """Wait for a node that is stopping, and return its exit code."""
+        exit_code = self._processes[name].wait(START_TIMEOUT_SECONDS)
+        del self._processes[name]
+        return exit_code
 
     def open_files(self, name: str) -> list[str]:
         """Return what the descriptors of a node's process refer to."""
@@ -200,6 +223,15 @@ class Cluster:
         """Cancel the jobs that are running."""
         for job in self.jobs("--state", "running"):
             self.query("cancel", job["id"])
+
+    def wait_until_down(self, names: Sequence[str]) -> None:
+        """Wait until the first running node has noticed that these have failed."""
+
+        def are_down() -> bool:
+            nodes = json.loads(self.query("nodes", "-o", "json"))["items"]
+            return set(names) <= {it["name"] for it in nodes if it["state"] == "down"}
+
+        self._wait_until(f"{names} are down", are_down)
 
     def wait_for_no_running_job(self) -> None:
         """Wait until every job has finished."""

@@ -242,7 +242,7 @@ impl Roster {
 
     /// Which of its admissions of temporary nodes `by` has declared expired.
     pub(super) fn expired_admissions(&self, by: NodeId) -> Option<&ExpiredAdmissions> {
-        self.statement(by, EXPIRY_SUBJECT)?.expired.as_ref()
+        self.statement(by, EXPIRY_SUBJECT)?.expired.as_deref()
     }
 
     /// Whether `statement` is an admission that its signer `by` has declared expired.

@@ -94,7 +94,7 @@ pub struct SignedRosterChange {
     /// Set in the one statement of each signer that has no real subject. A later `round` of it
     /// replaces an earlier one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expired: Option<ExpiredAdmissions>,
+    pub expired: Option<Box<ExpiredAdmissions>>,
     /// Ed25519 signature over `SIGNING_CONTEXT`, the swarm id, the subject and the other fields.
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
@@ -130,7 +130,7 @@ impl SignedRosterChange {
 
     /// Verifies that `by` signed the statement with `about` as its subject.
     pub fn is_signed_by(&self, by: NodeId, swarm: SwarmId, about: NodeId) -> bool {
-        let exceptions = self.expired.as_ref().map_or(0, |it| it.except.len());
+        let exceptions = self.expired.as_deref().map_or(0, |it| it.except.len());
         self.name.len() <= NAME_BYTES_MAX
             && exceptions <= STATEMENTS_MAX
             && is_signed(

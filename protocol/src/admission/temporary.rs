@@ -38,7 +38,7 @@ impl NodeAdmissionState {
         let previous = self.roster.statement(self.me, EXPIRY_SUBJECT);
         let statement = SignedRosterChange {
             round: previous.map_or(0, |it| it.round.saturating_add(1)),
-            expired: Some(expired),
+            expired: Some(Box::new(expired)),
             ..SignedRosterChange::default()
         };
         self.issue_statement(EXPIRY_SUBJECT, statement);

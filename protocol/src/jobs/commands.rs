@@ -74,6 +74,12 @@ impl JobTable {
         if cx.record().draining {
             return Err(UserRequestRejection::Draining);
         }
+        let mut storage_nodes = cx.storage_nodes(PlacementKey::of_job(signed.id()));
+        let is_cut_off = !cx.is_permanent(cx.me()) && storage_nodes.next().is_none();
+        // A follow-up job has no user to tell, so it waits.
+        if is_cut_off && cx.is_startup_complete() && spec.options.origin.is_none() {
+            return Err(UserRequestRejection::NoPermanentNode);
+        }
         if !self.jobs.contains_key(&signed.id()) {
             cx.check_swarm_supports(spec.version)?;
             self.check_capacity(signed, &spec)?;

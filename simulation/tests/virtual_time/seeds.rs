@@ -115,7 +115,7 @@ fn failing_run_is_shrunk() {
 }
 
 /// The scenarios of one seed: several swarm sizes, and each optional mode.
-fn every_mode(seed: u64) -> [SimScenario; 12] {
+fn every_mode(seed: u64) -> [SimScenario; 13] {
     let with_nodes = |nodes| SimScenario::new(seed, nodes);
     [
         with_nodes(1),
@@ -153,6 +153,10 @@ fn every_mode(seed: u64) -> [SimScenario; 12] {
         },
         SimScenario {
             dynamic_tasks: true,
+            ..with_nodes(5)
+        },
+        SimScenario {
+            temporary_nodes: true,
             ..with_nodes(5)
         },
     ]

@@ -66,6 +66,10 @@ pub(super) fn core_api_error(error: &ProtocolCoreCommandError) -> ApiError {
             ErrorCode::Failed,
             "check the nodes and their disk space with `swarm df`; the job may still run, see `swarm ls`",
         ),
+        ProtocolCoreCommandError::Refused(UserRequestRejection::NoPermanentNode) => (
+            ErrorCode::Failed,
+            "start a permanent node; `swarm nodes` shows the roles",
+        ),
         ProtocolCoreCommandError::Refused(UserRequestRejection::InsufficientSpace { .. }) => (
             ErrorCode::Failed,
             "run `swarm df` to see the disk usage, and `swarm prune` to remove finished jobs; an attached `swarm run` or `swarm submit --get` works without replicas",

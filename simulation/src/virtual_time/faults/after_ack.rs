@@ -47,6 +47,10 @@ impl SimWorld {
         if !self.in_fault_phase {
             return;
         }
+        // The end of an allocation takes the place of this wipe, which needs three replicas.
+        if !self.temporary_nodes().is_empty() {
+            return self.start_clients();
+        }
         let nodes = self.machines.len();
         let is_connected = self.is_fully_connected();
         if is_connected && self.now() >= until {
