@@ -361,8 +361,14 @@ impl NodeAdmissionState {
         now_unix_ms: u64,
     ) -> Result<AdmittedPeer, NodeAdmissionError> {
         let has_lost_records = matches!(&handshake.credential, HandshakeCredential::Pass(pass) if self.has_lost_records(peer, pass));
+        // An inviter that dials this node is checked before it has sent a pass with its swarm's id.
+        let is_awaited_inviter =
+            !self.is_established() && self.code.is_some_and(|code| code.is_issued_by(peer));
         let is_own_swarm = |swarm: SwarmId| {
-            !self.roster.is_closed() || self.is_same_swarm(swarm) || has_lost_records
+            !self.roster.is_closed()
+                || self.is_same_swarm(swarm)
+                || has_lost_records
+                || is_awaited_inviter
         };
         if !handshake.swarm.is_none_or(is_own_swarm) {
             return Err(NodeAdmissionError::OtherSwarm);

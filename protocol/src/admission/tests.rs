@@ -311,6 +311,83 @@ fn pass_is_accepted_only_if_its_signer_is_trusted() {
 }
 
 #[test]
+fn invited_node_accepts_a_connection_only_from_its_inviter() {
+    let mut inviter = closed(1);
+    let [member] = admit_new(&mut inviter, [2]);
+    let mut invited = closed(3);
+    invited.code = Some(invite(&mut inviter, Role::Trusted, 1));
+    let check = |listener: &NodeAdmissionState, dialer: &NodeAdmissionState| {
+        let checked = listener.check_handshake(dialer.me, &dialer.handshake(listener.me), NOW);
+        checked.map(|peer| peer.role)
+    };
+
+    assert_eq!(check(&invited, &inviter), Ok(Role::Trusted));
+    assert_eq!(
+        check(&invited, &member),
+        Err(NodeAdmissionError::OtherSwarm)
+    );
+    admit_new(&mut invited, [4]);
+    assert_eq!(
+        check(&invited, &inviter),
+        Err(NodeAdmissionError::OtherSwarm)
+    );
+}
+
+/// A founder with a temporary node, whose admission has expired.
+fn with_expired_temporary_node() -> (NodeAdmissionState, NodeAdmissionState) {
+    let mut founder = closed(1);
+    let code = invite(&mut founder, Role::Temporary, 1);
+    let temporary = enter(&mut founder, closed(2), code).unwrap();
+    assert_eq!(founder.role(node(2)), Some(Role::Temporary));
+    founder.expire_admissions(&BTreeSet::from([node(2)]));
+    (founder, temporary)
+}
+
+#[test]
+fn expiry_is_no_removal_and_survives_an_old_roster() {
+    let (mut founder, temporary) = with_expired_temporary_node();
+    founder.merge_roster(temporary.roster());
+
+    assert_eq!(founder.role(node(2)), None);
+    assert!(!founder.roster().is_removed(node(2)));
+}
+
+#[test]
+fn expired_node_returns_while_its_invitation_lasts() {
+    let (mut founder, temporary) = with_expired_temporary_node();
+    let handshake = temporary.handshake(founder.me);
+
+    let too_late = founder.check_handshake(node(2), &handshake, NOW + 2 * HOUR);
+    assert_eq!(too_late.unwrap_err(), NodeAdmissionError::InvitationExpired);
+    founder.admit(node(2), &handshake, NOW).unwrap();
+    assert_eq!(founder.role(node(2)), Some(Role::Temporary));
+}
+
+#[test]
+fn expired_admissions_do_not_fill_the_roster() {
+    let mut founder = closed(1);
+    let code = invite(&mut founder, Role::Temporary, 100);
+    for byte in 2..50 {
+        let handshake = handshake_with(HandshakeCredential::Invitation(code.secret()));
+        founder.admit(node(byte), &handshake, NOW).unwrap();
+        founder.expire_admissions(&BTreeSet::from([node(byte)]));
+    }
+
+    assert!(founder.roster().statements_by(node(1)).count() <= 2);
+}
+
+#[test]
+fn statements_of_a_temporary_node_are_dropped() {
+    let mut founder = closed(1);
+    let code = invite(&mut founder, Role::Temporary, 1);
+    let temporary = enter(&mut founder, closed(2), code).unwrap();
+
+    founder.merge_roster(&flooded_by(&temporary));
+
+    assert_eq!(founder.roster().statements_by(node(2)).count(), 0);
+}
+
+#[test]
 fn member_of_another_swarm_is_refused() {
     let mut mine = closed(1);
     let mut friend = closed(5);
