@@ -526,15 +526,21 @@ impl RunningSession<'_> {
             }
             None => None,
         };
+        let (id, attach) = (self.session.id, &self.attach_command);
+        let (redeliver, recompute) = match self.session.role {
+            DeliveryRole::EmbeddedSubmitter => (self.rerun_hint(), self.rerun_hint()),
+            _ => (
+                format!("run `{attach}` to deliver the remaining results"),
+                format!(
+                    "start a node that stored it and run `{attach}`, or compute it again with `swarm retry {id} --missing`"
+                ),
+            ),
+        };
         let hints = RecoveryHints {
             rerun: self.rerun_hint(),
-            redeliver: match self.session.role {
-                DeliveryRole::EmbeddedSubmitter => self.rerun_hint(),
-                _ => format!(
-                    "run `{}` to deliver the remaining results",
-                    self.attach_command
-                ),
-            },
+            redeliver,
+            recompute,
+            downloader: Arc::clone(self.downloader),
         };
         let originals = OriginalFileCache::new(
             Arc::clone(&client.frontend),

@@ -27,6 +27,7 @@ use super::problems::{
     Advice, ProblemLog, command_name, explain_violations, status_advice, task_name, unsent_path,
 };
 use crate::files::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
+use crate::follow::ResultDownloader;
 use crate::follow::{
     BATCH_EVENTS_MAX, FinishedTask, LiveOutput, TaskEvent, TaskId, TaskResultReader,
 };
@@ -138,6 +139,18 @@ enum TaskDeliveryState {
 pub(super) struct RecoveryHints {
     pub rerun: String,
     pub redeliver: String,
+    /// Computes the results again that no reachable node has.
+    pub recompute: String,
+    pub downloader: Arc<ResultDownloader>,
+}
+
+impl RecoveryHints {
+    fn for_undelivered_result(&self) -> String {
+        match self.downloader.has_missed_blob() {
+            true => self.recompute.clone(),
+            false => self.redeliver.clone(),
+        }
+    }
 }
 
 struct ReceivedTask {
@@ -463,7 +476,7 @@ impl DeliveryWorker {
         self.report_problem(
             position,
             &cause,
-            Some(Advice::Hint(self.hints.redeliver.clone())),
+            Some(Advice::Hint(self.hints.for_undelivered_result())),
         )?;
         Ok(None)
     }
@@ -517,7 +530,7 @@ impl DeliveryWorker {
                 }
                 Err(error) => {
                     let cause = format!(": cannot download a file that it builds on: {error}");
-                    let hint = self.hints.redeliver.clone();
+                    let hint = self.hints.for_undelivered_result();
                     self.report_problem(
                         task.task_index as usize,
                         &cause,
@@ -548,7 +561,9 @@ impl DeliveryWorker {
                     }
                 }
                 Err(error) => {
-                    let hint = error.hint().unwrap_or_else(|| self.hints.redeliver.clone());
+                    let hint = error
+                        .hint()
+                        .unwrap_or_else(|| self.hints.for_undelivered_result());
                     let cause = format!(": {}", format_error_chain(&error));
                     self.report_problem(position, &cause, Some(Advice::Hint(hint)))?;
                 }
@@ -597,7 +612,7 @@ impl DeliveryWorker {
                 self.report_problem(
                     position,
                     &cause,
-                    Some(Advice::Hint(self.hints.redeliver.clone())),
+                    Some(Advice::Hint(self.hints.for_undelivered_result())),
                 )?;
             }
             // A discarded result has no output, and an error of its own.

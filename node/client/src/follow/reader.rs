@@ -28,6 +28,8 @@ pub(crate) struct ResultDownloader {
     runtime: Handle,
     /// Cleared once waiting for an unreachable node is pointless.
     waits_for_node: AtomicBool,
+    /// Set once no reachable node has had a blob.
+    has_missed_blob: AtomicBool,
 }
 
 /// Reads one output stream or change archive. Must not be read on an async thread.
@@ -79,12 +81,18 @@ impl ResultDownloader {
             client: RemoteNodeClient::keep_alive(client.data_dir()),
             runtime: Handle::current(),
             waits_for_node: AtomicBool::new(true),
+            has_missed_blob: AtomicBool::new(false),
         })
     }
 
     /// Makes downloads fail at once while the node is unreachable.
     pub(crate) fn stop_waiting_for_node(&self) {
         self.waits_for_node.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether a read has failed because no reachable node has its blob.
+    pub(crate) fn has_missed_blob(&self) -> bool {
+        self.has_missed_blob.load(Ordering::Relaxed)
     }
 
     /// Starts to download a blob after the bytes that `hasher` has read.
@@ -246,6 +254,14 @@ impl Read for TaskResultReader {
                 if self.buffered.is_empty() {
                     let runtime = self.downloader.runtime.clone();
                     let filled = runtime.block_on(self.fill_buffer(hash));
+                    if filled
+                        .as_ref()
+                        .is_err_and(|it| it.code == ErrorCode::NotFound)
+                    {
+                        self.downloader
+                            .has_missed_blob
+                            .store(true, Ordering::Relaxed);
+                    }
                     filled.map_err(|error| io::Error::other(error.hint("")))?;
                 }
                 let chunk = self
