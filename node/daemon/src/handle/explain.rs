@@ -47,6 +47,8 @@ pub struct JobWaitExplanation {
     pub unsampled_shards: BTreeMap<String, u32>,
     /// The nodes that are left out of the job.
     pub exclusions: NodeExclusions,
+    /// The nodes that have no disk space left for results.
+    pub full_nodes: Vec<NodeId>,
 }
 
 impl NodeHandle {
@@ -104,7 +106,10 @@ impl NodeHandle {
                 .map(|reason| self.best_checkpoint(id, &spec, reason)),
         )
         .await;
+        let records = members.iter().map(|member| &member.record);
+        let full = records.filter(|it| it.disk.is_some_and(|disk| disk.available_bytes == 0));
         Ok(JobWaitExplanation {
+            full_nodes: full.map(|it| it.node).collect(),
             checkpoints,
             unsampled_shards: unqueried_shard_counts(&spec, &sampled),
             exclusions: self.excluded_nodes(&spec, &status),

@@ -2,10 +2,10 @@
 
 use swarm_api::display::{self, short_hex, short_id};
 use swarm_api::view::{JobFailureRemedy, JobStatusExplanation, UnfinishedJobReason};
-use swarm_protocol::reasons::{TaskStateCause, TaskStateExplanation};
+use swarm_protocol::reasons::{NodeIdAndName, TaskStateCause, TaskStateExplanation};
 use swarm_protocol::{
-    AttemptStatus, Checkpoint, InputSource, JobId, JobSpec, JobState, PauseReason, StageSpec,
-    TaskArray,
+    AttemptStatus, Checkpoint, InputSource, JobId, JobSpec, JobState, NodeId, PauseReason,
+    StageSpec, TaskArray,
 };
 
 use crate::handle::explain::JobWaitExplanation;
@@ -37,10 +37,14 @@ pub(in crate::api) fn explanation(
         checkpoints,
         unsampled_shards,
         exclusions,
+        full_nodes,
     } = report;
     let id = short_id(&spec.name, job);
     let item = |(reason, checkpoint): (&TaskStateExplanation, &Option<Checkpoint>)| {
         let mut text = display::format_reason(reason, now_unix_ms) + hint(reason, spec);
+        if let Some(node) = full_node_of(&reason.cause, full_nodes) {
+            text += &format!("; the disk of {} is full", display::sanitize(&node.name));
+        }
         text += &describe_checkpoint(reason, spec, checkpoint.as_ref(), now_unix_ms);
         let mut evidence = match serde_json::to_value(reason) {
             Ok(serde_json::Value::Object(evidence)) => evidence,
@@ -59,8 +63,17 @@ pub(in crate::api) fn explanation(
         UnfinishedJobReason { text, evidence }
     };
     let root_cause = reasons.first().map(|reason| &reason.cause);
+    let hint = match root_cause.and_then(|cause| full_node_of(cause, full_nodes)) {
+        Some(_) if status.state().is_terminal() => {
+            format!(
+                "free space with `swarm df` and `swarm prune`, and run `swarm retry {id} --failed`"
+            )
+        }
+        Some(_) => "free space with `swarm df` and `swarm prune`".into(),
+        None => suggest_next_step(root_cause, &id, spec, status.state()),
+    };
     JobStatusExplanation {
-        hint: suggest_next_step(root_cause, &id, spec, status.state()),
+        hint,
         remedy: remedy(root_cause, status.state()),
         job: job.to_hex(),
         state: status.state(),
@@ -70,6 +83,25 @@ pub(in crate::api) fn explanation(
         unsampled_shards: unsampled_shards.clone(),
         exclusions: exclusions.clone().into(),
         id,
+    }
+}
+
+/// Returns a node that runs a reason's tasks, or has lost one, and is among `full_nodes`.
+fn full_node_of<'a>(cause: &'a TaskStateCause, full_nodes: &[NodeId]) -> Option<&'a NodeIdAndName> {
+    let is_full = |node: &&NodeIdAndName| full_nodes.iter().any(|it| it.to_hex() == node.id);
+    match cause {
+        TaskStateCause::Running { nodes } => nodes.iter().map(|it| &it.node).find(is_full),
+        TaskStateCause::Failed { last, .. } | TaskStateCause::BackingOff { last, .. } => {
+            let may_lack_space = matches!(
+                last.ending,
+                AttemptStatus::Lost | AttemptStatus::Rejected(_) | AttemptStatus::OutputTooLarge(_)
+            );
+            last.node
+                .as_ref()
+                .filter(is_full)
+                .filter(|_| may_lack_space)
+        }
+        _ => None,
     }
 }
 
