@@ -140,7 +140,14 @@ const CLIENT_LAYERS: [&[&str]; 9] = [
     &["submit"],
     &["printing", "environment", "delivery_report"],
     &["follow"],
-    &["tree", "remote", "upload", "replication", "unretrieved"],
+    &[
+        "tree",
+        "remote",
+        "upload",
+        "in_place",
+        "replication",
+        "unretrieved",
+    ],
     &["files", "selector", "client", "cache", "error"],
     &["frontend", "blocking"],
 ];

@@ -62,6 +62,17 @@ impl SandboxHostMount {
         }
     }
 
+    /// The directory at `path`, which is at or below this one. Opening it follows no symbolic link.
+    pub(super) fn subdirectory(&self, path: &Path) -> Option<Self> {
+        let mut resolved = self.resolved.clone();
+        resolved.extend(path.strip_prefix(&self.path).ok()?);
+        Some(Self {
+            path: path.to_owned(),
+            resolved,
+            is_writable: self.is_writable,
+        })
+    }
+
     /// Whether someone could make this path point to another directory: a sandboxed command with
     /// access to the `writable` directories, or whoever controls a symlink in the path. The node
     /// would then mount that other directory after its next start.

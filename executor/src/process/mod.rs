@@ -1,6 +1,7 @@
 //! The sandbox for native commands. Each attempt, or persistent worker, gets its own.
 //!
-//! Invariant: programs run only if native commands are enabled, and only in a sandbox.
+//! Invariant: programs run only if native commands are enabled, and only in a sandbox unless the
+//! node's owner has chosen otherwise; see `in_place`.
 //!
 //! `backend` runs a task, using the other modules:
 //! - `allowed` parses `--allow-commands`.
@@ -32,6 +33,7 @@ mod environment;
 mod host_directories;
 #[cfg(target_os = "linux")]
 mod host_files;
+mod in_place;
 mod network;
 mod persistent_worker;
 mod probe;
@@ -60,8 +62,8 @@ use std::time::Duration;
 use swarm_layers::system_fingerprint;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{
-    ANY_COMMAND, Argument, COMMAND_LABEL_PREFIX, CommandObstacle, ExecutableName, NETWORK_LABEL,
-    SYSTEM_LABEL, TRACING_LABEL,
+    ANY_COMMAND, Argument, COMMAND_LABEL_PREFIX, CommandObstacle, ExecutableName, IN_PLACE_LABEL,
+    NETWORK_LABEL, SYSTEM_LABEL, TRACING_LABEL,
 };
 
 pub use self::allowed::{AllowCommandsFlag, ParseAllowCommandsError};
@@ -79,6 +81,7 @@ pub use self::environment::EnvironmentSetupError;
 use self::environment::SandboxEnvironment;
 pub use self::host_directories::SandboxHostMount;
 use self::host_directories::resolve;
+pub use self::in_place::{InPlaceDirectory, InPlaceRefusal, InPlaceRequest, InPlaceStartError};
 pub use self::persistent_worker::PersistentWorker;
 pub use self::probe::{SandboxUnavailable, probe_sandbox};
 pub use self::sandbox::TASK_INPUTS_MOUNT;
@@ -117,7 +120,10 @@ pub struct OfferedCommands {
 /// A program together with the configuration of its sandbox.
 #[derive(Clone, Debug)]
 pub struct SandboxedProgram {
-    sandbox: Arc<Sandbox>,
+    /// `None` only for a program that runs in place on a node with `--no-sandbox`.
+    sandbox: Option<Arc<Sandbox>>,
+    /// Set if the program runs in the submitter's own directory.
+    pub in_place: Option<Arc<InPlaceDirectory>>,
     /// The executable in the sandbox, or a name to look up in the sandbox's `PATH`.
     path: PathBuf,
     /// Whether the program may use the host network.
@@ -180,6 +186,20 @@ impl OfferedCommands {
         }
     }
 
+    /// Offers only to run commands in place, with all the rights of the node's user.
+    pub fn without_sandbox() -> Self {
+        Self {
+            obstacle: Some((CommandObstacle::NoSandbox, String::new())),
+            network: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the node's owner has chosen to run commands without a sandbox.
+    pub const fn is_unsandboxed(&self) -> bool {
+        matches!(self.obstacle, Some((CommandObstacle::NoSandbox, _)))
+    }
+
     /// Why the node does not run every command, with a detail that may be empty.
     pub fn obstacle(&self) -> Option<(CommandObstacle, &str)> {
         let (obstacle, detail) = self.obstacle.as_ref()?;
@@ -230,6 +250,9 @@ impl OfferedCommands {
         {
             labels.push((TRACING_LABEL.to_owned(), String::new()));
         }
+        if self.runs_in_place() {
+            labels.push((IN_PLACE_LABEL.to_owned(), String::new()));
+        }
         labels.extend(
             self.obstacle()
                 .map(|(obstacle, detail)| obstacle.label(detail)),
@@ -259,8 +282,13 @@ impl OfferedCommands {
 
 impl SandboxedProgram {
     fn new(sandbox: &Arc<Sandbox>, path: PathBuf, network: bool) -> Self {
+        Self::with_sandbox(Some(Arc::clone(sandbox)), path, network)
+    }
+
+    const fn with_sandbox(sandbox: Option<Arc<Sandbox>>, path: PathBuf, network: bool) -> Self {
         Self {
-            sandbox: Arc::clone(sandbox),
+            sandbox,
+            in_place: None,
             path,
             network,
             is_traced: false,

@@ -40,6 +40,7 @@ use super::attempt::{
 use super::network::NetworkMonitor;
 use super::processes::{SandboxCommand, SandboxProcesses, poll_readable};
 use super::suspension::ProcessSuspendMethod;
+use super::trace::AccessRecorder;
 use super::workspace::WorkspaceState;
 use super::{AttemptDirs, SandboxedProgram};
 use crate::scratch::ScratchDir;
@@ -56,6 +57,8 @@ pub struct PersistentWorker {
     pub(super) workspace: Option<WorkspaceState>,
     /// Set if the latest process may not try to use the network, also after it has exited.
     pub(super) network: Option<Arc<NetworkMonitor>>,
+    /// Set if the latest process runs in place in a sandbox.
+    pub(super) hidden_path_guard: Option<Arc<AccessRecorder>>,
     pub(crate) dirs: Arc<AttemptDirs>,
     _shared_inputs: Option<ScratchDir>,
     _scratch_dir: ScratchDir,
@@ -84,7 +87,7 @@ impl PersistentWorker {
         shared_inputs: Option<ScratchDir>,
         program: SandboxedProgram,
     ) -> io::Result<Self> {
-        let tasks = scratch_dir.path().join("in");
+        let tasks = scratch_dir.path().join("tasks");
         fs::create_dir(&tasks)?;
         let dirs = AttemptDirs::create(
             scratch_dir.path(),
@@ -99,6 +102,7 @@ impl PersistentWorker {
             running: None,
             workspace: None,
             network: None,
+            hidden_path_guard: None,
             dirs,
             _shared_inputs: shared_inputs,
             _scratch_dir: scratch_dir,

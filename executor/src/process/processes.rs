@@ -18,8 +18,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, Mode, memfd_create};
 use rustix::io::{Errno, FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_process,
-    kill_process_group, pidfd_open, pidfd_send_signal, prlimit, setsid, waitid,
+    Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getpid, kill_process,
+    kill_process_group, pidfd_open, pidfd_send_signal, prlimit, set_child_subreaper,
+    set_parent_process_death_signal, setsid, waitid,
 };
 use serde::Deserialize;
 use swarm_protocol::{EnvName, EnvValue};
@@ -34,6 +35,8 @@ use crate::spawning::spawn;
 
 /// Limit on rounds of SIGSTOP. Several may be needed because processes can fork in the meantime.
 const PAUSE_ROUNDS_MAX: usize = 20;
+/// Limit on rounds of SIGKILL without a sandbox. Processes can fork in the meantime.
+const KILL_ROUNDS_MAX: usize = 1000;
 /// How long the sandbox's init process may take to exit before the others are killed individually.
 const KILL_OTHERS_AFTER: Duration = Duration::from_millis(100);
 /// The file descriptor on which a persistent worker reports that a task has finished.
@@ -47,11 +50,17 @@ pub(crate) struct SandboxCommand {
     pub(super) recorder: Option<Arc<AccessRecorder>>,
     /// Whether attempts to reach the network are detected.
     pub(super) forbids_network: bool,
+    /// `None` if the command is a supervisor that runs without a sandbox.
+    bubblewrap: Option<BubblewrapChannels>,
+    start_gate: PipeWriter,
+}
+
+/// What the node exchanges with bubblewrap while it creates a sandbox.
+struct BubblewrapChannels {
     set_id_bits: SetuidPolicy,
     /// Receives the seccomp filter.
     filter: File,
     info: PipeReader,
-    start_gate: PipeWriter,
 }
 
 /// The JSON that bubblewrap writes to `--info-fd`.
@@ -65,6 +74,8 @@ pub(super) struct SandboxProcesses {
     /// The bubblewrap process outside the sandbox. It exits with the command's exit status.
     pub(super) bwrap: Child,
     pub(super) network: Option<Arc<NetworkMonitor>>,
+    /// If not, one supervisor process is both `bwrap` and the init process.
+    is_sandboxed: bool,
     bwrap_pidfd: OwnedFd,
     init_pid: Pid,
     init_pidfd: OwnedFd,
@@ -100,16 +111,55 @@ impl SandboxCommand {
             priority: TaskPriority::Normal,
             recorder: None,
             forbids_network: false,
-            set_id_bits,
-            filter,
-            info,
+            bubblewrap: Some(BubblewrapChannels {
+                set_id_bits,
+                filter,
+                info,
+            }),
             start_gate,
         })
+    }
+
+    /// Creates the command of a supervisor that stands in for the sandbox's init process. It adopts
+    /// orphans, and gets SIGCONT when the node dies, which also wakes it if it is stopped. Returns the
+    /// number of the descriptor that it must read to its end before it starts anything.
+    #[expect(
+        unsafe_code,
+        reason = "the standard library cannot set these attributes"
+    )]
+    pub(super) fn without_sandbox(mut command: Command) -> io::Result<(Self, i32)> {
+        let (gate_reader, start_gate) = pipe()?;
+        let gate_reader = dup_to_high_fd(gate_reader)?;
+        let gate_number = gate_reader.as_raw_fd();
+        command.env_clear();
+        inherit_only(&mut command, [gate_reader]);
+        let supervise = || {
+            set_child_subreaper(Some(getpid()))?;
+            Ok(set_parent_process_death_signal(Some(Signal::CONT))?)
+        };
+        // SAFETY: the closure only makes system calls, as required between `fork` and `exec`.
+        unsafe { command.pre_exec(supervise) };
+        let unsandboxed = Self {
+            command,
+            priority: TaskPriority::Normal,
+            recorder: None,
+            forbids_network: false,
+            bubblewrap: None,
+            start_gate,
+        };
+        Ok((unsandboxed, gate_number))
     }
 
     /// Sets environment variables through bubblewrap's `--args`, which keeps them out of the
     /// process list.
     pub(super) fn set_env(&mut self, variables: &[(EnvName, EnvValue)]) -> io::Result<()> {
+        if self.bubblewrap.is_none() {
+            let pairs = variables
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_str()));
+            self.command.envs(pairs);
+            return Ok(());
+        }
         let mut file = File::from(memfd_create("arguments", MemfdFlags::CLOEXEC)?);
         for (name, value) in variables {
             // NUL separates bubblewrap's options here. Neither type can hold one, so a value cannot
@@ -175,16 +225,26 @@ impl SandboxCommand {
             priority,
             recorder,
             forbids_network,
-            set_id_bits,
-            mut filter,
-            info,
+            mut bubblewrap,
             start_gate,
         } = self;
-        filter.write_all(&seccomp::build_filter(set_id_bits, recorder.is_some()))?;
-        filter.rewind()?;
+        if let Some(BubblewrapChannels {
+            set_id_bits,
+            filter,
+            ..
+        }) = &mut bubblewrap
+        {
+            filter.write_all(&seccomp::build_filter(*set_id_bits, recorder.is_some()))?;
+            filter.rewind()?;
+        }
+        let is_sandboxed = bubblewrap.is_some();
         let bwrap = spawn(&mut command)?;
         drop(command); // closes the child's ends of the pipes
-        let (init_pid, init_pidfd, bwrap_pidfd, cgroup) = match attach(&bwrap, info) {
+        let attached = match bubblewrap {
+            Some(channels) => attach(&bwrap, channels.info),
+            None => attach_supervisor(&bwrap),
+        };
+        let (init_pid, init_pidfd, bwrap_pidfd, cgroup) = match attached {
             Ok(attached) => attached,
             Err(error) => return Err(abort_startup(bwrap, error)),
         };
@@ -204,6 +264,7 @@ impl SandboxCommand {
         }
         Ok(SandboxProcesses {
             bwrap,
+            is_sandboxed,
             bwrap_pidfd,
             init_pid,
             init_pidfd,
@@ -253,6 +314,19 @@ fn attach(
     ))
 }
 
+/// Like [`attach`], for a supervisor. It gets no limit on threads, which outside a user namespace
+/// would count all those of the node's user.
+fn attach_supervisor(supervisor: &Child) -> io::Result<(Pid, OwnedFd, OwnedFd, Option<Cgroup>)> {
+    let pid = Pid::from_child(supervisor);
+    let open = || pidfd_open(pid, PidfdFlags::empty());
+    Ok((
+        pid,
+        open()?,
+        open()?,
+        Cgroup::for_process(pid).ok().flatten(),
+    ))
+}
+
 /// Kills a partially started sandbox, which would otherwise wait forever. Returns bubblewrap's
 /// error message if there is one, or else `error`.
 fn abort_startup(mut bwrap: Child, error: io::Error) -> io::Error {
@@ -276,7 +350,7 @@ fn abort_startup(mut bwrap: Child, error: io::Error) -> io::Error {
     unsafe_code,
     reason = "the standard library passes only stdin, stdout and stderr"
 )]
-fn inherit_only(command: &mut Command, files: [OwnedFd; 3]) {
+fn inherit_only<const COUNT: usize>(command: &mut Command, files: [OwnedFd; COUNT]) {
     let prepare = move || {
         setsid()?;
         // SAFETY: the descriptors are only marked close-on-exec, and bubblewrap uses none of this
@@ -403,9 +477,12 @@ impl SandboxProcesses {
 
     /// Kills all processes, and waits until they are gone.
     pub(super) fn kill(&self) -> io::Result<()> {
+        let has_exited = |timeout| poll_readable(&[self.init_pidfd.as_fd()], Some(timeout));
+        if !self.is_sandboxed && !has_exited(Duration::ZERO)? {
+            self.kill_descendants();
+        }
         // Fails only if the process has already exited.
         let _already_exited = pidfd_send_signal(&self.init_pidfd, Signal::KILL);
-        let has_exited = |timeout| poll_readable(&[self.init_pidfd.as_fd()], Some(timeout));
         // The kernel kills the sandbox's other processes only after its init process has closed its
         // files, and they can block that by holding a pipe's lock. So if init does not exit
         // promptly, kill them directly. After that, only an unresponsive disk can delay this loop,
@@ -418,6 +495,21 @@ impl SandboxProcesses {
             }
         }
         Ok(())
+    }
+
+    /// Without a PID namespace, processes outlive their supervisor. It is stopped meanwhile, so that
+    /// it reaps none of them, whose ids then cannot be reused.
+    fn kill_descendants(&self) {
+        let _already_exited = pidfd_send_signal(&self.init_pidfd, Signal::STOP);
+        let mut killed = Vec::new();
+        for _ in 0..KILL_ROUNDS_MAX {
+            let descendants = usage::process_tree(self.init_pid(), usize::MAX).split_off(1);
+            if descendants == killed {
+                return;
+            }
+            signal(&descendants, Signal::KILL);
+            killed = descendants;
+        }
     }
 
     /// Kills all processes, reaps them, and returns the command's exit status.

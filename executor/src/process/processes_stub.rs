@@ -34,6 +34,10 @@ impl SandboxCommand {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    pub(super) fn without_sandbox(_command: Command) -> io::Result<(Self, i32)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     pub(super) fn set_env(&mut self, _variables: &[(EnvName, EnvValue)]) -> io::Result<()> {
         match self.never {}
     }

@@ -266,7 +266,8 @@ impl SandboxedProgram {
         } else {
             SetuidPolicy::Allowed
         };
-        let mut sandboxed = self.sandbox.base_command(set_id_bits)?;
+        let sandbox = self.required_sandbox()?;
+        let mut sandboxed = sandbox.base_command(set_id_bits)?;
         sandboxed.priority = self.priority;
         sandboxed.forbids_network = !(self.network || self.is_offline);
         let command = &mut sandboxed.command;
@@ -276,7 +277,7 @@ impl SandboxedProgram {
         }
         command.args(["--uid", &user.uid.to_string()]);
         command.args(["--gid", &user.gid.to_string()]);
-        if self.sandbox.can_disable_userns {
+        if sandbox.can_disable_userns {
             command.args(DISABLE_USERNS);
         }
         let mut hosts = LOCAL_HOSTS.to_owned();
@@ -314,9 +315,16 @@ impl SandboxedProgram {
     ) -> io::Result<()> {
         // Mount host directories last, since they may be located inside one of the other mounts.
         for directory in &self.shared_dirs {
-            self.sandbox.mount(sandboxed, directory)?;
+            self.required_sandbox()?.mount(sandboxed, directory)?;
         }
         let command = &mut sandboxed.command;
+        for path in self.in_place.iter().flat_map(|it| &it.hidden) {
+            command
+                .arg("--tmpfs")
+                .arg(path)
+                .arg("--remount-ro")
+                .arg(path);
+        }
         for device in devices {
             command.arg("--dev-bind").arg(device).arg(device);
         }
@@ -369,6 +377,11 @@ impl SandboxedProgram {
             set_search_path(variables, "LD_LIBRARY_PATH", &libraries)?;
         }
         Ok(())
+    }
+
+    fn required_sandbox(&self) -> io::Result<&Sandbox> {
+        let sandbox = self.sandbox.as_deref();
+        sandbox.ok_or_else(|| io::Error::other("this node has no sandbox"))
     }
 
     fn needs_drivers(&self, devices: &[&Path]) -> bool {

@@ -569,6 +569,10 @@ pub(super) struct StartNodeArgs {
     #[arg(long, value_name = "any|none", env = "SWARM_ALLOW_COMMANDS", num_args = 0..=1,
         default_missing_value = "any", help_heading = PERMISSIONS_HEADING)]
     pub(super) allow_commands: Option<AllowCommandsFlag>,
+    /// Run only modules and the commands of `swarm run --in-place`, without a sandbox: every machine
+    /// of the swarm can then do anything that your account can
+    #[arg(long, env = "SWARM_NO_SANDBOX", value_parser = clap::builder::BoolishValueParser::new(), conflicts_with = "allow_commands", help_heading = PERMISSIONS_HEADING)]
+    pub(super) no_sandbox: bool,
     /// Allow native commands to use the network if their task requests it
     #[arg(long, env = "SWARM_ALLOW_NETWORK", value_parser = clap::builder::BoolishValueParser::new(), help_heading = PERMISSIONS_HEADING)]
     pub(super) allow_network: bool,
@@ -755,6 +759,10 @@ pub(super) struct RunArgs {
     /// Run the job in this process, without a node [default if no node is running]
     #[arg(long)]
     pub(super) local: bool,
+    /// Run the commands directly in this directory, on the nodes that share it, with their programs;
+    /// no files are sent, and nothing can be undone
+    #[arg(long, conflicts_with_all = ["on_all", "checkpoint", "includes", "exclude", "without", "no_trace", "no_trash", "fetch", "with", "conda", "image", "ship", "reuse"])]
+    pub(super) in_place: bool,
     /// Save a command's files and output when this file or directory changes, so that any node can
     /// restart it from there
     #[arg(long, value_name = "PATH", help_heading = JOB_HEADING)]

@@ -98,10 +98,10 @@ async fn run_node(
     };
     let node = runtime.handle().clone();
     let rejected = runtime.join_rejected();
-    let secrets_refused = runtime.secrets_refused();
+    let options_refused = runtime.options_refused();
     let notice = tokio::spawn(print_volunteer_notice(node.clone(), allows_commands));
     let reason = tokio::select! {
-        refusal = secrets_refused => Err(startup_error(&refusal.into())),
+        refusal = options_refused => Err(startup_error(&refusal)),
         rejection = rejected => match rejection.reason {
             NodeAdmissionError::OtherSwarm if leave => Ok(NodeStopReason::SwitchSwarm),
             _ => Err(admission_error(&node, &rejection, is_invited)),
@@ -244,6 +244,7 @@ pub(super) fn runtime_options(
         open: args.open,
         labels: args.labels.into_iter().collect(),
         commands: args.allow_commands,
+        no_sandbox: args.no_sandbox,
         allow_network: args.allow_network,
         folders: args.folders,
         resources: args.resources.into_iter().collect(),
@@ -357,6 +358,9 @@ fn startup_error(error: &NodeStartError) -> ApiError {
         }
         NodeStartError::SecretsRefused(_) => {
             ApiError { code: ErrorCode::NotAllowed, ..failure }.hint("run `swarm start` without `--secret`")
+        }
+        NodeStartError::NoSandboxRefused(_) => {
+            ApiError { code: ErrorCode::NotAllowed, ..failure }.hint("run `swarm start` without `--no-sandbox`")
         }
         NodeStartError::Record(_) | NodeStartError::TooManySecrets => ApiError { code: ErrorCode::Usage, ..failure },
         NodeStartError::Network(_) => {

@@ -14,6 +14,7 @@ mod error;
 pub mod files;
 pub mod follow;
 pub mod frontend;
+pub mod in_place;
 pub mod outputs;
 pub mod printing;
 pub mod receive;

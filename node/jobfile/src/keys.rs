@@ -81,6 +81,7 @@ const COMMAND_ONLY_KEYS: &[&str] = &[
     "network",
     "offline",
     "trace",
+    "in_place",
     "folders",
     "secrets",
     "image",
@@ -171,6 +172,7 @@ pub(super) struct JobFileTaskDefinition {
     pub(super) network: Located<bool>,
     pub(super) offline: Located<bool>,
     pub(super) trace: Located<bool>,
+    pub(super) in_place: Option<Located<String>>,
     pub(super) shared_directories: Vec<Located<String>>,
     pub(super) secrets: Vec<Located<SecretName>>,
     pub(super) software: SoftwareKeys,
@@ -214,6 +216,7 @@ impl Default for JobFileTaskDefinition {
             network: Located::default(),
             offline: Located::default(),
             trace: Located::default(),
+            in_place: None,
             shared_directories: Vec::new(),
             secrets: Vec::new(),
             software: SoftwareKeys::default(),
@@ -496,6 +499,9 @@ fn inheritable_keys() -> JobFileTableSchema<JobFileTaskDefinition> {
         /// Record the paths that tasks use in their `workspace`, so that the client can check the
         /// results. Set by `swarm run` and the SDKs. Defaults to false.
         trace: boolean().spanned() => it.trace,
+        /// Run the tasks in the directory that contains this path, on the nodes that find it there.
+        /// Set by `swarm run --in-place` and the SDKs.
+        in_place: string().map_value(Some) => it.in_place,
         /// Directories on the node to make available to the command, such as "/mnt/nas". Items in
         /// these directories are not uploaded.
         folders: list("paths", string()) => it.shared_directories,

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
+use swarm_protocol::InPlaceProof;
 use swarm_protocol::limits::{MEMORY_BYTES_MAX, OUTPUTS_BYTES_MAX, WAIT_MAX};
 use swarm_protocol::{
     CheckpointPolicy, DYNAMIC_TASKS_FILE, Environment, ExecutableName, Hash, NativeCommandProgram,
@@ -17,6 +18,7 @@ use super::error::{
 use super::keys::{
     FAN_OUT_KEYS, JobFileTaskDefinition, PROGRAM_KEYS, TaskDependencyConfig, TaskProgram,
 };
+use super::syntax::Located;
 use super::walk::output_matches;
 use super::{conditions, fan_out, inputs, naming, template, workspace};
 
@@ -253,14 +255,23 @@ fn resolve_program(
                 .value
                 .parse::<ExecutableName>()
                 .map_err(|error| name.error(error.to_string()))?;
-            task.spec
-                .options
-                .placement
-                .require
-                .push(PlacementConstraint::has_command(&name.value));
+            let parse_proof = |path: &Located<String>| {
+                InPlaceProof::try_from(path.value.clone()).map_err(|it| path.error(it.to_string()))
+            };
+            let in_place = task.in_place.as_ref().map(parse_proof).transpose()?;
             let required = &mut task.spec.options.placement.require;
-            required.extend(task.trace.value.then(PlacementConstraint::can_trace));
-            task.spec.program = process_program(command, task).into();
+            if in_place.is_some() {
+                required.push(PlacementConstraint::can_run_in_place());
+            } else {
+                required.push(PlacementConstraint::has_command(&name.value));
+                required.extend(task.trace.value.then(PlacementConstraint::can_trace));
+            }
+            let program = process_program(command, task);
+            task.spec.program = NativeCommandProgram {
+                in_place,
+                ..program
+            }
+            .into();
             task.args.splice(0..0, argv);
             Ok(())
         }
@@ -287,6 +298,7 @@ fn process_program(command: ExecutableName, task: &JobFileTaskDefinition) -> Nat
         environment: Environment::default(),
         persistent: task.persistent.value,
         workspace: None,
+        in_place: None,
         network: task.network.value,
         offline: task.offline.value,
         trace: task.trace.value,

@@ -12,8 +12,8 @@ use swarm_protocol::workspace::{
     WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceManifest, WorkspaceTask,
 };
 use swarm_protocol::{
-    Hash, InputStagingMode, JobFileText, Program, STAGE_TASKS_MAX, StageSpec, TaskArray,
-    TaskArrayParameter, codec,
+    Hash, InPlaceProof, InputStagingMode, JobFileText, PlacementConstraint, Program,
+    STAGE_TASKS_MAX, StageSpec, TaskArray, TaskArrayParameter, codec,
 };
 
 use crate::blobs::{JobBlobLoader, PathWithTaskName};
@@ -35,6 +35,8 @@ pub struct WorkspaceAttachment<'a, D> {
     pub delivery: &'a D,
     /// The blobs that the manifest and the tasks reference.
     pub files: Vec<LocalBlobToUpload>,
+    /// Set if the tasks run in the user's directory itself.
+    pub in_place: Option<InPlaceProof>,
 }
 
 /// Why a workspace cannot be attached to a job.
@@ -104,6 +106,14 @@ impl JobReadyToSign {
                 continue;
             };
             process.workspace = Some(Box::new(workspace_blobs));
+            if let Some(proof) = &workspace.in_place {
+                process.in_place = Some(proof.clone());
+                // A node without a sandbox advertises no commands.
+                let has_shell = PlacementConstraint::has_command(process.command.as_str());
+                let required = &mut stage.options.placement.require;
+                required.retain(|constraint| *constraint != has_shell);
+                required.push(PlacementConstraint::can_run_in_place());
+            }
             stage.elements = elements.clone();
             stage.options.first_index = first_index;
             stage.count = count;

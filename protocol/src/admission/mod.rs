@@ -50,8 +50,8 @@
 mod code;
 mod handshake;
 mod invitations;
+mod privileges;
 mod roster;
-mod secrets;
 mod statement;
 mod temporary;
 
@@ -70,8 +70,8 @@ pub use self::handshake::{
 };
 use self::invitations::InvitationTable;
 pub use self::invitations::{INVITATIONS_MAX, Invitation};
+pub use self::privileges::{NoSandboxRefused, SecretsRefused};
 pub use self::roster::{Role, Roster, RosterEntry, STATEMENTS_MAX};
-pub use self::secrets::SecretsRefused;
 pub use self::statement::{ExpiredAdmissions, InvitationRedemption, SignedRosterChange, SwarmId};
 
 /// Fixed keys in [`Table::Roster`]. Every other key is two node ids: the signer and the subject of

@@ -134,6 +134,14 @@ impl PlacementConstraint {
         }
     }
 
+    /// A constraint that the node can run tasks in place.
+    pub fn can_run_in_place() -> Self {
+        Self {
+            attribute: NodeAttribute::Label(crate::IN_PLACE_LABEL.into()),
+            predicate: AttributePredicate::Exists,
+        }
+    }
+
     /// A constraint that the node can trace commands.
     pub fn can_trace() -> Self {
         Self {

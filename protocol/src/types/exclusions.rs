@@ -271,7 +271,12 @@ impl PlacementConstraint {
             NodeAttribute::Label(label) if is_reserved(label) => {
                 self.predicate == AttributePredicate::Exists
             }
-            _ => *self == Self::allows_network() || *self == Self::can_trace(),
+            _ => [
+                Self::allows_network(),
+                Self::can_trace(),
+                Self::can_run_in_place(),
+            ]
+            .contains(self),
         }
     }
 }
@@ -326,6 +331,8 @@ fn describe_lack(
         }
     } else if *constraint == PlacementConstraint::can_trace() {
         "cannot trace commands".into()
+    } else if *constraint == PlacementConstraint::can_run_in_place() {
+        "runs no commands".into()
     } else {
         "does not allow network access".into()
     })

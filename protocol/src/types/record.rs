@@ -15,9 +15,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::commands::MISSING_LABEL_PREFIX;
 use super::limits::SLOTS_MAX;
 use crate::{
-    COMMAND_LABEL_PREFIX, COMMAND_OBSTACLE_LABEL, DIRECTORY_LABEL_PREFIX, DiskSpace, InvalidLabel,
-    LABELS_MAX, NETWORK_LABEL, NodeId, NodeName, PauseReason, RESOURCE_LABEL_PREFIX,
-    SECRET_LABEL_PREFIX, SYSTEM_LABEL, TRACING_LABEL, check_label,
+    COMMAND_LABEL_PREFIX, COMMAND_OBSTACLE_LABEL, DIRECTORY_LABEL_PREFIX, DiskSpace,
+    IN_PLACE_LABEL, InvalidLabel, LABELS_MAX, NETWORK_LABEL, NodeId, NodeName, PauseReason,
+    RESOURCE_LABEL_PREFIX, SECRET_LABEL_PREFIX, SYSTEM_LABEL, TRACING_LABEL, check_label,
 };
 
 /// Maximum number of addresses per node; more than any honest node needs.
@@ -88,6 +88,7 @@ pub fn check_unreserved_label(key: &str) -> Result<(), ReservedLabelError> {
         _ if key.starts_with(SECRET_LABEL_PREFIX) => "--secret",
         _ if key == SYSTEM_LABEL
             || key == TRACING_LABEL
+            || key == IN_PLACE_LABEL
             || key == COMMAND_OBSTACLE_LABEL
             || key.starts_with(MISSING_LABEL_PREFIX) =>
         {

@@ -188,6 +188,9 @@ impl PlacementConstraint {
                 command: command.to_owned(),
                 nodes: names(),
             },
+            _ if *self == Self::can_run_in_place() => {
+                UnmetRequirement::NativeCommands { nodes: names() }
+            }
             _ if *self == Self::can_trace() => UnmetRequirement::Tracing { nodes: names() },
             _ if *self == Self::allows_network() => UnmetRequirement::Network { nodes: names() },
             (_, NodeAttribute::Label(label)) if label.starts_with(DIRECTORY_LABEL_PREFIX) => {

@@ -19,8 +19,15 @@ pub(in crate::process) struct AccessRecorder {
     software_mounts: BTreeSet<WorkspacePath>,
     /// Where tasks use the real files.
     shared_mounts: BTreeSet<WorkspacePath>,
+    /// Mounts that cover something inside `shared_mounts`.
+    hidden_mounts: BTreeSet<WorkspacePath>,
+    /// If set, accesses are judged at once instead of being recorded.
+    is_forbidden: Option<Box<AccessPredicate>>,
     state: Mutex<RecordedAccesses>,
 }
+
+/// Decides about an access to a path that is neither software nor in a shared directory.
+type AccessPredicate = dyn Fn(&WorkspacePath, AccessKinds) -> bool + Send + Sync;
 
 /// What a system call is about to do with a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +55,7 @@ struct RecordedAccesses {
     local_ports: BTreeMap<u16, bool>,
     is_incomplete: bool,
     has_called_ptrace: bool,
+    forbidden_path: Option<WorkspacePath>,
 }
 
 impl AccessRecorder {
@@ -60,8 +68,34 @@ impl AccessRecorder {
             working_directory: Some(working_directory),
             software_mounts,
             shared_mounts,
-            state: Mutex::default(),
+            ..Self::default()
         }
+    }
+
+    /// Creates a recorder that keeps no log. The tracer kills all processes before the first access
+    /// that `is_forbidden` accepts.
+    pub(in crate::process) fn guarding(
+        shared_mounts: BTreeSet<WorkspacePath>,
+        hidden_mounts: BTreeSet<WorkspacePath>,
+        is_forbidden: Box<AccessPredicate>,
+    ) -> Self {
+        Self {
+            shared_mounts,
+            hidden_mounts,
+            is_forbidden: Some(is_forbidden),
+            ..Self::default()
+        }
+    }
+
+    /// The path of the first forbidden access.
+    pub(in crate::process) fn forbidden_path(&self) -> Option<WorkspacePath> {
+        self.is_forbidden.as_ref()?;
+        self.state.lock().forbidden_path.clone()
+    }
+
+    /// Whether an access could not be inspected.
+    pub(in crate::process) fn is_incomplete(&self) -> bool {
+        self.state.lock().is_incomplete
     }
 
     /// Forgets everything, because no process of an earlier task is left.
@@ -139,6 +173,9 @@ impl AccessRecorder {
             return PathOwner::Software;
         }
         for ancestor in path.ancestors() {
+            if self.hidden_mounts.contains(&ancestor) {
+                break;
+            }
             if self.shared_mounts.contains(&ancestor) {
                 return PathOwner::SharedDirectory;
             }
@@ -150,6 +187,12 @@ impl AccessRecorder {
     }
 
     pub(super) fn record(&self, path: WorkspacePath, access: PathAccess) {
+        if let Some(is_forbidden) = &self.is_forbidden {
+            if is_forbidden(&path, access.kinds) {
+                self.state.lock().forbidden_path.get_or_insert(path);
+            }
+            return;
+        }
         let state = &mut *self.state.lock();
         if let Some(known) = state.paths.get_mut(&path) {
             // A new directory may stand for one that the user has, with other entries.

@@ -61,7 +61,7 @@ impl SandboxTracer {
         let trace = move || {
             let seized = request(PTRACE_SEIZE, init.as_raw_nonzero().get(), OPTIONS);
             let _caller_has_left = sender.send(seized.map(|()| own_thread_id()));
-            follow(SyscallObserver::new(recorder), &flag);
+            follow(&recorder, &flag);
         };
         thread::Builder::new().name("tracer".into()).spawn(trace)?;
         let thread_id = attached.recv().map_err(io::Error::other)??;
@@ -83,7 +83,8 @@ impl SandboxTracer {
     }
 }
 
-fn follow(mut observer: SyscallObserver, is_terminated: &AtomicBool) {
+fn follow(recorder: &Arc<AccessRecorder>, is_terminated: &AtomicBool) {
+    let mut observer = SyscallObserver::new(Arc::clone(recorder));
     while let Some((thread, status)) = wait_for_tracee() {
         if !libc::WIFSTOPPED(status) {
             continue;
@@ -99,6 +100,9 @@ fn follow(mut observer: SyscallObserver, is_terminated: &AtomicBool) {
             }
             libc::PTRACE_EVENT_SECCOMP => {
                 observer.observe(stopped_call(thread));
+                if recorder.forbidden_path().is_some() {
+                    return; // the kernel kills all processes, and the call is never made
+                }
                 request(PTRACE_CONT, thread, 0)
             }
             // The process stays stopped until it receives SIGCONT, as it would without a tracer.

@@ -15,12 +15,14 @@
 //! - `definition` holds what all slots share, and `sandbox` builds the bubblewrap command.
 //! - `tree` creates and restores the files, through `root` and `packs`.
 //! - `access_log`, `placeholders`, `modifications` and `open_files` observe the task.
+//! - `in_place` replaces all of that for a task that runs in the submitter's own directory.
 //! - `scan` finds its changes, and `archive` streams them. `checkpoints` does both while it runs.
 
 mod access_log;
 mod archive;
 mod checkpoints;
 mod definition;
+mod in_place;
 mod inotify;
 mod launcher;
 mod modifications;

@@ -68,7 +68,7 @@ pub(in crate::process) struct WorkspaceTaskRunner<'a> {
 /// The commands of a task that have run.
 #[derive(Default)]
 pub(super) struct CommandLog {
-    reports: Vec<CommandReport>,
+    pub(super) reports: Vec<CommandReport>,
     pub(super) violations: BTreeSet<WorkspaceViolation>,
     /// Whether a persistent worker has failed the task.
     pub(super) has_failed: bool,
@@ -83,6 +83,10 @@ impl WorkspaceTaskRunner<'_> {
         let task = invocation.workspace_task.as_ref();
         let task = task.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
         let task = self.definition.adapt_task(task)?;
+        let in_place = self.options.program.in_place.as_deref();
+        if let Some(directory) = in_place {
+            return self.run_in_place(directory, &task, invocation);
+        }
         let result = match self.definition.program() {
             WorkspaceProgram::Shell => {
                 self.run_command_lines(&task, invocation.checkpoints.as_deref())
@@ -130,17 +134,18 @@ impl WorkspaceTaskRunner<'_> {
         if let Some(options) = checkpoints {
             self.checkpointer = Some(self.start_checkpoints(options, &mut state)?);
         }
-        let log = self.run_commands(task, &mut state)?;
+        let log = self.run_commands(task, |runner, command, slot_number, log| {
+            runner.run_command(command, slot_number, &mut state, log)
+        })?;
         if let Some(status) = log.interruption() {
             if matches!(status, AttemptStatus::MissingProgram(_)) {
                 self.output[0].set_len(0)?;
             }
             return Ok((self.finished_with(status.clone())?, None));
         }
+        let failure = log.first_failure();
         let (mut report, root) = self.scan_changes(state, log, started)?;
         report.is_restarted = is_restarted;
-        let mut statuses = report.commands.iter().map(|command| &command.status);
-        let failure = statuses.find(|status| !status.is_success()).cloned();
         let status = self.violation_status(&report).or(failure);
         let status = status.unwrap_or(AttemptStatus::Exited(0));
         let (status, archive) = self.archive(status, report, root)?;
@@ -271,10 +276,16 @@ impl WorkspaceTaskRunner<'_> {
         Ok((status, Some(archive)))
     }
 
-    fn run_commands(
+    /// Runs a task's commands with `run_once`, which gets each with its slot number.
+    pub(super) fn run_commands(
         &mut self,
         task: &WorkspaceTask,
-        state: &mut WorkspaceState,
+        mut run_once: impl FnMut(
+            &mut Self,
+            &WorkspaceCommand,
+            usize,
+            &mut CommandLog,
+        ) -> Result<AttemptStatus, WorkspaceError>,
     ) -> Result<CommandLog, WorkspaceError> {
         let definition = self.definition;
         let slot_number = definition.take_slot_number();
@@ -285,8 +296,9 @@ impl WorkspaceTaskRunner<'_> {
         let mut offsets = [0; 2];
         for command in &task.commands {
             let started_at = Instant::now();
-            let status =
-                self.run_with_retries(command, slot_number.value, offsets, state, &mut log)?;
+            let status = self.run_with_retries(offsets, |runner| {
+                run_once(runner, command, slot_number.value, &mut log)
+            })?;
             let lengths = self.output_lengths()?;
             if status.is_success() {
                 succeeded += 1;
@@ -313,15 +325,12 @@ impl WorkspaceTaskRunner<'_> {
     /// `offsets` are where the command's output starts in the capture files.
     fn run_with_retries(
         &mut self,
-        command: &WorkspaceCommand,
-        slot_number: usize,
         offsets: [u64; 2],
-        state: &mut WorkspaceState,
-        log: &mut CommandLog,
+        mut run_once: impl FnMut(&mut Self) -> Result<AttemptStatus, WorkspaceError>,
     ) -> Result<AttemptStatus, WorkspaceError> {
         let mut attempts = 1;
         loop {
-            let status = self.run_command(command, slot_number, state, log)?;
+            let status = run_once(self)?;
             let is_failure = !status.is_success() && is_result_of_command(&status);
             if !is_failure || attempts >= self.definition.manifest.attempts_max {
                 return Ok(status);
@@ -369,10 +378,8 @@ impl WorkspaceTaskRunner<'_> {
         let finished =
             finished.ok_or_else(|| WorkspaceError::Startup("the shell exited early".to_owned()))?;
         let finished = fail_if_program_missing(finished, &self.worker.dirs)?;
-        if finished.captured.iter().any(|stream| stream.is_truncated) {
-            let limit = format_size(self.options.limits.stdout_bytes_max);
-            let reason = format!("the command's output exceeds {limit}");
-            return Ok(AttemptStatus::OutputTooLarge(reason));
+        if let Some(status) = self.truncation_status(&finished) {
+            return Ok(status);
         }
         if self.take_network_attempt()? {
             log.violations.insert(WorkspaceViolation::NetworkAttempt);
@@ -388,6 +395,17 @@ impl WorkspaceTaskRunner<'_> {
             }
             status => status,
         })
+    }
+
+    /// The status of a command that has printed more than is kept.
+    pub(super) fn truncation_status(&self, finished: &FinishedTask) -> Option<AttemptStatus> {
+        finished
+            .captured
+            .iter()
+            .find(|stream| stream.is_truncated)?;
+        let limit = format_size(self.options.limits.stdout_bytes_max);
+        let reason = format!("the command's output exceeds {limit}");
+        Some(AttemptStatus::OutputTooLarge(reason))
     }
 
     /// Starts the sandbox and runs an empty command in it, so that a sandbox that does not work is
@@ -471,7 +489,7 @@ impl WorkspaceTaskRunner<'_> {
         Some(AttemptStatus::WorkspaceViolation(description))
     }
 
-    fn finished_with(&self, status: AttemptStatus) -> io::Result<FinishedTask> {
+    pub(super) fn finished_with(&self, status: AttemptStatus) -> io::Result<FinishedTask> {
         let captured = self.output_lengths()?.map(|len| CapturedStreamSize {
             len,
             is_truncated: false,
@@ -486,8 +504,14 @@ impl WorkspaceTaskRunner<'_> {
 }
 
 impl CommandLog {
+    /// The status of the first command that has not succeeded.
+    pub(super) fn first_failure(&self) -> Option<AttemptStatus> {
+        let mut statuses = self.reports.iter().map(|command| &command.status);
+        statuses.find(|status| !status.is_success()).cloned()
+    }
+
     /// The status of the last command, if the node ended it for a reason that invalidates the task.
-    fn interruption(&self) -> Option<&AttemptStatus> {
+    pub(super) fn interruption(&self) -> Option<&AttemptStatus> {
         let status = &self.reports.last()?.status;
         (!is_result_of_command(status)).then_some(status)
     }
@@ -502,7 +526,7 @@ fn millis_between(earlier: Instant, later: Instant) -> u64 {
     u64::try_from(later.duration_since(earlier).as_millis()).unwrap_or(u64::MAX)
 }
 
-fn now() -> FileTime {
+pub(super) fn now() -> FileTime {
     let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     FileTime {
         seconds: i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX),

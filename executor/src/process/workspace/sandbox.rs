@@ -10,7 +10,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use swarm_protocol::workspace::EntryKind;
+use swarm_protocol::workspace::{EntryKind, WorkspaceManifest};
 use swarm_protocol::{Argument, EnvName, EnvValue};
 
 use super::launcher::LauncherShell;
@@ -29,9 +29,9 @@ pub const WORKER_DIRECTORY: &str = "/run/swarm";
 /// The directory in the sandbox that holds the standard input of the running command.
 pub(super) const STDIN_MOUNT: &str = "/run/swarm/stdin";
 /// How long a command's background processes may keep running after it has exited, in seconds.
-const BACKGROUND_SECONDS_MAX: u32 = 10;
+pub(super) const BACKGROUND_SECONDS_MAX: u32 = 10;
 /// Variables that the launcher's bash would overwrite or obey. It sets them only for the commands.
-const SHELL_VARIABLES: [&str; 4] = ["BASHOPTS", "POSIXLY_CORRECT", "SHELLOPTS", "TMOUT"];
+pub(super) const SHELL_VARIABLES: [&str; 4] = ["BASHOPTS", "POSIXLY_CORRECT", "SHELLOPTS", "TMOUT"];
 /// Where the C library looks up the time zone that `TZ` names.
 const ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
 
@@ -120,13 +120,7 @@ fn mount_workspace(
     let manifest = &definition.manifest;
     let program = options.program;
     let home = manifest.home.as_ref().map(ToString::to_string);
-    let user = SandboxUser {
-        name: &manifest.user.name,
-        uid: manifest.user.uid,
-        group_name: &manifest.user.group_name,
-        gid: manifest.user.gid,
-        home: home.as_deref().unwrap_or("/"),
-    };
+    let user = sandbox_user(manifest, home.as_deref());
     let mut sandboxed = program.begin_command(dirs, &user)?;
     sandboxed.recorder.clone_from(&tree.recorder);
     let command = &mut sandboxed.command;
@@ -176,6 +170,20 @@ fn mount_workspace(
     Ok(sandboxed)
 }
 
+/// The submitter's identity. `home` is the manifest's home directory as text.
+pub(super) fn sandbox_user<'a>(
+    manifest: &'a WorkspaceManifest,
+    home: Option<&'a str>,
+) -> SandboxUser<'a> {
+    SandboxUser {
+        name: &manifest.user.name,
+        uid: manifest.user.uid,
+        group_name: &manifest.user.group_name,
+        gid: manifest.user.gid,
+        home: home.unwrap_or("/"),
+    }
+}
+
 /// Checks that no earlier sandbox has replaced a mount point of the environment.
 fn verify_environment_mount_points(tree: &mut WorkspaceTree) -> Result<(), WorkspaceError> {
     for (path, kind) in &tree.definition.environment_mounts {
@@ -193,7 +201,7 @@ fn verify_environment_mount_points(tree: &mut WorkspaceTree) -> Result<(), Works
 }
 
 /// The submitter's variables, adapted to this sandbox, and then those of the environment.
-fn variables(
+pub(super) fn variables(
     submitted: &[(EnvName, EnvValue)],
     shell: &SandboxedProgram,
 ) -> Vec<(EnvName, EnvValue)> {

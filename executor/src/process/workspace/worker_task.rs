@@ -94,8 +94,10 @@ impl WorkspaceTaskRunner<'_> {
         if self.definition.manifest.is_new_pool {
             state.observed_entries.extend(state.tree.observed_entries());
         }
-        let mut log = CommandLog::default();
-        log.has_failed = !status.is_success();
+        let mut log = CommandLog {
+            has_failed: !status.is_success(),
+            ..CommandLog::default()
+        };
         if self.take_network_attempt()? {
             log.violations.insert(WorkspaceViolation::NetworkAttempt);
         }

@@ -13,11 +13,12 @@ use swarm_api::view::{NodeListEntry, RunnableCommands};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::delivery::{CommandLabel, DeliveryPlan, HaltRule, WorkspaceJob};
 use swarm_client::environment::{EnvironmentSummary, record_images};
+use swarm_client::in_place::new_proof;
 use swarm_client::submit::blob_to_upload;
 use swarm_jobfile::{JobFileTable, JobReadyToSign, WorkspaceAttachment};
 use swarm_parallel::ExpandedCommand;
-use swarm_protocol::COMMAND_STAGE_NAME;
 use swarm_protocol::workspace::{HaltCondition, HaltTiming, WorkspaceManifest};
+use swarm_protocol::{COMMAND_STAGE_NAME, InPlaceProof};
 
 use super::PreparedCommandJob;
 use super::commands::CapturedCommands;
@@ -40,6 +41,8 @@ pub(super) struct CommandJobBuilder<'a> {
     pub(super) captured: CapturedCommands,
     /// The targets of `--on-all`, in stage order.
     machines: Vec<RunOnAllTarget>,
+    /// Set for `--in-place`.
+    proof: Option<InPlaceProof>,
 }
 
 impl<'a> CommandJobBuilder<'a> {
@@ -55,8 +58,12 @@ impl<'a> CommandJobBuilder<'a> {
         } else {
             Vec::new()
         };
+        let proof = args
+            .in_place
+            .then(|| new_proof(&captured.shell.working_directory));
         Ok(Self {
             args,
+            proof: proof.transpose()?,
             captured,
             machines,
         })
@@ -70,7 +77,8 @@ impl<'a> CommandJobBuilder<'a> {
             CommandSoftware::build(self.args, target, &self.captured, &checked.spec.stages[0])?;
         let mounts = environment.common_mounts();
         self.captured.workspace.cover_with(&mounts);
-        let task = JobFileTable::new().with("environment", environment.variants_table());
+        let variants = self.proof.is_none().then(|| environment.variants_table());
+        let task = JobFileTable::new().with_optional("environment", variants);
         let mut plan = self.parse(task, shell)?;
         let words = self.args.words.iter().map(|word| word.to_string_lossy());
         let command_line = abbreviate(words, DESCRIPTION_BYTES_MAX);
@@ -96,6 +104,7 @@ impl<'a> CommandJobBuilder<'a> {
             labels: (!self.args.on_all).then(|| commands.tasks().map(label).collect()),
             delivery: &delivery,
             files: files.chain(environment.blobs()).collect(),
+            in_place: self.proof,
         };
         let plan = plan.attach_workspace(attachment).map_err(|error| {
             ApiError::new(ErrorCode::Invalid, error.to_string())
@@ -139,7 +148,10 @@ impl<'a> CommandJobBuilder<'a> {
         let task = task
             .with_optional("network", self.args.network.then_some(true))
             .with_optional("offline", self.args.offline.then_some(true))
-            .with_optional("trace", (!self.args.no_trace).then_some(true))
+            .with_optional(
+                "trace",
+                (!self.args.no_trace && !self.args.in_place).then_some(true),
+            )
             .with_non_empty("folders", Vec::from_iter(directories))
             .with_non_empty("secrets", Vec::from_iter(secrets))
             .with_optional("timeout", self.args.parallel.timeout().map(format_timeout))
@@ -209,7 +221,9 @@ impl<'a> CommandJobBuilder<'a> {
             halt: self.halt_rule(),
             skips_trash: self.args.no_trash,
             program: self.captured.commands.program_name(self.args),
+            in_place: self.proof.clone(),
             has_side_effects: self.args.network
+                || self.args.in_place
                 || !self.captured.workspace.shared_directories.is_empty(),
             first_run: None,
             labels: commands.map(command_label).collect(),

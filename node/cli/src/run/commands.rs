@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
-use swarm_api::{ApiError, ErrorCode};
+use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_client::delivery::{ProjectRecord, resolve_without};
 use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
@@ -20,7 +20,7 @@ use swarm_client::{capture_error, library_error};
 use swarm_parallel::{ExpandContext, ExpandError, ExpandedCommand};
 use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
-    EnvironmentRequest, SoftwareSource, capture,
+    EnvironmentRequest, SoftwareSource, capture, capture_in_place,
 };
 use tempfile::TempDir;
 
@@ -89,7 +89,10 @@ impl CommandList {
             total_slots: target.total_slots(),
             once,
             spool_directory: &spool_directory,
-            replace_item: &mut |item| Ok(url_items.replace(args, item)?),
+            replace_item: &mut |item| match args.in_place {
+                true => Ok(None),
+                false => Ok(url_items.replace(args, item)?),
+            },
         };
         let mut expanded =
             swarm_parallel::expand(&args.parallel, &words, context).map_err(expand_error)?;
@@ -98,7 +101,9 @@ impl CommandList {
             report_no_items(args)?;
         }
         let groups_items = args.parallel.groups_items();
-        reject_private_items(&expanded, &url_items, groups_items)?;
+        if !args.in_place {
+            reject_private_items(&expanded, &url_items, groups_items)?;
+        }
         match &args.stdin {
             Some(path) => share_stdin(&mut expanded, path)?,
             None if once && stdin::has_unread_input() => stderr_line!(
@@ -156,6 +161,18 @@ impl CapturedCommands {
             values: Vec::new(),
         };
         let tasks = commands.tasks();
+        let tasks = Vec::from_iter(tasks.map(|task| task.iter().map(to_capture).collect()));
+        if args.in_place {
+            let workspace = capture_in_place(working_directory, &environment, &tasks)
+                .map_err(|error| ApiError::new(ErrorCode::Invalid, format_error_chain(&error)))?;
+            workspace.warnings.iter().for_each(|it| warn(it));
+            return Ok(Self {
+                commands,
+                shell,
+                environment,
+                workspace,
+            });
+        }
         let mut excludes = args.exclude.clone();
         excludes.extend(node_dir_pattern(&target.node_dir, working_directory));
         // A command continues from the state that a local run has left, as it would locally.
@@ -171,9 +188,7 @@ impl CapturedCommands {
         let captured = capture(CaptureRequest {
             working_directory,
             environment: &environment,
-            tasks: tasks
-                .map(|task| task.iter().map(to_capture).collect())
-                .collect(),
+            tasks,
             includes: &includes,
             excludes: &excludes,
             shared_directories: &target.shared_directories(),

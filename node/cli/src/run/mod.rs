@@ -31,6 +31,7 @@ use swarm_client::delivery::{
 };
 use swarm_client::environment::BuiltEnvironment;
 use swarm_client::files::apply::Destination;
+use swarm_client::in_place::{create_proof, remove_proof};
 use swarm_client::submit::{SubmissionMode, upload_and_submit};
 use swarm_jobfile::JobReadyToSign;
 
@@ -78,7 +79,10 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
             true => SubmissionMode::Detached,
             false => SubmissionMode::Attached,
         };
-        let submitted = submit(&node, &job, mode).await?;
+        let proof = job.workspace.plan.in_place.as_ref();
+        proof.map(create_proof).transpose()?;
+        let submitted = submit(&node, &job, mode).await;
+        let submitted = submitted.inspect_err(|_| proof.into_iter().for_each(remove_proof))?;
         print_reuse(&submitted);
         if args.detach {
             let submitted =
@@ -131,7 +135,10 @@ fn prepare(args: &RunArgs, target: &RunTarget) -> Result<Option<PreparedCommandJ
     if args.parallel.dry_run {
         builder.validate()?;
         dry_run::print_workspace(&builder.captured);
-        dry_run::print_software(args, &builder.captured)?;
+        match args.in_place {
+            true => stderr_line!("would run in this directory, with the programs of each node"),
+            false => dry_run::print_software(args, &builder.captured)?,
+        }
         return Ok(None);
     }
     builder.build(target).map(Some)

@@ -81,6 +81,10 @@ impl CommandSoftware {
         stage: &StageSpec,
     ) -> Result<Self, ApiError> {
         match &args.image {
+            None if args.in_place => Ok(Self {
+                environment: BuiltEnvironment::default(),
+                shell: SHELL,
+            }),
             Some(image) => Self::pull_image(image, args, target, &captured.shell),
             None => Ok(Self {
                 environment: pack_programs(args, target, captured, stage)?,

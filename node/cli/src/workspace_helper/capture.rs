@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use swarm_api::display::{format_bytes, pluralize};
-use swarm_api::{ApiError, ErrorCode};
+use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_client::delivery::{ProjectRecord, resolve_without};
 use swarm_client::environment::blob_reference;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, Frontend};
@@ -45,6 +45,8 @@ pub(super) struct CaptureCallsRequest {
     reuse: bool,
     #[serde(default)]
     is_new_pool: bool,
+    #[serde(default)]
+    in_place: bool,
 }
 
 /// The [`PathValue`]s of some calls.
@@ -93,13 +95,14 @@ impl<'a> WorkspaceUploader<'a> {
     ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
         let tasks = std::mem::take(&mut request.tasks).into_iter();
         let tasks = Vec::from_iter(tasks.map(CallStrings::into_values));
+        let in_place = request.in_place;
         let mut context = request.into_context()?;
         let node_dir = self.node.client.data_dir();
         let node_files = node_dir_pattern(node_dir, &context.working_directory);
         context.excludes.extend(node_files);
         let mut attempts = 1;
         loop {
-            match self.capture_once(context.clone(), tasks.clone()) {
+            match self.capture_once(context.clone(), tasks.clone(), in_place) {
                 Err(error) if error.code == ErrorCode::Integrity => {
                     if attempts == CAPTURE_ATTEMPTS_MAX {
                         return Err(error.hint("if calls do not need it, add it to `exclude`"));
@@ -115,10 +118,14 @@ impl<'a> WorkspaceUploader<'a> {
         &mut self,
         context: CallerContext,
         tasks: Vec<BTreeSet<PathValue>>,
+        in_place: bool,
     ) -> Result<(CaptureCallsResponse, Arc<CallWorkspace>), ApiError> {
         let frontend = &*self.node.client.frontend;
         let on_progress = |progress| announce_large_files(frontend, progress);
-        let captured = self.session.capture(context, tasks, &on_progress);
+        let captured = match in_place {
+            true => CaptureSession::capture_in_place(&context),
+            false => self.session.capture(context, tasks, &on_progress),
+        };
         let (workspace, tasks) = captured.map_err(|error| capture_error(&error))?;
         let tasks = CapturedBlob::in_memory(codec::encode(&tasks));
         let blobs = workspace.blobs.iter().map(Arc::as_ref);
@@ -226,6 +233,9 @@ fn capture_error(error: &CallCaptureError) -> ApiError {
             ..swarm_client::capture_error(error)
         },
         CallCaptureError::Files(error) => swarm_client::capture_error(error),
+        CallCaptureError::InPlace(error) => {
+            ApiError::new(ErrorCode::Invalid, format_error_chain(error))
+        }
         CallCaptureError::Environment(error) => {
             library_error(ErrorCode::Invalid, error, error.hint())
         }

@@ -73,6 +73,9 @@ pub struct DeliveryPlan {
     /// Whether tasks may use the network or a shared directory.
     #[serde(default)]
     pub has_side_effects: bool,
+    /// Set if the tasks run in the user's directory itself, so that there are no files to deliver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_place: Option<swarm_protocol::InPlaceProof>,
     /// For a continuation, what identifies the journal and the trash of the run's first job.
     #[serde(default)]
     pub first_run: Option<Hash>,
@@ -213,6 +216,7 @@ impl WorkspaceJob {
                 skips_trash: false,
                 program: "echo".to_owned(),
                 has_side_effects: false,
+                in_place: None,
                 first_run: None,
                 environment: None,
             },

@@ -43,6 +43,7 @@ use crate::follow::{
     TaskFollower, TaskId, WaitOptions, WantedResults, consumer_panicked, spawn_consumer,
 };
 use crate::frontend::{Frontend, Notice, NoticeLevel, OutputStream};
+use crate::in_place::remove_proof;
 use crate::printing::TaskOutputPrinter;
 use crate::replication::{REDRAW_INTERVAL, replicate_before_leaving};
 
@@ -177,6 +178,31 @@ impl DeliverySession<'_> {
     /// Fails unless every task succeeded and was delivered, or a `--halt` policy for successes was
     /// met. After a second interrupt it returns at once, and the process must then exit.
     pub async fn deliver(
+        &self,
+        job: Arc<WorkspaceJob>,
+        destination: Destination,
+        interrupts: &mut mpsc::Receiver<UserInterrupt>,
+    ) -> Result<(), ApiError> {
+        let proof = job.plan.in_place.clone();
+        let result = self
+            .deliver_with_continuations(job, destination, interrupts)
+            .await;
+        if let Some(proof) = proof
+            && (result.is_ok() || !self.may_start_tasks().await)
+        {
+            remove_proof(&proof);
+        }
+        result
+    }
+
+    /// Whether the job may go on after this session.
+    async fn may_start_tasks(&self) -> bool {
+        let job = timeout(LAST_CANCEL_TIMEOUT, self.client.job(self.full_id)).await;
+        let has_stopped = matches!(job, Ok(Ok(job)) if job.item.state != JobState::Running);
+        !has_stopped && self.role != DeliveryRole::EmbeddedSubmitter
+    }
+
+    async fn deliver_with_continuations(
         &self,
         mut job: Arc<WorkspaceJob>,
         destination: Destination,
@@ -313,7 +339,7 @@ impl RunningSession<'_> {
                     .await?
             }
         };
-        if role == DeliveryRole::Observer {
+        if role == DeliveryRole::Observer || job.plan.in_place.is_some() {
             return Ok(worker);
         }
         let resolver = match resolver {

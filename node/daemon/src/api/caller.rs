@@ -50,4 +50,9 @@ impl<S: Sync> FromRequestParts<S> for ClientIdentity {
     }
 }
 
+/// Whether a client has connected to the node's socket as the user that the node runs as.
+pub(super) fn is_owner(client: &ApiClientId) -> bool {
+    *client == ApiClientId::UnixUser(rustix::process::geteuid().as_raw())
+}
+
 impl OpenApiExtractor for ClientIdentity {}

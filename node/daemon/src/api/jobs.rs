@@ -453,6 +453,8 @@ fn retry_api_error(error: RetryJobError, id: &str) -> ApiError {
         RetryJobError::UnknownStage(_) => ApiError::new(ErrorCode::NotFound, text)
             .hint(format!("run `swarm show {id}` to see the job")),
         RetryJobError::NoWorkspace => ApiError::new(ErrorCode::Usage, text),
+        RetryJobError::RanInPlace => ApiError::new(ErrorCode::NotAllowed, text)
+            .hint("run the command again for the items that need it"),
         RetryJobError::SideEffects(_) => ApiError::new(ErrorCode::NotAllowed, text),
         RetryJobError::StillRunning => ApiError::new(ErrorCode::Usage, text)
             .hint(format!("run `swarm wait {id}` to wait for the job")),

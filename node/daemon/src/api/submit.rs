@@ -32,7 +32,7 @@ use swarm_protocol::{JOB_SPEC_BYTES_MAX, JobSpec, codec};
 use tempfile::TempDir;
 
 use super::blobs::receive_blob;
-use super::caller::ClientIdentity;
+use super::caller::{ClientIdentity, is_owner};
 use super::errors::to_api_error;
 use super::nodes::{member_items, with_unseen_nodes};
 use super::routes::ApiRoutes;
@@ -120,6 +120,7 @@ async fn submit(
         key: key.map(|text| IdempotencyKey::new(text.as_bytes(), &spec)),
         is_attached: query.attached,
         wait_max: query.wait_ms.map(Duration::from_millis),
+        is_from_owner: is_owner(&client),
     };
     spec.options.client = Some(client);
     let name = spec.name.clone();

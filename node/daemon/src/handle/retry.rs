@@ -48,6 +48,9 @@ pub enum RetryJobError {
     /// The tasks of this stage must not be repeated just to compare their results.
     #[error("`{0}` may have side effects, so it is not run again")]
     SideEffects(String),
+    /// The proof of the job's directory is removed when the job ends.
+    #[error("a job that ran in place cannot be retried")]
+    RanInPlace,
     /// The job has not finished.
     #[error("the job is still running")]
     StillRunning,
@@ -76,6 +79,9 @@ impl NodeHandle {
         let (old, status) = self.job(job).await?;
         if !status.state().is_terminal() {
             return Err(RetryJobError::StillRunning);
+        }
+        if old.runs_in_place() {
+            return Err(RetryJobError::RanInPlace);
         }
         let has_new_spec = spec.is_some();
         let release = self.job_release(job, &status).await?;

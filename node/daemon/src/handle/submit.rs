@@ -37,6 +37,8 @@ pub(crate) struct SubmissionOptions {
     pub(crate) is_attached: bool,
     /// How long to wait for the inputs to be replicated.
     pub(crate) wait_max: Option<Duration>,
+    /// Whether the job has arrived on the node's socket from the node's own user.
+    pub(crate) is_from_owner: bool,
 }
 
 /// A job that the core has accepted.
@@ -187,6 +189,8 @@ impl NodeHandle {
             stage.shard_tasks = StageSpec::shard_tasks_for(stage.count, alive);
             stage.options.placement.resolve_nodes(&nodes)?;
         }
+        let is_tagged = options.is_from_owner && spec.runs_in_place();
+        spec.options.owner_tag = is_tagged.then(|| spec.owner_tag(&self.identity.owner_key()));
         let signed = SignedJob::sign(&spec, self.identity.signing_key())?;
         let job = signed.id();
         let has_bundles = !spec.options.bundles.is_empty();

@@ -94,6 +94,12 @@ impl NodeIdentity {
         }
     }
 
+    /// Returns the id of the node with this data directory, if it has an intact key. Blocks.
+    pub fn node_in(data: &Path) -> Option<NodeId> {
+        let path = data.join(FILE_NAME);
+        Some(Self::from_file(&fs::read(&path).ok()?, path).ok()?.node())
+    }
+
     /// Renames the key file in `data`, so that the next start generates a new key. Used when the
     /// data directory is a copy of another node's. Performs blocking I/O.
     pub fn retire_key_file(data: &Path) -> Result<(), NodeKeyFileError> {
@@ -149,6 +155,11 @@ impl NodeIdentity {
         File::open(data)?.sync_all()?;
         CrashPoint::IdentityDurable.hit();
         Ok(())
+    }
+
+    /// The secret with which the node marks the jobs of its own user.
+    pub(crate) fn owner_key(&self) -> [u8; 32] {
+        blake3::derive_key("swarm owner tag 1", self.key.as_bytes())
     }
 
     fn to_file(&self) -> [u8; FILE_BYTES] {

@@ -110,7 +110,11 @@ impl<'a> TaskBatchRunner<'a> {
             let action = self.stage.render(&task, self.context.slot);
             let staged =
                 action.and_then(|action| self.stage.stage_action(action, backend.directories()));
-            match staged.and_then(|staged| Ok((staged, self.start_checkpoints(task)?))) {
+            let started = staged.and_then(|staged| {
+                self.stage.record_in_place_start(task.index)?;
+                Ok((staged, self.start_checkpoints(task)?))
+            });
+            match started {
                 Ok(((mut invocation, files), checkpoints)) => {
                     invocation.checkpoints = checkpoints.map(Box::new);
                     invocations.push(invocation);

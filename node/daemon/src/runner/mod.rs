@@ -22,6 +22,7 @@ mod batch;
 mod cache;
 mod generic_resources;
 mod idle_workers;
+mod in_place;
 mod inputs;
 mod leases;
 mod metrics;
@@ -68,6 +69,7 @@ use crate::recent_runs::RecentTaskHistory;
 use crate::supervisor::ServiceError;
 use cache::CompiledCodeCache;
 pub(crate) use generic_resources::GenericResources;
+pub(crate) use in_place::InPlacePolicy;
 use leases::{LeaseStopHandle, REPORT_INTERVAL};
 use once_cache::OnceCache;
 use reservations::ResourcePool;
@@ -116,6 +118,8 @@ pub(crate) struct TaskRunnerOptions {
     pub(crate) live_logs: LiveTaskOutputRegistry,
     /// The native commands that tasks may run.
     pub(crate) offered: OfferedCommands,
+    /// Decides which jobs may run in place.
+    pub(crate) in_place: InPlacePolicy,
     /// Devices and licences that tasks can reserve.
     pub(crate) generic_resources: GenericResources,
     /// Secrets that are passed to the commands of stages that request them.
@@ -329,6 +333,7 @@ impl TaskRunner {
             services: services.clone(),
             commands: Arc::new(commands),
             secrets: options.secrets,
+            in_place: options.in_place,
             priority: options.priority,
             node_name: options.node_name.into(),
             missing_programs: Arc::default(),

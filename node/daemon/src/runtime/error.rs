@@ -63,6 +63,9 @@ pub enum NodeStartError {
     /// Secrets are configured, but the node's swarm or role does not allow them.
     #[error(transparent)]
     SecretsRefused(#[from] SecretsRefused),
+    /// The node may not run tasks without a sandbox.
+    #[error(transparent)]
+    NoSandboxRefused(#[from] swarm_protocol::admission::NoSandboxRefused),
     /// The node has more secrets than it can announce.
     #[error("a node can have at most {SECRETS_MAX} secrets")]
     TooManySecrets,

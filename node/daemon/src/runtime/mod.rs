@@ -42,7 +42,6 @@ use std::sync::Arc;
 
 use swarm_api::view::NodeCommandLimitation;
 use swarm_executor::{AllowCommandsFlag, OfferedCommands};
-use swarm_protocol::admission::SecretsRefused;
 use swarm_protocol::{
     Node, NodeId, NodeName, NodeRecord, ProtocolCoreConfig, SECRETS_MAX, Table, admission,
 };
@@ -69,7 +68,7 @@ use crate::network::{
     BlobPinHandoverRequest, JoinRefusal, Network, NetworkConfig, NodeIdentity, PeerAdmissionGate,
 };
 use crate::runner::{
-    GenericResources, NodeSecrets, TaskRunner, TaskRunnerOptions, share_directories,
+    GenericResources, InPlacePolicy, NodeSecrets, TaskRunner, TaskRunnerOptions, share_directories,
 };
 use crate::saved_settings::{self, SavedNodeSettings};
 use crate::supervisor::{FatalServiceError, RestartPolicy, SupervisedService, Supervisor};
@@ -92,6 +91,7 @@ pub struct NodeRuntime {
     storage: AsyncRecordStoreHandle,
     lock: File,
     secrets: NodeSecrets,
+    in_place: InPlacePolicy,
 }
 
 impl NodeRuntime {
@@ -123,11 +123,17 @@ impl NodeRuntime {
         async move { network.wait_for_refusal().await }
     }
 
-    /// Waits until this node is no longer allowed to hold secrets, for example because it has
-    /// joined a swarm as a volunteer. Tasks no longer receive the secrets, but the node still
-    /// advertises them, so it should be stopped.
-    pub fn secrets_refused(&self) -> impl Future<Output = SecretsRefused> + Send + use<> {
-        self.secrets.clone().wait_until_refused()
+    /// Waits until this node is no longer allowed to hold secrets or to do without a sandbox, for
+    /// example because it has joined a swarm as a volunteer. Tasks no longer get either, but the node
+    /// still advertises them, so it should be stopped.
+    pub fn options_refused(&self) -> impl Future<Output = NodeStartError> + Send + use<> {
+        let (secrets, in_place) = (self.secrets.clone(), self.in_place.clone());
+        async {
+            tokio::select! {
+                refusal = secrets.wait_until_refused() => refusal.into(),
+                refusal = in_place.wait_until_refused() => refusal.into(),
+            }
+        }
     }
 
     /// Waits until this node detects an older process with the same key, which means that it runs
@@ -174,6 +180,7 @@ struct NodeComponents {
     driver: ProtocolCoreDriver,
     provider: BlobAnnouncer,
     secrets: NodeSecrets,
+    in_place: InPlacePolicy,
     pin_requests: Arc<Mutex<mpsc::Receiver<BlobPinHandoverRequest>>>,
 }
 
@@ -225,6 +232,12 @@ impl NodeComponents {
             (!is_isolated).then(|| published.admission.subscribe()),
         );
         secrets.check()?;
+        let in_place = InPlacePolicy {
+            data_dir: options.data.clone(),
+            owner_key: Some(identity.owner_key()),
+            unsandboxed_admission: options.no_sandbox.then(|| published.admission.subscribe()),
+        };
+        in_place.check()?;
 
         let (pins, pin_requests) = mpsc::channel(PIN_REQUESTS_QUEUED_MAX);
         let gate = PeerAdmissionGate::new(
@@ -241,7 +254,14 @@ impl NodeComponents {
         let network = shared.start_network(&options, gate, &peers, pins).await?;
         let (fetcher, provider) =
             BlobFetcher::new(blobs.clone(), network.clone(), published.linked.subscribe());
-        let work = shared.runner_options(&options, &config, offered, generic_resources, &secrets);
+        let work = shared.runner_options(
+            &options,
+            &config,
+            offered,
+            generic_resources,
+            &secrets,
+            &in_place,
+        );
         let work_fetcher = fetcher.clone();
         let work_client = core_client.clone();
         let work = blocking(move || TaskRunner::start(work, work_fetcher, work_client)).await?;
@@ -316,6 +336,7 @@ impl NodeComponents {
             driver,
             provider,
             secrets,
+            in_place,
             pin_requests,
         })
     }
@@ -341,6 +362,7 @@ impl NodeComponents {
             },
             provider,
             secrets,
+            in_place,
             pin_requests,
         } = self;
         let data = handle.data_dir.clone();
@@ -420,6 +442,7 @@ impl NodeComponents {
             storage,
             lock,
             secrets,
+            in_place,
         })
     }
 }
@@ -477,6 +500,7 @@ impl SharedComponents<'_> {
         offered: OfferedCommands,
         generic_resources: GenericResources,
         secrets: &NodeSecrets,
+        in_place: &InPlacePolicy,
     ) -> TaskRunnerOptions {
         let code_cache = options
             .code_cache
@@ -498,6 +522,7 @@ impl SharedComponents<'_> {
             offered,
             generic_resources,
             secrets: secrets.clone(),
+            in_place: in_place.clone(),
         }
     }
 }
@@ -522,6 +547,9 @@ pub fn probe_commands(
     is_swarm_closed: bool,
     directory: &Path,
 ) -> OfferedCommands {
+    if options.no_sandbox {
+        return OfferedCommands::without_sandbox();
+    }
     let (allowed, network) = (options.commands, options.allow_network);
     OfferedCommands::with_default_policy(allowed, is_swarm_closed, network, directory)
 }

@@ -90,6 +90,9 @@ pub struct NodeRuntimeOptions {
     /// Whether tasks may run native commands, each in a sandbox. By default, they are allowed on a
     /// trusted node of a closed swarm.
     pub commands: Option<AllowCommandsFlag>,
+    /// Whether to run commands in place with all the rights of the node's user, and no others. Not
+    /// allowed in an open swarm or on a volunteer.
+    pub no_sandbox: bool,
     /// Whether native commands may use this machine's network if their task requests it.
     pub allow_network: bool,
     /// Host directories that native commands can access if their task requests them.
@@ -152,6 +155,7 @@ impl NodeRuntimeOptions {
             layer_cache_bytes: LAYER_CACHE_BYTES,
             wasm_host_command: vec![current_executable(), "worker".into()],
             commands: None,
+            no_sandbox: false,
             allow_network: false,
             folders: Vec::new(),
             secrets: BTreeMap::new(),

@@ -400,6 +400,30 @@ fn module_record(wasm: Hash, version: &str) -> ModuleVersionMetadata {
     }
 }
 
+#[test]
+fn only_the_tag_of_this_node_and_specification_proves_the_owner() {
+    let (key, other_key) = ([1; 32], [2; 32]);
+    let policy = crate::runner::InPlacePolicy {
+        owner_key: Some(key),
+        ..Default::default()
+    };
+    let proof = "/home/anna/.swarm-in-place-1"
+        .to_owned()
+        .try_into()
+        .unwrap();
+    let job = |count| spec(Hash::of(b"module"), Hash::of(b"list"), count);
+    let is_from_owner = |tag| {
+        let mut tagged = job(1);
+        tagged.options.owner_tag = tag;
+        policy.request(&tagged, &proof).is_from_owner
+    };
+
+    assert!(is_from_owner(Some(job(1).owner_tag(&key))));
+    assert!(!is_from_owner(None));
+    assert!(!is_from_owner(Some(job(1).owner_tag(&other_key))));
+    assert!(!is_from_owner(Some(job(2).owner_tag(&key))));
+}
+
 fn spec(module: Hash, list: Hash, count: u32) -> JobSpec {
     let stage = StageSpec {
         count,

@@ -125,6 +125,7 @@ fn attached_workspace_replaces_the_source_and_is_listed_among_the_blobs() {
         gid: 1000,
     };
     let attachment = WorkspaceAttachment {
+        in_place: None,
         manifest: &WorkspaceManifest::new(WorkspacePath::new("/work").unwrap(), user),
         tasks: &[WorkspaceTask::default(), WorkspaceTask::default()],
         labels: Some(vec!["a".into(), "b".into()]),

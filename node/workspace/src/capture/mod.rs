@@ -23,6 +23,7 @@ mod error;
 mod file_system;
 mod guesses;
 mod hashing;
+mod in_place;
 mod listing;
 mod misses;
 mod named;
@@ -56,6 +57,7 @@ pub use self::environment::{
     is_credential_variable,
 };
 pub use self::error::CaptureError;
+pub use self::in_place::{InPlaceCaptureError, capture_in_place};
 pub use self::listing::{
     LISTED_ENTRIES_MAX, UNNAMED_BYTES_MAX, UNNAMED_FILES_MAX, WORKING_DIRECTORY_ENTRIES_MAX,
 };

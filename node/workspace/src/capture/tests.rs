@@ -500,6 +500,7 @@ impl TestSubmitter {
         let home = root.path().canonicalize().unwrap().join("anna");
         fs::create_dir_all(home.join("work")).unwrap();
         let environment = CapturedEnvironment {
+            temporary_directory: None,
             user: WorkspaceUser {
                 name: "anna".into(),
                 uid: 1000,

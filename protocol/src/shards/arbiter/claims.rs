@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use super::Arbiter;
 use super::claim_queue::FairShareGroupKey;
+use crate::MemberLivenessState;
 use crate::jobs::JobTable;
 use crate::planted::PlantedBug;
 use crate::shards::{LocalShardReplica, ShardTable};
@@ -248,6 +249,24 @@ impl ShardTable {
         };
         cx.workers(shard.spec.submitter, shard.allows_volunteers())
             .any(|it| shard.stage().fits(it) && !self.has_rejected(id, it.node))
+    }
+
+    /// Whether every node that suits the shard's stage has recently failed to start its tasks,
+    /// including those that are paused or down.
+    pub(super) fn have_all_rejected(&self, cx: &NodeContext, id: ShardId) -> bool {
+        let Some(shard) = self.shard(id) else {
+            return false;
+        };
+        let members = cx.members();
+        let others = members
+            .iter()
+            .filter(|it| it.state != MemberLivenessState::Left);
+        let records = others.map(|it| &*it.record).chain([cx.record()]);
+        records
+            .filter(|it| {
+                cx.is_eligible(it.node, shard.allows_volunteers()) && shard.stage().fits(it)
+            })
+            .all(|it| self.has_rejected(id, it.node))
     }
 
     /// Whether tasks are reserved because a preferred node is likely to take them soon.

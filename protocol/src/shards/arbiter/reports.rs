@@ -35,6 +35,9 @@ const FAILED_NODE_COOLDOWN: Duration = Duration::from_secs(2);
 /// How long a stage avoids a node that could not start its tasks, provided that others can take
 /// them. It is long because the cause is rarely fixed quickly.
 const REJECTING_NODE_COOLDOWN: Duration = Duration::from_secs(60);
+/// The same for tasks that run in place. Whether a node may use a directory does not change by
+/// itself, and asking it again would use up the retries of a task that is queued for long.
+const IN_PLACE_REJECTION_COOLDOWN: Duration = Duration::from_hours(24);
 /// Maximum number of tasks per shard whose latest standard error is retained, at most 32 KiB in
 /// total.
 const LAST_STDERR_MAX: usize = 32;
@@ -283,18 +286,25 @@ impl ShardTable {
         let node = report.from;
         let id = report.lease;
         let budget = RetryBudgetKind::for_status(&outcome.status);
+        let is_in_place = self.shard(id.shard)?.stage().program.in_place().is_some();
         let retry_immediately = match budget {
             RetryBudgetKind::Free | RetryBudgetKind::Lost => true,
             // The node could not start the task, but another node may be able to.
             RetryBudgetKind::Rejected => {
                 let stage = (id.shard.job, id.shard.stage, node);
-                self.scheduler
-                    .rejected_by
-                    .insert(stage, cx.now + REJECTING_NODE_COOLDOWN);
+                let cooldown = if is_in_place {
+                    IN_PLACE_REJECTION_COOLDOWN
+                } else {
+                    REJECTING_NODE_COOLDOWN
+                };
+                self.scheduler.rejected_by.insert(stage, cx.now + cooldown);
                 self.has_untried_worker(cx, id.shard)
             }
             RetryBudgetKind::Failed => false,
         };
+        let is_hopeless = is_in_place
+            && budget == RetryBudgetKind::Rejected
+            && self.have_all_rejected(cx, id.shard);
         let extra_retries = match budget {
             RetryBudgetKind::Lost => usize::from(cx.has_bug(PlantedBug::RetriesLostOnceMore)),
             RetryBudgetKind::Free | RetryBudgetKind::Rejected => 0,
@@ -321,7 +331,7 @@ impl ShardTable {
         // Treat the retry budget as spent then, since further failures could not be counted and the
         // task would be retried forever.
         let is_uncounted = known.is_at_failure_limit() && !matches!(budget, RetryBudgetKind::Free);
-        let spent = if is_uncounted {
+        let spent = if is_uncounted || is_hopeless {
             usize::MAX
         } else {
             known.attempts_charged(budget)

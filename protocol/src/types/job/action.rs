@@ -246,6 +246,8 @@ impl<'a> From<&'a Program> for ProgramCacheKeyFields<'a> {
                 network,
                 offline,
                 trace: _,
+                // Such results are never reused.
+                in_place: _,
                 shared_directories,
                 secrets,
                 generic_resources: _,

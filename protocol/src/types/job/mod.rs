@@ -7,6 +7,7 @@ mod action;
 mod bundles;
 mod environment;
 mod expansion;
+mod in_place;
 mod options;
 mod program;
 mod seed;
@@ -31,6 +32,9 @@ pub use self::environment::{
 pub use self::expansion::{
     DYNAMIC_TASKS_FILE, DynamicJobParent, EXPANSION_STAGE_NAME, GENERATIONS_MAX,
     NextJobGenerationError,
+};
+pub use self::in_place::{
+    IN_PLACE_LABEL, IN_PLACE_PROOF_PREFIX, InPlaceProof, InvalidInPlaceProof,
 };
 pub(crate) use self::options::is_default;
 pub use self::options::{

@@ -59,6 +59,10 @@ pub struct JobOptions {
     /// never share a persistent worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<ApiClientId>,
+    /// Shows the submitting node, and no other, that the job came from its own user. Any member can
+    /// forge `client` and the submitter, but not this [keyed hash](crate::JobSpec::owner_tag).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner_tag: Option<crate::Hash>,
     /// The job's inputs, unless they are small enough to be in its blob list. Set by the submitting
     /// node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -94,6 +98,7 @@ impl Default for JobOptions {
             priority: 0,
             parallel_max: None,
             retention_ms: RETENTION_MS_DEFAULT,
+            owner_tag: None,
             has_explicit_retention: false,
             params: BTreeMap::new(),
             reused_results: None,

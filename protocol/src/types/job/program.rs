@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::is_default;
 use crate::workspace::WorkspaceBlobs;
-use crate::{Environment, ExecutableName, Hash, ResourceQuantity, SecretName};
+use crate::{Environment, ExecutableName, Hash, InPlaceProof, ResourceQuantity, SecretName};
 
 /// The export that a WASI command starts at.
 pub const DEFAULT_ENTRY: &str = "_start";
@@ -85,6 +85,10 @@ pub struct NativeCommandProgram {
     /// used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workspace: Option<Box<WorkspaceBlobs>>,
+    /// Set if the tasks run in the submitter's directory itself, with the node's own programs. The
+    /// `workspace` then has no files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_place: Option<InPlaceProof>,
 }
 
 /// Whether repeated attempts of a task give the same result, and whether they have side effects.
@@ -110,7 +114,11 @@ impl Program {
             Self::Module(_) | Self::Expand => Purity::Deterministic,
             // Any shared directory is assumed to allow side effects, because each node decides
             // whether it is writable and the job cannot know.
-            Self::Process(process) if process.network || !process.shared_directories.is_empty() => {
+            Self::Process(process)
+                if process.network
+                    || process.in_place.is_some()
+                    || !process.shared_directories.is_empty() =>
+            {
                 Purity::SideEffects
             }
             Self::Process(_) => Purity::Isolated,
@@ -136,6 +144,11 @@ impl Program {
     /// The workspace in which the tasks run, if they have one.
     pub fn workspace(&self) -> Option<&WorkspaceBlobs> {
         self.as_process()?.workspace.as_deref()
+    }
+
+    /// The proof of the directory in which the tasks run, if they run in place.
+    pub fn in_place(&self) -> Option<&InPlaceProof> {
+        self.as_process()?.in_place.as_ref()
     }
 
     /// The software that the job ships for the program, if any.
@@ -180,6 +193,7 @@ impl NativeCommandProgram {
             secrets: Vec::new(),
             generic_resources: BTreeMap::new(),
             workspace: None,
+            in_place: None,
         }
     }
 }

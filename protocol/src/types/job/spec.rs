@@ -537,10 +537,10 @@ impl JobSpec {
 
     /// The lowest protocol version that can replicate and run the job, so that older nodes can take
     /// part where possible.
-    pub const fn required_protocol_version(&self) -> u16 {
+    pub fn required_protocol_version(&self) -> u16 {
         // Deliberately not `PROTOCOL_VERSION`: when that is incremented, jobs that use no new
         // feature must still run on older nodes (decision 0111).
-        1
+        if self.runs_in_place() { 2 } else { 1 }
     }
 
     /// Whether the user wants earlier results to stand in for this stage's tasks. A stage with side
@@ -656,6 +656,15 @@ impl JobSpec {
     }
 
     fn check_options(&self, stage: &StageSpec) -> Result<(), JobSpecError> {
+        let program = &stage.program;
+        let is_repeated =
+            stage.options.dynamic || stage.options.checkpoint.is_some() || self.reuses(stage);
+        let has_own_software = program.environment().is_some();
+        ensure(
+            program.in_place().is_none()
+                || (program.workspace().is_some() && !is_repeated && !has_own_software),
+            "tasks that run in place need a workspace, and can have no environment, checkpoints, reuse or dynamic tasks",
+        )?;
         // A result that lands among the user's files could steer the next run.
         ensure(
             !(self.options.volunteers && stage.program.workspace().is_some()),

@@ -75,7 +75,7 @@ class Environment(NamedTuple):
     """What a job ships.
 
     Attributes:
-        value: The job's `environment` key.
+        value: The job's `environment` key. Empty if the calls run in place.
         has_own_modules: Whether it has modules that no package manager has installed.
         module_files: The paths of those that are in the working directory, by name.
     """
@@ -87,7 +87,7 @@ class Environment(NamedTuple):
     @property
     def id(self) -> Hashable:
         """A value that differs between environments."""
-        return tuple(variant["manifest"] for variant in self.value["variants"])
+        return tuple(variant["manifest"] for variant in self.value.get("variants", ()))
 
 
 @dataclass
@@ -148,6 +148,8 @@ def prepare(
     Raises:
         Error: If the environment cannot be packed or uploaded.
     """
+    if job_options.in_place:
+        return Environment({}, has_own_modules=True, module_files={})
     client = connection.client
     models = _models.directories(as_strings(job_options.models))
     extra = (*as_strings(job_options.with_), *models)

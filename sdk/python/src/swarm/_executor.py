@@ -62,6 +62,8 @@ class Executor(futures.Executor):
         without: Paths of this machine that calls need not find.
         trace: Check which paths the calls look for. Without that, debuggers work in a call, but
             it can miss one of your files unnoticed.
+        in_place: Run the calls directly in the working directory, with this interpreter, on
+            the nodes that share both. Nothing is sent, and nothing can be undone.
         models: Models in this machine's Hugging Face cache to send.
         packages: Modules to send in addition to the detected ones.
         with_: Programs and other software to send.
@@ -105,6 +107,7 @@ class Executor(futures.Executor):
         exclude: Sequence[str] = (),
         without: Sequence[StrPath] = (),
         trace: bool = True,
+        in_place: bool = False,
         models: Sequence[str] = (),
         packages: Sequence[str] = (),
         with_: Sequence[StrPath] = (),

@@ -43,6 +43,7 @@ def map(
     exclude: Sequence[str] = (),
     without: Sequence[StrPath] = (),
     trace: bool = True,
+    in_place: bool = False,
     models: Sequence[str] = (),
     packages: Sequence[str] = (),
     with_: Sequence[StrPath] = (),
@@ -93,6 +94,8 @@ def map(
         without: Paths of this machine that calls need not find.
         trace: Check which paths the calls look for. Without that, debuggers work in a call, but
             it can miss one of your files unnoticed.
+        in_place: Run the calls directly in the working directory, with this interpreter, on
+            the nodes that share both. Nothing is sent, and nothing can be undone.
         models: Models in this machine's Hugging Face cache to send, by their names.
         packages: Modules to send in addition to the detected ones.
         with_: Programs that the function starts, and paths of libraries and other software
@@ -136,6 +139,10 @@ def map(
         raise ValueError(
             "`reuse` cannot be combined with `dynamic`, `network` or `folders`, because "
             "it could not tell whether a result is still valid"
+        )
+    if in_place and (detach or dynamic or reuse):
+        raise ValueError(
+            "`in_place` cannot be combined with `detach`, `dynamic` or `reuse`"
         )
     _progress.is_enabled(progress)
     connection = _node.connect()

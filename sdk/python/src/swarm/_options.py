@@ -14,6 +14,7 @@ StrPath = str | os.PathLike[str]
 
 DURATION_PART = re.compile(r"(\d+(?:\.\d+)?) ?(ms|s|m|h|d) ?")
 UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+SENDING_OPTIONS = ("include", "exclude", "without", "models", "packages", "with_")
 # The options whose names differ from the job keys that they set.
 OPTIONS_BY_KEY = {"slots": "cpus", "gpu": "gpus", "max_parallel": "max_workers"}
 
@@ -38,6 +39,7 @@ class JobOptions:
     exclude: Sequence[str] = ()
     without: Sequence[StrPath] = ()
     trace: bool = True
+    in_place: bool = False
     models: Sequence[str] = ()
     packages: Sequence[str] = ()
     with_: Sequence[StrPath] = ()
@@ -57,6 +59,11 @@ class JobOptions:
             raise ValueError("max_workers must be greater than 0")
         if self.timeout_seconds is not None and not self.timeout_seconds > 0:
             raise ValueError("timeout must be greater than 0")
+        used = [name for name in SENDING_OPTIONS if getattr(self, name)]
+        if self.in_place and used:
+            raise ValueError(
+                f"`{used[0]}` has no effect, since `in_place` sends nothing"
+            )
         if "PYTHONPATH" in (self.env or {}):
             raise TypeError(
                 "`env` cannot set `PYTHONPATH`; send modules with `packages`"
@@ -82,7 +89,7 @@ class JobOptions:
     @property
     def has_side_effects(self) -> bool:
         """Whether a call can change more than its own copy of the files."""
-        return bool(self.network or self.folders)
+        return bool(self.network or self.folders or self.in_place)
 
     def job_keys(self) -> dict[str, Any]:
         """Return the top-level keys of the job that are given explicitly."""
@@ -99,7 +106,7 @@ class JobOptions:
             secrets=as_strings(self.secrets),
             network=self.network,
             offline=self.offline,
-            trace=self.trace,
+            trace=self.trace and not self.in_place,
             folders=as_strings(self.folders),
         )
 

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from . import _environment, _models, _paths, _reuse, _wire, _workspace
+from . import _environment, _in_place, _models, _paths, _reuse, _wire, _workspace
 from ._blobs import CapturedBlob
 from ._capture import CapturedCall
 from ._client import RequestRejectedError
@@ -143,6 +143,9 @@ class JobSubmitter:
         name = self._job_name(calls[0].name)
         workspace = self._capture_workspace(name, batches, setup, environment)
         task["workspace"] = workspace.key
+        if self.options.in_place:
+            directory = _workspace.decode(calls[0].inherited.working_directory)
+            task["in_place"] = _in_place.proof_in(directory)
         encode = functools.partial(
             self._encode_task, setup, environment.module_files, workspace.settings
         )
@@ -268,6 +271,7 @@ class JobSubmitter:
         is_private = (
             self.initializer
             or self.calls_per_process_max
+            or self.options.in_place
             or (self.needs_fresh_modules and environment.has_own_modules)
         )
         caller = self.private_worker_id if is_private else caller_id(os.getpid())
@@ -286,9 +290,9 @@ class JobSubmitter:
             _wire.BLOBS_DIRECTORY: {"required": False},
         }
         return {
-            "command": worker_command(),
+            "command": worker_command(self.options),
             "persistent": True,
-            "environment": environment.value,
+            **({"environment": environment.value} if environment.value else {}),
             "env": {**variables, _wire.CALLER_VARIABLE: caller},
             "each": {"blobs": "tasks.json"},
             "inputs": {_wire.TASK_INPUT: {"item": True}},
@@ -426,12 +430,14 @@ def allow_fork_and_join(definition: dict[str, Any], task_count: int) -> None:
     definition["max_failures"] = FAILURES_MAX
 
 
-def worker_command() -> list[str]:
+def worker_command(options: JobOptions) -> list[str]:
     """Return the worker's command line, with the flags that change what code does."""
     flags = ["-O"] * sys.flags.optimize + ["-b"] * sys.flags.bytes_warning
     for name in INHERITED_X_OPTIONS & sys._xoptions.keys():
         value = sys._xoptions[name]
         flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
+    if options.in_place:
+        return _in_place.worker_command(sorted(flags))
     return [_environment.interpreter().name, *sorted(flags), "-c", WORKER_ENTRY_POINT]
 
 

@@ -151,6 +151,7 @@ def capture(
         "shared_directories": as_strings(options.folders),
         "reuse": reuse,
         "is_new_pool": is_new_pool,
+        "in_place": options.in_place,
     }
     response = connection.helper.request("capture", request)
     for warning in response["warnings"]:

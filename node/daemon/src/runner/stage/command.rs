@@ -10,7 +10,7 @@ use std::{io, slice};
 use swarm_api::display;
 use swarm_executor::{
     Backend, MemoryReservation, PersistentWorker, ProcessBackend, ProcessBackendOptions,
-    ProcessReuseMode, SandboxedProgram, ScratchDir, WorkspaceProgram,
+    ProcessReuseMode, SandboxHostMount, SandboxedProgram, ScratchDir, WorkspaceProgram,
 };
 use swarm_layers::MergedRoot;
 use swarm_protocol::{
@@ -70,7 +70,7 @@ impl StagePreparer {
         limits: AttemptLimits,
     ) -> Result<PreparedProcess, StagePrepareError> {
         let secrets = self.secrets.variables(&process.secrets)?;
-        let mut program = self.resolve_command(process).await?;
+        let mut program = self.resolve_command(batch, process).await?;
         let files = match &process.workspace {
             Some(blobs) => Some(self.fetch_workspace_manifest(blobs, &batch.into()).await?),
             None => None,
@@ -91,7 +91,13 @@ impl StagePreparer {
         }
         let shard = batch.lease.shard;
         let worker_key = match &workspace {
-            _ if process.persistent => Some(worker_key(batch, stage, process, workspace.as_ref())),
+            _ if process.persistent => Some(worker_key(
+                batch,
+                stage,
+                process,
+                workspace.as_ref(),
+                &program.shared_dirs,
+            )),
             // Only the command lines of one stage share a sandbox.
             Some(_) => Some(workspace_worker_key(shard.job, shard.stage)),
             None => None,
@@ -119,11 +125,22 @@ impl StagePreparer {
     /// Resolves the program that a stage runs, and the directories that it uses.
     async fn resolve_command(
         &self,
+        batch: &LeasedTaskBatch,
         process: &NativeCommandProgram,
     ) -> Result<SandboxedProgram, StagePrepareError> {
         let name = process.command.as_str();
         if process.network && !self.commands.network {
             return Err(StagePrepareError::NetworkNotAllowed);
+        }
+        if let Some(proof) = process.in_place.clone() {
+            self.in_place.check()?;
+            let (commands, policy) = (Arc::clone(&self.commands), self.in_place.clone());
+            let (spec, name, network) = (Arc::clone(&batch.spec), name.to_owned(), process.network);
+            let program = blocking(move || {
+                commands.get_in_place(&name, network, &policy.request(&spec, &proof))
+            });
+            let program = program.await?.with_offline(process.offline);
+            return Ok(program.with_priority(self.priority));
         }
         let find_shared_dir = |path: &String| {
             self.commands
@@ -235,6 +252,34 @@ impl PreparedStage {
             StageExecutable::Process(process) => {
                 shared_file_matches(item, &process.program.shared_dirs)
             }
+        }
+    }
+
+    /// Records the start of a task that runs in place, unless it may not start again. Blocks.
+    pub(in crate::runner) fn record_in_place_start(&self, index: u32) -> Result<(), SpawnError> {
+        let StageExecutable::Process(process) = &self.executable else {
+            return Ok(());
+        };
+        let Some((directory, workspace)) = process
+            .program
+            .in_place
+            .as_ref()
+            .zip(process.workspace.as_ref())
+        else {
+            return Ok(());
+        };
+        let name = format!("{}.{}.{index}", self.job.to_hex(), self.position);
+        Ok(directory.record_start(&name, workspace.attempts_max())?)
+    }
+
+    /// The parent of a persistent worker's directories, as the worker sees it. `outputs` is where its
+    /// `/out` is on this node.
+    pub(super) fn worker_root(&self, outputs: Option<&Path>) -> String {
+        match &self.executable {
+            StageExecutable::Process(process) if process.workspace.is_some() => {
+                process.program.worker_root(outputs.and_then(Path::parent))
+            }
+            _ => String::new(),
         }
     }
 
@@ -379,6 +424,7 @@ fn worker_key(
     stage: &StageSpec,
     process: &NativeCommandProgram,
     workspace: Option<&PreparedWorkspace>,
+    mounts: &[SandboxHostMount],
 ) -> WorkerKey {
     // Ignore options that only determine which tasks exist and where they run.
     let options = StageOptions {
@@ -412,6 +458,8 @@ fn worker_key(
     let launch = (
         program,
         workspace.map(|it| it.definition.sandbox_key()),
+        // A job that claims to be the owner's must not get the mounts of one that is.
+        Vec::from_iter(mounts.iter().map(|it| &it.path)),
         &stage.args,
         &stage.env,
         &stage.inputs,

@@ -112,6 +112,10 @@ pub(super) enum StagePrepareError {
     DirectoryNotShared(String),
     #[error(transparent)]
     Secret(#[from] SecretUnavailable),
+    #[error(transparent)]
+    InPlace(#[from] swarm_executor::InPlaceRefusal),
+    #[error(transparent)]
+    NoSandbox(#[from] swarm_protocol::admission::NoSandboxRefused),
     #[error(
         "the job was built for other software than this node now has; submit it again, or ship \
          its programs with `ship = \"always\"`"
@@ -185,6 +189,7 @@ pub(super) struct StagePreparer {
     pub(super) services: TaskRunnerCallbacks,
     pub(super) commands: Arc<OfferedCommands>,
     pub(super) secrets: NodeSecrets,
+    pub(super) in_place: super::InPlacePolicy,
     pub(super) priority: TaskPriority,
     pub(super) node_name: Arc<str>,
     /// Programs that tasks requested but that are not installed.

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use swarm_api::format_error_chain;
+use swarm_executor::InPlaceStartError;
 use swarm_executor::{CaptureFileRegion, ChangeArchive, FinishedTask, TaskResult, WorkspaceError};
 use swarm_jobfile::RenderError;
 use swarm_protocol::{
@@ -69,6 +70,8 @@ pub(in crate::runner) enum SpawnError {
     Command(#[source] io::Error),
     #[error(transparent)]
     Workspace(#[from] WorkspaceError),
+    #[error(transparent)]
+    InPlaceStart(#[from] InPlaceStartError),
 }
 
 impl SpawnError {
@@ -80,6 +83,7 @@ impl SpawnError {
                 | Self::Argument { .. }
                 | Self::Variable { .. }
                 | Self::InputName(_)
+                | Self::InPlaceStart(InPlaceStartError::AlreadyStarted)
                 | Self::OutputName(_)
                 | Self::Workspace(WorkspaceError::Invalid(_) | WorkspaceError::LengthMismatch(_))
                 | Self::Input(TaskInputSetupError::Path(_) | TaskInputSetupError::Duplicate(_))

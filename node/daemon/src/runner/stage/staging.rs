@@ -8,8 +8,8 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use swarm_executor::{
-    ScratchDir, TASK_INPUTS_MOUNT, TaskDirectories, TaskInvocation, TaskStdin, WORKER_DIRECTORY,
-    link_temporarily, relative_to_host_dir,
+    ScratchDir, TASK_INPUTS_MOUNT, TaskDirectories, TaskInvocation, TaskStdin, link_temporarily,
+    relative_to_host_dir,
 };
 use swarm_protocol::{Action, ActionStdin, DeclaredOutput, Hash, InputStagingMode, Program};
 use tempfile::TempPath;
@@ -110,8 +110,8 @@ impl PreparedStage {
             outputs,
         };
         if matches!(*program, Program::Process(_)) {
-            let sandbox_root = self.workspace().map_or("", |_| WORKER_DIRECTORY);
-            files.stage_for_process(directories, sandbox_root)?;
+            let sandbox_root = self.worker_root(directories.persistent_outputs);
+            files.stage_for_process(directories, &sandbox_root)?;
         }
         Ok((task, files))
     }

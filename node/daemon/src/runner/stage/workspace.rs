@@ -120,6 +120,11 @@ impl StagePreparer {
 }
 
 impl PreparedWorkspace {
+    /// How often the job lets a command run.
+    pub(super) fn attempts_max(&self) -> u32 {
+        self.files.manifest.attempts_max
+    }
+
     /// The blobs that only this task needs.
     pub(super) fn blobs_of(&self, index: u32) -> impl Iterator<Item = Hash> {
         let blobs = self.task(index).into_iter().flat_map(|task| task.blobs());

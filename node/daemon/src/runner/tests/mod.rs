@@ -931,6 +931,7 @@ impl TestNode {
             event_sender,
         );
         let options = TaskRunnerOptions {
+            in_place: super::InPlacePolicy::default(),
             priority: TaskPriority::Normal,
             node_name: "test".into(),
             host_command: test_host_command(),

@@ -46,6 +46,8 @@ pub struct CapturedEnvironment {
     /// The variables that tasks lack. Excludes those for which a task has its own value, such as
     /// `TMPDIR` and `SHLVL`. For functions, see [`Self::withheld_function`].
     pub withheld: BTreeMap<String, WithheldReason>,
+    /// The exported `TMPDIR`, for which `variables` has `/tmp`.
+    pub temporary_directory: Option<EnvValue>,
     /// The time zone and the compiled locales.
     pub system_files: Vec<SystemFile>,
     /// The distinct contents of `system_files`.
@@ -104,7 +106,11 @@ impl CapturedEnvironment {
         contents.insert(zone_path, zone);
 
         let (system_files, blobs) = into_blobs(contents);
+        let mut exported = request.variables.iter();
+        let temporary_directory = exported.find(|(name, _)| name == "TMPDIR");
         Ok(Self {
+            temporary_directory: temporary_directory
+                .and_then(|(_, value)| value.to_str()?.to_owned().try_into().ok()),
             user,
             umask: identity::current_umask(),
             home,

@@ -20,6 +20,7 @@ use super::{
     CommandToCapture, EnvironmentError, EnvironmentRequest, PathValue, SoftwareSource,
     WithheldReason, WorkspaceAdjustments, capture_with_cache,
 };
+use super::{InPlaceCaptureError, capture_in_place};
 
 /// The state of the calling process, and the options of its job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,6 +69,8 @@ pub enum CallCaptureError {
     Environment(#[from] EnvironmentError),
     #[error(transparent)]
     Files(#[from] CaptureError),
+    #[error(transparent)]
+    InPlace(#[from] InPlaceCaptureError),
 }
 
 /// Remembers earlier captures, in order to make the next one cheap.
@@ -132,6 +135,33 @@ impl CaptureSession {
         let captured = (Arc::clone(&latest.workspace), tasks.collect());
         self.latest = Some(latest);
         Ok(captured)
+    }
+
+    /// Describes calls that run in the caller's own directory, of which only the variables are sent.
+    ///
+    /// # Errors
+    ///
+    /// If a variable cannot be sent, or the directory belongs to the system.
+    pub fn capture_in_place(
+        context: &CallerContext,
+    ) -> Result<(Arc<CallWorkspace>, Vec<WorkspaceTask>), CallCaptureError> {
+        let environment = capture_environment(context)?;
+        let captured = capture_in_place(&context.working_directory, &environment, &[Vec::new()])?;
+        let encoded = CapturedBlob::in_memory(codec::encode(&captured.manifest));
+        let workspace = CallWorkspace {
+            manifest: Arc::new(captured.manifest),
+            manifest_hash: encoded.hash,
+            blobs: captured
+                .blobs
+                .into_iter()
+                .chain([encoded])
+                .map(Arc::new)
+                .collect(),
+            partial_search_directories: Vec::new(),
+            withheld: environment.withheld,
+            warnings: captured.warnings,
+        };
+        Ok((Arc::new(workspace), captured.tasks))
     }
 
     fn capture_files(
