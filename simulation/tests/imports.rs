@@ -121,8 +121,10 @@ const DAEMON_LAYERS: [&[&str]; 9] = [
 
 /// The modules of the CLI that may import the daemon, because they configure, diagnose or start a
 /// node.
-const CLI_MODULES_USING_DAEMON: [&str; 8] = [
+const CLI_MODULES_USING_DAEMON: [&str; 10] = [
     "args",
+    "bridge/mod",
+    "hosts/agent/mod",
     "doctor",
     "lib",
     "node",

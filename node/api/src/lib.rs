@@ -12,11 +12,12 @@ mod error;
 mod ids;
 mod remedy;
 mod remote;
+pub mod ssh;
 pub mod view;
 
 pub use client::{
-    BlobReader, JsonLinesReader, SOCKET_NAME, SocketDir, TEMP_SOCKET_NAME, connect_socket,
-    default_node_dir,
+    BlobReader, JsonLinesReader, REMOTE_NODE_FILE, SOCKET_NAME, SocketDir, TEMP_SOCKET_NAME,
+    connect_socket, default_node_dir, remote_node_of,
 };
 pub use durable_file::{replace_file_durably, sync_directory_of};
 pub use error::{

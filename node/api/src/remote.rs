@@ -20,13 +20,13 @@ use swarm_protocol::{Hash, JobSpec, codec};
 use crate::client::{LocalApiClient, percent_encode};
 use crate::view::{
     ApiTokenListEntry, BlobAvailability, BlobHashes, BlobInfo, BlobListEntry, ChangeLabelsRequest,
-    CreateApiTokenRequest, CreatedApiToken, DrainResponse, GcReport, InviteRequest, InviteResponse,
-    JobDataStatus, JobDetail, JobDiskUsageEntry, JobListEntry, JobRemovalReport, JobRetryScope,
-    JobStatusExplanation, ListResponse, LiveAccessesResponse, LogChunkResponse,
-    MakeSwarmInviteOnlyResponse, NodeDiskUsageEntry, NodeListEntry, NodeRemovalResponse,
-    NodeStatus, PruneJobsRequest, PublishModuleRequest, PublishedModuleInfo, RepeatTasksRequest,
-    RevokeInvitesResponse, RunningTask, StageReuse, StateChangeEventView, SubmitResponse,
-    TaskRangeListEntry, parse_hash,
+    ConnectNodeRequest, CreateApiTokenRequest, CreatedApiToken, DependentNodes, DrainResponse,
+    GcReport, InviteRequest, InviteResponse, JobDataStatus, JobDetail, JobDiskUsageEntry,
+    JobListEntry, JobRemovalReport, JobRetryScope, JobStatusExplanation, ListResponse,
+    LiveAccessesResponse, LogChunkResponse, MakeSwarmInviteOnlyResponse, NodeDiskUsageEntry,
+    NodeListEntry, NodeRemovalResponse, NodeStatus, PruneJobsRequest, PublishModuleRequest,
+    PublishedModuleInfo, RepeatTasksRequest, RevokeInvitesResponse, RunningTask, StageReuse,
+    StateChangeEventView, SubmitResponse, TaskRangeListEntry, parse_hash,
 };
 #[cfg(doc)]
 use crate::view::{BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX};
@@ -79,6 +79,7 @@ impl RemoteNodeClient {
         nodes() -> ListResponse<NodeListEntry> = GET "/v1/nodes";
         remove(node: &str, with_invited: bool) -> NodeRemovalResponse = POST "/v1/nodes/{node}/remove?with_invited={with_invited}";
         readmit(node: &str) -> NodeRemovalResponse = POST "/v1/nodes/{node}/readmit";
+        dependent_nodes() -> DependentNodes = GET "/v1/dependent-nodes";
         close() -> MakeSwarmInviteOnlyResponse = POST "/v1/close";
         jobs() -> ListResponse<JobListEntry> = GET "/v1/jobs";
         filtered_jobs(limit: usize, state: &str, label: &str, sizes: bool) -> ListResponse<JobListEntry> = GET "/v1/jobs?limit={limit}&state={state}&label={label}&sizes={sizes}";
@@ -111,6 +112,16 @@ impl RemoteNodeClient {
     /// `POST /v1/invitations`.
     pub async fn invite(&self, request: &InviteRequest) -> Result<InviteResponse, ApiError> {
         self.post_json("/v1/invitations", request).await
+    }
+
+    /// `POST /v1/nodes/{node}/connect`. `node` is a full id.
+    pub async fn connect_node(
+        &self,
+        node: &str,
+        request: &ConnectNodeRequest,
+    ) -> Result<(), ApiError> {
+        let path = format!("/v1/nodes/{}/connect", percent_encode(node));
+        self.post_json(&path, request).await
     }
 
     /// `POST /v1/invitations/revoke`.

@@ -34,6 +34,7 @@ pub(super) async fn invite(
             role,
             uses: args.uses,
             ttl_ms,
+            without_relay: false,
         })
         .await?;
     if global.output == CliOutputFormat::Table {

@@ -69,7 +69,7 @@ pub(super) struct Cli {
 /// Options shared by all subcommands.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct GlobalArgs {
-    /// Data directory of the node to connect to
+    /// Data directory of the node to connect to, or ssh://HOST
     #[arg(long, global = true, env = "SWARM_NODE", value_name = "DIR", hide_env_values = true, value_parser = path_parser())]
     pub(super) node: Option<PathBuf>,
     /// Configuration file [default: swarm/config.toml in your configuration directory]
@@ -208,11 +208,23 @@ pub(super) enum CliSubcommand {
     /// Show, set or remove labels of the node on this machine, without a restart
     #[command(after_help = examples!("swarm label", "swarm label zone=a disk=nvme", "swarm label --remove disk"))]
     Label(LabelArgs),
+    /// Install swarm on machines that you can reach with ssh, and make them nodes of this swarm
+    ///
+    /// Starts a node on this machine if none is running. Each host becomes fully trusted, and so does
+    /// whoever administers it. Run the command again to repair or upgrade a host.
+    #[command(after_help = examples!("swarm add desktop anna@pi", "swarm add lab1 lab2 -- --hours 19:00-07:00"))]
+    Add(AddHostsArgs),
+    /// Carry out one step of `swarm add` or `swarm remove --uninstall` on this machine
+    #[command(hide = true)]
+    Host(HostAgentArgs),
+    /// Connect standard input and output to a node
+    #[command(hide = true)]
+    Bridge(BridgeArgs),
     /// Create an invitation and print the command that joins a new machine
     #[command(after_help = examples!("swarm invite", "swarm invite --uses 50 --for 1d", "swarm invite --volunteer -o id"))]
     Invite(InviteArgs),
     /// Remove a machine from the swarm, for example after theft
-    #[command(after_help = examples!("swarm remove anna", "swarm remove anna --undo", "swarm remove anna --with-invited"))]
+    #[command(after_help = examples!("swarm remove anna", "swarm remove anna --undo", "swarm remove anna --with-invited", "swarm remove pi --uninstall"))]
     Remove(RemoveNodeArgs),
     /// Close an open swarm: current members stay, new machines need an invitation
     #[command(after_help = examples!("swarm close"))]
@@ -444,6 +456,53 @@ pub(super) struct RemoveNodeArgs {
     /// Readmit a removed machine
     #[arg(long, conflicts_with = "with_invited")]
     pub(super) undo: bool,
+    /// Take NODE for an ssh destination, drain its node, and delete what `swarm add` has installed
+    #[arg(long, conflicts_with = "undo")]
+    pub(super) uninstall: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct AddHostsArgs {
+    /// Destinations for ssh, such as pi, anna@192.0.2.7 or ssh://nas:2222
+    #[arg(value_name = "HOST", required = true)]
+    pub(super) hosts: Vec<swarm_api::ssh::SshDestination>,
+    /// Run only modules and the commands of `swarm run --in-place` there, without a sandbox: every
+    /// machine of the swarm can then do anything that your account there can
+    #[arg(long, conflicts_with = "sudo")]
+    pub(super) no_sandbox: bool,
+    /// Use sudo there to install the AppArmor profile that the sandbox needs on Ubuntu
+    #[arg(long)]
+    pub(super) sudo: bool,
+    /// The swarm executable for hosts of its architecture (repeatable) [default: this one, or
+    /// swarm-ARCH beside it]
+    #[arg(long = "binary", value_name = "FILE", value_parser = path_parser())]
+    pub(super) binaries: Vec<PathBuf>,
+    /// Flags for `swarm start` on the hosts [default: those given before]
+    #[arg(value_name = "FLAG", last = true)]
+    pub(super) start: Vec<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct HostAgentArgs {
+    /// As root, install a copy of this program with its AppArmor profile
+    #[arg(long)]
+    pub(super) apparmor: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct BridgeArgs {
+    pub(super) kind: BridgeKind,
+}
+
+/// What `swarm bridge` connects to.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(super) enum BridgeKind {
+    /// The API socket, with many connections at once
+    Api,
+    /// The port for other nodes
+    Peer,
+    /// Nothing: keep the proxy of `--node ssh://HOST` running for an SDK
+    Proxy,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -657,6 +716,10 @@ pub(super) struct StartNodeArgs {
     /// Format of the log on standard error; `json` writes one object per line [default: text]
     #[arg(long, value_name = "FORMAT", env = "SWARM_LOG_FORMAT", help_heading = MONITORING_HEADING)]
     pub(super) log_format: Option<LogFormat>,
+
+    /// Accept connections through any permanent node, as the nodes of `swarm add` do
+    #[arg(long, hide = true)]
+    pub(super) use_any_relay: bool,
 
     /// A stand-in for /sys/class/power_supply, for tests
     #[arg(long, value_name = "DIR", hide = true)]

@@ -10,7 +10,7 @@ use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
 use swarm_jobfile::text::expand_tilde;
 
 use super::args::{self, Cli, GlobalArgs};
-use super::node::node_dir;
+use super::node::local_node_dir;
 use super::output::print_bytes;
 
 /// The environment variable that the completion script sets when it invokes this program.
@@ -74,7 +74,8 @@ fn fetch_job_ids() -> Option<Vec<String>> {
         .build()
         .ok()?;
     runtime.block_on(async {
-        let client = RemoteNodeClient::new(&node_dir(&global).ok()?);
+        // Completion must not ask for a password.
+        let client = RemoteNodeClient::new(&local_node_dir(&global).ok()?);
         let jobs = tokio::time::timeout(JOB_IDS_TIMEOUT, client.jobs())
             .await
             .ok()?

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Command};
 use etcetera::BaseStrategy;
+use swarm_api::ssh::URL_SCHEME;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_jobfile::text::{self, expand_tilde};
 use toml::{Table, Value};
@@ -107,7 +108,8 @@ fn read_variables(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
             return Err(invalid(format!("unknown key `{key}`"))
                 .hint("the keys are the flags for which `swarm start --help` shows a variable"));
         }
-        let is_path = PATH_KEYS.contains(&key.as_str());
+        let is_path =
+            PATH_KEYS.contains(&key.as_str()) && !to_env_value(&value).starts_with(URL_SCHEME);
         let value = if is_path {
             resolve_relative_to(path, &to_env_value(&value))
         } else {

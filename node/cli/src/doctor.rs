@@ -25,6 +25,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::args::{self, GlobalArgs};
+use super::bridge::proxy::as_ssh_url;
 use super::node::node_dir;
 use super::output::{TableRow, format_bytes, format_short_duration, print_list, sanitize};
 use super::start::runtime_options;
@@ -118,6 +119,13 @@ pub(super) async fn doctor(
     global: &GlobalArgs,
     start: args::StartNodeArgs,
 ) -> Result<(), ApiError> {
+    if global.node.as_deref().and_then(as_ssh_url).is_some() {
+        let client = RemoteNodeClient::new(&node_dir(global)?);
+        let status = client.status().await?;
+        // Only what the node says itself: this machine's disk and kernel are not the node's.
+        let options = NodeRuntimeOptions::new(&status.data);
+        return report(global, check_running_node(&client, &status, &options).await);
+    }
     let has_data_flag = start.data.is_some();
     let options = runtime_options(global, start)?;
     // The default may be the system service's node.
@@ -139,6 +147,10 @@ pub(super) async fn doctor(
             failure.hint,
         )],
     });
+    report(global, checks)
+}
+
+fn report(global: &GlobalArgs, checks: Vec<DoctorCheckResult>) -> Result<(), ApiError> {
     let problems: Vec<String> = checks
         .iter()
         .filter(|check| check.state == DoctorCheckStatus::Problem)

@@ -18,7 +18,7 @@ const COMMON_COMMANDS: CommandGroups = &[
     ("Follow jobs", &["ls", "explain", "attach", "logs", "get"]),
     (
         "Set up machines",
-        &["start", "invite", "nodes", "doctor", "ui"],
+        &["add", "start", "invite", "nodes", "doctor", "ui"],
     ),
 ];
 
@@ -83,7 +83,10 @@ const ALL_COMMANDS: CommandGroups = &[
             "token",
         ],
     ),
-    ("Manage the swarm", &["nodes", "invite", "remove", "close"]),
+    (
+        "Manage the swarm",
+        &["nodes", "add", "invite", "remove", "close"],
+    ),
     (
         "Manage storage",
         &["df", "rm", "prune", "blob", "module", "pack"],

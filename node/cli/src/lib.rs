@@ -13,7 +13,9 @@ mod stdio;
 mod admission;
 mod args;
 mod attach;
+mod background;
 mod blob;
+mod bridge;
 mod complete;
 mod config;
 mod doctor;
@@ -24,6 +26,7 @@ mod explain;
 mod get;
 mod help;
 mod hints;
+mod hosts;
 mod interrupts;
 mod invitation_flag;
 mod job_options;
@@ -73,7 +76,7 @@ use swarm_client::SwarmClient;
 use self::args::{Cli, CliSubcommand, GlobalArgs, ModuleSubcommand};
 use self::exit::exit_process;
 use self::logging::LogFormat;
-use self::node::node_dir;
+use self::node::{local_node_dir, node_dir};
 
 /// Schema name for [`VersionInfo`].
 const VERSION_SCHEMA: &str = "swarm.version/1";
@@ -196,7 +199,7 @@ fn worker_threads() -> usize {
 async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
     match command {
         CliSubcommand::Start(args) => start::start(&global, args).await,
-        CliSubcommand::Stop(args) => stop::stop(&client(&global)?, &args).await,
+        CliSubcommand::Stop(args) => stop::stop(&local_client(&global)?, &args).await,
         CliSubcommand::Submit(args) => submit::submit(&global, &args).await,
         CliSubcommand::Run(args) => run::run(&global, &args).await,
         CliSubcommand::Validate(args) => submit::validate(&global, &args).await,
@@ -224,7 +227,7 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Prune(args) => storage::prune(&client(&global)?, &global, &args).await,
         CliSubcommand::Df(args) => storage::df(&client(&global)?, &global, &args).await,
         CliSubcommand::Status => jobs::status(&client(&global)?, &global).await,
-        CliSubcommand::Ui(args) => ui::ui(&client(&global)?, &args).await,
+        CliSubcommand::Ui(args) => ui::ui(&local_client(&global)?, &args).await,
         CliSubcommand::Token(command) => token::token(&client(&global)?, &global, &command).await,
         CliSubcommand::Nodes => jobs::nodes(&client(&global)?, &global).await,
         CliSubcommand::Drain(args) => jobs::drain(&client(&global)?, &global, &args).await,
@@ -232,6 +235,12 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
         CliSubcommand::Resume(args) => pause::resume(&client(&global)?, &global, &args).await,
         CliSubcommand::Label(args) => label::label(&client(&global)?, &global, &args).await,
         CliSubcommand::Invite(args) => admission::invite(&client(&global)?, &global, &args).await,
+        CliSubcommand::Add(args) => hosts::add(&global, &args).await,
+        CliSubcommand::Host(args) => hosts::serve(&args).await,
+        CliSubcommand::Bridge(args) => bridge::bridge(&global, args.kind).await,
+        CliSubcommand::Remove(args) if args.uninstall => {
+            hosts::uninstall(&client(&global)?, &global, &args).await
+        }
         CliSubcommand::Remove(args) => admission::remove(&client(&global)?, &global, &args).await,
         CliSubcommand::Close => admission::close(&client(&global)?, &global).await,
         CliSubcommand::Get(args) => get::get(&client(&global)?, &global, &args).await,
@@ -245,6 +254,13 @@ async fn dispatch(Cli { command, global }: Cli) -> Result<(), ApiError> {
 
 fn client(global: &GlobalArgs) -> Result<SwarmClient, ApiError> {
     Ok(SwarmClient::new(&node_dir(global)?, terminal::frontend()))
+}
+
+fn local_client(global: &GlobalArgs) -> Result<SwarmClient, ApiError> {
+    Ok(SwarmClient::new(
+        &local_node_dir(global)?,
+        terminal::frontend(),
+    ))
 }
 
 /// The version of the `swarm` program.

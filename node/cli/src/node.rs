@@ -16,6 +16,7 @@ use swarm_protocol::{JobSpec, SecretName};
 use tempfile::TempDir;
 
 use super::args::GlobalArgs;
+use super::bridge::proxy::{as_ssh_url, proxy_directory};
 use super::exit::make_temporary;
 use super::secrets::{self, SecretSource};
 use crate::terminal;
@@ -30,6 +31,11 @@ const CODE_CACHE_NAME: &str = "compiled";
 
 /// Returns the configured data directory, or the default one.
 pub(super) fn data_dir(global: &GlobalArgs) -> Result<PathBuf, ApiError> {
+    if let Some(url) = global.node.as_deref().and_then(as_ssh_url) {
+        let message = format!("this command needs a node on this machine, not the one at {url}");
+        return Err(ApiError::new(ErrorCode::Usage, message)
+            .hint("run it on that machine, or without `--node` and $SWARM_NODE"));
+    }
     if let Some(dir) = &global.node {
         return Ok(dir.clone());
     }
@@ -45,12 +51,20 @@ pub(super) fn data_dir(global: &GlobalArgs) -> Result<PathBuf, ApiError> {
     Ok(base.data_dir().join(DATA_DIR_NAME))
 }
 
-/// Returns the data directory of the node that commands connect to.
+/// Returns the data directory of the node that commands connect to, or the directory of its proxy.
 pub(super) fn node_dir(global: &GlobalArgs) -> Result<PathBuf, ApiError> {
+    if let Some(url) = global.node.as_deref().and_then(as_ssh_url) {
+        return proxy_directory(url);
+    }
     global
         .node
         .clone()
         .map_or_else(|| data_dir(global).map(default_node_dir), Ok)
+}
+
+/// Like [`node_dir`], for a command that cannot work with a node on another machine.
+pub(super) fn local_node_dir(global: &GlobalArgs) -> Result<PathBuf, ApiError> {
+    data_dir(global).and_then(|_| node_dir(global))
 }
 
 /// Returns `false` only if no process listens on the node's socket. A node that is suspended or

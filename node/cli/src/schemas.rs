@@ -23,6 +23,7 @@ use swarm_jobfile as jobfile;
 
 use super::doctor::{CHECKS_SCHEMA, DoctorCheckResult};
 use super::get::{DOWNLOAD_SCHEMA, DownloadReport};
+use super::hosts::{ADDED_SCHEMA, AddHostsReport};
 use super::logs::{LOGS_SCHEMA, TaskStdoutAndStderr};
 use super::modules::{INSPECTION_SCHEMA, MODULE_SCHEMA, ModuleInspectionReport};
 use super::output::{JobWithTasks, SchemaTaggedJson, print};
@@ -37,7 +38,8 @@ pub(super) const JOB_FILE_SCHEMA: &str = "job";
 type SchemaBuilder = fn(&str) -> Schema;
 
 /// The name and schema builder of every JSON document that commands print.
-const DOCUMENTS: [(&str, SchemaBuilder); 33] = [
+const DOCUMENTS: [(&str, SchemaBuilder); 34] = [
+    (ADDED_SCHEMA, object_schema::<AddHostsReport>),
     (view::BLOB_SCHEMA, list_schema::<BlobAvailability>),
     (view::BLOBS_SCHEMA, list_schema::<BlobListEntry>),
     (CHECKS_SCHEMA, list_schema::<DoctorCheckResult>),

@@ -28,12 +28,13 @@ const TEMPLATE_COMMAND: &str = "/usr/bin/swarm start";
 const TEMPLATE_STOP_TIMEOUT: &str = "TimeoutStopSec=345";
 /// The seconds that a node may need after its drain timeout: 300 for last checkpoints, and a margin.
 const STOP_SECONDS_AFTER_DRAIN: u64 = 315;
+const SYSTEM_DATA_DIR: &str = "/var/lib/swarm";
 const UNIT_NAME: &str = "swarm.service";
 /// The units' `EnvironmentFile`, relative to `/etc` or the user's configuration directory.
 const ENVIRONMENT_FILE: &str = "swarm/service.env";
 
 /// The contents of the systemd unit and its environment file.
-struct SystemdServiceFiles {
+pub(crate) struct SystemdServiceFiles {
     unit: String,
     /// The content of [`ENVIRONMENT_FILE`]; empty if the node needs none.
     environment: String,
@@ -81,6 +82,8 @@ fn print_unit(system_wide: bool, start: &[String]) -> Result<(), ApiError> {
 
 fn install(system_wide: bool, start: &[String]) -> Result<(), ApiError> {
     let files = SystemdServiceFiles::new(system_wide, start)?;
+    let is_invited = !parse_start_flags(start)?.bootstrap.is_empty();
+    let has_swarm = is_invited || Path::new(SYSTEM_DATA_DIR).join("identity.key").exists();
     let has_user = || {
         Command::new("id")
             .arg("swarm")
@@ -94,7 +97,7 @@ fn install(system_wide: bool, start: &[String]) -> Result<(), ApiError> {
                 "--system",
                 "--user-group",
                 "--home-dir",
-                "/var/lib/swarm",
+                SYSTEM_DATA_DIR,
                 "swarm",
             ],
         )?;
@@ -108,6 +111,12 @@ fn install(system_wide: bool, start: &[String]) -> Result<(), ApiError> {
     }
     // systemd does not sync the links that enable the unit.
     rustix::fs::sync();
+    if system_wide && !has_swarm {
+        stderr_line!(
+            "note: the system service is a node of its own, with its data in {SYSTEM_DATA_DIR}; it is not in the swarm of a node that you have started in a terminal\n\
+             hint: to join a swarm, run this command again with `--bootstrap` and an invitation from `swarm invite`"
+        );
+    }
     let log = if system_wide {
         "journalctl -u swarm"
     } else {
@@ -121,17 +130,19 @@ fn install(system_wide: bool, start: &[String]) -> Result<(), ApiError> {
 impl SystemdServiceFiles {
     /// Generates service files that run the current executable with the given `swarm start` flags.
     fn new(system_wide: bool, flags: &[String]) -> Result<Self, ApiError> {
+        let program = env::current_exe().map_err(|error| {
+            ApiError::with_cause(
+                ErrorCode::Failed,
+                "cannot locate the current executable",
+                &error,
+            )
+        })?;
+        Self::for_program(&program, system_wide, flags)
+    }
+
+    fn for_program(program: &Path, system_wide: bool, flags: &[String]) -> Result<Self, ApiError> {
+        let start = parse_start_flags(flags)?;
         let mut flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        let cli =
-            Cli::try_parse_from([&["swarm", "start"], &flags[..]].concat()).map_err(|error| {
-                ApiError::new(
-                    ErrorCode::Usage,
-                    error.to_string().trim().trim_start_matches("error: "),
-                )
-            })?;
-        let args::CliSubcommand::Start(start) = cli.command else {
-            unreachable!("the subcommand is hard-coded above")
-        };
         let mut environment = String::new();
         if let Some(bootstrap) = bootstrap_with_invitation(&start) {
             flags = without_bootstrap(flags);
@@ -145,13 +156,6 @@ impl SystemdServiceFiles {
                 secret.read()?.as_str(),
             ));
         }
-        let program = env::current_exe().map_err(|error| {
-            ApiError::with_cause(
-                ErrorCode::Failed,
-                "cannot locate the current executable",
-                &error,
-            )
-        })?;
         let program = program.to_string_lossy();
         let flags = with_absolute_paths(&flags)?;
         let command: Vec<_> = [&*program, "start"]
@@ -172,9 +176,25 @@ impl SystemdServiceFiles {
         Ok(Self { unit, environment })
     }
 
+    /// Generates a user service that starts only on `host`, and reads this environment file.
+    pub(crate) fn for_host(
+        program: &Path,
+        host: &str,
+        flags: &[String],
+        environment_path: &Path,
+    ) -> Result<Self, ApiError> {
+        let files = Self::for_program(program, false, flags)?;
+        let environment_path = environment_path.to_string_lossy().replace('%', "%%");
+        let unit = files
+            .unit
+            .replace(&format!("%E/{ENVIRONMENT_FILE}"), &environment_path);
+        let unit = unit.replace("[Unit]\n", &format!("[Unit]\nConditionHost={host}\n"));
+        Ok(Self { unit, ..files })
+    }
+
     /// Writes the unit and environment file. An environment file from an earlier installation is
     /// replaced or removed.
-    fn write(&self, unit_path: &Path, environment_path: &Path) -> Result<(), ApiError> {
+    pub(crate) fn write(&self, unit_path: &Path, environment_path: &Path) -> Result<(), ApiError> {
         let failed = |path: &Path, error| {
             ApiError::with_cause(
                 ErrorCode::Failed,
@@ -190,6 +210,23 @@ impl SystemdServiceFiles {
         replace_file_durably(unit_path, self.unit.as_bytes(), 0o644)
             .map_err(|error| failed(unit_path, error))
     }
+}
+
+/// Parses the flags of `swarm start`.
+pub(crate) fn parse_start_flags(flags: &[String]) -> Result<args::StartNodeArgs, ApiError> {
+    let words = ["swarm", "start"]
+        .into_iter()
+        .chain(flags.iter().map(String::as_str));
+    let cli = Cli::try_parse_from(words).map_err(|error| {
+        ApiError::new(
+            ErrorCode::Usage,
+            error.to_string().trim().trim_start_matches("error: "),
+        )
+    })?;
+    let args::CliSubcommand::Start(start) = cli.command else {
+        unreachable!("the subcommand is hard-coded above")
+    };
+    Ok(start)
 }
 
 /// Resolves the paths among the flags of `swarm start`, because the service starts in another
@@ -236,7 +273,7 @@ fn absolute_path(path: &str) -> Result<String, ApiError> {
     })
 }
 
-fn remove_if_present(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| sync_directory_of(path)),
@@ -293,7 +330,7 @@ fn environment_path(system_wide: bool) -> Result<PathBuf, ApiError> {
 }
 
 /// Returns the directory that `%E` expands to in a systemd unit.
-fn configuration_dir(system_wide: bool) -> Result<PathBuf, ApiError> {
+pub(crate) fn configuration_dir(system_wide: bool) -> Result<PathBuf, ApiError> {
     if system_wide {
         return Ok("/etc".into());
     }

@@ -241,6 +241,7 @@ pub(super) fn runtime_options(
         bootstrap,
         invitation,
         lan: args.lan,
+        uses_any_relay: args.use_any_relay,
         open: args.open,
         labels: args.labels.into_iter().collect(),
         commands: args.allow_commands,
@@ -471,7 +472,7 @@ async fn print_invite_hint(node: &NodeHandle) {
         return;
     }
     if !stderr().is_terminal() || is_stderr_json() {
-        stderr_line!("hint: run `swarm invite` to add a machine");
+        stderr_line!("hint: run `swarm add HOST` or `swarm invite` to add a machine");
         return;
     }
     match node.invite(Role::Trusted, 1, INVITATION_LIFETIME).await {

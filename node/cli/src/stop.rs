@@ -45,7 +45,7 @@ pub(super) async fn stop(client: &SwarmClient, args: &StopNodeArgs) -> Result<()
     Ok(())
 }
 
-async fn wait_until_unlocked(data: &Path) -> Result<(), ApiError> {
+pub(crate) async fn wait_until_unlocked(data: &Path) -> Result<(), ApiError> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while is_data_dir_locked(data) {
         if Instant::now() >= deadline {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_bytes::ByteBuf;
+use swarm_api::remote_node_of;
 use swarm_api::view::{BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX};
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, hash_mismatch_error};
 use swarm_jobfile::{BlobContentSource, LocalBlobToUpload};
@@ -25,6 +26,8 @@ use crate::frontend::TransferProgress;
 /// Maximum number of concurrent upload requests, so that one batch transfers while the node syncs
 /// another.
 const REQUESTS_MAX: usize = 4;
+/// How often a request is repeated if the connection to a node on another machine drops.
+const REMOTE_REPEATS_MAX: u32 = 8;
 /// Maximum total size of the blobs in one presence query, because the node reads them before it
 /// responds.
 const QUERY_BYTES_MAX: u64 = 256 << 20;
@@ -115,9 +118,19 @@ async fn upload_batch(
     growth: FileGrowthPolicy,
     progress: &Arc<dyn TransferProgress>,
 ) -> Result<(), ApiError> {
-    match blobs {
-        [blob] => upload_single(client, blob, growth, progress).await?,
-        several => upload_multiple(client, several, growth, progress).await?,
+    let mut repeats = 0..REMOTE_REPEATS_MAX;
+    loop {
+        let uploaded = match blobs {
+            [blob] => upload_single(client, blob, growth, progress).await,
+            several => upload_multiple(client, several, growth, progress).await,
+        };
+        let is_dropped = uploaded
+            .as_ref()
+            .is_err_and(|it| it.code == ErrorCode::Unreachable)
+            && remote_node_of(client.data_dir()).is_some();
+        if !is_dropped || repeats.next().is_none() {
+            break uploaded?;
+        }
     }
     blobs.iter().for_each(|_| progress.file_done());
     Ok(())

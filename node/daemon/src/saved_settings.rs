@@ -1,4 +1,4 @@
-//! `node.json`, which persists the node's swarm name, ports, pause and labels across restarts.
+//! `node.json`, which persists the node's swarm name, ports, pause, labels and ssh routes across restarts.
 //!
 //! Invariants: the file is replaced atomically. A missing or unreadable file is treated as empty.
 
@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use swarm_api::replace_file_durably;
+use swarm_api::ssh::SshDestination;
 use swarm_protocol::UserPause;
 
 const FILE_NAME: &str = "node.json";
@@ -31,6 +32,9 @@ pub struct SavedNodeSettings {
     /// The changes that `swarm label` has made, by key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, SavedLabelChange>,
+    /// The destinations that `swarm add` has recorded, by node id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ssh_routes: BTreeMap<String, SshDestination>,
 }
 
 /// A label whose value differs from the one that the node was started with. `None` is no label.

@@ -14,7 +14,7 @@ const REMEDIES: &[(&str, &str)] = &[
     (
         "-S --sshlogin --sshloginfile --slf --ssh --ssh-delay -M --controlmaster --filter-hosts \
          --filter-host --hostgroups --hostgroup --hostgrp --hgrp --rsync-opts",
-        "remove it: commands run on the nodes of the swarm, which `--where` selects",
+        "remove it: `swarm add HOST` adds a machine for good, and `--where` selects nodes",
     ),
     (
         "--onall --nonall",

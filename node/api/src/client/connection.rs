@@ -115,6 +115,13 @@ fn connect_error(data_dir: &Path, error: &std::io::Error) -> ApiError {
 }
 
 pub(super) fn unresponsive_error(data_dir: &Path) -> ApiError {
+    if let Some(url) = socket::remote_node_of(data_dir) {
+        return ApiError::new(
+            ErrorCode::Unreachable,
+            format!("the node at {url} is not responding"),
+        )
+        .hint(format!("check that `ssh {url}` works"));
+    }
     let dir = data_dir.display();
     let message = format!(
         "the node at {dir} is not responding: it is suspended, or its machine is overloaded"
@@ -126,7 +133,7 @@ pub(super) fn unresponsive_error(data_dir: &Path) -> ApiError {
 pub(super) fn connection_lost_error(data_dir: &Path, error: &(dyn Error + 'static)) -> ApiError {
     let message = format!(
         "the connection to the node at {} was lost: {}",
-        data_dir.display(),
+        socket::remote_node_of(data_dir).unwrap_or_else(|| data_dir.display().to_string()),
         format_error_chain(error)
     );
     ApiError::new(ErrorCode::Unreachable, message).hint("run `swarm status` to check the node")

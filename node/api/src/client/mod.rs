@@ -28,7 +28,8 @@ use self::connection::{
 };
 pub use self::readers::{BlobReader, JsonLinesReader};
 pub use self::socket::{
-    SOCKET_NAME, SocketDir, TEMP_SOCKET_NAME, connect as connect_socket, default_node_dir,
+    REMOTE_NODE_FILE, SOCKET_NAME, SocketDir, TEMP_SOCKET_NAME, connect as connect_socket,
+    default_node_dir, remote_node_of,
 };
 use crate::error::{ApiError, ErrorCode};
 

@@ -11,6 +11,8 @@ use tokio::net::UnixStream;
 pub const SOCKET_NAME: &str = "api.sock";
 /// The socket's temporary name until its permissions have been set.
 pub const TEMP_SOCKET_NAME: &str = "api.sock.new";
+/// A directory whose socket is a proxy for a node on another machine has this file, with its URL.
+pub const REMOTE_NODE_FILE: &str = "remote-node";
 /// The socket directory of a node that runs as a system service. Members of the service's group may
 /// connect.
 const SYSTEM_SOCKET_DIR: &str = "/run/swarm";
@@ -27,6 +29,11 @@ pub fn default_node_dir(user_dir: PathBuf) -> PathBuf {
     } else {
         user_dir
     }
+}
+
+/// Returns the URL of the node that this directory is a proxy for, if the node is not on this machine.
+pub fn remote_node_of(node_dir: &Path) -> Option<String> {
+    std::fs::read_to_string(node_dir.join(REMOTE_NODE_FILE)).ok()
 }
 
 /// Connects to the socket of the node with this data directory.

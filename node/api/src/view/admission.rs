@@ -55,6 +55,27 @@ pub struct InviteRequest {
     pub uses: u32,
     /// How long the invitation is valid, in milliseconds.
     pub ttl_ms: u64,
+    /// Let this node accept the invitation, even if others reach it through a relay.
+    #[serde(default)]
+    pub without_relay: bool,
+}
+
+/// How to reach a node, which need not have joined yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ConnectNodeRequest {
+    /// Multiaddresses at which to dial it.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// The ssh destination of its machine. It is tested, saved, and used whenever no address works.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ssh: Option<crate::ssh::SshDestination>,
+}
+
+/// The nodes that depend on the responding node for their connection to the swarm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DependentNodes {
+    /// The names of the nodes that would be cut off from most of the others without it.
+    pub names: Vec<String>,
 }
 
 /// A newly created invitation.

@@ -25,8 +25,9 @@ use serde::{Deserialize, Serialize};
 use swarm_protocol::Hash;
 
 pub use self::admission::{
-    CLOSED_SCHEMA, INVITATION_SCHEMA, InviteRequest, InviteResponse, MakeSwarmInviteOnlyResponse,
-    NodeRemovalResponse, NodeRole, REMOVED_SCHEMA, REVOKED_SCHEMA, RevokeInvitesResponse,
+    CLOSED_SCHEMA, ConnectNodeRequest, DependentNodes, INVITATION_SCHEMA, InviteRequest,
+    InviteResponse, MakeSwarmInviteOnlyResponse, NodeRemovalResponse, NodeRole, REMOVED_SCHEMA,
+    REVOKED_SCHEMA, RevokeInvitesResponse,
 };
 pub use self::blobs::{
     BATCH_BLOBS_MAX, BATCH_CONTENT_BYTES_MAX, BLOB_SCHEMA, BLOBS_SCHEMA, BlobAvailability,

@@ -62,7 +62,7 @@ pub struct NodeListEntry {
     /// Why the node does not run every native command. Absent if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command_limitation: Option<super::NodeCommandLimitation>,
-    /// How the node is connected: `direct`, or `over NAME` via the relay NAME. Absent if there is
+    /// How the node is connected: `direct`, `ssh`, or `over NAME` via the relay NAME. Absent if there is
     /// no connection, as between most nodes of a large swarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,

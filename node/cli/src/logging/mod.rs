@@ -115,9 +115,9 @@ fn default_filter(cli: &Cli) -> String {
         1 => "info",
         _ => "debug",
     };
-    // Silence Kademlia's warning about having no peers, which `swarm nodes` shows anyway. The
-    // `swarm` target is a prefix of all workspace crate names.
-    format!("warn,libp2p_kad=error,swarm={level}")
+    // Silence Kademlia's warning about having no peers, which `swarm nodes` shows anyway, and
+    // mDNS's error for each packet that a firewall drops. The `swarm` target is a prefix of all workspace crate names.
+    format!("warn,libp2p_kad=error,libp2p_mdns::behaviour::iface=off,swarm={level}")
 }
 
 #[cfg(test)]

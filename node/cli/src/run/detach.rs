@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_api::display::abbreviate_list;
+use swarm_api::display::{abbreviate_list, sanitize};
 use swarm_api::view::{NodeListEntry, NodeState, SubmitResponse};
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::SwarmClient;
@@ -42,7 +42,19 @@ pub(super) async fn detach(
     others.retain(|node| node.state == NodeState::Alive && !target.is_local(node));
     // A node that has just failed is still listed as alive.
     let has_replica = client.job_data(&submitted.job).await?.has_replica;
-    stderr_line!("{}", describe_dependence(job, has_replica, &others));
+    let dependence = match target.is_remote() {
+        true => "the swarm has the job; this machine may be switched off".to_owned(),
+        false => {
+            // A node of an older version cannot tell.
+            let dependents = client
+                .dependent_nodes()
+                .await
+                .map(|it| it.names)
+                .unwrap_or_default();
+            describe_dependence(job, has_replica, &others, &dependents)
+        }
+    };
+    stderr_line!("{dependence}");
     stderr_line!(
         "hint: run `swarm attach {}` on any machine of the swarm to get the results",
         submitted.id
@@ -73,14 +85,20 @@ async fn wait_for_start(client: &SwarmClient, submitted: &SubmitResponse) -> Res
     }
 }
 
-/// Says whether a job that the swarm has acknowledged finishes with only the `others`.
+/// Says whether a job that the swarm has acknowledged finishes with only the `others`, of which the
+/// `dependents` are connected through this machine.
 fn describe_dependence(
     job: &PreparedCommandJob,
     has_replica: bool,
     others: &[NodeListEntry],
+    dependents: &[String],
 ) -> String {
     if !has_replica {
         return "keep this machine on: no other trusted node has the job and its inputs".into();
+    }
+    if !dependents.is_empty() {
+        let names = sanitize(&abbreviate_list(dependents));
+        return format!("keep this machine on: without it, the other nodes cannot reach {names}");
     }
     if let Some(reason) = unschedulable_reason(&job.plan, others) {
         return format!("keep this machine on: without it, {reason}");

@@ -5,9 +5,11 @@
 use std::path::PathBuf;
 
 use semver::Version;
-use swarm_api::display::pluralize;
-use swarm_api::view::{NodeListEntry, NodeState, NodeStatus};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient};
+use swarm_api::display::{pluralize, sanitize};
+use swarm_api::view::{
+    NodeCommandLimitation, NodeListEntry, NodeState, NodeStatus, RunnableCommands,
+};
+use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, remote_node_of};
 use swarm_client::environment::{node_platforms, was_built_for};
 use swarm_environment::NodePlatform;
 use swarm_jobfile::JobReadyToSign;
@@ -28,8 +30,8 @@ pub(super) struct RunTarget {
 }
 
 enum RunTargetKind {
-    /// The swarm of the local node, which has this id.
-    Swarm { local_node: String },
+    /// The swarm of the selected node, with that node's id if it is on this machine.
+    Swarm { local_node: Option<String> },
     /// An embedded swarm, because of `--local`.
     Local,
     /// An embedded swarm, because no node is running.
@@ -49,7 +51,7 @@ impl RunTarget {
             let status = client.status().await?;
             check_node_version(&status)?;
             let nodes = client.nodes().await?.items;
-            let local_node = status.node;
+            let local_node = remote_node_of(&node_dir).is_none().then_some(status.node);
             (RunTargetKind::Swarm { local_node }, nodes)
         } else {
             check_needs_no_swarm(args, submits)?;
@@ -105,8 +107,13 @@ impl RunTarget {
         CliNodeConnection::open(global, self.is_embedded(), job).await
     }
 
+    /// Whether the selected node is on another machine.
+    pub(super) const fn is_remote(&self) -> bool {
+        matches!(self.kind, RunTargetKind::Swarm { local_node: None })
+    }
+
     pub(super) fn is_local(&self, node: &NodeListEntry) -> bool {
-        matches!(&self.kind, RunTargetKind::Swarm { local_node } if *local_node == node.id)
+        matches!(&self.kind, RunTargetKind::Swarm { local_node } if local_node.as_ref() == Some(&node.id))
     }
 }
 
@@ -119,6 +126,9 @@ pub(super) async fn check_runnable(
     let Some(reason) = unschedulable_reason(plan, &nodes) else {
         return Ok(());
     };
+    if let Some(error) = limited_nodes_error(plan, &nodes) {
+        return Err(error);
+    }
     if let Some(error) = unshipped_software_error(plan, &nodes) {
         return Err(error);
     }
@@ -136,6 +146,37 @@ pub(super) async fn check_runnable(
             "run `swarm nodes -o json` to see each node's resources and labels; nothing was submitted"
         }),
     )
+}
+
+/// The error for a swarm in which no node runs this kind of command, with their own reasons.
+fn limited_nodes_error(plan: &JobReadyToSign, nodes: &[NodeListEntry]) -> Option<ApiError> {
+    let program = plan.spec.stages.first()?.program.as_process()?;
+    let is_obstacle = |limitation: &&NodeCommandLimitation| match limitation.runs {
+        RunnableCommands::None => true,
+        RunnableCommands::InPlace => program.in_place.is_none(),
+        RunnableCommands::Untraced => program.trace || program.in_place.is_some(),
+    };
+    let mut limited = Vec::new();
+    for node in nodes
+        .iter()
+        .filter(|it| it.state == NodeState::Alive && it.slots > 0)
+    {
+        limited.push((
+            &node.name,
+            node.command_limitation.as_ref().filter(is_obstacle)?,
+        ));
+    }
+    limited.sort_by_key(|(_, limitation)| limitation.is_intended);
+    let (name, limitation) = limited.first()?;
+    let others = match limited.len() {
+        1 => "",
+        _ => "; `swarm nodes` has the reasons of the others",
+    };
+    let message = format!(
+        "no node can run the command: {name} {}{others}",
+        limitation.summary()
+    );
+    Some(ApiError::new(ErrorCode::NeverRunnable, sanitize(&message)).hint(&limitation.remedy))
 }
 
 /// The error for a machine that cannot run its stage of `--on-all`, and to which the submitter's

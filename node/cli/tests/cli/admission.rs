@@ -131,7 +131,7 @@ fn invitation_is_not_printed_without_a_terminal() {
     let node = start(&dir, &[]);
     wait_for_line(
         node.process.stderr.as_ref().unwrap(),
-        "hint: run `swarm invite` to add a machine",
+        "hint: run `swarm add HOST` or `swarm invite` to add a machine",
     );
     node.signal(Signal::TERM);
     let finished = node.process.finish();

@@ -26,10 +26,12 @@ fn help_examples_succeed() {
         "name = \"bad\"\n[task.main]\nwasm = \"seven.wasm\"\n",
     );
     fs::copy(dir.path("echo.wasm"), dir.path("python-3.12.0.wasm")).unwrap();
-    // Skip the `swarm service` examples, which would install a service on this machine.
+    // Skip the `swarm service` examples, which would install a service on this machine, and those
+    // that need ssh hosts.
+    let skipped = ["swarm service", "swarm add", "--uninstall"];
     let examples = collect_examples(&dir, &[])
         .into_iter()
-        .filter(|line| !line.contains("swarm service"));
+        .filter(|line| !skipped.iter().any(|it| line.contains(it)));
     // Examples that start or drain a node each get a node of their own.
     let (start, others): (Vec<_>, Vec<_>) = examples.partition(|line| line.contains("swarm start"));
     for line in start {
@@ -181,7 +183,7 @@ fn short_help_fits_on_a_screen_and_says_where_the_rest_is() {
     let dir = TestDir::new();
     let help = dir.succeed(&["--help"]).stdout;
     assert!(
-        (10..=15).contains(&listed_commands(&help).count()),
+        (10..=16).contains(&listed_commands(&help).count()),
         "{help}"
     );
     assert!(help.contains("`swarm help --all`"), "{help}");

@@ -214,8 +214,9 @@ fn json_output_matches_its_declared_schema() {
         seen.insert(name);
     }
     // The node `carl` is down, so `invite --revoke` is incomplete and exits with 6.
-    let changes: [(&[&str], i32); 4] = [
+    let changes: [(&[&str], i32); 5] = [
         (&["close"], 0),
+        (&["add", "ssh://127.0.0.1:1"], 1),
         (&["invite", "--uses", "3"], 0),
         (&["invite", "--revoke"], 6),
         (&["remove", "ben"], 0),

@@ -23,6 +23,7 @@ use super::routes::ApiRoutes;
 use super::server::{ApiResult, ApiState};
 use crate::core::clock::{rfc3339, unix_ms};
 use crate::handle::NodeHandle;
+use crate::network::relay_of;
 
 pub(super) fn routes() -> ApiRoutes {
     ApiRoutes::default()
@@ -58,10 +59,16 @@ async fn invite(
             "new nodes need no invitation, only this node's address",
         ));
     }
-    let InviteRequest { role, uses, ttl_ms } = request;
+    let InviteRequest {
+        role,
+        uses,
+        ttl_ms,
+        without_relay,
+    } = request;
+    let relay = relay_of(&api.handle.addresses()).filter(|_| !without_relay);
     let bootstrap = api
         .handle
-        .invite(role.into(), uses, Duration::from_millis(ttl_ms))
+        .invite_through(relay, role.into(), uses, Duration::from_millis(ttl_ms))
         .await
         .map_err(to_api_error)?;
     Ok(Json(InviteResponse {
@@ -237,7 +244,10 @@ fn removed_nodes(handle: &NodeHandle) -> Vec<NodeListEntry> {
 }
 
 /// Returns the names of `nodes`, falling back to the short id for unnamed nodes.
-fn node_names(handle: &NodeHandle, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+pub(super) fn node_names(
+    handle: &NodeHandle,
+    nodes: impl IntoIterator<Item = NodeId>,
+) -> Vec<String> {
     let named = current_nodes(handle)
         .into_iter()
         .filter(|machine| !machine.name.is_empty());

@@ -15,6 +15,7 @@ mod auth;
 mod blob_names;
 mod blobs;
 mod caller;
+mod connections;
 mod convert;
 mod errors;
 mod events;

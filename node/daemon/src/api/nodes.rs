@@ -26,6 +26,7 @@ use crate::core::clock::unix_ms;
 use crate::core::commands::ProtocolCoreCommandError;
 use crate::handle::drain::DrainOutcome;
 use crate::handle::{NodeHandle, UserRequestError};
+use crate::network::LinkRoute;
 
 /// The shortest pause. A shorter one could end before it is confirmed.
 const PAUSE_MS_MIN: u64 = 1000;
@@ -138,10 +139,16 @@ async fn nodes(State(api): State<ApiState>) -> Json<ListResponse<NodeListEntry>>
         .iter()
         .map(|item| (item.id.clone(), item.name.clone()))
         .collect();
-    for (node, relay) in routes {
+    for (node, route) in routes {
         if let Some(item) = items.iter_mut().find(|item| item.id == node.to_hex()) {
-            let name = relay.map(|relay| names.get(&relay.to_hex()).cloned().unwrap_or_default());
-            item.link = Some(name.map_or_else(|| "direct".into(), |name| format!("over {name}")));
+            item.link = Some(match route {
+                LinkRoute::Direct => "direct".into(),
+                LinkRoute::Ssh => "ssh".into(),
+                LinkRoute::Relayed(relay) => format!(
+                    "over {}",
+                    names.get(&relay.to_hex()).map_or("", String::as_str)
+                ),
+            });
         }
     }
     Json(ListResponse::new(view::NODES_SCHEMA, items))

@@ -179,6 +179,7 @@ fn routes() -> ApiRoutes {
         .get("/v1/openapi.json", "Get this OpenAPI document", openapi)
         .merge(super::nodes::routes())
         .merge(super::admission::routes())
+        .merge(super::connections::routes())
         .merge(super::jobs::routes())
         .merge(super::submit::routes())
         .merge(super::logs::routes())

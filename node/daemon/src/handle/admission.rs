@@ -3,6 +3,7 @@
 //! See also: `swarm_protocol::admission`, which applies the resulting roster changes.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use swarm_protocol::admission::{
     Invitation, InvitationCode, InvitationSecret, NodeAdmissionState, Role,
 };
 use swarm_protocol::{
-    ClientNotification, Event, PlacementConstraintNode, RosterPropagationStatus,
+    ClientNotification, Event, NodeId, PlacementConstraintNode, RosterPropagationStatus,
     UserRequestRejection,
 };
 use tokio::time::timeout;
@@ -81,6 +82,18 @@ impl NodeHandle {
         uses: u32,
         validity: Duration,
     ) -> Result<String, UserRequestError> {
+        self.invite_through(relay_of(&self.addresses()), role, uses, validity)
+            .await
+    }
+
+    /// Like [`Self::invite`], with a given relay or none.
+    pub(crate) async fn invite_through(
+        &self,
+        relay: Option<(NodeId, SocketAddr)>,
+        role: Role,
+        uses: u32,
+        validity: Duration,
+    ) -> Result<String, UserRequestError> {
         let secret = InvitationSecret::from_random(u64::from_ne_bytes(
             random().map_err(UserRequestError::Random)?,
         ));
@@ -94,7 +107,7 @@ impl NodeHandle {
             sponsor: None,
         };
         if self.role().is_permanent()
-            && let Some((relay, relay_address)) = relay_of(&self.addresses())
+            && let Some((relay, relay_address)) = relay
             && self.admission().role(relay) == Some(Role::Trusted)
             && self.network.invite_at(relay, &invitation).await.is_ok()
         {

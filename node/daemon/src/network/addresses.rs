@@ -23,6 +23,25 @@ const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
 /// The maximum number of addresses in an invitation. Kept small because people copy them by hand.
 const INVITATION_ADDRESSES_MAX: usize = 4;
 
+/// The path of [`local_route`].
+const LOCAL_ROUTE_NAME: &str = "local-route";
+
+/// The address that stands for whatever way the dialling node has to a peer: an existing connection
+/// to a relay, or a recorded ssh destination.
+pub(super) fn local_route() -> Multiaddr {
+    Protocol::Unix(LOCAL_ROUTE_NAME.into()).into()
+}
+
+/// Whether an address is [`local_route`], with or without a peer id.
+pub(super) fn is_local_route(address: &Multiaddr) -> bool {
+    without_peer(address) == local_route()
+}
+
+/// Whether an address leads through a relay to which the dialling node must have a way of its own.
+pub(super) fn is_relayed_by_local_route(address: &Multiaddr) -> bool {
+    address.starts_with(&local_route()) && is_relayed(address)
+}
+
 /// Converts a libp2p peer id to a node id. Returns `None` if its key is not ed25519.
 pub(super) fn node_of(peer: &PeerId) -> Option<NodeId> {
     NodeId::from_peer_id_bytes(&peer.to_bytes())
@@ -111,6 +130,9 @@ fn source_ip_for(to: IpAddr) -> Option<IpAddr> {
 /// Returns whether the transport can dial this address: an IP address or host name, then TCP, then
 /// optionally a relay circuit.
 pub(super) fn is_supported(address: &Multiaddr) -> bool {
+    if is_relayed_by_local_route(address) {
+        return true;
+    }
     let mut parts = address.iter();
     let host = matches!(
         parts.next(),
@@ -163,7 +185,9 @@ pub(super) fn advertised<'a>(
 /// if there are no others, since they are meaningless on another machine. IPv6 link-local addresses
 /// are always dropped, since they need an interface name.
 pub(super) fn reachable(listening: impl Iterator<Item = Multiaddr>) -> Vec<Multiaddr> {
-    let usable = listening.filter(|address| !is_unspecified(address) && !is_link_local(address));
+    let usable = listening.filter(|address| {
+        !is_unspecified(address) && !is_link_local(address) && !is_local_route(address)
+    });
     let (loopback, others): (Vec<_>, Vec<_>) = usable.partition(is_loopback);
     if others.is_empty() { loopback } else { others }
 }

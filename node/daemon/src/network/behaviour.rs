@@ -14,6 +14,7 @@ use super::activity::PeerActivityTracker;
 use super::dht::Dht;
 use super::gate::PeerAdmissionGate;
 use super::records::DhtProviderRecordStore;
+use super::ssh::SshRoutes;
 use super::streams::{self, StreamProtocols};
 use super::{NetworkStartError, relays, transport};
 
@@ -115,13 +116,14 @@ pub(super) fn build_swarm(
     names: &Libp2pProtocolNames,
     mdns: Option<bool>,
     records: DhtProviderRecordStore,
+    ssh_routes: SshRoutes,
 ) -> Result<Swarm<Behaviour>, NetworkStartError> {
     let setup = |error: &dyn std::fmt::Display| NetworkStartError::Setup {
         reason: error.to_string(),
     };
     let (relays, relayed) = relay::client::new(keypair.public().to_peer_id());
-    let transport =
-        transport::build(&keypair, gate, activities, relays).map_err(|error| setup(&error))?;
+    let transport = transport::build(&keypair, gate, activities, relays, ssh_routes)
+        .map_err(|error| setup(&error))?;
     let behaviour = Behaviour::new(&keypair, gate, names, mdns, records, relayed)
         .map_err(|error| setup(&error))?;
     let config =

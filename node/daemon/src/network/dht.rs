@@ -20,6 +20,7 @@ use libp2p::{Multiaddr, PeerId, kad};
 use super::dialer;
 use super::gate::PeerAdmissionGate;
 use super::records::DhtProviderRecordStore;
+use super::ssh::SshRoutes;
 
 /// A wrapper around libp2p's Kademlia behaviour that enables it only on connections between trusted
 /// nodes.
@@ -141,9 +142,9 @@ impl NetworkBehaviour for Dht {
             // a simultaneous open in which both sides initiate the handshake. The driver also
             // records only dials from new ports, and needs that record to retry hole punching.
             ToSwarm::Dial { opts } => ToSwarm::Dial {
-                opts: opts
-                    .get_peer_id()
-                    .map_or(opts, |peer| dialer::dial_peer(peer, Vec::new())),
+                opts: opts.get_peer_id().map_or(opts, |peer| {
+                    dialer::dial_peer(peer, &[], &SshRoutes::default())
+                }),
             },
             other => other.map_in(Either::Left),
         })

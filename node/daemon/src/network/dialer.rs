@@ -11,7 +11,8 @@ use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::{ConnectionId, DialError};
 use libp2p::{Multiaddr, PeerId};
 
-use super::addresses::{ADDRESSES_MAX, target_peer, without_peer};
+use super::addresses::{ADDRESSES_MAX, local_route, target_peer, without_peer};
+use super::ssh::SshRoutes;
 use super::{gate, transport};
 
 /// The delay after the first failed dial. It doubles with each further failure.
@@ -45,6 +46,7 @@ pub(super) struct Dialer {
     targets: Vec<DialTarget>,
     /// Whether the node has enough links, so that targets are dialled only rarely.
     is_throttled: bool,
+    pub(super) ssh_routes: SshRoutes,
 }
 
 struct DialTarget {
@@ -68,6 +70,7 @@ impl Dialer {
             started: Instant::now(),
             targets: Vec::new(),
             is_throttled: false,
+            ssh_routes: SshRoutes::default(),
         }
     }
 
@@ -122,7 +125,7 @@ impl Dialer {
         let waiting = self.targets.iter_mut().filter(|target| target.is_due(now));
         waiting
             .take(DIALS_MAX.saturating_sub(running))
-            .map(DialTarget::dial)
+            .map(|target| target.dial(&self.ssh_routes))
             .collect()
     }
 
@@ -272,12 +275,16 @@ impl Dialer {
     }
 }
 
-/// Builds the options to dial a peer at these addresses and at those known to the Kademlia DHT.
+/// Builds the options to dial a peer at these addresses, through ssh, and at those known to the Kademlia DHT.
 ///
 /// Each dial uses a new port. If two nodes dialled each other from their listening ports at once,
 /// the TCP simultaneous open would produce one connection without a listening side, which fails.
-pub(super) fn dial_peer(peer: PeerId, addresses: Vec<Multiaddr>) -> DialOpts {
-    let addresses = addresses.iter().map(without_peer).collect();
+pub(super) fn dial_peer(peer: PeerId, addresses: &[Multiaddr], ssh_routes: &SshRoutes) -> DialOpts {
+    let ssh = ssh_routes.contains(&peer).then(local_route);
+    let addresses = ssh
+        .into_iter()
+        .chain(addresses.iter().map(without_peer))
+        .collect();
     DialOpts::peer_id(peer)
         .addresses(addresses)
         .extend_addresses_through_behaviour()
@@ -318,9 +325,9 @@ impl DialTarget {
         !self.connected && self.dial.is_none()
     }
 
-    fn dial(&mut self) -> DialOpts {
+    fn dial(&mut self, ssh_routes: &SshRoutes) -> DialOpts {
         let opts = match self.peer {
-            Some(peer) => dial_peer(peer, self.addresses.clone()),
+            Some(peer) => dial_peer(peer, &self.addresses, ssh_routes),
             None => dial_address(
                 self.addresses
                     .first()

@@ -35,7 +35,7 @@ use super::queries::DhtQueries;
 use super::relays::{self, RelayReservations, is_relayed};
 use super::rpc::PeerRequestHandler;
 use super::streams::{InboundStream, StreamKind};
-use super::{NetworkCounters, NetworkStartError, observed_address_key, transport};
+use super::{LinkRoute, NetworkCounters, NetworkStartError, observed_address_key, transport};
 use crate::core::commands::ProtocolCoreHandle;
 
 /// The minimum and maximum interval between checks of the dial and link timers. Each check wakes an
@@ -69,6 +69,8 @@ pub(super) type BulkStream = (PeerStream, TransferGuard);
 pub(super) enum NetworkDriverCommand {
     Gossip(Gossip),
     Dial(NodeId, Vec<String>),
+    /// Keep dialling a node, which need not be a member yet.
+    KeepDialling(NodeId, Vec<Multiaddr>),
     Disconnect(NodeId),
     ThrottleDials(bool),
     Bootstrap(Vec<Multiaddr>),
@@ -86,7 +88,7 @@ pub(super) enum NetworkDriverCommand {
         reply: oneshot::Sender<Vec<NodeId>>,
     },
     LinkRoutes {
-        reply: oneshot::Sender<HashMap<NodeId, Option<NodeId>>>,
+        reply: oneshot::Sender<HashMap<NodeId, LinkRoute>>,
     },
     Shutdown {
         done: oneshot::Sender<()>,
@@ -123,6 +125,8 @@ pub(super) struct NetworkDriver {
     /// The peer and address of each outbound connection. `None` for hole-punched connections, whose
     /// address no other node can use.
     pub(super) dialled: HashMap<ConnectionId, Option<(PeerId, Multiaddr)>>,
+    /// The peer and its address for each inbound connection that is not relayed.
+    pub(super) accepted: HashMap<ConnectionId, (PeerId, Multiaddr)>,
     pub(super) relay_reservations: RelayReservations,
     pub(super) hole_punching: HolePunchScheduler,
     /// Peers from other swarms for which a warning has been logged.
@@ -140,6 +144,8 @@ impl NetworkDriver {
         early: Vec<Libp2pEvent>,
         mut commands: mpsc::Receiver<NetworkDriverCommand>,
     ) {
+        // A relay must name an address of its own when it accepts a reservation.
+        self.swarm.add_external_address(addresses::local_route());
         self.on_addresses_changed();
         early.into_iter().for_each(|event| self.on_swarm(event));
         let done = self.serve_commands(&mut commands).await;
@@ -240,6 +246,9 @@ impl NetworkDriver {
         match command {
             NetworkDriverCommand::Gossip(gossip) => self.gossip(&gossip),
             NetworkDriverCommand::Dial(node, texts) => self.dial(node, &texts),
+            NetworkDriverCommand::KeepDialling(node, addresses) => {
+                self.dialer.add_known(peer_of(node), addresses)
+            }
             NetworkDriverCommand::Disconnect(node) => self.disconnect(node),
             NetworkDriverCommand::ThrottleDials(is_throttled) => {
                 self.dialer.set_throttled(is_throttled)
@@ -258,9 +267,17 @@ impl NetworkDriver {
                 self.queries.providers(kad, hash, reply)
             }
             // The requester may have dropped its receiver.
-            NetworkDriverCommand::LinkRoutes { reply } => _ = reply.send(self.links.routes()),
+            NetworkDriverCommand::LinkRoutes { reply } => _ = reply.send(self.link_routes()),
             NetworkDriverCommand::Shutdown { .. } => {} // Handled by `serve_commands`.
         }
+    }
+
+    fn link_routes(&self) -> HashMap<NodeId, LinkRoute> {
+        let is_ssh = |connection| {
+            let dialled = self.dialled.get(&connection).and_then(Option::as_ref);
+            dialled.is_some_and(|(_, address)| addresses::is_local_route(address))
+        };
+        self.links.routes(is_ssh)
     }
 
     fn on_swarm(&mut self, event: Libp2pEvent) {
@@ -273,7 +290,16 @@ impl NetworkDriver {
                 endpoint,
                 ..
             } => {
-                let relay = relays::relay_of_connection(&endpoint, self.dialled.values().flatten());
+                let direct = self
+                    .dialled
+                    .values()
+                    .flatten()
+                    .chain(self.accepted.values());
+                let relay = relays::relay_of_connection(&endpoint, direct);
+                if endpoint.is_listener() && !endpoint.is_relayed() {
+                    let from = endpoint.get_remote_address().clone();
+                    self.accepted.insert(connection_id, (peer_id, from));
+                }
                 if let ConnectedPoint::Dialer {
                     address, port_use, ..
                 } = endpoint
@@ -305,6 +331,15 @@ impl NetworkDriver {
                 ..
             } => {
                 tracing::debug!(from = %send_back_addr, "connection refused: {error}");
+            }
+            // The relay does not know its public address yet, so the reservation is made again later.
+            SwarmEvent::NewListenAddr {
+                listener_id,
+                address,
+            } if addresses::is_relayed_by_local_route(&address)
+                && !self.relay_reservations.uses_any_relay =>
+            {
+                self.swarm.remove_listener(listener_id);
             }
             SwarmEvent::NewListenAddr { .. } | SwarmEvent::ExpiredListenAddr { .. } => {
                 self.on_addresses_changed()
@@ -389,18 +424,7 @@ impl NetworkDriver {
                 self.on_dial_failed(connection, peer, &error);
             }
         }
-        // Only trusted nodes may be used as relays, because a relay admits new machines that
-        // present this node's invitation codes, on its own authority.
-        let trusted = self
-            .dialled
-            .values()
-            .flatten()
-            .filter(|(peer, _)| self.gate.is_permanent(peer));
-        if let Some((relay, address)) = self.relay_reservations.next_relay(now, trusted)
-            && let Ok(listener) = self.swarm.listen_on(address)
-        {
-            self.relay_reservations.on_requested(listener, relay);
-        }
+        self.reserve_relay(now);
         for connection in self.links.superseded() {
             self.swarm.close_connection(connection);
         }
@@ -410,6 +434,19 @@ impl NetworkDriver {
             !streams.is_empty()
         });
         self.report_addresses();
+    }
+
+    fn reserve_relay(&mut self, now: Instant) {
+        // Only trusted nodes may be used as relays, because a relay admits new machines that
+        // present this node's invitation codes, on its own authority.
+        let is_trusted = |(peer, _): &&(PeerId, Multiaddr)| self.gate.is_permanent(peer);
+        let dialled = self.dialled.values().flatten().filter(is_trusted);
+        let accepted = self.accepted.values().filter(is_trusted);
+        if let Some((relay, address)) = self.relay_reservations.next_relay(now, dialled, accepted)
+            && let Ok(listener) = self.swarm.listen_on(address)
+        {
+            self.relay_reservations.on_requested(listener, relay);
+        }
     }
 
     /// Starts and ends the rounds of hole punching that are due.
@@ -469,6 +506,7 @@ impl NetworkDriver {
     ) {
         self.links.on_disconnected(peer, connection);
         self.dialled.remove(&connection);
+        self.accepted.remove(&connection);
         self.instances.remove(connection);
         if remaining_connections == 0 {
             self.dialer.on_disconnected(peer);
@@ -537,7 +575,7 @@ impl NetworkDriver {
         }
         let addresses = addresses::dialable(peer, texts);
         self.dialer.add_addresses(peer, &addresses);
-        let opts = dialer::dial_peer(peer, addresses);
+        let opts = dialer::dial_peer(peer, &addresses, &self.dialer.ssh_routes);
         let connection = opts.connection_id();
         if let Err(error) = self.swarm.dial(opts) {
             self.on_dial_failed(connection, Some(peer), &error);
@@ -571,9 +609,12 @@ impl NetworkDriver {
         }
         self.dialer.on_identified(peer);
         self.join_status.on_joined();
+        self.reserve_relay(Instant::now());
         match self.dialled.get(&connection) {
             Some(Some((_, address)))
-                if !(info.listen_addrs.contains(address) || is_relayed(address)) =>
+                if !(info.listen_addrs.contains(address)
+                    || is_relayed(address)
+                    || addresses::is_local_route(address)) =>
             {
                 self.store_observed_address(&peer, address)
             }
@@ -614,6 +655,7 @@ impl NetworkDriver {
         if is_known || !is_usable || !self.gate.is_trusted(peer) {
             return;
         }
+        swarm.remove_external_address(&addresses::local_route());
         let oldest = swarm
             .external_addresses()
             .nth(EXTERNAL_ADDRESSES_MAX - 1)

@@ -23,6 +23,7 @@ use swarm_protocol::NodeId;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::LinkRoute;
 use super::NetworkCounters;
 use super::activity::PeerActivityTracker;
 use super::link::{self, ControlStreamSendQueue, LinkCloseReason};
@@ -360,11 +361,19 @@ impl PeerLinkTable {
         known.connections.iter().copied().filter(is_spare).collect()
     }
 
-    /// Returns all linked nodes, each with the relay that its link goes through, if any.
-    pub(super) fn routes(&self) -> HashMap<NodeId, Option<NodeId>> {
+    /// Returns all linked nodes, each with the way that its link takes.
+    pub(super) fn routes(
+        &self,
+        is_ssh: impl Fn(ConnectionId) -> bool,
+    ) -> HashMap<NodeId, LinkRoute> {
         let route = |peer: &ConnectedPeer| match peer.link {
             LinkState::Up { connection, .. } => {
-                Some((peer.node, self.relays.get(&connection).copied()))
+                let route = match self.relays.get(&connection) {
+                    Some(relay) => LinkRoute::Relayed(*relay),
+                    None if is_ssh(connection) => LinkRoute::Ssh,
+                    None => LinkRoute::Direct,
+                };
+                Some((peer.node, route))
             }
             _ => None,
         };

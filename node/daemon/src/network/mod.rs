@@ -15,6 +15,7 @@
 //! | `driver` | the task that owns the `libp2p::Swarm` |
 //! | `behaviour` | libp2p behaviours and their settings |
 //! | `transport`, `handshakes` | the TCP transport stack; limits on connection setup |
+//! | `ssh` | connections to hosts that accept only ssh |
 //! | `gate`, `join_status` | admission of peers; whether this node has been admitted |
 //! | `ports` | port selection when no listen address is configured |
 //! | `streams` | opening and accepting raw streams |
@@ -55,6 +56,7 @@ mod records;
 mod relays;
 mod resolver;
 mod rpc;
+mod ssh;
 mod streams;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -68,6 +70,7 @@ use libp2p::{Multiaddr, PeerId};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_bytes::ByteBuf;
+use swarm_api::ssh::SshDestination;
 use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::message::FRAME_BYTES_MAX;
@@ -96,6 +99,7 @@ pub use join_status::JoinRefusal;
 pub use ports::{PORT_DEFAULT, check_port};
 pub(crate) use relays::relay_of;
 pub(crate) use rpc::{BlobPinHandoverRequest, LENGTH_REQUEST_BLOBS_MAX, PIN_REQUEST_BLOBS_MAX};
+pub(crate) use ssh::test_ssh_destination;
 
 use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
@@ -114,6 +118,7 @@ use queries::DhtQueries;
 use records::DhtProviderRecordStore;
 use relays::RelayReservations;
 use rpc::{PeerRequest, PeerRequestHandler, PeerResponseFrame};
+use ssh::SshRoutes;
 
 /// The capacity of the command queue to the network driver, which never blocks.
 const COMMANDS_MAX: usize = 4096;
@@ -144,6 +149,10 @@ pub(crate) struct NetworkConfig {
     pub lan: bool,
     /// Nodes known from an earlier run with their multiaddresses; dialled like bootstrap nodes.
     pub known_peers: Vec<(NodeId, Vec<String>)>,
+    /// The peers that are also dialled through ssh.
+    pub ssh_routes: Vec<(NodeId, SshDestination)>,
+    /// Whether to accept connections through any permanent peer, not only one with a public address.
+    pub uses_any_relay: bool,
     /// The blobs that peers can fetch.
     pub blobs: BlobStore,
     /// The live output of running tasks, which peers may stream.
@@ -159,6 +168,15 @@ pub(crate) struct NetworkConfig {
     pub storage: AsyncRecordStoreHandle,
     /// The channel through which network events are sent to the core.
     pub core: ProtocolCoreHandle,
+}
+
+/// The way that a link takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LinkRoute {
+    Direct,
+    /// Through an `ssh` process of this node.
+    Ssh,
+    Relayed(NodeId),
 }
 
 /// An error while starting the network.
@@ -237,6 +255,7 @@ pub(crate) struct Network {
     fatal_refusal: watch::Receiver<Option<JoinRefusal>>,
     is_removed: watch::Receiver<bool>,
     port: Option<u16>,
+    ssh_routes: SshRoutes,
 }
 
 impl Network {
@@ -263,7 +282,12 @@ impl Network {
             .iter()
             .map(|text| parse_address(text))
             .collect::<Result<Vec<_>, _>>()?;
-        let (dialer, dns_addresses) = build_dialer(id, &bootstrap, &config.known_peers);
+        let (mut dialer, dns_addresses) = build_dialer(id, &bootstrap, &config.known_peers);
+        let ssh_routes = dialer.ssh_routes.clone();
+        for (node, destination) in config.ssh_routes {
+            ssh_routes.insert(node, destination);
+            dialer.add_known(peer_of(node), vec![addresses::local_route()]);
+        }
         let (address_writes, write_receiver) = mpsc::channel(ADDRESS_WRITES_MAX);
         tokio::spawn(store_peer_addresses(write_receiver, config.storage));
         let records = DhtProviderRecordStore::new(id);
@@ -279,7 +303,15 @@ impl Network {
             Some(false)
         };
         let activities = PeerActivityTracker::default();
-        let mut swarm = behaviour::build_swarm(keypair, &gate, &activities, &names, mdns, records)?;
+        let mut swarm = behaviour::build_swarm(
+            keypair,
+            &gate,
+            &activities,
+            &names,
+            mdns,
+            records,
+            ssh_routes.clone(),
+        )?;
         let (port, port_lock, early) = match listen.is_empty() && !config.alone {
             true => {
                 let listening = ports::listen(&mut swarm, config.port).await?;
@@ -322,10 +354,16 @@ impl Network {
             fatal_refusal,
             is_removed: join_status.watch_removal(),
             port,
+            ssh_routes,
         };
         let uploads = BlobUploader::new(config.blobs, config.upload_rates, counters.clone());
-        let request_handler =
-            PeerRequestHandler::new(gate.clone(), uploads, config.live_logs, config.pins);
+        let request_handler = PeerRequestHandler::new(
+            gate.clone(),
+            uploads,
+            config.live_logs,
+            config.pins,
+            network.commands.downgrade(),
+        );
         let driver = NetworkDriver {
             swarm,
             names,
@@ -344,7 +382,8 @@ impl Network {
             clone_checks: JoinSet::new(),
             waiting: HashMap::new(),
             dialled: HashMap::new(),
-            relay_reservations: RelayReservations::new(),
+            accepted: HashMap::new(),
+            relay_reservations: RelayReservations::new(config.uses_any_relay),
             hole_punching: HolePunchScheduler::default(),
             foreign_peers: HashSet::new(),
             addresses: Vec::new(),
@@ -443,6 +482,32 @@ impl Network {
     /// failure emits no event.
     pub(crate) fn dial(&self, node: NodeId, addresses: Vec<String>) {
         self.command(NetworkDriverCommand::Dial(node, addresses));
+    }
+
+    /// Keeps dialling a node at these addresses and, if given, through ssh.
+    pub(crate) fn keep_dialling(
+        &self,
+        node: NodeId,
+        addresses: &[String],
+        ssh: Option<SshDestination>,
+    ) {
+        let mut addresses = dialable(peer_of(node), addresses);
+        if let Some(destination) = ssh {
+            self.ssh_routes.insert(node, destination);
+            addresses.push(addresses::local_route());
+        }
+        self.command(NetworkDriverCommand::KeepDialling(node, addresses));
+    }
+
+    /// Asks a peer to which nodes it has a link that does not go through this node.
+    pub(crate) async fn fetch_independent_links(
+        &self,
+        from: NodeId,
+    ) -> Result<Vec<NodeId>, PeerTransferError> {
+        match self.call(from, &PeerRequest::IndependentLinks).await? {
+            PeerResponseFrame::IndependentLinks(nodes) => Ok(nodes),
+            _ => Err(PeerTransferError::NotFound),
+        }
     }
 
     /// Closes the connections to a peer and emits `LinkDown`, unless a blob transfer is in
@@ -685,15 +750,9 @@ impl Network {
         nodes
     }
 
-    /// Returns all linked nodes, each with the relay that its link goes through, if any.
-    pub(crate) async fn link_routes(&self) -> HashMap<NodeId, Option<NodeId>> {
-        let (reply, routes) = oneshot::channel();
-        // The send fails if the network is shutting down.
-        let _ = self
-            .commands
-            .send(NetworkDriverCommand::LinkRoutes { reply })
-            .await;
-        routes.await.unwrap_or_default()
+    /// Returns all linked nodes, each with the way that its link takes.
+    pub(crate) async fn link_routes(&self) -> HashMap<NodeId, LinkRoute> {
+        query_link_routes(&self.commands).await
     }
 
     /// Returns an error once the libp2p task has exited, after which the node receives nothing.
@@ -734,6 +793,17 @@ impl Network {
             );
         }
     }
+}
+
+async fn query_link_routes(
+    driver: &mpsc::Sender<NetworkDriverCommand>,
+) -> HashMap<NodeId, LinkRoute> {
+    let (reply, routes) = oneshot::channel();
+    // The send fails if the network is shutting down.
+    let _ = driver
+        .send(NetworkDriverCommand::LinkRoutes { reply })
+        .await;
+    routes.await.unwrap_or_default()
 }
 
 /// Stores peer addresses for the next startup, in the background and without syncing to disk.

@@ -1,5 +1,6 @@
-//! Relaying: a publicly reachable trusted node forwards connections between members that cannot
-//! reach each other, such as those behind different NATs.
+//! Relaying: a trusted node forwards connections between members that cannot reach each other, such
+//! as those behind different NATs or firewalls. Most nodes use only a relay with a public address.
+//! Those that `swarm add` has installed use any.
 //!
 //! Invariants: a relay sees only encrypted data, since key exchange and admission run end to end as
 //! on any other connection.
@@ -54,31 +55,41 @@ pub(super) fn behaviour(me: PeerId) -> relay::Behaviour {
 pub(super) struct RelayReservations {
     relays: HashMap<ListenerId, PeerId>,
     next_request_at: Instant,
+    /// Whether a relay needs no public address.
+    pub(super) uses_any_relay: bool,
 }
 
 impl RelayReservations {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(uses_any_relay: bool) -> Self {
+        let delay = if uses_any_relay {
+            Duration::ZERO
+        } else {
+            RETRY_DELAY
+        };
         Self {
             relays: HashMap::new(),
-            next_request_at: Instant::now() + RETRY_DELAY,
+            uses_any_relay,
+            next_request_at: Instant::now() + delay,
         }
     }
 
     /// Returns another relay and the circuit address to listen on, if more reservations are needed.
-    /// `dialled` lists the candidates with the addresses at which they were reached; a relay's
-    /// address must be public.
+    /// `dialled` and `accepted` list the candidates with the remote addresses of their connections.
     pub(super) fn next_relay<'a>(
         &self,
         now: Instant,
-        mut dialled: impl Iterator<Item = &'a (PeerId, Multiaddr)>,
+        dialled: impl Iterator<Item = &'a (PeerId, Multiaddr)>,
+        accepted: impl Iterator<Item = &'a (PeerId, Multiaddr)>,
     ) -> Option<(PeerId, Multiaddr)> {
         if self.relays.len() >= RESERVATIONS_MAX || now < self.next_request_at {
             return None;
         }
         let is_new = |(peer, address): &&(PeerId, Multiaddr)| {
-            is_public(address) && !is_relayed(address) && !self.relays.values().any(|at| at == peer)
+            !is_relayed(address) && !self.relays.values().any(|at| at == peer)
         };
-        let (peer, address) = dialled.find(is_new)?;
+        let dialled = dialled.filter(|(_, address)| self.uses_any_relay || is_public(address));
+        let accepted = accepted.filter(|_| self.uses_any_relay);
+        let (peer, address) = dialled.chain(accepted).find(is_new)?;
         Some((
             *peer,
             address
@@ -171,28 +182,49 @@ mod tests {
         let of_lan = dialled("/ip4/192.168.1.7/tcp/7919");
         let of_relay = dialled(&format!("{RELAY}/p2p-circuit"));
         let public = dialled("/ip4/203.0.113.9/tcp/7919");
-        let mut reservations = RelayReservations::new();
+        let mut reservations = RelayReservations::new(false);
         let now = Instant::now() + 2 * RETRY_DELAY;
+        let none = || [].into_iter();
         assert_eq!(
-            reservations.next_relay(now, [&of_lan, &of_relay].into_iter()),
+            reservations.next_relay(now, [&of_lan, &of_relay].into_iter(), none()),
             None
         );
         assert_eq!(
-            reservations.next_relay(Instant::now(), [&public].into_iter()),
+            reservations.next_relay(now, none(), [&public].into_iter()),
+            None
+        );
+        assert_eq!(
+            reservations.next_relay(Instant::now(), [&public].into_iter(), none()),
             None,
             "no reservation right after startup"
         );
         assert_eq!(
             reservations
-                .next_relay(now, [&of_lan, &public].into_iter())
+                .next_relay(now, [&of_lan, &public].into_iter(), none())
                 .map(|(peer, _)| peer),
             Some(public.0)
         );
         reservations.on_requested(ListenerId::next(), public.0);
         assert_eq!(
-            reservations.next_relay(now, [&public].into_iter()),
+            reservations.next_relay(now, [&public].into_iter(), none()),
             None,
             "only one reservation per relay"
         );
+    }
+
+    #[test]
+    fn added_host_uses_any_direct_peer_as_relay() {
+        let peer = |address: &str| (PeerId::random(), address.parse::<Multiaddr>().unwrap());
+        let through_ssh = peer("/ip4/127.0.0.1/tcp/40000");
+        let relayed = peer(&format!("{RELAY}/p2p-circuit"));
+        let reservations = RelayReservations::new(true);
+
+        let chosen = reservations.next_relay(
+            Instant::now(),
+            [&relayed].into_iter(),
+            [&through_ssh].into_iter(),
+        );
+
+        assert_eq!(chosen.map(|(peer, _)| peer), Some(through_ssh.0));
     }
 }

@@ -29,9 +29,10 @@ use tokio::time::timeout;
 
 use super::addresses::peer_of;
 use super::blobs::{BlobUploader, PeerTransferError, serve, serve_batch};
+use super::driver::NetworkDriverCommand;
 use super::gate::PeerAdmissionGate;
 use super::peer_stream::PeerStream;
-use super::{clones, transport};
+use super::{LinkRoute, clones, query_link_routes, transport};
 use crate::live_logs::{LiveTaskOutputRegistry, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
 
@@ -82,6 +83,8 @@ pub(super) enum PeerRequest {
     Invite(Invitation),
     /// A request to revoke all invitations that the node accepts.
     RevokeInvitations,
+    /// Asks to which nodes the peer has a link that does not go through the sender.
+    IndependentLinks,
 }
 
 /// One frame of the response to a [`PeerRequest`].
@@ -102,6 +105,7 @@ pub(super) enum PeerResponseFrame {
     Invited,
     /// The responding node has revoked all its invitations.
     Revoked,
+    IndependentLinks(Vec<NodeId>),
     /// A keep-alive: the response is still being prepared.
     Wait,
     /// The request is from a newer protocol version, or the requester is not authorized.
@@ -184,6 +188,7 @@ pub(super) struct PeerRequestHandler {
     /// The channel for requests in which a leaving peer asks this node to take over its pinned
     /// blobs (those exempt from garbage collection).
     pins: mpsc::Sender<BlobPinHandoverRequest>,
+    driver: mpsc::WeakSender<NetworkDriverCommand>,
 }
 
 /// The request and upload permits for all peers with one role (trusted or volunteer).
@@ -198,6 +203,7 @@ impl PeerRequestHandler {
         uploads: BlobUploader,
         live_logs: LiveTaskOutputRegistry,
         pins: mpsc::Sender<BlobPinHandoverRequest>,
+        driver: mpsc::WeakSender<NetworkDriverCommand>,
     ) -> Self {
         let pool = |permits, uploads| {
             Arc::new(PeerRequestConcurrencyLimiter {
@@ -212,6 +218,7 @@ impl PeerRequestHandler {
             for_volunteers,
             live_logs,
             pins,
+            driver,
         }
     }
 
@@ -283,6 +290,15 @@ impl PeerRequestHandler {
                 .revoke_invitations()
                 .await
                 .map_or(PeerResponseFrame::Unknown, |()| PeerResponseFrame::Revoked),
+            Some(Ok(PeerRequest::IndependentLinks)) if is_trusted => {
+                let driver = self
+                    .driver
+                    .upgrade()
+                    .ok_or(PeerTransferError::NotConnected)?;
+                let mut routes = query_link_routes(&driver).await;
+                routes.retain(|_, route| *route != LinkRoute::Relayed(peer));
+                PeerResponseFrame::IndependentLinks(routes.into_keys().collect())
+            }
             Some(Ok(PeerRequest::Blob(hash))) => {
                 return serve(&mut stream, peer, hash, uploads).await;
             }

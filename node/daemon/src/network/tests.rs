@@ -1010,6 +1010,8 @@ impl NetworkTestNodeBuilder {
         let config = NetworkConfig {
             gate: gate_with_volunteers(&identity, &self.volunteers, core.clone()),
             invited: false,
+            ssh_routes: Vec::new(),
+            uses_any_relay: false,
             swarm_name: self.swarm_name,
             listen: self.listen,
             port: self.port,

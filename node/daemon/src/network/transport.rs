@@ -39,6 +39,7 @@ use super::activity::{PeerActivityTracker, PeerLastHeardTimes};
 use super::addresses::{ip, is_public, port};
 use super::gate::PeerAdmissionGate;
 use super::handshakes::{HANDSHAKE_TIMEOUT, HandshakeLimiter};
+use super::ssh::{SSH_DIAL_TIMEOUT, SshRoutes, SshTransport};
 
 /// The protocol name for Noise followed by the admission handshake. Other libp2p programs are
 /// rejected before any key exchange. Versions 1 and 2 were those of development builds, whose
@@ -72,12 +73,13 @@ const WAN_MSS_BYTES: u32 = 1220;
 /// An established connection: the peer's id and the stream multiplexer.
 type EstablishedConnection = (PeerId, StreamMuxerBox);
 
-/// Builds the node's transport, for both direct and relayed connections.
+/// Builds the node's transport, for direct and relayed connections and those through ssh.
 pub(super) fn build(
     keypair: &Keypair,
     gate: &PeerAdmissionGate,
     activities: &PeerActivityTracker,
     relays: relay::client::Transport,
+    routes: SshRoutes,
 ) -> Result<Boxed<EstablishedConnection>, noise::Error> {
     let noise = noise::Config::new(keypair)?;
     let gate = gate.clone();
@@ -93,6 +95,14 @@ pub(super) fn build(
             relay_gate,
             relay_activities,
         )
+    });
+    let (ssh_noise, ssh_gate, ssh_activities) = (noise.clone(), gate.clone(), activities.clone());
+    let ssh = SshTransport {
+        routes,
+        gate: gate.clone(),
+    }
+    .and_then(move |stream, _| {
+        upgrade_connection(stream, true, ssh_noise, ssh_gate, ssh_activities)
     });
     let tcp = MssClampedTcp {
         transport: tcp::tokio::Transport::new(tcp::Config::default().nodelay(true)),
@@ -110,7 +120,11 @@ pub(super) fn build(
         .map(|either, _| either.into_inner())
         .map_err(|either| either.into_inner())
         .boxed();
-    Ok(TransportTimeout::new(HandshakeLimiter::new(any), HANDSHAKE_TIMEOUT).boxed())
+    let ssh = TransportTimeout::new(HandshakeLimiter::new(ssh.boxed()), SSH_DIAL_TIMEOUT);
+    let any = TransportTimeout::new(HandshakeLimiter::new(any), HANDSHAKE_TIMEOUT);
+    // ssh comes first, because the resolver accepts every address.
+    let all = ssh.or_transport(any).map(|either, _| either.into_inner());
+    Ok(all.map_err(|either| either.into_inner()).boxed())
 }
 
 /// A TCP transport that clamps the segment size when dialling public addresses. Some paths, such as

@@ -464,11 +464,17 @@ impl SharedComponents<'_> {
         peers: &BTreeMap<NodeId, Vec<String>>,
         pins: mpsc::Sender<BlobPinHandoverRequest>,
     ) -> Result<Network, NodeStartError> {
+        let saved = SavedNodeSettings::load(&options.data);
+        let ssh_routes = saved.ssh_routes.into_iter();
+        let ssh_routes =
+            ssh_routes.filter_map(|(node, to)| Some((NodeId::from_hex(&node).ok()?, to)));
         let network = Network::start(NetworkConfig {
             gate,
             swarm_name: options.swarm.clone(),
             listen: options.listen.clone(),
-            port: SavedNodeSettings::load(&options.data).port,
+            port: saved.port,
+            ssh_routes: ssh_routes.collect(),
+            uses_any_relay: options.uses_any_relay,
             alone: options.no_listen,
             bootstrap: options.bootstrap.clone(),
             invited: options.invitation.is_some(),

@@ -56,6 +56,8 @@ pub struct NodeRuntimeOptions {
     pub open: bool,
     /// Whether to discover nodes on the local network with mDNS.
     pub lan: bool,
+    /// Whether to accept connections through any permanent peer, not only one with a public address.
+    pub uses_any_relay: bool,
     /// The number of tasks to run concurrently. With 0, the node only submits jobs and stores
     /// replicas.
     pub slots: usize,
@@ -140,6 +142,7 @@ impl NodeRuntimeOptions {
             invitation: None,
             open: false,
             lan: false,
+            uses_any_relay: false,
             slots: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: memory_bytes() / 2,
             speed: None,

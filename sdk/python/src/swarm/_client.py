@@ -31,6 +31,8 @@ RETRY_INTERVAL_SECONDS = 0.2
 NODE_LIST_TTL_SECONDS = 1
 # Where a node that runs as a system service exposes its socket to its Unix group.
 SYSTEM_SOCKET_DIR = Path("/run/swarm")
+# The directory of a proxy has this file, with the URL of its node.
+REMOTE_NODE_FILE = "remote-node"
 
 
 class RequestRejectedError(Error):
@@ -90,6 +92,10 @@ class NodeClient:
                     raise parse_error(json.load(response))
                 yield response
         except (OSError, http.client.HTTPException) as error:
+            if (remote := self.directory / REMOTE_NODE_FILE).exists():
+                raise NodeUnavailableError(
+                    f"the connection to the node at {remote.read_text()} was lost: {error}"
+                ) from error
             raise NodeUnavailableError(
                 f"cannot connect to a node in {self.directory}: {error}\n"
                 "hint: run `swarm start` to start a node"

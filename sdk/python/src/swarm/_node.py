@@ -22,6 +22,7 @@ from ._client import NodeClient, data_dir
 from ._errors import Error, print_message
 from ._helper import WorkspaceHelper
 from ._receipts import DeliveryReporter
+from ._ssh import SshProxy
 
 # A process that exits says what it is waiting for after this time.
 EXIT_NOTICE_SECONDS = 5
@@ -62,6 +63,9 @@ class ProcessState:
         # The errors of this package in futures that nobody has looked at, by future.
         self.unread_errors: dict[object, Error] = {}
         self.is_exiting = False
+        # The proof for calls that run in place, by working directory.
+        self.proofs: dict[str, str] = {}
+        self.ssh_proxies: dict[str, SshProxy] = {}
 
 
 state = ProcessState()
@@ -80,13 +84,23 @@ def connect() -> Connection:
             "cannot submit a job from inside a call, which has no access to a node\n"
             "hint: use `swarm.gather` or `swarm.spawn` to make further calls"
         )
-    directory = data_dir()
     with state.lock:
+        directory = selected_directory()
         if not os.environ.get("SWARM_NODE") and is_stopped(directory):
             return temporary_connection()
         if not state.connection or state.connection.client.directory != directory:
             state.connection = Connection(directory)
         return state.connection
+
+
+def selected_directory() -> Path:
+    """Return the directory with the socket of the selected node, or of its proxy."""
+    url = os.environ.get("SWARM_NODE", "")
+    if not url.startswith("ssh://"):
+        return data_dir()
+    if url not in state.ssh_proxies:
+        state.ssh_proxies[url] = SshProxy(url)
+    return state.ssh_proxies[url].directory
 
 
 def is_stopped(directory: Path) -> bool:
@@ -145,6 +159,8 @@ def finish() -> None:
             state.connection.reporter.close()
         for connection in filter(None, [state.connection, state.temporary_connection]):
             connection.helper.close()
+        for proxy in state.ssh_proxies.values():
+            proxy.close()
 
 
 def report_unread_errors() -> None:

@@ -62,6 +62,7 @@ impl FaultyPeer {
             &names,
             None,
             records,
+            crate::network::ssh::SshRoutes::default(),
         )
         .unwrap();
         swarm.listen_on(super::TCP.parse().unwrap()).unwrap();
