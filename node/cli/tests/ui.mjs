@@ -62,6 +62,7 @@ async function quickTest() {
   await checkFormSubmitsJob(page);
   await checkFormRunsPackedProgram(page);
   await checkJobsAreRemoved(page);
+  await checkLimitedNodeIsExplained(page);
   assert.deepEqual([crossOriginRequests, pageErrors], [[], []], 'no request leaves the origin, and no script fails');
   await checkTokenIsNotLeaked(page);
 }
@@ -186,6 +187,18 @@ async function checkClosedViewDoesNotDraw(page) {
   assert.ok(await page.getByLabel('Job name').isVisible(), 'the form is still shown');
   await page.evaluate(() => { location.hash = '#/'; });
   report('a closed page does not draw over the next one');
+}
+
+/** Starts a node that runs no commands, and compares its page with `swarm nodes`. */
+async function checkLimitedNodeIsExplained(page) {
+  await start(1, '--bootstrap', readFileSync(join(work, '0.out'), 'utf8').match(/^listen (\S+)/m)[1]);
+  const member = () => list(0, 'nodes').find((node) => node.name === NAMES[1]);
+  await waitUntil('the second node is known', () => member()?.command_limitation);
+  const { id, command_limitation: limitation } = member();
+  await page.evaluate((id) => { location.hash = `#/nodes/${id}`; }, id);
+  await page.getByText(limitation.reason).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText(limitation.remedy).waitFor({ timeout: STEP_TIMEOUT_MS });
+  report('a node that runs no commands is shown with the reason and the remedy');
 }
 
 /** Pauses and resumes a node with the buttons of its page. */
