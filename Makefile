@@ -7,7 +7,7 @@ OF_BARE ?= 0.03
 FUZZ_TARGETS ?= wire handshake job_file layer
 FUZZ_SECONDS ?= 600
 
-.PHONY: help setup demo test test-full fix build bench docs dist fuzz deny
+.PHONY: help setup demo test test-full test-vm fix build bench docs dist fuzz deny
 
 help: ## List these targets
 	@sed -n 's/^\([a-z-]*\):.* ## /\1|/p' Makefile | awk -F'|' '{ printf "make %-10s %s\n", $$1, $$2 }'
@@ -29,6 +29,13 @@ test: ## Run the lints and the quick tests, as CI does for every change
 
 test-full: ## Also run the slow tests: whole corpora, more simulator seeds, Snakemake and the browser
 	@.ci/test full
+
+test-vm: ## Test the package, systemd, Slurm and power loss in a virtual machine; needs root, BIN=FILE skips the build
+	@$(MAKE) --no-print-directory setup
+ifndef BIN
+	$(CARGO) build --locked --workspace --bins
+endif
+	.ci/test-vm $(or $(BIN),$(TARGET_DIR)/debug/swarm)
 
 fix: ## Format the code
 	$(CARGO) fmt --all
