@@ -154,6 +154,12 @@ fn full_disk_pauses_writes_without_losing_acknowledged_data() {
         .submit(&write_disk_filling_job(fixture.files.path()))
         .unwrap();
 
+    // Its module cannot be compiled once the disk is full.
+    wait_until("the filler job to run", DEADLINE, || {
+        Ok((fixture.node().show(&filler_job)?.done > 0).then_some(()))
+    })
+    .unwrap();
+
     for is_killed in [false, true] {
         fixture.disk.fill(0);
         // The filler job needs a lot of CPU time to use up the space that the database has left.
