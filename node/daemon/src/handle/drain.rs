@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use swarm_api::format_error_chain;
 use swarm_protocol::{Event, Hash, MemberLivenessState, MemberView, NodeId};
 use tokio::time::Instant;
@@ -30,6 +31,8 @@ const HANDOVER_RESERVE: Duration = Duration::from_secs(5);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long interrupted tasks may take to stop.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long peers may take to confirm this node's departure.
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to poll a drain's progress, and how often to resend a request that may have been lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,11 +101,29 @@ impl NodeHandle {
             handed_over = self.hand_over_all(timeout, &mut pins) => handed_over,
             () = self.wait_until_no_peers_remain() => return DrainOutcome::NoRemainingPeers,
         };
+        self.confirm_departure().await;
         match handed_over {
             _ if !pins.is_empty() => DrainOutcome::PinsRemain(pins),
             true => DrainOutcome::HandedOver,
             false => DrainOutcome::TimedOut,
         }
+    }
+
+    /// Makes sure that the linked peers know of a complete handover. Gossip alone can be lost when
+    /// the process exits, and they would then take this node for failed.
+    async fn confirm_departure(&self) {
+        let has_left = *self.drained.borrow();
+        let mut members = self.members().into_iter();
+        let Some(own) = members.find(|it| has_left && it.record.node == self.node()) else {
+            return;
+        };
+        let peers = self.network.link_routes().await.into_keys();
+        let announce = |peer| {
+            self.network
+                .announce_departure(peer, own.record.incarnation)
+        };
+        let _unresponsive =
+            tokio::time::timeout(DEPARTURE_TIMEOUT, join_all(peers.map(announce))).await;
     }
 
     /// Hands over replicated data and pins. The core announces this node's departure only after the

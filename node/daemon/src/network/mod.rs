@@ -363,6 +363,7 @@ impl Network {
             config.live_logs,
             config.pins,
             network.commands.downgrade(),
+            config.core.clone(),
         );
         let driver = NetworkDriver {
             swarm,
@@ -497,6 +498,11 @@ impl Network {
             addresses.push(addresses::local_route());
         }
         self.command(NetworkDriverCommand::KeepDialling(node, addresses));
+    }
+
+    /// Tells a peer that this node has left, and waits for its answer.
+    pub(crate) async fn announce_departure(&self, to: NodeId, incarnation: u64) {
+        let _learns_by_gossip_otherwise = self.call(to, &PeerRequest::Left { incarnation }).await;
     }
 
     /// Asks a peer to which nodes it has a link that does not go through this node.

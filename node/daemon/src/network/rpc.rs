@@ -23,7 +23,7 @@ use swarm_api::view::TaskTimelineEntry;
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::codec::{self, DecodeError};
 use swarm_protocol::workspace::AccessLog;
-use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Event, Gossip, Hash, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -33,6 +33,7 @@ use super::driver::NetworkDriverCommand;
 use super::gate::PeerAdmissionGate;
 use super::peer_stream::PeerStream;
 use super::{LinkRoute, clones, query_link_routes, transport};
+use crate::core::commands::ProtocolCoreHandle;
 use crate::live_logs::{LiveTaskOutputRegistry, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
 
@@ -85,6 +86,8 @@ pub(super) enum PeerRequest {
     RevokeInvitations,
     /// Asks to which nodes the peer has a link that does not go through the sender.
     IndependentLinks,
+    /// Repeats the sender's [`Gossip::Left`], which may not have left its queue before it exits.
+    Left { incarnation: u64 },
 }
 
 /// One frame of the response to a [`PeerRequest`].
@@ -106,6 +109,7 @@ pub(super) enum PeerResponseFrame {
     /// The responding node has revoked all its invitations.
     Revoked,
     IndependentLinks(Vec<NodeId>),
+    LeftConfirmed,
     /// A keep-alive: the response is still being prepared.
     Wait,
     /// The request is from a newer protocol version, or the requester is not authorized.
@@ -189,6 +193,7 @@ pub(super) struct PeerRequestHandler {
     /// blobs (those exempt from garbage collection).
     pins: mpsc::Sender<BlobPinHandoverRequest>,
     driver: mpsc::WeakSender<NetworkDriverCommand>,
+    core: ProtocolCoreHandle,
 }
 
 /// The request and upload permits for all peers with one role (trusted or volunteer).
@@ -204,6 +209,7 @@ impl PeerRequestHandler {
         live_logs: LiveTaskOutputRegistry,
         pins: mpsc::Sender<BlobPinHandoverRequest>,
         driver: mpsc::WeakSender<NetworkDriverCommand>,
+        core: ProtocolCoreHandle,
     ) -> Self {
         let pool = |permits, uploads| {
             Arc::new(PeerRequestConcurrencyLimiter {
@@ -219,6 +225,7 @@ impl PeerRequestHandler {
             live_logs,
             pins,
             driver,
+            core,
         }
     }
 
@@ -298,6 +305,13 @@ impl PeerRequestHandler {
                 let mut routes = query_link_routes(&driver).await;
                 routes.retain(|_, route| *route != LinkRoute::Relayed(peer));
                 PeerResponseFrame::IndependentLinks(routes.into_keys().collect())
+            }
+            Some(Ok(PeerRequest::Left { incarnation })) => {
+                let gossip = Gossip::Left { incarnation };
+                let sent = self.core.send(Event::Gossip { from: peer, gossip }).await;
+                sent.map_or(PeerResponseFrame::Unknown, |()| {
+                    PeerResponseFrame::LeftConfirmed
+                })
             }
             Some(Ok(PeerRequest::Blob(hash))) => {
                 return serve(&mut stream, peer, hash, uploads).await;
