@@ -27,6 +27,8 @@ ADMINISTRATOR_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 SUBNET = "10.77.0"
 LAPTOP = "laptop"
 PASSWORD = "open-sesame"
+# Beside other tests, nodes measure unequal speeds, and the slow ones may get no task.
+EQUAL_SPEED = "--speed 1"
 # Generous, because an unoptimized binary is large, and starts slowly.
 TIMEOUT_SECONDS = 180
 # At their default priority, tasks would starve beside other tests.

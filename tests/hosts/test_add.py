@@ -9,7 +9,7 @@ import pytest
 from tests.harness.fixture import HOME
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
-from tests.hosts.network import PASSWORD, wait_until
+from tests.hosts.network import EQUAL_SPEED, PASSWORD, wait_until
 
 INSTALLED = f"{HOME}/.local/lib/swarm"
 
@@ -19,14 +19,14 @@ def test_hosts_with_only_sshd_run_commands(network, laptop, subtests):
     c = network.add("c", accepts_only_ssh_from=b)
     laptop.write({f"{HOME}/.ssh/config": "Host c\n  ProxyJump b\n"})
 
-    added = laptop.succeed("swarm add a b c")
+    added = laptop.succeed(f"swarm add a b c -- {EQUAL_SPEED}")
 
     assert outcomes(added) == {"a": "added", "b": "added", "c": "added"}
     assert re.findall(r"(?m)^(\w).*connected through ssh", added.stdout) == ["c"]
     assert "fully trusted" in added.stderr
     assert "stops at a reboot" in added.stdout
     assert a.login_count() == 1
-    assert_all_run_commands(laptop, {"laptop", "a", "b", "c"})
+    assert_all_run_commands(laptop, {"a", "b", "c"})
 
     with subtests.test("no command line has an invitation"):
         for host in network.hosts:
@@ -120,8 +120,8 @@ def test_unreachable_host_that_needs_a_password_is_left_as_it_was(network, lapto
 def test_hosts_that_share_a_home_have_their_own_data(network, laptop):
     a = network.add("a")
     b = network.add("b", home_of=a)
-    laptop.succeed("swarm add a b")
-    assert_all_run_commands(laptop, {"laptop", "a", "b"})
+    laptop.succeed(f"swarm add a b -- {EQUAL_SPEED}")
+    assert_all_run_commands(laptop, {"a", "b"})
 
     laptop.succeed("swarm remove a --uninstall")
     b.kill("start")
@@ -227,10 +227,10 @@ def run_on(laptop, name):
 
 
 def assert_all_run_commands(laptop, names):
-    slots = sum(node["slots"] for node in laptop.nodes().values())
+    slots = sum(laptop.nodes()[name]["slots"] for name in names)
     gate = Gate()
     run = laptop.start(
-        f"swarm run '{gate}; echo {{}} > {{}}.out' ::: $(seq {2 * slots})"
+        f"swarm run --where 'node != laptop' '{gate}; echo {{}} > {{}}.out' ::: $(seq {2 * slots})"
     )
     run.wait_until("every slot has a task", lambda: len(gate.waiting()) >= slots)
     assert_succeeded(gate.open_for(run))

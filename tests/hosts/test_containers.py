@@ -8,7 +8,7 @@ from tests.environments import python_sdk
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.prerequisites import require_installed
-from tests.hosts.network import wait_until
+from tests.hosts.network import EQUAL_SPEED, wait_until
 
 FILES = {"a.txt": "one\n", "b c.txt": "two\n", "sub/d.txt": "three\n"}
 # What follows `parallel`.
@@ -39,9 +39,9 @@ def test_two_containers_give_the_result_of_gnu_parallel(network, subtests):
         assert first.files("/srv") == {}
 
     first.succeed("swarm stop")
-    first.start("swarm start --no-sandbox")
+    first.start(f"swarm start --no-sandbox {EQUAL_SPEED}")
     wait_until("the node answers", lambda: first.run("swarm status").exit_code == 0)
-    first.succeed("swarm add --no-sandbox second")
+    first.succeed(f"swarm add --no-sandbox second -- {EQUAL_SPEED}")
 
     for number, line in enumerate(LINES):
         with subtests.test(line):

@@ -158,7 +158,7 @@ def test_node_without_a_sandbox_runs_nothing_else(machine):
     submit.wait_until("it finds no node", lambda: "no node satisfies" in submit.stderr)
     assert machine.files("/srv/shared") == {}
     listing = machine.succeed("swarm nodes")
-    assert "--no-sandbox" in listing.stdout + listing.stderr
+    assert "no sandbox" in listing.stdout
 
 
 @pytest.mark.parametrize("role", ["open", "volunteer"])
