@@ -17,7 +17,7 @@ use swarm_daemon::to_socket;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, stdin, stdout};
 use tokio::net::TcpStream;
 
-use self::multiplexer::Multiplexer;
+use self::multiplexer::StreamMultiplexer;
 use crate::args::{BridgeKind, GlobalArgs};
 use crate::exit::SignalDelegation;
 use crate::node::node_dir;
@@ -56,7 +56,7 @@ async fn serve_sdk(global: &GlobalArgs) -> io::Result<()> {
 /// Connects each multiplexed stream to the API socket.
 async fn bridge_api(node_dir: &Path) -> io::Result<()> {
     greet().await?;
-    let mut multiplexer = Multiplexer::server(stdin(), stdout()).await?;
+    let mut multiplexer = StreamMultiplexer::server(stdin(), stdout()).await?;
     // The client ends the session by closing it.
     while let Ok(stream) = multiplexer.accept().await {
         let node_dir = node_dir.to_owned();

@@ -14,9 +14,9 @@ use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt
 const COPY_BUFFER_BYTES: usize = 64 << 10;
 
 /// One end of a session. Its streams make progress only while one of its methods is awaited.
-pub(super) struct Multiplexer(StreamMuxerBox);
+pub(super) struct StreamMultiplexer(StreamMuxerBox);
 
-impl Multiplexer {
+impl StreamMultiplexer {
     pub(super) async fn client(
         input: impl AsyncRead + Send + Unpin + 'static,
         output: impl AsyncWrite + Send + Unpin + 'static,

@@ -16,7 +16,7 @@ use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use super::multiplexer::{Multiplexer, forward};
+use super::multiplexer::{StreamMultiplexer, forward};
 use crate::exit::make_temporary;
 
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -26,7 +26,7 @@ static PROXY_DIRECTORY: OnceLock<Result<PathBuf, ApiError>> = OnceLock::new();
 
 /// A running `ssh HOST swarm bridge api`.
 struct SshSession {
-    multiplexer: Multiplexer,
+    multiplexer: StreamMultiplexer,
     _ssh: Child,
 }
 
@@ -127,7 +127,7 @@ impl SshSession {
         let mut output = ssh.stdout.take().expect("standard output is piped");
         match skip_to_greeting(&mut output).await {
             Ok(()) => Ok(Self {
-                multiplexer: Multiplexer::client(output, input).await?,
+                multiplexer: StreamMultiplexer::client(output, input).await?,
                 _ssh: ssh,
             }),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {

@@ -19,7 +19,7 @@ use swarm_protocol::{CommandObstacle, NodeName};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use super::executables::{Executables, HostFiles};
+use super::executables::{HostExecutableSource, HostFiles};
 use super::messages::{
     APPARMOR_PROFILE_PATH, HostRequest, HostState, InstallRequest, RunningHostNode,
     SYSTEM_DIRECTORY, UninstallRequest, UninstalledNode, VerifyRequest, apparmor_profile,
@@ -86,7 +86,7 @@ struct HostInstaller<'a> {
     args: &'a AddHostsArgs,
     client: SwarmClient,
     local_node: String,
-    executables: Executables,
+    executables: HostExecutableSource,
 }
 
 /// Runs `swarm add`.
@@ -102,7 +102,7 @@ pub(crate) async fn add(global: &GlobalArgs, args: &AddHostsArgs) -> Result<(), 
         );
     }
     parse_start_flags(&args.start)?;
-    let executables = Executables::new(&args.binaries)?;
+    let executables = HostExecutableSource::new(&args.binaries)?;
     let client = SwarmClient::new(&ensure_local_node(global).await?, terminal::frontend());
     let local_node = client.status().await?.node;
     let installer = HostInstaller {

@@ -28,13 +28,13 @@ pub(super) struct HostFiles {
 }
 
 /// The executables that this machine has.
-pub(super) struct Executables {
+pub(super) struct HostExecutableSource {
     /// In order of preference.
     candidates: Vec<PathBuf>,
     prepared: Mutex<BTreeMap<String, Arc<HostFiles>>>,
 }
 
-impl Executables {
+impl HostExecutableSource {
     /// Fails if one of the files of `--binary` is no Linux executable.
     pub(super) fn new(explicit: &[PathBuf]) -> Result<Self, ApiError> {
         for path in explicit {

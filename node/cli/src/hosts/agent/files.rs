@@ -28,7 +28,7 @@ const EXECUTABLE_NAME: &str = "swarm";
 
 /// How the node of a host is run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Installation {
+pub(super) struct InstalledNodeSettings {
     pub(super) program: PathBuf,
     /// The name of the version's directory.
     pub(super) version: String,
@@ -112,7 +112,7 @@ impl HostDirectories {
         Ok(())
     }
 
-    pub(super) fn load(&self) -> Result<Option<Installation>, ApiError> {
+    pub(super) fn load(&self) -> Result<Option<InstalledNodeSettings>, ApiError> {
         let path = self.own_file(INSTALLATION_FILE);
         match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -122,7 +122,7 @@ impl HostDirectories {
         }
     }
 
-    pub(super) fn save(&self, installation: &Installation) -> Result<(), ApiError> {
+    pub(super) fn save(&self, installation: &InstalledNodeSettings) -> Result<(), ApiError> {
         let path = self.own_file(INSTALLATION_FILE);
         let record = serde_json::to_vec_pretty(installation)
             .map_err(io::Error::from)

@@ -9,7 +9,7 @@ use swarm_api::view::NodeStatus;
 use swarm_api::{ApiError, ErrorCode, replace_file_durably};
 use tokio::process::Command;
 
-use super::files::{HostDirectories, Installation, failed_to};
+use super::files::{HostDirectories, InstalledNodeSettings, failed_to};
 use crate::background::{start_detached, wait_until_ready};
 use crate::invitation_flag::BOOTSTRAP_VARIABLE;
 use crate::service::{
@@ -22,7 +22,7 @@ const LINGER_MARKER: &str = "enabled-linger";
 /// Starts the node, and waits until it is ready. Also returns whether it starts at boot.
 pub(super) async fn start(
     directories: &HostDirectories,
-    installation: &Installation,
+    installation: &InstalledNodeSettings,
 ) -> Result<(NodeStatus, bool), ApiError> {
     let data = &installation.storage.path;
     let given = parse_start_flags(&installation.flags)?;

@@ -20,7 +20,7 @@ use swarm_daemon::{DataDirLockHolder, NodeIdentity, is_data_dir_locked};
 use swarm_executor::remove_tree;
 use swarm_protocol::codec;
 
-use self::files::{HostDirectories, Installation, install_system_copy};
+use self::files::{HostDirectories, InstalledNodeSettings, install_system_copy};
 use self::storage::NodeStorage;
 use super::messages::{
     HostRequest, HostState, InstallRequest, RunningHostNode, SYSTEM_DIRECTORY, UninstallRequest,
@@ -137,8 +137,8 @@ async fn install(
 fn plan(
     directories: &HostDirectories,
     request: InstallRequest,
-    previous: Option<&Installation>,
-) -> Result<Installation, ApiError> {
+    previous: Option<&InstalledNodeSettings>,
+) -> Result<InstalledNodeSettings, ApiError> {
     let storage = choose_storage(directories, &request.flags, previous)?;
     let mut flags = match previous {
         Some(previous) if request.flags.is_empty() => previous.flags.clone(),
@@ -149,7 +149,7 @@ fn plan(
         flags.extend(no_sandbox.then(|| NO_SANDBOX_FLAG.to_owned()));
     }
     let (program, version) = files::own_location()?;
-    Ok(Installation {
+    Ok(InstalledNodeSettings {
         program,
         version,
         storage,
@@ -165,7 +165,7 @@ fn plan(
 fn choose_storage(
     directories: &HostDirectories,
     flags: &[String],
-    previous: Option<&Installation>,
+    previous: Option<&InstalledNodeSettings>,
 ) -> Result<NodeStorage, ApiError> {
     match (parse_start_flags(flags)?.data, previous) {
         (Some(path), _) => Ok(NodeStorage::chosen_by_user(directories.home.join(path))),
@@ -176,7 +176,7 @@ fn choose_storage(
 
 async fn start(
     directories: &HostDirectories,
-    installation: &Installation,
+    installation: &InstalledNodeSettings,
 ) -> Result<RunningHostNode, ApiError> {
     directories.save(installation)?;
     let (status, starts_at_boot) = manager::start(directories, installation).await?;
