@@ -94,7 +94,7 @@ fn describe_dependence(
     dependents: &[String],
 ) -> String {
     if !has_replica {
-        return "keep this machine on: no other trusted node has the job and its inputs".into();
+        return "keep this machine on: no other permanent node has the job and its inputs".into();
     }
     if !dependents.is_empty() {
         let names = sanitize(&abbreviate_list(dependents));
