@@ -78,12 +78,16 @@ def test_nothing_acknowledged_is_lost(vm, stripped_binary):
     wait_for("end")
     found = expectations.check(vm.console())
     outputs = dict(re.findall(r"(?m)^finished (\S+) (\d+)", vm.console()))
+    abandoned = dict(re.findall(r"(?m)^abandoned (\S+) (.*)", vm.console()))
     acknowledged = expectations.acknowledged
     lost = acknowledged["unsynced"] - found["unsynced"]
     print(
         {kind: len(values) for kind, values in acknowledged.items()},
-        f"unsynced and lost: {len(lost)}",
+        f"unsynced and lost: {len(lost)}; abandoned: {abandoned}",
     )
-    assert expectations.job_outputs.items() <= outputs.items(), vm.console()
+    for job, output in expectations.job_outputs.items():
+        # By default, a task fails once three of its attempts were lost with their node.
+        has_given_up = job.startswith("cut-") and "lost" in abandoned.get(job, "")
+        assert has_given_up or outputs.get(job) == output, vm.console()
     assert all(acknowledged[kind] for kind in ["job", "revocation", "label", "synced"])
     assert lost, "the cuts have lost no write, so they prove nothing"
