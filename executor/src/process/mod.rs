@@ -30,6 +30,8 @@ mod cgroup;
 mod checkpoint;
 mod drivers;
 mod environment;
+#[cfg(target_os = "linux")]
+mod first_pid;
 mod host_directories;
 #[cfg(target_os = "linux")]
 mod host_files;

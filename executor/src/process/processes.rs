@@ -10,8 +10,8 @@ use std::io::{self, PipeReader, PipeWriter, Read as _, Seek as _, Write as _, pi
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -26,6 +26,7 @@ use serde::Deserialize;
 use swarm_protocol::{EnvName, EnvValue};
 
 use super::cgroup::Cgroup;
+use super::first_pid::randomize_first_pid;
 use super::network::NetworkMonitor;
 use super::sandbox::SetuidPolicy;
 use super::trace::{AccessRecorder, SandboxTracer};
@@ -304,6 +305,16 @@ fn attach(
                 maximum: Some(limit),
             },
         )?;
+    }
+    match randomize_first_pid(init_pid) {
+        // Otherwise bubblewrap has failed, which is reported with its message.
+        Err(error) if error.raw_os_error() != Some(libc::ENOMEM) => {
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| {
+                tracing::warn!(%error, "the commands of different sandboxes may get the same process ids");
+            });
+        }
+        _ => {}
     }
     let open = |process| pidfd_open(process, PidfdFlags::empty());
     Ok((
