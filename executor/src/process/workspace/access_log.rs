@@ -84,7 +84,7 @@ impl WorkspaceTree {
             let is_described = manifest.describes(previous, path);
             if !is_described && manifest.write_scope(previous, path) == WriteScope::Scratch {
                 None
-            } else if is_described && !manifest.is_reusable {
+            } else if is_described && !manifest.is_reusable && !self.continues_task {
                 Some(kinds & LASTING_ACCESSES)
             } else {
                 Some(kinds & (AccessKinds::OBSERVED | LASTING_ACCESSES))

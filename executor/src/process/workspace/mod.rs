@@ -87,6 +87,10 @@ pub enum WorkspaceError {
     Cancelled,
     #[error("the list of the task's files exceeds {}", format_size(REPORT_BYTES_MAX as u64))]
     TooManyChanges,
+    /// A persistent worker has asked for a reset after replacing a directory with a mount point, or
+    /// inotify has lost events.
+    #[error("cannot revert the changes that the worker's startup has made to the workspace")]
+    Irreversible,
     #[error("the task created a file whose path cannot be delivered")]
     OutputPath(#[source] InvalidWorkspacePath),
     #[error("cannot access the workspace's files")]

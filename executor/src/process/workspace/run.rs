@@ -99,6 +99,9 @@ impl WorkspaceTaskRunner<'_> {
         }
         let status = match result {
             Err(_) if self.attempt.is_stopped() => AttemptStatus::Cancelled,
+            Err(error @ WorkspaceError::Irreversible) => {
+                AttemptStatus::InvalidOutput(error.to_string())
+            }
             Err(error @ WorkspaceError::TooManyChanges) => {
                 AttemptStatus::OutputTooLarge(error.to_string())
             }

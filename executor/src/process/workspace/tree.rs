@@ -54,6 +54,9 @@ pub(super) struct WorkspaceTree {
     pub(super) kept_caches: BTreeSet<WorkspacePath>,
     /// Whether the next [`prepare`](Self::prepare) may keep such entries.
     keeps_caches: bool,
+    /// Whether the next [`prepare`](Self::prepare) is for a task that has already begun, whose
+    /// observations still count.
+    pub(super) continues_task: bool,
 }
 
 /// What the running task has done so far.
@@ -104,6 +107,7 @@ impl WorkspaceTree {
             stale,
             kept_caches: BTreeSet::new(),
             keeps_caches: true,
+            continues_task: false,
         })
     }
 
@@ -158,6 +162,7 @@ impl WorkspaceTree {
         }
         self.finish_directories(directories)?;
         self.keeps_caches = true;
+        self.continues_task = false;
         self.discard_events()?;
         Ok(replaced)
     }

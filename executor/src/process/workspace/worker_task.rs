@@ -7,23 +7,29 @@
 //! - if results may be reused, after it has used the input of a single task;
 //! - if it can write to a result through a memory mapping, which raises no event;
 //! - if it has a file open that the node has replaced, to which its writes would be lost.
+//!
+//! A worker that has run startup code may ask for a [reset](RESET_RESPONSE) before its task.
 
 use std::sync::Arc;
 
 use swarm_protocol::AttemptStatus;
 use swarm_protocol::workspace::{
-    AccessLog, EntryKind, FileContent, WorkspaceEntry, WorkspacePath, WorkspaceTask,
+    AccessLog, EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspacePath, WorkspaceTask,
     WorkspaceViolation, WriteScope,
 };
 
 use super::open_files::{has_deleted_file, has_writable_mapping};
-use super::run::{CommandLog, WorkspaceState, is_result_of_command};
+use super::run::{CommandLog, WorkspaceState, is_result_of_command, now};
 use super::sandbox::{WORKER_DIRECTORY, worker_command};
+use super::scan::{has_valid_changes, scan};
 use super::{ChangeArchive, WorkspaceDefinition, WorkspaceError, WorkspaceTaskRunner};
 use crate::process::environment::fail_if_program_missing;
 use crate::process::persistent_worker::task_request;
 use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 
+/// The response with which a worker has its changes to results reverted, and then gets the same task
+/// again. It keeps running, and must itself reopen the files that were replaced.
+const RESET_RESPONSE: AttemptStatus = AttemptStatus::Exited(-1);
 /// By how many paths the access log of a worker may grow, since each of its results repeats them.
 const LOG_GROWTH_MAX: usize = 10_000;
 /// Maximum number of files whose versions are remembered for one worker.
@@ -78,6 +84,10 @@ impl WorkspaceTaskRunner<'_> {
         }
         let started = self.file_time_now()?;
         let mut finished = self.send_to_worker(invocation, &mut state)?;
+        if finished.status == RESET_RESPONSE && self.worker.is_running() {
+            state = self.revert_changes(state, task, started)?;
+            finished = self.send_to_worker(invocation, &mut state)?;
+        }
         // A worker that exits without responding has ended as a local one could.
         let status = finished.status.clone();
         if !is_result_of_command(&status) && status != AttemptStatus::NoResponse {
@@ -119,6 +129,27 @@ impl WorkspaceTaskRunner<'_> {
         let status = self.violation_status(&report).unwrap_or(status);
         let (status, archive) = self.archive(status, report, root)?;
         Ok((FinishedTask { status, ..finished }, archive))
+    }
+
+    /// Restores the files of a task that continues. After a violation, nothing is restored, so that
+    /// the final scan finds it again.
+    fn revert_changes(
+        &mut self,
+        mut state: WorkspaceState,
+        task: &Arc<WorkspaceTask>,
+        started: FileTime,
+    ) -> Result<WorkspaceState, WorkspaceError> {
+        let is_cancelled = || self.attempt.is_stopped();
+        if !has_valid_changes(&mut state.tree, started..=now(), &is_cancelled)? {
+            return Ok(state);
+        }
+        if !scan(&mut state.tree, started..=now(), true, &is_cancelled)?.is_reusable {
+            return Err(WorkspaceError::Irreversible);
+        }
+        state.tree.continues_task = true;
+        self.worker.workspace = Some(state);
+        let (state, _reopened_by_worker) = self.prepare_workspace(task)?;
+        Ok(state)
     }
 
     fn stop_worker_between_tasks(

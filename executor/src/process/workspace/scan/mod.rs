@@ -87,6 +87,20 @@ pub(super) fn scan(
     })
 }
 
+/// Whether a suspended task has changed a result so far, and has done nothing that fails it.
+pub(super) fn has_valid_changes(
+    tree: &mut WorkspaceTree,
+    run_time: RangeInclusive<FileTime>,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<bool, WorkspaceError> {
+    let events = tree.take_task_events()?;
+    let mut scanner = WorkspaceScanner::new(tree, &events, run_time, is_cancelled);
+    scanner.run(&events.modified, true)?;
+    let has_valid_changes = !scanner.changes.is_empty() && scanner.violations.is_empty();
+    tree.put_back_task_events(events)?;
+    Ok(has_valid_changes)
+}
+
 /// Finds the changes that a suspended task has made so far, including those in scratch space.
 pub(super) fn scan_for_checkpoint(
     tree: &mut WorkspaceTree,
