@@ -116,6 +116,7 @@ const DAEMON_LAYERS: [&[&str]; 9] = [
         "blocking",
         "owner_command",
         "saved_settings",
+        "worker_pools",
     ],
 ];
 

@@ -21,6 +21,7 @@ mod runner;
 mod runtime;
 mod saved_settings;
 mod supervisor;
+mod worker_pools;
 
 pub use api::{ApiServerError, HttpServerOptions};
 pub use availability::{AvailabilityRules, ParseWorkingHoursError, WorkingHours};

@@ -38,6 +38,7 @@ mod streaming;
 mod submit;
 mod tasks;
 mod tokens;
+mod worker_pools;
 
 pub use auth::HttpServerOptions;
 pub(crate) use server::ApiServer;

@@ -194,6 +194,7 @@ fn routes() -> ApiRoutes {
         .merge(super::retention::routes())
         .merge(super::storage::routes())
         .merge(super::tokens::routes())
+        .merge(super::worker_pools::routes())
 }
 
 async fn openapi() -> Json<Value> {

@@ -58,6 +58,7 @@ use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskOutputChunkRequest}
 use crate::network::{Network, NodeIdentity};
 use crate::recent_runs::TaskTimelineQuery;
 use crate::runner::TaskRunner;
+use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals};
 use attachment::AttachedJobRegistry;
 use drain::DrainRequest;
 pub(crate) use error::UserRequestError;
@@ -109,6 +110,7 @@ pub struct NodeHandle {
     pub(crate) fetcher: BlobFetcher,
     pub(crate) network: Network,
     pub(crate) live_logs: LiveTaskOutputRegistry,
+    pub(crate) worker_pools: WorkerPoolRenewals,
     pub(crate) work: TaskRunner,
     pub(crate) collector: BlobGarbageCollector,
     pub(crate) events: EventLog,
@@ -332,6 +334,23 @@ impl NodeHandle {
         }
         let response = timeout(TIMELINE_TIMEOUT, self.network.fetch_runs(node, &request)).await;
         Some((node, response.ok()?.ok()?))
+    }
+
+    /// Keeps the idle workers of a pool from expiring, on all nodes that respond in time.
+    pub(crate) async fn renew_worker_pool(&self, pool: WorkerPoolId) {
+        self.worker_pools.renew(pool);
+        let members = self.members();
+        let live = members.iter().filter(|member| member.state.is_live());
+        let peers: Vec<_> = live
+            .map(|member| member.record.node)
+            .filter(|node| *node != self.node())
+            .collect();
+        stream::iter(peers)
+            .for_each_concurrent(TIMELINE_REQUESTS_MAX, |peer| async move {
+                let renewal = self.network.renew_worker_pool(peer, pool);
+                let _repeated_by_the_client = timeout(TIMELINE_TIMEOUT, renewal).await;
+            })
+            .await;
     }
 
     /// Returns the nodes that replicate a job's record.

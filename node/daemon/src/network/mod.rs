@@ -85,6 +85,7 @@ use tokio::time::timeout;
 
 use crate::core::commands::ProtocolCoreHandle;
 use crate::core::storage::AsyncRecordStoreHandle;
+use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals};
 pub use addresses::{from_socket, to_socket, to_sockets};
 pub use blobs::BandwidthLimits;
 pub(crate) use blobs::{
@@ -157,6 +158,8 @@ pub(crate) struct NetworkConfig {
     pub blobs: BlobStore,
     /// The live output of running tasks, which peers may stream.
     pub live_logs: LiveTaskOutputRegistry,
+    /// Records the renewals that peers forward.
+    pub worker_pools: WorkerPoolRenewals,
     /// The channel for requests in which a leaving peer asks this node to take over its pinned
     /// blobs (those exempt from garbage collection).
     pub pins: mpsc::Sender<BlobPinHandoverRequest>,
@@ -361,6 +364,7 @@ impl Network {
             gate.clone(),
             uploads,
             config.live_logs,
+            config.worker_pools,
             config.pins,
             network.commands.downgrade(),
             config.core.clone(),
@@ -615,6 +619,16 @@ impl Network {
             PeerResponseFrame::Unknown => Ok(None),
             _ => Err(PeerTransferError::Corrupt),
         }
+    }
+
+    /// Keeps a peer's idle workers of a pool from expiring.
+    pub(crate) async fn renew_worker_pool(
+        &self,
+        at: NodeId,
+        pool: WorkerPoolId,
+    ) -> Result<(), PeerTransferError> {
+        self.call(at, &PeerRequest::RenewWorkerPool(pool)).await?;
+        Ok(())
     }
 
     /// Requests the list of a peer's recent and running tasks.

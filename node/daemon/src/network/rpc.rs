@@ -36,6 +36,7 @@ use super::{LinkRoute, clones, query_link_routes, transport};
 use crate::core::commands::ProtocolCoreHandle;
 use crate::live_logs::{LiveTaskOutputRegistry, TaskKey, TaskOutputChunkRequest};
 use crate::recent_runs::TaskTimelineQuery;
+use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals};
 
 /// The maximum number of blobs in one pin request.
 pub(crate) const PIN_REQUEST_BLOBS_MAX: usize = 256;
@@ -88,6 +89,8 @@ pub(super) enum PeerRequest {
     IndependentLinks,
     /// Repeats the sender's [`Gossip::Left`], which may not have left its queue before it exits.
     Left { incarnation: u64 },
+    /// Keeps the peer's idle workers of a pool from expiring.
+    RenewWorkerPool(WorkerPoolId),
 }
 
 /// One frame of the response to a [`PeerRequest`].
@@ -110,6 +113,7 @@ pub(super) enum PeerResponseFrame {
     Revoked,
     IndependentLinks(Vec<NodeId>),
     LeftConfirmed,
+    WorkerPoolRenewed,
     /// A keep-alive: the response is still being prepared.
     Wait,
     /// The request is from a newer protocol version, or the requester is not authorized.
@@ -189,6 +193,7 @@ pub(super) struct PeerRequestHandler {
     for_trusted: Arc<PeerRequestConcurrencyLimiter>,
     for_volunteers: Arc<PeerRequestConcurrencyLimiter>,
     live_logs: LiveTaskOutputRegistry,
+    worker_pools: WorkerPoolRenewals,
     /// The channel for requests in which a leaving peer asks this node to take over its pinned
     /// blobs (those exempt from garbage collection).
     pins: mpsc::Sender<BlobPinHandoverRequest>,
@@ -207,6 +212,7 @@ impl PeerRequestHandler {
         gate: PeerAdmissionGate,
         uploads: BlobUploader,
         live_logs: LiveTaskOutputRegistry,
+        worker_pools: WorkerPoolRenewals,
         pins: mpsc::Sender<BlobPinHandoverRequest>,
         driver: mpsc::WeakSender<NetworkDriverCommand>,
         core: ProtocolCoreHandle,
@@ -223,6 +229,7 @@ impl PeerRequestHandler {
             for_trusted: pool(TRUSTED_REQUESTS_MAX, uploads),
             for_volunteers,
             live_logs,
+            worker_pools,
             pins,
             driver,
             core,
@@ -273,6 +280,10 @@ impl PeerRequestHandler {
             }
             Some(Ok(PeerRequest::Runs(request))) if is_trusted => {
                 PeerResponseFrame::Runs(self.live_logs.timeline(&request))
+            }
+            Some(Ok(PeerRequest::RenewWorkerPool(pool))) if is_trusted => {
+                self.worker_pools.renew(pool);
+                PeerResponseFrame::WorkerPoolRenewed
             }
             Some(Ok(PeerRequest::Pins { blobs, keep }))
                 if self.gate.may_store_for(&peer_of(peer)) =>

@@ -1021,6 +1021,7 @@ impl NetworkTestNodeBuilder {
             known_peers: self.known_peers,
             blobs: blobs.clone(),
             live_logs: crate::live_logs::LiveTaskOutputRegistry::new(0),
+            worker_pools: Default::default(),
             pins: mpsc::channel(1).0,
             upload_rates: self.upload_rates,
             download_rates: BandwidthLimits::default(),

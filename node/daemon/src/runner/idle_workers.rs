@@ -23,6 +23,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::reservations::TaskResourceReservation;
 use crate::blocking::blocking;
+use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals};
 
 /// A hash of a persistent worker process's startup configuration and of the user it runs for. Tasks
 /// with the same key may share a worker.
@@ -60,6 +61,8 @@ struct IdleWorkerPoolState {
 
 struct IdleWorkerProcess {
     key: WorkerKey,
+    /// The pool of the job that it has last served.
+    pool: Option<WorkerPoolId>,
     /// The reservation, which owns the worker process.
     reservation: TaskResourceReservation,
     idle_since: Instant,
@@ -93,9 +96,15 @@ impl IdleWorkerPool {
 
     /// Adds a worker and its reservation to the pool, or kills the worker if a task is waiting for
     /// a resource that it holds.
-    pub(super) fn park(&self, key: WorkerKey, reservation: TaskResourceReservation) {
+    pub(super) fn park(
+        &self,
+        key: WorkerKey,
+        pool: Option<WorkerPoolId>,
+        reservation: TaskResourceReservation,
+    ) {
         let worker = IdleWorkerProcess {
             key,
+            pool,
             reservation,
             idle_since: Instant::now(),
         };
@@ -186,10 +195,13 @@ impl IdleWorkerPool {
         .is_some()
     }
 
-    /// Kills the workers that have been idle for at least `idle_time`. Blocks until they have
-    /// exited.
-    pub(super) fn evict_expired(&self, idle_time: Duration) {
-        self.evict_if(|worker| worker.idle_since.elapsed() >= idle_time);
+    /// Kills the workers that have been idle for at least `idle_time`. Unless that is zero, those
+    /// of renewed pools are spared. Blocks until they have exited.
+    pub(super) fn evict_expired(&self, idle_time: Duration, renewals: &WorkerPoolRenewals) {
+        self.evict_if(|worker| {
+            let is_renewed = worker.pool.is_some_and(|pool| renewals.is_renewed(pool));
+            idle_time.is_zero() || (worker.idle_since.elapsed() >= idle_time && !is_renewed)
+        });
     }
 
     fn evict_if(&self, should_evict: impl Fn(&IdleWorkerProcess) -> bool) {

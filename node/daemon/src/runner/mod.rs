@@ -63,6 +63,7 @@ use swarm_store::BlobStore;
 
 use crate::blobs::{BlobFetcher, BlobSources, BlobUnavailable};
 use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
+use crate::worker_pools::WorkerPoolRenewals;
 
 use crate::live_logs::LiveTaskOutputRegistry;
 use crate::recent_runs::RecentTaskHistory;
@@ -116,6 +117,8 @@ pub(crate) struct TaskRunnerOptions {
     pub(crate) node_name: String,
     /// Receives the stdout and stderr of running tasks.
     pub(crate) live_logs: LiveTaskOutputRegistry,
+    /// The pools whose idle workers do not expire.
+    pub(crate) worker_pools: WorkerPoolRenewals,
     /// The native commands that tasks may run.
     pub(crate) offered: OfferedCommands,
     /// Decides which jobs may run in place.
@@ -282,6 +285,7 @@ impl TaskRunner {
         services: TaskRunnerCallbacks,
     ) -> Result<Self, TaskRunnerStartError> {
         let TaskRunnerOptions {
+            worker_pools,
             host_command,
             code_cache: path,
             code_cache_bytes,
@@ -319,6 +323,7 @@ impl TaskRunner {
             options.generic_resources,
         ));
         let stages = StagePreparer {
+            worker_pools,
             wasm_hosts: Arc::clone(&wasm_hosts),
             resource_pool: Arc::clone(&resource_pool),
             code_cache: Arc::new(

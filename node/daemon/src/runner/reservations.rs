@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use super::generic_resources::{GenericResourcePool, GenericResources, ReservedResourceUnits};
 use super::idle_workers::{IdleWorkerPool, ResourceHeldByIdleProcess, WorkerKey};
 use super::stage::PreparedStage;
+use crate::worker_pools::WorkerPoolId;
 
 /// Memory is reserved in units of one MiB.
 const MIB: u64 = 1 << 20;
@@ -52,8 +53,13 @@ impl ResourcePool {
     }
 
     /// Keeps a reservation and its persistent worker for later tasks with the same key. Blocks.
-    pub(super) fn park(&self, key: WorkerKey, reservation: TaskResourceReservation) {
-        self.idle_workers.park(key, reservation);
+    pub(super) fn park(
+        &self,
+        key: WorkerKey,
+        pool: Option<WorkerPoolId>,
+        reservation: TaskResourceReservation,
+    ) {
+        self.idle_workers.park(key, pool, reservation);
         self.idle_workers
             .evict_old_workspaces(self.slot_count.max(IDLE_WORKSPACES_MIN));
     }

@@ -72,6 +72,7 @@ use crate::runner::{
 };
 use crate::saved_settings::{self, SavedNodeSettings};
 use crate::supervisor::{FatalServiceError, RestartPolicy, SupervisedService, Supervisor};
+use crate::worker_pools::WorkerPoolRenewals;
 use disk::{CACHE_DIR, LAYERS_DIR, OpenedDataDir, RECORDS_DIR, SCRATCH_DIR};
 pub use error::NodeStartError;
 use machine::{machine_name, memory_bytes};
@@ -226,6 +227,7 @@ impl NodeComponents {
         let (core_client, events) = ProtocolCoreHandle::new(storage.subscribe_disk_full());
         let published = NodeStateSnapshot::new(initial_core.0.admission().clone());
         let live_logs = LiveTaskOutputRegistry::new(options.slots);
+        let worker_pools = WorkerPoolRenewals::default();
         let is_isolated = options.no_listen && !config.joins && !options.lan && peers.is_empty();
         let secrets = NodeSecrets::new(
             std::mem::take(&mut options.secrets),
@@ -249,6 +251,7 @@ impl NodeComponents {
             storage: &storage,
             blobs: &blobs,
             live_logs: &live_logs,
+            worker_pools: &worker_pools,
             core: &core_client,
         };
         let network = shared.start_network(&options, gate, &peers, pins).await?;
@@ -296,6 +299,7 @@ impl NodeComponents {
             fetcher: fetcher.clone(),
             network: network.clone(),
             live_logs,
+            worker_pools,
             work: work.clone(),
             collector: collector.clone(),
             events: event_log.clone(),
@@ -452,6 +456,7 @@ struct SharedComponents<'a> {
     storage: &'a AsyncRecordStoreHandle,
     blobs: &'a BlobStore,
     live_logs: &'a LiveTaskOutputRegistry,
+    worker_pools: &'a WorkerPoolRenewals,
     core: &'a ProtocolCoreHandle,
 }
 
@@ -485,6 +490,7 @@ impl SharedComponents<'_> {
                 .collect(),
             blobs: self.blobs.clone(),
             live_logs: self.live_logs.clone(),
+            worker_pools: self.worker_pools.clone(),
             pins,
             upload_rates: options.upload_rates,
             download_rates: options.download_rates,
@@ -525,6 +531,7 @@ impl SharedComponents<'_> {
             memory_bytes: options.memory_bytes,
             priority: options.task_priority,
             live_logs: self.live_logs.clone(),
+            worker_pools: self.worker_pools.clone(),
             offered,
             generic_resources,
             secrets: secrets.clone(),

@@ -138,7 +138,8 @@ impl SlotThreadState {
                 .worker_key()
                 .filter(|_| reservation.has_worker_matching(PersistentWorker::is_running))
             {
-                shared.resources.park(key, reservation);
+                let pool = request.stage.worker_pool();
+                shared.resources.park(key, pool, reservation);
             }
         }
         Ok(())

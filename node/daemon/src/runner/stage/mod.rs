@@ -74,6 +74,7 @@ use crate::runner::inputs::{StageInputFiles, TaskInputSetupError};
 use crate::runner::once_cache::OnceCache;
 use crate::runner::reservations::ResourcePool;
 use crate::runner::secrets::{NodeSecrets, SecretUnavailable};
+use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals, pool_of};
 
 /// Capacity of the prepared stage cache, enough for a few concurrent jobs. An evicted stage is
 /// prepared again by its next lease.
@@ -83,8 +84,8 @@ pub(super) const COMPILED_MODULES_MAX: usize = 64;
 /// How long unused stages and merged layers stay cached. They use disk space, and a job's next
 /// lease normally arrives sooner.
 pub(super) const CACHE_RETENTION: Duration = Duration::from_secs(600);
-/// How long an idle persistent worker stays alive. This is short because it may hold a lot of
-/// memory.
+/// How long an idle persistent worker stays alive, unless its pool is renewed. This is short because
+/// it may hold a lot of memory.
 const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Error preparing a stage on this node.
@@ -180,6 +181,7 @@ pub(super) enum StagePrepareError {
 pub(super) struct StagePreparer {
     pub(super) wasm_hosts: Arc<WasmHostProcessPool>,
     pub(super) resource_pool: Arc<ResourcePool>,
+    pub(super) worker_pools: WorkerPoolRenewals,
     pub(super) code_cache: Arc<CompiledCodeCache>,
     /// Guards what is fetched or stored through it; see [`Self::with_guard`].
     pub(super) blobs: BlobStore,
@@ -317,7 +319,9 @@ impl StagePreparer {
     /// within `retention`. If that is zero, also evicts the unpacked layers.
     pub(super) async fn remove_unused(&self, retention: Duration) {
         let idle_workers = Arc::clone(&self.resource_pool.idle_workers);
-        blocking(move || idle_workers.evict_expired(retention.min(WORKER_IDLE_TIMEOUT))).await;
+        let renewals = self.worker_pools.clone();
+        let idle_time = retention.min(WORKER_IDLE_TIMEOUT);
+        blocking(move || idle_workers.evict_expired(idle_time, &renewals)).await;
         let stages = self.prepared.take_unused(retention);
         blocking(move || drop(stages)).await;
         let layers = Arc::clone(&self.layers);
@@ -480,6 +484,11 @@ impl PreparedStage {
             StageExecutable::Module(_) => None,
             StageExecutable::Process(process) => process.worker_key,
         }
+    }
+
+    /// The pool that keeps this stage's persistent workers from expiring.
+    pub(super) fn worker_pool(&self) -> Option<WorkerPoolId> {
+        pool_of(&self.spec)
     }
 
     /// The generic resources that one attempt reserves, by name.

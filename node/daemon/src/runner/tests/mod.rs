@@ -931,6 +931,7 @@ impl TestNode {
             event_sender,
         );
         let options = TaskRunnerOptions {
+            worker_pools: Default::default(),
             in_place: super::InPlacePolicy::default(),
             priority: TaskPriority::Normal,
             node_name: "test".into(),
