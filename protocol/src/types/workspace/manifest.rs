@@ -33,6 +33,8 @@ const CACHE_NAMES: [&str; 5] = [
 const HOME_CACHE_NAME: &str = ".cache";
 /// Starts the name of a temporary directory that every Java program lists.
 const JVM_STATISTICS_PREFIX: &[u8] = b"hsperfdata_";
+/// The temporary file in which ONNX Runtime keeps the id of its telemetry session.
+const ONNX_SESSION_NAME: &[u8] = b".ses";
 /// Files in the home directory in which common tools remember their state.
 const HOME_STATE_FILES: [&str; 6] = [
     ".lesshst",
@@ -367,7 +369,7 @@ impl WorkspaceManifest {
             let mut in_home = HOME_STATE_FILES.iter().chain(&[HOME_CACHE_NAME]);
             is_cache_name(name)
                 || (parent == self.home && in_home.any(|it| it.as_bytes() == name))
-                || (name.starts_with(JVM_STATISTICS_PREFIX)
+                || ((name.starts_with(JVM_STATISTICS_PREFIX) || name == ONNX_SESSION_NAME)
                     && parent.is_some_and(|it| it.is_temporary_directory()))
         };
         let outside_working_directory =
