@@ -98,6 +98,21 @@ def test_two_containers_give_the_result_of_gnu_parallel(network, subtests):
         assert assert_succeeded(run).stdout == "['aa', 'bb']\na\nb\n"
         assert first.files("/srv/python") == {"a": "second", "b": "second"}
 
+    with subtests.test("the import of a script may not change the shared directory"):
+        program = (
+            "import os, swarm\n"
+            "os.makedirs('out', exist_ok=True)\n"
+            "open('out/log', 'w').close()\n"
+            "if __name__ == '__main__':\n"
+            "    open('out/log', 'w').write('kept')\n"
+            "    list(swarm.map(abs, [1], in_place=True))\n"
+        )
+        first.write({"/srv/main.py": program})
+        run = first.run("cd /srv/python; PYTHONPATH=/srv/sdk python3 ../main.py")
+        assert "changes `/srv/python/out/log`" in run.stderr, run.stderr
+        assert "import_main=False" in run.stderr
+        assert first.files("/srv/python/out") == {"log": "kept"}
+
 
 @pytest.mark.full
 def test_embedded_node_has_no_fallback_either(network):

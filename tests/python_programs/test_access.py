@@ -157,7 +157,8 @@ def test_assignment_that_only_a_fork_would_inherit_is_reported(start, workstatio
             }
         )
 
-        assert "settings.SCALE = 3" in workstation.succeed("python main.py").stderr
+        warning = workstation.succeed("python main.py").stderr
+        assert "`settings.SCALE`" in warning and "initializer=" in warning
 
 
 def test_configuration_outside_the_project_is_not_ignored(workstations):

@@ -1,6 +1,8 @@
 """Helpers of the tests."""
 
+import contextlib
 import json
+import os
 import subprocess
 import sys
 import textwrap
@@ -48,3 +50,27 @@ def wait_until(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
+
+
+def host_pid(sandbox_pid: int) -> int:
+    """Return this machine's id of a worker process.
+
+    Raises:
+        ProcessLookupError: If the worker has exited.
+    """
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):
+            if namespace_pids(pid)[1:][-1:] == [sandbox_pid]:
+                return pid
+    raise ProcessLookupError(sandbox_pid)
+
+
+def namespace_pids(pid: int) -> list[int]:
+    """Return the ids of a process in each PID namespace, from the outermost."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return [
+        int(it)
+        for line in lines
+        if line.startswith("NSpid:")
+        for it in line.split()[1:]
+    ]

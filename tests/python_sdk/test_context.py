@@ -19,7 +19,7 @@ import swarm
 from swarm import _node
 from tests.python_sdk.support import (
     DEADLINE_SECONDS,
-    script_result,
+    run_script,
     wait_until,
     write_script,
 )
@@ -154,7 +154,7 @@ def test_temporary_node_survives_an_interrupt_and_ends_with_its_parent(
     wait_until(lambda: not os.path.exists(directory))
 
 
-def test_workers_repeat_how_a_spawn_script_configures_modules(tmp_path: Path) -> None:
+def test_workers_import_a_guarded_script(tmp_path: Path) -> None:
     (tmp_path / "registry.py").write_text("HANDLERS = []\nDIGITS = 1")
     (tmp_path / "formats.py").write_text(
         "import registry\nregistry.HANDLERS += ['png']"
@@ -164,10 +164,12 @@ def test_workers_repeat_how_a_spawn_script_configures_modules(tmp_path: Path) ->
         digits = 3
         registry.DIGITS = digits
         decimal.getcontext().prec = 2
-        tqdm.tqdm.set_lock(threading.Lock())  # no call needs this package
+        tqdm.tqdm.set_lock(threading.Lock())
         def state(_):
             return [*registry.HANDLERS, registry.DIGITS, str(decimal.Decimal(1) / 3)]
         if __name__ == "__main__":
-            [result] = swarm.map(state, [0])
+            print(*swarm.map(state, [0]))
     """
-    assert script_result(script, tmp_path) == ["png", 3, "0.33"]
+    run = run_script(script, tmp_path)
+    assert run.stdout == "['png', 3, '0.33']\n"
+    assert "warning" not in run.stderr

@@ -1,7 +1,7 @@
 """Run Python functions on all machines of a swarm.
 
-Use `map` to call a function on many items, or an `Executor` in place of a
-`concurrent.futures.ProcessPoolExecutor`. Importing this package also registers the joblib
+Use `map` to call a function on many items, a `Pool` in place of a `multiprocessing.Pool`,
+or an `Executor` in place of a `concurrent.futures.ProcessPoolExecutor`. Importing this package also registers the joblib
 backend ``"swarm"``.
 
 Example:
@@ -25,6 +25,7 @@ if typing.TYPE_CHECKING:
         MissingProgramError,
         RemoteError,
         ReplayError,
+        ScriptImportError,
         SerializationError,
         WorkerCrashError,
         WorkspaceError,
@@ -50,6 +51,7 @@ __all__ = [
     "RemoteError",
     "ReplayError",
     "Result",
+    "ScriptImportError",
     "SerializationError",
     "WorkerCrashError",
     "WorkspaceError",

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -19,7 +20,7 @@ import sysconfig
 import types
 import uuid
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -27,16 +28,19 @@ import cloudpickle
 
 from . import _paths, _wire
 from ._blobs import BlobPool
-from ._errors import warn
+from ._errors import Error, warn
 from ._future import Future
+from ._main_script import MainScript
 from ._pickle import (
     BodyPickler,
     DependencyPickler,
+    MachineLocalStateError,
     Pickled,
     StableArrays,
     is_instance,
     pickling_error,
 )
+from ._script_variables import RemainingVariables, ScriptVariables, UnsentValue
 from ._workspace import InheritedState
 
 K = TypeVar("K")
@@ -49,6 +53,8 @@ SEPARATE_BYTES_MIN = 4 << 10
 # Large arguments are also found inside tuples, lists and dicts up to this length and depth.
 CONTAINER_ITEMS_MAX = 8
 CONTAINER_DEPTH_MAX = 2
+# A call with more arguments, such as a chunk of a `Pool`, has them all in its body.
+SEPARATE_ARGUMENTS_MAX = 32
 # The number of large arguments, and of sets of definitions, whose pickles a pass reuses.
 CACHED_PICKLES_MAX = 32
 # The number of random number generators whose state is remembered.
@@ -91,6 +97,12 @@ class CapturedCall:
         definitions = [self.definitions.pickled] if self.definitions else []
         return [self.body, *self.arguments.values(), *definitions]
 
+    @property
+    def argument_bytes(self) -> int:
+        """The size of the call without its definitions."""
+        parts = [self.body, *self.arguments.values()]
+        return sum(it.size + sum(blob.size for blob in it.buffers) for it in parts)
+
     @functools.cached_property
     def futures(self) -> dict[int, Future[Any]]:
         """The futures whose results the call needs, by their ids."""
@@ -104,17 +116,23 @@ class CallCapturer:
 
     Args:
         pool: Takes the large values.
+        script: The script that workers import, if any.
         shares_caches: Whether a function with `functools.cache` keeps its state on a
             worker for the calls of other capturers.
 
     Attributes:
+        unsent_values: The script's variables that cannot be pickled.
         expects_large_arguments: Whether the last call had any, so the next probably has.
         generation: Raising this gives later calls fresh global variables, unless their
             functions use `functools.cache`.
     """
 
-    def __init__(self, pool: BlobPool, *, shares_caches: bool = False) -> None:
+    def __init__(
+        self, pool: BlobPool, script: MainScript | None, *, shares_caches: bool = False
+    ) -> None:
         self.pool = pool
+        self.script = script
+        self.unsent_values: dict[_wire.VariableKey, UnsentValue] = {}
         self.scope = uuid.uuid4().hex
         self.shares_caches = shares_caches
         self.generation = 0
@@ -135,6 +153,10 @@ class CallCapturer:
         if context != self._context:
             self._context = context
         return CapturePass(self, self._context)
+
+    def new_variables(self) -> ScriptVariables | None:
+        """Return a collector for the variables of one pickle, if workers import the script."""
+        return ScriptVariables(self.script, self.unsent_values) if self.script else None
 
     def check_generator(self, generator: Any) -> None:
         """Warn if a random number generator was sent in the same state before."""
@@ -162,7 +184,7 @@ class CapturePass:
         self._context = context
         self._stable_arrays = StableArrays()
         # Each pickler keeps its objects alive, so the ids in these keys stay unique.
-        self._definitions: dict[tuple[int, ...], DependencyPickler] = {}
+        self._definitions: dict[Hashable, DependencyPickler] = {}
         self._arguments: dict[int, DependencyPickler] = {}
 
     def forget_arguments(self, *, keep_large_arrays: bool = False) -> None:
@@ -197,10 +219,12 @@ class CapturePass:
             pairs = itertools.combinations(picklers, 2)
             if any(one.shares_objects(other) for one, other in pairs):
                 picklers = [self._pickle(body, is_self_contained=True)]
+                # The variables of an imported script are never part of the body.
+                definitions = call.definitions if self._capturer.script else None
                 call = CapturedCall(
                     name,
                     picklers[0].output,
-                    None,
+                    definitions,
                     {},
                     self._context,
                     self._capturer.inherited,
@@ -215,6 +239,11 @@ class CapturePass:
             self._capturer.check_generator(generator)
         return call
 
+    def capture_definitions(self, function: Callable[..., Any]) -> None:
+        """Capture a function's variables now, for the calls that are captured later."""
+        with contextlib.suppress(Exception):  # each call reports it
+            self._split("", (function, (), ()))
+
     def _split(
         self, name: str, body: CallBody
     ) -> tuple[CapturedCall, list[DependencyPickler]]:
@@ -225,11 +254,15 @@ class CapturePass:
             key: it for part in picklers for key, it in part.definitions.items()
         }
         definitions = None
-        if keys := tuple(referenced):
-            pickler = self._definitions.get(keys) or self._pickle(
-                list(referenced.values()), is_self_contained=True
-            )
-            remember(self._definitions, keys, pickler)
+        keys = tuple(referenced)
+        variables = tuple(
+            key for it in picklers if it.variables for key in it.variables.keys
+        )
+        if keys or variables:
+            pickler = self._definitions.get(
+                (keys, variables)
+            ) or self._pickle_definitions(list(referenced.values()), variables)
+            remember(self._definitions, (keys, variables), pickler)
             is_shared = pickler.has_cache and self._capturer.shares_caches
             scope = "" if is_shared else self._capturer.scope
             generation = 0 if pickler.has_cache else self._capturer.generation
@@ -246,12 +279,43 @@ class CapturePass:
         )
         return call, picklers
 
+    def _pickle_definitions(
+        self, definitions: list[Any], keys: Sequence[_wire.VariableKey]
+    ) -> DependencyPickler:
+        """Pickle functions and classes with the script's variables: theirs, and `keys`."""
+        while True:
+            pickler = self._new_pickler(is_self_contained=True)
+            if not (variables := pickler.variables):
+                pickler.serialize((definitions, []))
+                return pickler
+            for key in keys:
+                variables.add(key)
+            try:
+                pickler.serialize((definitions, RemainingVariables()))
+            except (Error, MachineLocalStateError):
+                raise
+            except Exception as cause:
+                if not variables.current:
+                    raise
+                # The import may create such a value, as it does a lock or a connection.
+                key, value = variables.current
+                known = self._capturer.unsent_values.get(key)
+                if known and known.value is value:
+                    raise
+                reason = str(pickling_error(cause, {key.name: value}))
+                unsent = UnsentValue(value, _wire.UnsentVariable(reason))
+                self._capturer.unsent_values[key] = unsent
+            else:
+                return pickler
+
     def _pickle_body(
         self, body: CallBody
     ) -> tuple[DependencyPickler, dict[int, DependencyPickler]]:
         """Pickle a call without its definitions. Large arguments get their own pickles."""
         function, args, keyword_items = body
         roots = [function, *args, *(value for _, value in keyword_items)]
+        if len(roots) > SEPARATE_ARGUMENTS_MAX:
+            roots = [function]
         if isinstance(function, _wire.FunctionWrapper):
             function = function.function
         if not self._capturer.expects_large_arguments:
@@ -266,7 +330,10 @@ class CapturePass:
                 remember(self._arguments, id(value), pickler)
         self._capturer.expects_large_arguments = bool(arguments)
         pool = self._capturer.pool
-        main = BodyPickler(pool, self._stable_arrays, function=function)
+        variables = self._capturer.new_variables()
+        main = BodyPickler(
+            pool, self._stable_arrays, function=function, variables=variables
+        )
         main.separate_ids = arguments.keys()
         main.serialize(body)
         return main, arguments
@@ -274,14 +341,20 @@ class CapturePass:
     def _pickle(
         self, value: Any, function: object = None, *, is_self_contained: bool = False
     ) -> DependencyPickler:
-        pickler = DependencyPickler(
+        pickler = self._new_pickler(function, is_self_contained=is_self_contained)
+        pickler.serialize(value)
+        return pickler
+
+    def _new_pickler(
+        self, function: object = None, *, is_self_contained: bool
+    ) -> DependencyPickler:
+        return DependencyPickler(
             self._capturer.pool,
             self._stable_arrays,
             function=function,
             is_self_contained=is_self_contained,
+            variables=self._capturer.new_variables(),
         )
-        pickler.serialize(value)
-        return pickler
 
 
 def remember(

@@ -19,7 +19,7 @@ import site
 import sys
 import threading
 import time
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -57,6 +57,8 @@ SYSTEM_PATHS = (
     "/usr/local/lib",
     "/usr/local/sbin",
 )
+# A workspace has no files here, so such a module keeps the path of its shipped copy.
+SYSTEM_DIRECTORY = "/usr/"
 # A node retains a blob for longer than this after confirming that it has it.
 CONFIRMATION_TTL_SECONDS = 600
 # The number of environments that a process remembers.
@@ -76,12 +78,12 @@ class Environment(NamedTuple):
 
     Attributes:
         value: The job's `environment` key. Empty if the calls run in place.
-        has_own_modules: Whether it has modules that no package manager has installed.
-        module_files: The paths of those that are in the working directory, by name.
+        own_modules: The top-level modules that no package manager has installed.
+        module_files: The paths of those that are shipped, by name.
     """
 
     value: dict[str, Any]
-    has_own_modules: bool
+    own_modules: frozenset[str]
     module_files: dict[str, str]
 
     @property
@@ -141,17 +143,20 @@ cache = EnvironmentCache()
 
 
 def prepare(
-    connection: Connection, modules: frozenset[str], job_options: JobOptions
+    connection: Connection,
+    modules: frozenset[str],
+    job_options: JobOptions,
+    model_names: Sequence[str] = (),
 ) -> Environment:
-    """Return the environment for calls that import some top-level modules.
+    """Return the environment for calls that import some top-level modules, and load models.
 
     Raises:
         Error: If the environment cannot be packed or uploaded.
     """
     if job_options.in_place:
-        return Environment({}, has_own_modules=True, module_files={})
+        return Environment({}, frozenset(_packages.select(modules).own_locations), {})
     client = connection.client
-    models = _models.directories(as_strings(job_options.models))
+    models = _models.directories(model_names)
     extra = (*as_strings(job_options.with_), *models)
     options = SoftwareOptions(extra, job_options.ship)
     nodes = client.list_nodes()
@@ -169,13 +174,12 @@ def prepare(
         if not (value := cache.get(key, client)):
             value = pack(connection, pack_request(selection, options))
             cache.put(key, value)
-    working_directory = os.path.join(os.getcwd(), "")
     module_files = {
         name: location
         for name, location in selection.own_locations.items()
-        if location.startswith(working_directory)
+        if not location.startswith(SYSTEM_DIRECTORY)
     }
-    return Environment(value, bool(selection.own_modules), module_files)
+    return Environment(value, frozenset(module_files), module_files)
 
 
 def pack(connection: Connection, request: dict[str, Any]) -> dict[str, Any]:

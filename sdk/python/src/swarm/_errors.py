@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import pickle
 import re
 import sys
@@ -89,14 +90,18 @@ class MissingProgramError(Error):
         program: The program's name.
     """
 
-    def __init__(self, program: str) -> None:
-        super().__init__(program)
+    def __init__(self, program: str, script_path: str | None = None) -> None:
+        super().__init__(program, script_path)
         self.program = program
+        self._script_path = script_path
 
     def __str__(self) -> str:
         remedy = {"kind": "ship_program", "value": self.program}
         text = f"a call started `{self.program}`, which was not shipped"
-        return sanitize(with_hint(text, {"remedy": remedy}))
+        text = with_hint(text, {"remedy": remedy})
+        if self._script_path:
+            text += f"\n{import_hint(self._script_path)}"
+        return sanitize(text)
 
 
 class WorkspaceError(Error):
@@ -104,6 +109,13 @@ class WorkspaceError(Error):
 
     The call needed a file or variable that was not sent, or not all of its changes could be
     applied, for example because another call wrote to the same file.
+    """
+
+
+class ScriptImportError(Error):
+    """A worker could not import your script, as it does if that has a main guard.
+
+    The exception of the script is the ``__cause__``.
     """
 
 
@@ -142,6 +154,14 @@ def with_hint(text: str, details: Mapping[str, Any]) -> str:
     return f"{text}\nhint: {hint}" if hint else text
 
 
+def import_hint(script_path: str) -> str:
+    """Return the hint for an error that the import of the caller's script may have caused."""
+    return (
+        f"hint: workers import `{os.path.basename(script_path)}`; if its top level is the "
+        'cause, move that under `if __name__ == "__main__"`, or pass `import_main=False`'
+    )
+
+
 def print_message(text: str) -> None:
     """Print a message of this package, the `swarm` command or the node on standard error."""
     print(f"swarm: {sanitize(text)}", file=sys.stderr)
@@ -166,6 +186,7 @@ for public_class in (
     MissingProgramError,
     RemoteError,
     ReplayError,
+    ScriptImportError,
     SerializationError,
     WorkerCrashError,
     WorkspaceError,

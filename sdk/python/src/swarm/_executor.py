@@ -16,8 +16,8 @@ from concurrent import futures
 from types import FunctionType, TracebackType
 from typing import Any, Generic, TypeVar
 
-from . import _node
-from ._capture import CallCapturer, CapturePass
+from . import _node, _settings
+from ._capture import CallCapturer, CapturedCall, CapturePass
 from ._dispatch import BATCH_SECONDS_MAX, Dispatcher, QueuedCall, dependency_error
 from ._errors import SerializationError, warn
 from ._future import Future
@@ -60,6 +60,8 @@ class Executor(futures.Executor):
         include: Files and directories to send in addition to the detected ones.
         exclude: Patterns for files to send only if a call names them.
         without: Paths of this machine that calls need not find.
+        import_main: Have workers import your script if it has an ``if __name__ == "__main__"``
+            block, as with `spawn`. Otherwise they get its functions by value.
         trace: Check which paths the calls look for. Without that, debuggers work in a call, but
             it can miss one of your files unnoticed.
         in_place: Run the calls directly in the working directory, with this interpreter, on
@@ -106,6 +108,7 @@ class Executor(futures.Executor):
         include: Sequence[StrPath] = (),
         exclude: Sequence[str] = (),
         without: Sequence[StrPath] = (),
+        import_main: bool = True,
         trace: bool = True,
         in_place: bool = False,
         models: Sequence[str] = (),
@@ -128,18 +131,23 @@ class Executor(futures.Executor):
             # The default shuffle uses a local directory, which other machines lack.
             dask.config.set({"dataframe.shuffle.method": "tasks"})
         connection = _node.connect()
-        self._capturer = CallCapturer(connection.pool)
+        self._capturer = CallCapturer(connection.pool, options.main_script())
         submitter = JobSubmitter(
             connection,
             options,
             batch_seconds_max=BATCH_SECONDS_MAX,
             calls_per_process_max=max_tasks_per_child,
-            needs_fresh_modules=True,
+            has_own_workers=True,
+            library_settings=_settings.read_all()
+            if _settings.would_fork(mp_context)
+            else {},
             is_new_pool=False,
         )
         if initializer is not None:
             # Its own capturer keeps a generator in `initargs` apart from those of calls.
-            initializer_pass = CallCapturer(connection.pool).start_pass()
+            initializer_pass = CallCapturer(
+                connection.pool, self._capturer.script
+            ).start_pass()
             submitter.initializer = initializer_pass.capture(initializer, initargs, {})
             if (error := dependency_error(submitter.initializer)) is not None:
                 raise error
@@ -255,6 +263,7 @@ class Executor(futures.Executor):
                 self._unread_maps.pop().feed(None)
             with self._shutdown_lock:
                 self._is_shut_down = True
+            self._dispatcher.submitter.workers.close()
             if cancel_futures:
                 self._dispatcher.cancel_waiting(is_final=True)
             if wait:
@@ -270,6 +279,7 @@ class Executor(futures.Executor):
         """
         with self._shutdown_lock:
             self._is_shut_down = True
+        self._dispatcher.submitter.workers.close()
         self._dispatcher.cancel()
 
     def _check_usable(self) -> None:
@@ -295,11 +305,14 @@ class Executor(futures.Executor):
             call = capture_pass.capture(function, args, kwargs)
         except SerializationError as error:
             future.set_exception(error)
-            return future
+        else:
+            self._enqueue(call, future)
+        return future
+
+    def _enqueue(self, call: CapturedCall, future: Future[Any]) -> None:
         with self._shutdown_lock:
             self._check_usable()
             self._dispatcher.add(QueuedCall(call, future))
-        return future
 
 
 class MapFeeder(Generic[T]):

@@ -103,12 +103,13 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         return self.effective_n_jobs(n_jobs)
 
     def start_executor(self) -> None:
-        self.executor = Executor(**self.options)
-        # loky also reuses its workers from one loop to the next.
+        # loky runs no part of the script in its workers.
+        self.executor = Executor(**{"import_main": False, **self.options})
+        # It also reuses them from one loop to the next.
         submitter = self.executor._dispatcher.submitter
-        submitter.needs_fresh_modules = False
-        # Nor does it run any part of the script in them.
-        submitter.setup = None
+        submitter.has_own_workers = False
+        submitter.compares_modules = False
+        submitter.library_settings = {}
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:

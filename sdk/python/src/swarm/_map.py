@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from . import _job, _node, _progress, _reuse, _wire
+from . import _job, _node, _progress, _reuse, _settings, _wire
 from ._capture import CallCapturer, CapturedCall, is_inert
 from ._dispatch import dependency_error
 from ._errors import Error, warn
@@ -42,6 +42,7 @@ def map(
     include: Sequence[StrPath] = (),
     exclude: Sequence[str] = (),
     without: Sequence[StrPath] = (),
+    import_main: bool = True,
     trace: bool = True,
     in_place: bool = False,
     models: Sequence[str] = (),
@@ -92,6 +93,8 @@ def map(
             small files of the working directory.
         exclude: Patterns, as in ``.gitignore``, for files to send only if a call names them.
         without: Paths of this machine that calls need not find.
+        import_main: Have workers import your script if it has an ``if __name__ == "__main__"``
+            block, as with `spawn`. Otherwise they get its functions by value.
         trace: Check which paths the calls look for. Without that, debuggers work in a call, but
             it can miss one of your files unnoticed.
         in_place: Run the calls directly in the working directory, with this interpreter, on
@@ -151,9 +154,10 @@ def map(
             "a job cannot be detached, because no node is running that would keep it\n"
             "hint: run `swarm start` to start a node"
         )
-    capturer = CallCapturer(connection.pool, shares_caches=True)
+    capturer = CallCapturer(connection.pool, options.main_script(), shares_caches=True)
     capture_pass = capturer.start_pass()
-    keys = _reuse.CallKeys(function, options) if reuse else None
+    settings = _settings.read_all() if _settings.would_fork(None) else {}
+    keys = _reuse.CallKeys(function, options, settings) if reuse else None
     runs_user_code = not all(is_inert(iterable) for iterable in iterables)
     calls = []
     for args in capture_pass.zip(iterables):
@@ -161,7 +165,12 @@ def map(
         calls.append(capture_pass.capture(function, args, {}))
         calls[-1].reuse_key = key
     submitter = JobSubmitter(
-        connection, options, dynamic=dynamic, detach=detach, reuse=reuse
+        connection,
+        options,
+        dynamic=dynamic,
+        detach=detach,
+        reuse=reuse,
+        library_settings=settings,
     )
     # A batch is reused only as a whole, and an added item would shift all later ones.
     chunksize = chunksize or (1 if reuse else None)
@@ -208,7 +217,7 @@ def submit_job(
 
 
 def warn_if_not_replicated(connection: _node.Connection, job_id: str) -> None:
-    """Warn if the swarm has other trusted nodes, but none of them has the job."""
+    """Warn if the swarm has other nodes, but none of them has the job."""
     nodes = connection.client.list_nodes()
     if sum(node["state"] != "left" for node in nodes) < 2:
         return
@@ -230,7 +239,7 @@ def capture_call(
 @functools.lru_cache(maxsize=1)
 def capturer_for_calls(connection: _node.Connection) -> CallCapturer:
     """Return one capturer for all of `swarm.call`, so that workers share their definitions."""
-    return CallCapturer(connection.pool, shares_caches=True)
+    return CallCapturer(connection.pool, JobOptions().main_script(), shares_caches=True)
 
 
 def run_calls(

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from ._errors import Error
+from ._installation import current_installation
 
 # The variable with which Hugging Face libraries find the cache.
 CACHE_VARIABLE = "HF_HUB_CACHE"
+MODEL_NAME = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)
+# A larger model is sent only if `models` names it.
+DETECTED_MODEL_BYTES_MAX = 2_000_000_000
 
 
 def cache_directory() -> Path:
@@ -19,6 +24,26 @@ def cache_directory() -> Path:
     home = variables.get("HF_HOME") or f"{user_cache}/huggingface"
     configured = variables.get(CACHE_VARIABLE) or variables.get("HUGGINGFACE_HUB_CACHE")
     return Path(os.path.expandvars(configured or f"{home}/hub")).expanduser().resolve()
+
+
+def find_named(strings: Iterable[str]) -> set[str]:
+    """Return those of some strings that name a model in the cache."""
+    if "huggingface_hub" not in current_installation().providers:
+        return set()
+    cache = cache_directory()
+    cached = set(os.listdir(cache)) if cache.is_dir() else set()
+    names = set(filter(MODEL_NAME.fullmatch, strings)) if cached else set()
+    return {it for it in names if directory_name(it) in cached and is_sendable(it)}
+
+
+def is_sendable(name: str) -> bool:
+    path = cache_directory() / directory_name(name)
+    size = sum(blob.stat().st_size for blob in path.glob("blobs/*"))
+    return size <= DETECTED_MODEL_BYTES_MAX and any(path.glob("snapshots/*/*"))
+
+
+def directory_name(name: str) -> str:
+    return f"models--{name.replace('/', '--')}"
 
 
 def directories(names: Sequence[str]) -> list[str]:
@@ -32,7 +57,7 @@ def directories(names: Sequence[str]) -> list[str]:
 
 def directory(name: str) -> Path:
     cache = cache_directory()
-    found = cache / f"models--{name.replace('/', '--')}"
+    found = cache / directory_name(name)
     if not any(found.glob("snapshots/*/*")):
         raise Error(
             f"the model `{name}` is not in the Hugging Face cache in {cache}\n"

@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from . import _main_script
+
 ShipPolicy = Literal["auto", "always", "never"]
 StrPath = str | os.PathLike[str]
 
@@ -38,6 +40,7 @@ class JobOptions:
     include: Sequence[StrPath] = ()
     exclude: Sequence[str] = ()
     without: Sequence[StrPath] = ()
+    import_main: bool = True
     trace: bool = True
     in_place: bool = False
     models: Sequence[str] = ()
@@ -90,6 +93,10 @@ class JobOptions:
     def has_side_effects(self) -> bool:
         """Whether a call can change more than its own copy of the files."""
         return bool(self.network or self.folders or self.in_place)
+
+    def main_script(self) -> _main_script.MainScript | None:
+        """Return the script that workers import, if any."""
+        return _main_script.find() if self.import_main else None
 
     def job_keys(self) -> dict[str, Any]:
         """Return the top-level keys of the job that are given explicitly."""

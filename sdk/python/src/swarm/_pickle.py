@@ -25,18 +25,32 @@ import cloudpickle
 
 from . import _paths, _wire
 from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
+from ._canonical import CACHED_FUNCTION
 from ._errors import Error, SerializationError
 from ._future import Future
 from ._results import classes_sent_by_value
+from ._script_variables import (
+    PendingVariable,
+    RemainingVariables,
+    ScriptNamespace,
+    ScriptVariables,
+    is_defined_by_import,
+    is_wrapper,
+)
 
 IMPORT_OPCODE = dis.opmap["IMPORT_NAME"]
-CACHED_FUNCTION = type(functools.cache(abs))
 # The depth to which the culprit of a pickling error is searched.
 CULPRIT_DEPTH_MAX = 8
 # joblib assumes that an array above this size does not change during a `Parallel` call.
 STABLE_ARRAY_BYTES_MIN = 1 << 20
 # The number of such arrays that are remembered.
 STABLE_ARRAYS_MAX = 64
+# A pickle has at most this many blobs. Further buffers stay inside it.
+BUFFERS_MAX = 1000
+SYNCHRONIZATION_REMEDY = (
+    "calls share no memory; return the data from each call, and combine or write it in the "
+    "caller"
+)
 # Shared state that stops being shared on another machine: its module, class and remedy.
 MACHINE_LOCAL_CLASSES = [
     (
@@ -62,6 +76,13 @@ MACHINE_LOCAL_CLASSES = [
         "ShareableList",
         "pass a list, and return changes",
     ),
+    ("multiprocessing.queues", "Queue", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.queues", "SimpleQueue", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.sharedctypes", "SynchronizedBase", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.synchronize", "Barrier", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.synchronize", "Condition", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.synchronize", "Event", SYNCHRONIZATION_REMEDY),
+    ("multiprocessing.synchronize", "SemLock", SYNCHRONIZATION_REMEDY),
 ]
 RANDOM_GENERATOR_CLASSES = [
     ("random", "Random"),
@@ -140,6 +161,7 @@ class DependencyPickler(cloudpickle.Pickler):
         stable_arrays: The large arrays that need not be compared again.
         is_self_contained: Whether to include definitions instead of referring to them.
         function: The called function, which is a definition even if it is local.
+        variables: Collects the variables of the script, if workers import one.
 
     Attributes:
         definitions: The functions and classes that the pickle refers to, by their ids.
@@ -154,12 +176,16 @@ class DependencyPickler(cloudpickle.Pickler):
         *,
         is_self_contained: bool = False,
         function: object = None,
+        variables: ScriptVariables | None = None,
     ) -> None:
         self.file = io.BytesIO()
         self.buffers = BufferCollector(pool, stable_arrays)
         super().__init__(self.file, buffer_callback=self.buffers.add)
         self.is_self_contained = is_self_contained
         self.function = function
+        self.variables = variables
+        # The script's variables start at this index of the memo.
+        self.variables_start = sys.maxsize
         self.output = Pickled(buffers=self.buffers.blobs)
         self.definitions: dict[int, Any] = {}
         self.generators: list[Any] = []
@@ -173,6 +199,12 @@ class DependencyPickler(cloudpickle.Pickler):
         is_large = len(data) >= _wire.BLOB_BYTES_MIN
         self.output.data = self.buffers.pool.capture(data) if is_large else data
         self.output.paths = self.find_paths()
+        if self.variables and self.variables.constants:
+            self.output.modules |= self.variables.modules
+            named = _paths.in_pickled(self.variables.constants)
+            self.output.paths = _paths.CallPaths(
+                *map(operator.or_, self.output.paths, named)
+            )
         return self.output
 
     def find_paths(self) -> _paths.CallPaths:
@@ -187,11 +219,16 @@ class DependencyPickler(cloudpickle.Pickler):
 
     @functools.cached_property
     def mutable_objects(self) -> dict[int, Any]:
-        """The pickled objects whose identity matters, by their ids."""
+        """The pickled objects whose identity matters, by their ids.
+
+        As with `spawn`, a variable of an imported script shares nothing with an argument.
+        """
         return {
             key: value
-            for key, (_, value) in self.memo.copy().items()
-            if type(value) is not str and has_identity(value)
+            for key, (index, value) in self.memo.copy().items()
+            if index < self.variables_start
+            and type(value) is not str
+            and has_identity(value)
         }
 
     def shares_objects(self, other: DependencyPickler) -> bool:
@@ -215,6 +252,10 @@ class DependencyPickler(cloudpickle.Pickler):
             return NotImplemented
         if isinstance(value, (types.FunctionType, type, CACHED_FUNCTION)):
             return self.reduce_definition(value)
+        if self.variables and (
+            reduced := self.reduce_for_script(self.variables, value)
+        ):
+            return reduced
         self.output.modules |= required_modules(value)
         if isinstance(value, types.CodeType):
             return self.reduce_code(value)
@@ -226,6 +267,19 @@ class DependencyPickler(cloudpickle.Pickler):
         if is_instance(value, "numpy", "ndarray"):
             return self.reduce_array(value)
         return self.reduce_stateful(value)
+
+    def reduce_for_script(self, variables: ScriptVariables, value: Any) -> Any:
+        """Reduce an object that is special if workers import the script, or return ``None``."""
+        if type(value) is RemainingVariables:
+            if self.variables_start == sys.maxsize:
+                self.variables_start = len(self.memo.copy())
+            return variables.reduce_remaining()
+        if type(value) is PendingVariable:
+            is_random = is_random_generator(variables.value(value.key))
+            return variables.reduce_variable(value.key, is_random)
+        if is_wrapper(value) and is_defined_by_import(variables.script, value):
+            return self.reduce_definition(value)
+        return None
 
     def reduce_definition(self, value: Any) -> Any:
         """Reduce a function or class."""
@@ -244,6 +298,9 @@ class DependencyPickler(cloudpickle.Pickler):
 
     def reduce_by_value(self, value: Any) -> Any:
         """Reduce a function or class, unless the worker can import it."""
+        if self.variables and is_defined_by_import(self.variables.script, value):
+            self.variables.add_those_of(value)
+            return _wire.script_definition, (value.__qualname__,)
         if isinstance(value, CACHED_FUNCTION):
             if value.__module__ != "__main__" and is_global(value):
                 return NotImplemented
@@ -255,6 +312,8 @@ class DependencyPickler(cloudpickle.Pickler):
         elif reduced is not NotImplemented and has_relative_imports(value.__code__):
             package = value.__globals__.get("__package__") or "__main__"
             self.output.modules.add(package.partition(".")[0])
+        if self.variables and reduced is not NotImplemented:
+            return bind_to_script(value, reduced, self.variables)
         return reduced
 
     def reduce_code(self, code: types.CodeType) -> Any:
@@ -285,13 +344,13 @@ class DependencyPickler(cloudpickle.Pickler):
 
     def reduce_stateful(self, value: Any) -> Any:
         """Check an object for state that must not simply be copied."""
-        for module, name, remedy in MACHINE_LOCAL_CLASSES:
-            if is_instance(value, module, name):
-                raise MachineLocalStateError(
-                    f"a `{type(value).__name__}` of `{module}` cannot be sent to another "
-                    f"machine, because it refers to state on this one\nhint: {remedy}"
-                )
-        if any(is_instance(value, *names) for names in RANDOM_GENERATOR_CLASSES):
+        if origin := machine_local_origin(value):
+            module, remedy = origin
+            raise MachineLocalStateError(
+                f"a `{type(value).__name__}` of `{module}` cannot be sent to another "
+                f"machine, because it refers to state on this one\nhint: {remedy}"
+            )
+        if is_random_generator(value):
             # `from random import gauss` imports a method of the module's generator.
             if value is vars(random)["_inst"]:
                 return operator.attrgetter("_inst"), (random,)
@@ -328,13 +387,45 @@ class BufferCollector:
         """Take a buffer if it is large. Returns whether it stays in the pickle."""
         owner, self.next_owner = self.next_owner, None
         view = buffer.raw()
-        if len(view) < _wire.BLOB_BYTES_MIN:
+        if len(view) < _wire.BLOB_BYTES_MIN or len(self.blobs) >= BUFFERS_MAX:
             return True
         if owner is not None and len(view) > STABLE_ARRAY_BYTES_MIN:
             self.blobs.append(self.stable_arrays.capture(owner, view, self.pool))
         else:
             self.blobs.append(self.pool.capture(view))
         return False
+
+
+def bind_to_script(value: Any, reduced: Any, variables: ScriptVariables) -> Any:
+    """Make a function that is sent by value share the variables of the imported script."""
+    is_function = isinstance(value, types.FunctionType)
+    if not is_function or value.__globals__ is not variables.script.namespace:
+        return reduced
+    constructor, (code, _, *arguments), (attributes, slots), *rest = reduced
+    variables.add_those_of(value)
+    slots["__globals__"] = {}
+    return (
+        constructor,
+        (code, ScriptNamespace(), *arguments),
+        (attributes, slots),
+        *rest,
+    )
+
+
+def machine_local_origin(value: Any) -> tuple[str, str] | None:
+    """Return the module and the remedy of an object that only local processes can share."""
+    bases = {(it.__module__, it.__name__) for it in type(value).__mro__}
+    for module, name, remedy in MACHINE_LOCAL_CLASSES:
+        if (module, name) in bases:
+            return module, remedy
+    # `RawValue` and `RawArray` return plain objects of `ctypes`.
+    if ("_ctypes", "_CData") in bases and "_wrapper" in getattr(value, "__dict__", ()):
+        return "multiprocessing.sharedctypes", SYNCHRONIZATION_REMEDY
+    return None
+
+
+def is_random_generator(value: Any) -> bool:
+    return any(is_instance(value, *names) for names in RANDOM_GENERATOR_CLASSES)
 
 
 def is_instance(value: Any, module: str, name: str) -> bool:

@@ -10,14 +10,13 @@ import dataclasses
 import json
 import math
 import pickle
-import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TextIO
+from typing import Any, NamedTuple
 
-from . import _node, _progress, _wire, _workspace
+from . import _node, _wire, _workspace
 from ._blobs import StoredBlob
 from ._client import NodeClient, parse_error
 from ._errors import (
@@ -26,17 +25,22 @@ from ._errors import (
     MissingProgramError,
     NodeUnavailableError,
     WorkerCrashError,
+    import_hint,
     print_message,
     with_hint,
 )
+from ._output import TaskOutput, inline_content, without_records
 from ._receipts import Receipt
-from ._results import RemoteValue, TaskOutputs, interpret, replay_event
+from ._results import RemoteValue, TaskOutputs, interpret, report_differences
+from ._worker_pool import WorkerPool
 
 # The API's description of consecutive tasks that have the same state.
 TaskRecord = dict[str, Any]
 
 # The interval at which a waiting process asks which nodes can run its job.
 PLACEMENT_CHECK_SECONDS = 2
+# The interval at which it asks which tasks are running. It follows those that it sees twice.
+RUNNING_CHECK_SECONDS = 0.5
 # How long one request waits for a generation of a dynamic job to finish.
 GENERATION_WAIT_MS = 10_000
 # The index of the built-in stage that submits the next generation. It has one task.
@@ -120,6 +124,8 @@ class RemoteJob:
         unschedulable: Why it was cancelled, if no node can run it.
         first_task: The number of its first task, counted across all generations.
         fork_join_tasks: How many of its first tasks run calls that the node scheduled.
+        script_path: The script that its workers import, if that is known.
+        workers: Learns which workers have run its tasks.
     """
 
     connection: _node.Connection
@@ -133,6 +139,12 @@ class RemoteJob:
     unschedulable: Error | None = None
     first_task: int = 0
     fork_join_tasks: int = 0
+    script_path: str | None = None
+    workers: WorkerPool | None = None
+
+    def __post_init__(self) -> None:
+        self._outputs: dict[int, TaskOutput] = {}
+        self._outputs_lock = threading.Lock()
 
     @property
     def client(self) -> NodeClient:
@@ -177,7 +189,7 @@ class RemoteJob:
         """
         remaining = set(range(self.task_count))
         finished = threading.Event()
-        _node.start_thread(lambda: self._watch_placement(finished))
+        _node.start_thread(lambda: self._watch(remaining, finished))
         try:
             while remaining:
                 # The node closes the stream if it restarts, or if a callback is slow.
@@ -205,6 +217,10 @@ class RemoteJob:
         if `call_count` calls need isolation. If `may_repeat`, nothing is passed on of a task
         that has missed files which another attempt gets.
         """
+        with self._outputs_lock:
+            output = self._outputs.pop(index, None)
+        output = output or TaskOutput(self.client, self.id, index)
+        output.close()
         files = [*record["outputs"], *record.get("failed_outputs", [])]
         blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
         # Small results arrive now, with the report.
@@ -221,29 +237,31 @@ class RemoteJob:
                 if not is_repeated:
                     delivery = self._deliver_files(index, record)
                 if may_repeat and delivery.is_resolved:
+                    output.discard()
                     return TaskResult(has_missed_files=True)
-                write_output(sys.stdout, stdout)
+                output.finish(stdout, stderr if output.has_shown_stderr else None)
                 return TaskResult(error=delivery.error or failure.error)
+            output.discard()
             return failure
         report: _wire.TaskReport = pickle.loads(outputs.read(_wire.RESULTS_FILE))
         delivery = self._deliver_files(index, record)
         problem = delivery.error
         if may_repeat and delivery.is_resolved:
+            output.discard()
             return TaskResult(has_missed_files=True)
-        if not delivery.has_miss:
-            write_output(sys.stdout, stdout)
-        write_output(sys.stderr, stderr[: len(stderr) - report.log_bytes])
+        output.finish(None if delivery.has_miss else stdout, stderr)
+        if self.workers:
+            self.workers.observe(report.workers, record.get("producer"))
         if truncation := record.get("truncation"):
             print_message(f"warning: {truncation}")
-        for outcome in report.outcomes:
-            for event in outcome.events:
-                replay_event(event)
-        for event in report.other_events:
-            replay_event(event)
+        events = (event for outcome in report.outcomes for event in outcome.events)
+        report_differences([*events, *report.other_events])
         # Some of the files have arrived, so the calls cannot be repeated to find the culprit.
         results = [
             CallResult(
-                problem or _workspace.lost_file_error(it) or interpret(it, outputs),
+                problem
+                or _workspace.lost_file_error(it)
+                or interpret(it, outputs, self.script_path),
                 it.seconds,
                 it.kind == "suspended" and not problem,
                 it.origin,
@@ -260,6 +278,10 @@ class RemoteJob:
         )
         if delivery.error:  # the user may fetch the files again
             self.receipt = None
+            if self.script_path and delivery.may_be_from_import:
+                delivery.error.args = (
+                    f"{delivery.error}\n{import_hint(self.script_path)}",
+                )
         return delivery
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
@@ -281,13 +303,32 @@ class RemoteJob:
                     remaining.remove(index)
                     yield index, record
 
-    def _watch_placement(self, finished: threading.Event) -> None:
-        """Name the nodes that are left out, and cancel the job if none remains."""
-        while not finished.wait(PLACEMENT_CHECK_SECONDS):
+    def _watch(self, remaining: set[int], finished: threading.Event) -> None:
+        """Follow long tasks, name the nodes that are left out, and cancel if none remains."""
+        running: set[int] = set()
+        checked_at = time.monotonic()
+        while not finished.wait(RUNNING_CHECK_SECONDS):
             # If the node stays unavailable, `finished_tasks` reports that.
             with contextlib.suppress(Error):
-                placement_notes.check(self)
-                self._cancel_if_unschedulable()
+                running = self._follow_long_tasks(remaining, running)
+                if time.monotonic() - checked_at >= PLACEMENT_CHECK_SECONDS:
+                    checked_at = time.monotonic()
+                    placement_notes.check(self)
+                    self._cancel_if_unschedulable()
+
+    def _follow_long_tasks(
+        self, remaining: set[int], running_before: set[int]
+    ) -> set[int]:
+        """Follow the tasks that are still running, and return all that are running now."""
+        first = min(remaining.copy(), default=0)
+        listed = self.client.get(f"/v1/jobs/{self.id}/running?stage=0&from={first}")
+        running = {it["task"] for it in listed["items"]}
+        with self._outputs_lock:
+            for index in sorted(running & running_before & remaining):
+                if index not in self._outputs:
+                    self._outputs[index] = TaskOutput(self.client, self.id, index)
+                self._outputs[index].start_following()
+        return running
 
     def _cancel_if_unschedulable(self) -> None:
         details = self.details()
@@ -303,12 +344,8 @@ class RemoteJob:
                 self.cancel()
 
     def _read_stream(self, record: TaskRecord, name: str) -> bytes:
-        match record[name]:
-            case {"text": str(text)}:
-                return text.encode()
-            case {"hex": str(digits)}:
-                return bytes.fromhex(digits)
-        blob = record[name]["blob"]
+        if not (blob := record[name].get("blob")):
+            return inline_content(record[name])
         size = blob["len_bytes"]
         return bytes(self.client.download_blob(blob["hash"], size, record["holders"]))
 
@@ -324,26 +361,10 @@ class RemoteJob:
         if record["state"] == "cancelled":
             return self.unschedulable or CallCancelledError("the call was cancelled")
         if remedy.get("kind") == "ship_program":
-            return MissingProgramError(remedy["value"])
-        last_lines = stderr.decode(errors="replace").splitlines()[-ERROR_OUTPUT_LINES:]
+            return MissingProgramError(remedy["value"], self.script_path)
+        text = without_records(stderr).decode(errors="replace")
+        last_lines = text.splitlines()[-ERROR_OUTPUT_LINES:]
         if remedy.get("kind") == "raise_memory":
             return WorkerCrashError(with_hint("\n".join([status, *last_lines]), record))
         hint = f"hint: run `swarm explain {self.id}` to see why"
         return Error("\n".join([status, *last_lines, hint]))
-
-
-def write_output(stream: TextIO | None, content: bytes) -> None:
-    """Write a task's output to `sys.stdout` or `sys.stderr`, which may be a notebook's."""
-    if not content or stream is None:
-        return
-    # A closed or broken stream is no reason to lose the results.
-    with _progress.suspended(), contextlib.suppress(OSError, ValueError):
-        try:
-            stream.write(content.decode())
-        except UnicodeError:
-            stream.flush()
-            if buffer := getattr(stream, "buffer", None):
-                buffer.write(content)
-            else:
-                stream.write(content.decode(errors="replace"))
-        stream.flush()

@@ -5,12 +5,13 @@ from __future__ import annotations
 import importlib.util
 import linecache
 import logging
+import multiprocessing  # noqa: F401 - lets results refer to the script as `__mp_main__`
 import re
 import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from typing import Any
@@ -23,8 +24,11 @@ from ._errors import (
     Error,
     MissingModuleError,
     RemoteError,
+    ScriptImportError,
     SerializationError,
     WorkerCrashError,
+    import_hint,
+    print_message,
 )
 from ._receipts import Receipt
 
@@ -38,8 +42,19 @@ HINTS = {
         "calls have network access only with `network=True`, and their `localhost` is "
         "not this machine"
     ),
+    re.compile(r'shared_memory\.py", line.*\n(    .*\n)*FileNotFoundError: '): (
+        "calls cannot attach to the `SharedMemory` of your program; pass the array as an "
+        "argument, which is sent to each machine once, and return what changes"
+    ),
+    re.compile(r"\bBdbQuit\b"): (
+        "workers have no terminal; call the function directly to debug it"
+    ),
 }
+UNSENT_MODEL_LINE = re.compile(f"^{_wire.UNSENT_MODEL_PREFIX}(\\S+)$", re.MULTILINE)
+# The number of differing attributes that a warning names.
+LISTED_DIFFERENCES_MAX = 5
 
+reported_differences: set[str] = set()
 # Local classes that were pickled by value, because workers cannot import them.
 classes_sent_by_value: weakref.WeakSet[type] = weakref.WeakSet()
 
@@ -110,7 +125,8 @@ class RemoteValue:
         except Exception as cause:
             raise SerializationError(
                 f"the call's result cannot be unpickled on this machine: {cause!r}\n"
-                "hint: return plain data, or import the module that defines its class"
+                "hint: return plain data, or import the module or run the script that defines "
+                "its class"
             ) from cause
 
 
@@ -123,9 +139,23 @@ class ResultUnpickler(_wire.PayloadUnpickler):
 
 
 def interpret(
-    outcome: _wire.CallOutcome, outputs: TaskOutputs
+    outcome: _wire.CallOutcome, outputs: TaskOutputs, script_path: str | None
 ) -> RemoteValue | BaseException:
-    """Return the value or the exception of a call."""
+    """Return the value or the exception of a call, whose worker may have imported a script."""
+    if outcome.kind == "not imported" and outcome.payload:
+        cause = unshipped_module_error(outcome) or restore_exception(
+            RemoteValue(outcome.payload, outputs), outcome.details
+        )
+        lines = [
+            f"a worker could not import the script: {type(cause).__name__}: {cause}"
+        ]
+        lines += [
+            *getattr(cause, "__notes__", ()),
+            import_hint(script_path or "your script"),
+        ]
+        failure = ScriptImportError("\n".join(lines))
+        failure.__cause__ = cause
+        return failure
     if outcome.kind == "suspended":
         return Error(
             "the job ended while the call was waiting in `swarm.gather`\n"
@@ -144,7 +174,11 @@ def interpret(
         if type(error) is ModuleNotFoundError and is_unshipped(error.name, outputs):
             return missing_module_error(str(error.name), outcome)
         return error
-    broken = InitializerError(f"the executor's initializer raised {error!r}")
+    lines = [
+        f"the executor's initializer raised {error!r}",
+        *getattr(error, "__notes__", ()),
+    ]
+    broken = InitializerError("\n".join(lines))
     broken.__cause__ = error
     return broken
 
@@ -190,6 +224,13 @@ def restore_exception(value: RemoteValue, details: str) -> BaseException:
         error = failure
     hints = [hint for pattern, hint in HINTS.items() if pattern.search(details)]
     hints += filter(None, [_workspace.missing_file_hint(error)])
+    if model := UNSENT_MODEL_LINE.search(details):
+        hints = [
+            f'pass `models=["{model[1]}"]` to send it from your Hugging Face cache'
+        ]
+        # The library's own message, which advises checking the network, is printed last.
+        if hasattr(error, "add_note"):
+            error.add_note(f"hint: {hints[0]}")
     details += "".join(f"\nhint: {hint}" for hint in hints)
     error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
     return error
@@ -201,10 +242,25 @@ def add_source_line(frame: re.Match[str]) -> str:
     return f"{frame[0]}    {source}\n" if source else frame[0]
 
 
-def replay_event(event: _wire.Event) -> None:
-    """Show a call's warning, or pass its log record to this process's handlers."""
-    if isinstance(event, _wire.MissedImport):
+def report_differences(events: Iterable[_wire.Event]) -> None:
+    """Warn about the attributes that have other values in a worker, each only once."""
+    differences = {it.name for it in events if isinstance(it, _wire.StateDifference)}
+    if not (new := sorted(differences - reported_differences)):
         return
+    reported_differences.update(new)
+    names = ", ".join(f"`{name}`" for name in new[:LISTED_DIFFERENCES_MAX])
+    if omitted := new[LISTED_DIFFERENCES_MAX:]:
+        names += f" and {len(omitted)} more"
+    print_message(
+        f"warning: calls do not see your program's value of {names}, because workers import "
+        "modules anew instead of being forked\n"
+        "hint: if calls depend on it, set it in a function that you pass as `initializer=` "
+        "to `swarm.Pool` or `swarm.Executor`"
+    )
+
+
+def replay_live_event(event: _wire.LiveEvent) -> None:
+    """Show a call's warning, or pass its log record to this process's handlers."""
     if isinstance(event, _wire.WarningRecord):
         # The worker has already applied this process's filters.
         category = find_category(event.categories)
@@ -222,7 +278,7 @@ def replay_event(event: _wire.Event) -> None:
         logging.root.callHandlers(record)
 
 
-def find_category(names: tuple[tuple[str, str], ...]) -> type[Warning]:
+def find_category(names: Sequence[Sequence[str]]) -> type[Warning]:
     """Return the first of some warning classes that this process has defined."""
     for module, qualified_name in names:
         found: Any = sys.modules.get(module)
@@ -230,6 +286,6 @@ def find_category(names: tuple[tuple[str, str], ...]) -> type[Warning]:
             found = getattr(found, name, None)
         if isinstance(found, type) and issubclass(found, Warning):
             # Keep the name of a category whose module only the call has imported.
-            is_exact = (module, qualified_name) == names[0]
+            is_exact = (module, qualified_name) == tuple(names[0])
             return found if is_exact else type(names[0][1], (found,), {})
     return Warning

@@ -9,48 +9,22 @@ only prevents reuse.
 
 from __future__ import annotations
 
-import functools
 import hashlib
-import io
 import itertools
-import pickle
 import sys
-import types
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-import cloudpickle
-from cloudpickle import cloudpickle as cloudpickle_internals
-
-from . import _script
+from ._canonical import CanonicalPickler, classes_by_id, ids_by_class
 from ._capture import current_context
 from ._future import Future
 from ._options import JobOptions
-from ._pickle import CACHED_FUNCTION, is_global
+from ._pickle import is_global
 
 # The item files by which the node compares the tasks of two jobs.
 FUNCTION_KEY_FILE = "function-key"
 TASK_KEY_FILE = "task-key"
-# The attributes of a code object that affect what it does.
-CODE_ATTRIBUTES = [
-    "co_argcount",
-    "co_cellvars",
-    "co_code",
-    "co_consts",
-    "co_exceptiontable",
-    "co_flags",
-    "co_freevars",
-    "co_kwonlyargcount",
-    "co_name",
-    "co_names",
-    "co_posonlyargcount",
-    "co_varnames",
-]
-SORTABLE_TYPES = (str, bytes, int, float, complex, bool, types.NoneType)
-
-classes_by_id = cloudpickle_internals._DYNAMIC_CLASS_TRACKER_BY_ID
-ids_by_class = cloudpickle_internals._DYNAMIC_CLASS_TRACKER_BY_CLASS
 
 
 class CallKey(NamedTuple):
@@ -67,16 +41,22 @@ class CallKeys:
     classes their stable ids.
     """
 
-    def __init__(self, function: Callable[..., Any], options: JobOptions) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        options: JobOptions,
+        library_settings: dict[str, bytes],
+    ) -> None:
         self._class_ordinals: dict[type, int] = {}
         # Each entry keeps its object alive, so the ids stay unique.
         self._digests: dict[int, tuple[Any, str]] = {}
         context = current_context()
         if "ipykernel" in sys.modules:
             context = context._replace(argv=())  # it names the kernel's connection file
-        setup = _script.setup_statements(sys.modules["__main__"])
+        script = options.main_script()
+        setup = script.fingerprint if script else []
         variables = sorted((options.env or {}).items())
-        self._function = (function, setup, context, variables)
+        self._function = (function, setup, context, variables, library_settings)
         self._first_function_digest: str | None = None
 
     def key(self, args: Sequence[Any], *, may_have_changed: bool) -> CallKey:
@@ -93,7 +73,7 @@ class CallKeys:
         return CallKey(self._first_function_digest, hash_text(*digests))
 
     def _digest(self, value: Any) -> str:
-        pickler = CanonicalPickler()
+        pickler = CallPickler()
         try:
             digest = pickler.digest(value)
             ordinals = [str(self._assign_stable_id(cls)) for cls in pickler.classes]
@@ -108,7 +88,7 @@ class CallKeys:
         with a digest. Returns the class's number among those that have the same digest.
         """
         if cls not in self._class_ordinals:
-            digest = CanonicalPickler().digest(cls)
+            digest = CallPickler().digest(cls)
             ordinal = next(
                 number
                 for number in itertools.count()
@@ -121,67 +101,13 @@ class CallKeys:
         return self._class_ordinals[cls]
 
 
-class HashingFile(io.RawIOBase):
-    """A file that keeps only the hash of what is written to it."""
-
-    def __init__(self) -> None:
-        self.hash = hashlib.sha256()
-
-    def write(self, data: Any) -> int:
-        view = pickle.PickleBuffer(data).raw()
-        self.hash.update(view)
-        return len(view)
-
-
-class CanonicalPickler(cloudpickle.Pickler):
-    """Hashes a pickle that lacks the accidental details. It could not be loaded.
-
-    Attributes:
-        classes: The classes that were included by value.
-    """
-
-    def __init__(self) -> None:
-        self.file = HashingFile()
-        super().__init__(self.file)
-        self.classes: list[type] = []
-        self._sorted_sets: dict[int, tuple[Any, list[Any]]] = {}
-
-    def digest(self, value: Any) -> str:
-        """Return the hash of an object. A pickler serves only once."""
-        self.dump(value)
-        return self.file.hash.hexdigest()
-
-    def persistent_id(self, value: Any) -> Any:
-        """Replace the built-in objects for which `reducer_override` is not called."""
-        kind = type(value)
-        if kind is str:
-            # As new objects, equal strings are pickled alike even if they are not identical.
-            is_class_id = value in classes_by_id
-            return () if is_class_id else value.encode("utf-8", "surrogatepass")
-        if kind in (set, frozenset) and all(map(is_sortable, value)):
-            if id(value) not in self._sorted_sets:
-                items = [kind.__name__, *sorted(value, key=repr)]
-                self._sorted_sets[id(value)] = (value, items)
-            return self._sorted_sets[id(value)][1]
-        return None
+class CallPickler(CanonicalPickler):
+    """Hashes a part of a call, including the results of its futures."""
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, types.CodeType):
-            attributes = [getattr(value, name, None) for name in CODE_ATTRIBUTES]
-            return types.CodeType, tuple(attributes)
         if isinstance(value, Future):
             return Future, (value.result(),)
-        if isinstance(value, CACHED_FUNCTION):
-            return functools.cache, (value.__wrapped__,)
-        if is_default_generator(value):
-            return type(value), ()  # a worker uses its own
-        reduced = super().reducer_override(value)
-        if isinstance(value, type) and value in ids_by_class:
-            self.classes.append(value)
-            attributes, _ = reduced[2]
-            attributes.pop("__firstlineno__", None)
-            attributes.pop("__slotnames__", None)  # a cache that pickling adds
-        return reduced
+        return super().reducer_override(value)
 
 
 def task_files(keys: Sequence[tuple[str, str]]) -> dict[str, dict[str, str]]:
@@ -195,19 +121,3 @@ def task_files(keys: Sequence[tuple[str, str]]) -> dict[str, dict[str, str]]:
 
 def hash_text(*parts: str) -> str:
     return hashlib.sha256(" ".join(parts).encode()).hexdigest()
-
-
-def is_sortable(value: Any) -> bool:
-    """Return whether `repr` gives a set's element the same position in every process."""
-    if type(value) is tuple:
-        return all(map(is_sortable, value))
-    return type(value) in SORTABLE_TYPES
-
-
-def is_default_generator(value: Any) -> bool:
-    """Return whether an object is the generator behind the functions of `random`."""
-    holders = [("random", "_inst"), ("numpy.random.mtrand", "_rand")]
-    return any(
-        module in sys.modules and value is getattr(sys.modules[module], name, None)
-        for module, name in holders
-    )

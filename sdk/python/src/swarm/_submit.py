@@ -8,17 +8,30 @@ from __future__ import annotations
 
 import base64
 import functools
+import hashlib
 import json
 import os
 import pickle
 import re
 import sys
 import uuid
-from collections.abc import Mapping, Sequence
+import zlib
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from . import _environment, _in_place, _models, _paths, _reuse, _wire, _workspace
+from . import (
+    _environment,
+    _in_place,
+    _models,
+    _module_state,
+    _packages,
+    _paths,
+    _reuse,
+    _settings,
+    _wire,
+    _workspace,
+)
 from ._blobs import CapturedBlob
 from ._capture import CapturedCall
 from ._client import RequestRejectedError
@@ -28,12 +41,7 @@ from ._node import Connection
 from ._options import JobOptions, as_strings, option_of_key
 from ._pickle import Pickled
 from ._remote import RemoteJob
-from ._script import (
-    CapturedStatement,
-    capture_setup,
-    needed_calls,
-    warn_about_skipped_statements,
-)
+from ._worker_pool import POOL_LABEL, WorkerPool, worker_numbers
 
 # The calls of one task.
 Batch = Sequence[CapturedCall]
@@ -55,6 +63,8 @@ SHARED_BLOBS_MAX = 254
 FAILURES_MAX = 2**32 - 1
 # The calls of a job's tasks are sent with it up to this total, and as separate blobs beyond.
 INLINE_BYTES_MAX = 8 << 20
+# A larger `_wire.Startup` is a blob, instead of a part of each task.
+INLINE_STARTUP_BYTES_MAX = 4 << 10
 RERUN_CAUSES = {
     "item_changed": "changed",
     "new": "new",
@@ -67,36 +77,44 @@ class JobSubmitter:
     """Submits the jobs of one executor or one `swarm.map`.
 
     Attributes:
-        setup: The statements of the main script that workers repeat. ``None`` if local
-            workers would not run the script either.
-        initializer: The call that each worker process runs after those.
+        initializer: The call that each worker process runs first.
         batch_seconds_max: After this time, a worker hands back the rest of its batch.
         calls_per_process_max: After this many calls, a worker process is replaced.
         dynamic: Whether calls may spawn more calls.
         detach: Whether the jobs must survive this process and its machine.
         reuse: Whether results come from earlier jobs. The calls must have keys.
-        needs_fresh_modules: Whether the user's modules must not have state from other calls.
+        has_own_workers: Whether the workers serve only these calls, until `workers` is closed.
+        compares_modules: Whether to warn if the user's modules have other values in workers.
         is_new_pool: Whether workers must not remember files that have changed since.
+        library_settings: The settings that workers inherit, if they get their libraries.
         modules: The modules of all calls so far. Adding to them instead of replacing them
             keeps the environment, and so the workers, from alternating.
     """
 
     connection: Connection
     options: JobOptions
-    setup: list[CapturedStatement] | None = field(init=False)
     initializer: CapturedCall | None = None
     batch_seconds_max: float | None = None
     calls_per_process_max: int | None = None
     dynamic: bool = False
     detach: bool = False
     reuse: bool = False
-    needs_fresh_modules: bool = False
+    has_own_workers: bool = False
+    compares_modules: bool = True
     is_new_pool: bool = True
+    library_settings: dict[str, bytes] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
-    private_worker_id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    workers: WorkerPool = field(init=False)
 
     def __post_init__(self) -> None:
-        self.setup = capture_setup(self.connection.pool)
+        is_single = self.options.max_workers == 1 and not self.calls_per_process_max
+        self.workers = WorkerPool(is_single=is_single and self.has_own_workers)
+        self._script = self.options.main_script()
+        self._startup: tuple[Hashable, Pickled] | None = None
+        self._models: set[str] = set(as_strings(self.options.models))
+        self._module_digests: dict[str, _module_state.ModuleDigests] = {}
+        if self._script:
+            self.modules |= self._script.modules
 
     @property
     def is_attached(self) -> bool:
@@ -132,22 +150,24 @@ class JobSubmitter:
                 unavailable.
         """
         calls = [call for batch in batches for call in batch]
-        self._upload([*calls, self.initializer] if self.initializer else calls)
-        setup = needed_calls(self.setup or [], self.modules)
-        if self.setup is not None:
-            warn_about_skipped_statements(self.modules)
-        self._upload(setup)
+        all_calls = [*calls, self.initializer] if self.initializer else calls
+        self._upload(all_calls)
+        self._add_named_models(all_calls)
         modules = frozenset(self.modules)
-        environment = _environment.prepare(self.connection, modules, self.options)
+        environment = _environment.prepare(
+            self.connection, modules, self.options, sorted(self._models)
+        )
+        startup = self._capture_startup(environment.own_modules)
+        self.connection.pool.upload(startup.blobs)
         task = self._task_definition(environment)
         name = self._job_name(calls[0].name)
-        workspace = self._capture_workspace(name, batches, setup, environment)
+        workspace = self._capture_workspace(name, batches, environment)
         task["workspace"] = workspace.key
         if self.options.in_place:
             directory = _workspace.decode(calls[0].inherited.working_directory)
             task["in_place"] = _in_place.proof_in(directory)
         encode = functools.partial(
-            self._encode_task, setup, environment.module_files, workspace.settings
+            self._encode_task, startup, environment.module_files, workspace.settings
         )
         if self.dynamic:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
@@ -171,6 +191,9 @@ class JobSubmitter:
         placement = (environment.id, repr(self.options.task_keys()))
         job = RemoteJob(self.connection, job_id, len(batches), modules, placement)
         job.is_attached = self.is_attached
+        job.script_path = self._script.wire.path if self._script else None
+        # Reused results are from the workers of other processes.
+        job.workers = None if self.reuse else self.workers
         job.receipt = None if self.detach else self.connection.reporter.new_receipt()
         return job
 
@@ -186,15 +209,58 @@ class JobSubmitter:
                 self.modules |= future._remote_value().outputs.modules
         self.connection.pool.upload(blobs)
 
+    def _capture_startup(self, own_modules: frozenset[str]) -> Pickled:
+        """Pickle a `_wire.Startup`, with each module as it was when calls first needed it."""
+        key = (own_modules, frozenset(self.modules))
+        if self._startup and self._startup[0] == key:
+            return self._startup[1]
+        compared = own_modules if self.compares_modules else frozenset()
+        for name, module in _module_state.imported_modules(compared):
+            if name not in self._module_digests:
+                self._module_digests[name] = _module_state.digest_module(
+                    module, compared
+                )
+        startup = _wire.Startup(
+            self._script.wire if self._script else None,
+            self._module_digests,
+            self._usable_settings(),
+        )
+        data = zlib.compress(pickle.dumps(startup))
+        is_large = len(data) > INLINE_STARTUP_BYTES_MAX
+        pickled = Pickled(self.connection.pool.capture(data) if is_large else data)
+        self._startup = (key, pickled)
+        return pickled
+
+    def _usable_settings(self) -> dict[str, bytes]:
+        """Leave out the settings of libraries that the workers lack."""
+        if not self.library_settings:
+            return {}
+        selection = _packages.select(self.modules)
+        return {
+            name: values
+            for name, values in self.library_settings.items()
+            if selection.provides(_settings.GROUPS[name].module.partition(".")[0])
+        }
+
+    def _add_named_models(self, calls: Sequence[CapturedCall]) -> None:
+        """Add the cached models that strings of some calls name, as if they were files."""
+        if self.options.network or self.options.in_place:
+            return
+        paths = paths_of(calls) | ({self._script.paths} if self._script else set())
+        self._models |= _models.find_named(
+            text for it in paths for part in it for text in part
+        )
+
     def _capture_workspace(
         self,
         name: str,
         batches: Sequence[Batch],
-        setup: Batch,
         environment: _environment.Environment,
     ) -> _workspace.CapturedWorkspace:
-        common = paths_of([*setup, self.initializer] if self.initializer else setup)
-        # A traceback opens the source files of the user's modules.
+        common = paths_of([self.initializer] if self.initializer else [])
+        if self._script:
+            common.add(self._script.paths)
+        # Tracebacks open the user's modules, and these open the files beside them.
         sources = frozenset(environment.module_files.values())
         common.add(_paths.CallPaths(mentions=sources))
         tasks = [paths_of(batch) | common for batch in batches]
@@ -215,7 +281,7 @@ class JobSubmitter:
 
     def _encode_task(
         self,
-        setup: Batch,
+        startup: Pickled,
         module_files: dict[str, str],
         workspace: _wire.WorkspaceSettings,
         batch: Batch,
@@ -225,14 +291,17 @@ class JobSubmitter:
             timeout=self.options.timeout_seconds,
             batch_seconds_max=self.batch_seconds_max,
             calls_per_process_max=self.calls_per_process_max,
-            setup=tuple(map(encoder.encode_call, setup)),
+            startup=encoder.encode(startup),
             initializer=encoder.encode_call(self.initializer)
             if self.initializer
             else None,
             dynamic=self.dynamic,
             module_files=module_files,
             workspace=workspace,
-            pool_id=self.private_worker_id if self.is_new_pool else "",
+            pool_id=self.workers.id if self.is_new_pool else "",
+            function_name=batch[0].name,
+            has_memory_limit=self.options.memory is not None,
+            worker_number=next(worker_numbers),
         )
         task = _wire.WireTask(settings, list(map(encoder.encode_call, batch)))
         return EncodedTask(pickle.dumps(task, pickle.HIGHEST_PROTOCOL), encoder.files)
@@ -268,17 +337,18 @@ class JobSubmitter:
     def _task_definition(self, environment: _environment.Environment) -> dict[str, Any]:
         # Jobs share a worker only if their variables are equal. This keeps the state of
         # one process or executor out of the calls of another.
-        is_private = (
-            self.initializer
-            or self.calls_per_process_max
-            or self.options.in_place
-            or (self.needs_fresh_modules and environment.has_own_modules)
+        is_private = self.has_own_workers or self.initializer or self.options.in_place
+        caller = self.workers.id if is_private else caller_id(os.getpid())
+        # A worker's log keeps the paths that it has missed, which other calls may need.
+        variant = ascii(
+            (id(self._script), as_strings(self.options.without), self.library_settings)
+        ).encode()
+        caller += (
+            f"-{_workspace.worker_generation}-{hashlib.sha256(variant).hexdigest()[:8]}"
         )
-        caller = self.private_worker_id if is_private else caller_id(os.getpid())
-        caller += f"-{_workspace.worker_generation}"
         models = (
             {_models.CACHE_VARIABLE: str(_models.cache_directory())}
-            if self.options.models
+            if self._models
             else {}
         )
         variables = {
@@ -299,8 +369,15 @@ class JobSubmitter:
             "outputs": outputs,
             "limits": {"stdout": OUTPUT_LIMIT},
             **({"dynamic": True} if self.dynamic else {}),
-            **self.options.task_keys(),
+            **self._task_keys(),
         }
+
+    def _task_keys(self) -> dict[str, Any]:
+        """Return the keys of the options, and keep a single worker's calls on its node."""
+        keys = self.options.task_keys()
+        if node := self.workers.preferred_node:
+            keys["where"] = {**keys.get("where", {}), "prefer": [f"node = {node}"]}
+        return keys
 
     def _job_name(self, function_name: str) -> str:
         name = re.sub("[^a-z0-9]+", "-", (self.options.name or function_name).lower())
@@ -309,6 +386,9 @@ class JobSubmitter:
     def _job_definition(
         self, name: str, task: dict[str, Any], labels: Mapping[str, str]
     ) -> dict[str, Any]:
+        if self.has_own_workers:
+            self.workers.keep_alive(self.connection.client)
+            labels = {**labels, POOL_LABEL: self.workers.id}
         return {
             "name": name,
             "labels": {**(self.options.labels or {}), **labels},
@@ -372,7 +452,7 @@ class TaskEncoder:
         if call.definitions:
             scope, generation, keys, pickled = call.definitions
             payload = self.encode(pickled)
-            definitions = _wire.Definitions(scope, generation, keys, payload)
+            definitions = _wire.Definitions(scope, generation, keys, payload, call.name)
         return _wire.WireCall(
             body=self.encode(call.body),
             definitions=definitions,

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import functools
 import io
+import itertools
+import json
 import pickle
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 # Identifies this format in a job's labels, for `swarm.job`.
-FORMAT_VERSION = "3"
+FORMAT_VERSION = "4"
 # A pickle or buffer of at least this size is a blob of its own.
 BLOB_BYTES_MIN = 64 << 10
 # The variable that identifies the calling process. It is set in every worker.
@@ -37,6 +40,17 @@ BLOBS_DIRECTORY = "blobs"
 # In a dynamic job, what a task tells the node about calls that fork or join.
 FORK_JOIN_FILE = "swarm-calls.jsonl"
 
+# The name under which workers import the caller's script, as in `multiprocessing`.
+SCRIPT_MODULE = "__mp_main__"
+# Starts a line of a task's standard error that is a JSON object, as in RFC 7464. Unlike the
+# task's report, such a line reaches the caller while the task runs.
+RECORD_PREFIX = b'\x1e{"swarm": '
+# What follows this record is only for `swarm logs`. The caller gets it with the exceptions.
+TRACEBACKS_RECORD = RECORD_PREFIX + b'"tracebacks"}\n'
+
+# Starts a line of a call's traceback that ends with the name of a Hugging Face model.
+UNSENT_MODEL_PREFIX = "the call needs the model "
+
 # Content, or the name of the blob that has it.
 Part = bytes | str
 # Identifies a call by its first run: the task's number across all generations, and the
@@ -58,13 +72,67 @@ class Definitions(NamedTuple):
         scope: Calls share the loaded objects, and so their state, only within one scope.
         generation: Within a scope, they are loaded again whenever this changes.
         keys: The `reference` of each object.
-        payload: The list of objects.
+        payload: The list of objects, and that of the `Variable` records of the script.
+        function_name: Names the called function. Other definitions for it are superseded.
     """
 
     scope: str
     generation: int
     keys: tuple[int, ...]
     payload: Payload
+    function_name: str
+
+
+class Script(NamedTuple):
+    """The caller's main module.
+
+    Attributes:
+        code: Its marshalled code object.
+        path: Its `__file__`.
+        module_name: Its name, if it was started with ``python -m``.
+    """
+
+    code: bytes
+    path: str
+    module_name: str | None
+
+
+class Startup(NamedTuple):
+    """What a worker process does before its initializer.
+
+    Attributes:
+        script: The script to import.
+        module_digests: The digests of the attributes of the caller's own modules.
+        library_settings: What `_settings.write_all` takes.
+    """
+
+    script: Script | None
+    module_digests: dict[str, dict[str, bytes]]
+    library_settings: dict[str, bytes]
+
+
+class VariableKey(NamedTuple):
+    """An attribute of one of the script's classes or, without an owner, a global variable."""
+
+    owner: type | None
+    name: str
+
+
+class Variable(NamedTuple):
+    """A variable of the script with its value at submission. Part of `Definitions.payload`."""
+
+    key: VariableKey
+    value: Any
+
+
+class UnsentVariable(NamedTuple):
+    """Stands for a value that workers create themselves, by importing the script.
+
+    Attributes:
+        reason: The error for a call that needs the variable, if the import has not set it.
+    """
+
+    reason: str
 
 
 class WarningFilter(NamedTuple):
@@ -111,10 +179,14 @@ class WorkspaceSettings(NamedTuple):
     Attributes:
         unlisted_directories: The entries of `sys.path` that an import must not list.
         withheld: Why the worker lacks each of these variables of the caller.
+        shared_directories: The directories that are not copies.
+        is_in_place: Whether there is no copy at all.
     """
 
     unlisted_directories: frozenset[str]
     withheld: dict[str, str]
+    shared_directories: tuple[str, ...]
+    is_in_place: bool
 
 
 class WorkerSettings(NamedTuple):
@@ -124,23 +196,29 @@ class WorkerSettings(NamedTuple):
         timeout: The time limit of one call, in seconds.
         batch_seconds_max: After this time, the remaining calls of a task are handed back.
         calls_per_process_max: After this many calls, a new process takes over.
-        setup: The statements of the main script that each process runs first.
+        startup: A pickled `Startup`.
         initializer: The call that each process runs next.
         dynamic: Whether calls may spawn more calls.
-        module_files: The caller's path of each own module in its working directory.
+        module_files: The caller's path of each own module.
         workspace: What the workspace lacks.
         pool_id: Differs between jobs that would have pools of their own.
+        function_name: Names the function of the first call.
+        has_memory_limit: Whether what other functions have cached could fail a call.
+        worker_number: For `multiprocessing.current_process`, if the task starts a process.
     """
 
     timeout: float | None
     batch_seconds_max: float | None
     calls_per_process_max: int | None
-    setup: tuple[WireCall, ...]
+    startup: Payload
     initializer: WireCall | None
     dynamic: bool
     module_files: dict[str, str]
     workspace: WorkspaceSettings
     pool_id: str
+    function_name: str
+    has_memory_limit: bool
+    worker_number: int
 
 
 class WireTask(NamedTuple):
@@ -155,7 +233,7 @@ class WarningRecord(NamedTuple):
 
     message: str
     # The module and name of its category and of the base classes.
-    categories: tuple[tuple[str, str], ...]
+    categories: Sequence[Sequence[str]]
     filename: str
     line: int
 
@@ -178,7 +256,36 @@ class MissedImport(NamedTuple):
     module: str
 
 
-Event = WarningRecord | LogRecord | MissedImport
+class StateDifference(NamedTuple):
+    """An attribute of one of the user's modules has another value than in the caller."""
+
+    name: str
+
+
+class WorkerIdentity(NamedTuple):
+    """A worker process.
+
+    Attributes:
+        token: Unique among all workers.
+        pid: Its `os.getpid`.
+        number: The number in the name of its `multiprocessing.current_process`.
+        sandbox: Equal for workers that have replaced each other on purpose.
+    """
+
+    token: str
+    pid: int
+    number: int
+    sandbox: str
+
+
+# What a call reports on standard error, as it happens.
+LiveEvent = WarningRecord | LogRecord
+LIVE_EVENT_TYPES: dict[str, type[LiveEvent]] = {
+    "warning": WarningRecord,
+    "log": LogRecord,
+}
+# What it reports with its outcome.
+Event = MissedImport | StateDifference
 
 
 class FileUsage(NamedTuple):
@@ -195,17 +302,26 @@ class CallOutcome(NamedTuple):
     """How a call ended.
 
     Attributes:
-        kind: ``"broken"`` means that the initializer raised, and ``"suspended"`` that
+        kind: ``"broken"`` means that the initializer raised, ``"not imported"`` that the
+            script did, and ``"suspended"`` that
             the call waits in a gather, so that a later generation has its outcome.
         payload: The return value or the exception.
         details: For a failed call, its traceback or the cause, and its arguments.
         seconds: The time spent on the call, without loading its definitions.
-        events: Its warnings and log records, in order.
+        events: What the worker has noticed during it.
         origin: Set if the call was suspended in an earlier generation.
         files: ``None`` if there is nothing to report.
     """
 
-    kind: Literal["returned", "raised", "crashed", "timed out", "broken", "suspended"]
+    kind: Literal[
+        "returned",
+        "raised",
+        "crashed",
+        "timed out",
+        "broken",
+        "not imported",
+        "suspended",
+    ]
     payload: Payload | None = None
     details: str = ""
     seconds: float = 0
@@ -220,13 +336,12 @@ class TaskReport(NamedTuple):
     Attributes:
         outcomes: One for each call that was not handed back, in order. Of the calls
             that the node scheduled, only those that have finished and have no parent.
-        log_bytes: The length of the tracebacks at the end of the task's standard error.
-            They are for `swarm logs`; the caller gets them with the exceptions.
-        other_events: The warnings and log records of the calls without an outcome.
+        workers: The processes that have run the calls.
+        other_events: The events of the calls without an outcome.
     """
 
     outcomes: list[CallOutcome]
-    log_bytes: int
+    workers: tuple[WorkerIdentity, ...]
     other_events: tuple[Event, ...] = ()
 
 
@@ -238,6 +353,22 @@ class FunctionWrapper:
         self.__name__ = function_name(function)
 
 
+class ChunkCall(FunctionWrapper):
+    """Calls a function on each of its arguments, like a task of `multiprocessing.Pool.map`.
+
+    Attributes:
+        unpacks: Whether each argument is a sequence of arguments, as for `starmap`.
+    """
+
+    def __init__(self, function: Callable[..., Any], *, unpacks: bool) -> None:
+        super().__init__(function)
+        self.unpacks = unpacks
+
+    def __call__(self, *items: Any) -> list[Any]:
+        apply: Any = itertools.starmap if self.unpacks else map
+        return list(apply(self.function, items))
+
+
 class PayloadUnpickler(pickle.Unpickler):
     """An unpickler whose subclasses can intercept how cloudpickle restores a class.
 
@@ -247,6 +378,17 @@ class PayloadUnpickler(pickle.Unpickler):
 
     def __init__(self, data: bytes | bytearray, buffers: Iterable[Any]) -> None:
         super().__init__(io.BytesIO(data), buffers=buffers)
+
+    def load(self) -> Any:
+        try:
+            return self.load_keeping_memo()
+        finally:
+            # It has functions that refer to this object, and the collector cannot see into it.
+            self.memo.clear()
+
+    def load_keeping_memo(self) -> Any:
+        """Unpickle the payload. A subclass may then read the memo."""
+        return super().load()
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -262,6 +404,31 @@ class PayloadUnpickler(pickle.Unpickler):
 def reference(key: int) -> Any:
     """Stand in for an object in another payload of the call. The worker replaces this."""
     raise pickle.UnpicklingError("only a worker can unpickle a call")
+
+
+def script_namespace() -> dict[str, Any]:
+    """Return the global variables of the script that this worker has imported."""
+    return vars(sys.modules[SCRIPT_MODULE])
+
+
+def script_definition(qualified_name: str) -> Any:
+    """Return a function or class of that script. The worker replaces this."""
+    raise pickle.UnpicklingError("only a worker can unpickle a call")
+
+
+def encode_live_event(event: LiveEvent) -> bytes:
+    """Return the line of standard error that reports an event."""
+    [kind] = (name for name, it in LIVE_EVENT_TYPES.items() if it is type(event))
+    return b"\x1e%s\n" % json.dumps({"swarm": kind, **event._asdict()}).encode()
+
+
+def decode_live_event(line: bytes) -> LiveEvent | None:
+    """Read such a line. Returns ``None`` if it was truncated, or mixed with other output."""
+    try:
+        fields = json.loads(line[1:])
+        return LIVE_EVENT_TYPES[fields.pop("swarm")](**fields)
+    except (KeyError, TypeError, ValueError):
+        return None
 
 
 def rebuild_exception(

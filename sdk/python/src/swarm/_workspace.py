@@ -59,6 +59,8 @@ class DeliveryResult:
     has_miss: bool = False
     # Whether later jobs get the missed files, so that another attempt may succeed.
     is_resolved: bool = False
+    # Whether the import of the script could have had the same problem.
+    may_be_from_import: bool = False
 
 
 @dataclass(frozen=True)
@@ -164,7 +166,12 @@ def capture(
         attachments[BLOB_LIST_NAME] = "\n".join(key.pop("blobs"))
         key["blob_list"] = BLOB_LIST_NAME
     unlisted = frozenset(map(decode, response["partial_search_directories"]))
-    settings = _wire.WorkspaceSettings(unlisted, response["withheld"])
+    shared = as_strings(options.folders)
+    if options.in_place:
+        shared += (decode(inherited.working_directory),)
+    settings = _wire.WorkspaceSettings(
+        unlisted, response["withheld"], shared, options.in_place
+    )
     return CapturedWorkspace(key, attachments, settings)
 
 
@@ -219,7 +226,10 @@ def deliver(
     if hint := describe_remedy(first["remedy"]) or HINTS.get(first["kind"]):
         lines.append(f"hint: {hint}")
     return DeliveryResult(
-        WorkspaceError("\n".join(lines)), has_miss, is_resolved="resolved" in kinds
+        WorkspaceError("\n".join(lines)),
+        has_miss,
+        is_resolved="resolved" in kinds,
+        may_be_from_import=has_miss or "violation" in kinds,
     )
 
 

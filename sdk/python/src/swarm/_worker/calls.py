@@ -22,20 +22,34 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from .. import _wire
+from .. import _settings, _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
-from .files import WorkspaceObserver, has_open_file
+from .files import WorkspaceObserver, flush_streams, has_open_file
+from .identity import become_worker, refuse_breakpoint
+from .import_effects import (
+    OpenFile,
+    WriteGuard,
+    discarded_output,
+    flush_open_files,
+    reopen_replaced,
+)
 from .loading import CallLoader, LoadedCall
+from .module_check import ModuleChecker
 from .replay import Replay
 from .scheduling import Fork, ScheduledCall
+from .script import ImportedScript, StaleProcessError
 from .task import TaskDirectory
 
 WORKER_DIRECTORY = os.path.dirname(os.path.dirname(__file__))
 # The description of a call shows arguments of these types, and others only if they are small.
 ABBREVIATED_TYPES = (str, float, bool, list, tuple, type(None))
+FORMATTED_ARGUMENTS_MAX = 8
 FORMATTED_ITEMS_MAX = 100
 FORMATTED_NUMBER_BYTES_MAX = 100
+
+# What `huggingface_hub` raises if a file is neither cached nor downloadable.
+DOWNLOAD_ERRORS = ("LocalEntryNotFoundError", "OfflineModeIsEnabled")
 
 
 class RunRequest(NamedTuple):
@@ -44,6 +58,17 @@ class RunRequest(NamedTuple):
     directory: Path
     indexes: range
     budget: float
+
+
+class ImportRequest(NamedTuple):
+    """Asks a new process to import the script. `can_revert` if the node then resets its files."""
+
+    directory: Path
+    can_revert: bool
+
+
+class ImportFinished(NamedTuple):
+    """The import has ended. If it has failed, so does each call."""
 
 
 class CallStarted(NamedTuple):
@@ -64,12 +89,14 @@ class RequestFinished(NamedTuple):
     """No more calls of a request will start.
 
     Attributes:
-        has_open_file: Whether a file may lack data until the process exits.
+        must_exit: Whether a file may lack data until the process exits.
         has_changed_environment: Whether calls have changed the directory or a variable.
+        is_stale: Whether the remaining calls need a new process.
     """
 
-    has_open_file: bool
+    must_exit: bool
     has_changed_environment: bool
+    is_stale: bool
 
 
 @dataclass
@@ -128,12 +155,21 @@ current: RunningCall | None = None
 class CallRunner:
     """Keeps the state that the calls of one process share."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, worker_number: int) -> None:
+        become_worker(worker_number)
+        if os.environ.get("PYTHONBREAKPOINT") != "0":
+            sys.breakpointhook = refuse_breakpoint
         self.connection = connection
-        self.context = InheritedContext()
+        self.modules = ModuleChecker()
+        self.context = InheritedContext(self.modules.record_import)
         self.workspace = WorkspaceObserver()
         self.loader = CallLoader()
-        self.setup_outcomes: dict[_wire.Payload | None, _wire.CallOutcome] = {}
+        self.startup_payload: _wire.Payload | None = None
+        self.library_settings: dict[str, bytes] = {}
+        self.pending_settings: dict[str, bytes] = {}
+        self.pool_id: str | None = None
+        self.import_failure: _wire.CallOutcome | None = None
+        self.files_of_import: list[OpenFile] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
         self.pid = os.getpid()
 
@@ -142,35 +178,84 @@ class CallRunner:
         faulthandler.enable()
         while True:
             try:
-                request: RunRequest = self.connection.recv()
+                request: ImportRequest | RunRequest = self.connection.recv()
             except EOFError:
                 return
             task = TaskDirectory(request.directory)
-            self.context.set_module_files(task.settings.module_files)
-            self.workspace.apply(task.settings.workspace)
-            seconds = 0.0
+            self.adopt_settings(task)
+            if isinstance(request, ImportRequest):
+                self.import_script(task, can_revert=request.can_revert)
+                self.connection.send(ImportFinished())
+            else:
+                self.connection.send(self.run_calls(task, request))
+
+    def adopt_settings(self, task: TaskDirectory) -> None:
+        settings = task.settings
+        self.context.set_module_files(settings.module_files)
+        self.workspace.apply(settings.workspace)
+        if settings.startup != self.startup_payload:
+            self.startup_payload = settings.startup
+            startup = task.read_startup()
+            self.modules.expect(startup.module_digests)
+            if startup.library_settings != self.library_settings:
+                self.library_settings = self.pending_settings = startup.library_settings
+        if settings.pool_id != self.pool_id:
+            self.pool_id = settings.pool_id
+            self.loader.begin_pool()
+
+    def import_script(self, task: TaskDirectory, *, can_revert: bool) -> None:
+        """Run the top level of the caller's script, whatever it raises."""
+        script = task.read_startup().script
+        assert script
+        self.loader.script = ImportedScript(script)
+        self.context.apply((task.root_call or task.calls[0]).context)
+        shared_directories = task.settings.workspace.shared_directories
+        try:
+            with (
+                discarded_output(),
+                self.context.importing_script(),
+                self.workspace.importing_script(),
+                WriteGuard(shared_directories, can_revert=can_revert),
+            ):
+                self.loader.script.execute()
+        except BaseException as error:
+            payload = task.embed_own_blobs(serialize_exception(error, task))
+            self.import_failure = _wire.CallOutcome(
+                "not imported",
+                payload,
+                f"{format_traceback(error)}during the import of `{script.path}`",
+                events=self.context.take_events(),
+            )
+        if os.getpid() != self.pid:
+            os._exit(0)
+        self.files_of_import = flush_open_files()
+
+    def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:
+        reopen_replaced(self.files_of_import)
+        self.files_of_import = []
+        seconds = 0.0
+        is_stale = False
+        try:
             for index in request.indexes:
                 finished = self.initialize(task) or self.run_at(task, index)
                 self.connection.send(finished)
                 seconds += finished.outcome.seconds
                 if seconds >= request.budget:
                     break
-            self.connection.send(
-                RequestFinished(
-                    has_open_file(), self.workspace.has_changed_environment()
-                )
-            )
+        except StaleProcessError:
+            is_stale = True
+        return RequestFinished(
+            must_exit=self.workspace.exit_handlers.has_any or has_open_file(),
+            has_changed_environment=self.workspace.has_changed_environment(),
+            is_stale=is_stale,
+        )
 
     def initialize(self, task: TaskDirectory) -> CallFinished | None:
         """Prepare this process for its first call. Returns the result if that has failed."""
-        for statement in task.settings.setup:
-            key = statement.definitions and statement.definitions.payload
-            if key not in self.setup_outcomes:
-                self.setup_outcomes[key] = self.prepare(task, statement)
-            if self.setup_outcomes[key].kind != "returned":
-                return CallFinished(self.setup_outcomes[key])
+        if self.import_failure:
+            return CallFinished(self.import_failure)
         if task.settings.initializer and not self.initializer_outcome:
-            with self.loader.initializing():
+            with self.loader.initializing(), self.modules.initializing():
                 self.initializer_outcome = self.prepare(task, task.settings.initializer)
         if self.initializer_outcome and self.initializer_outcome.kind != "returned":
             return CallFinished(self.initializer_outcome._replace(kind="broken"))
@@ -178,7 +263,7 @@ class CallRunner:
 
     def prepare(self, task: TaskDirectory, call: _wire.WireCall) -> _wire.CallOutcome:
         outcome = self.run(task, call, is_initializer=True).outcome
-        # The first call reports the warnings and log records.
+        # The first call reports the events.
         self.context.events += outcome.events
         return outcome
 
@@ -212,9 +297,12 @@ class CallRunner:
             self.context.apply(call.context)
             with self.workspace.checking_variables():
                 with keep_warning_filters():
+                    _settings.write_all(self.pending_settings)
+                    self.pending_settings = {}
                     loaded = self.loader.load(task, call)
                 description = describe(loaded)
                 if not is_initializer:
+                    self.modules.begin_call()
                     self.connection.send(CallStarted(description))
                 # Imports happen only once, so they would distort the estimate for later calls.
                 started_at = time.monotonic()
@@ -224,9 +312,12 @@ class CallRunner:
                     value = loaded.function(*loaded.args, **loaded.kwargs)
                     payload = serialize_result(None if is_initializer else value, task)
                     outcome = _wire.CallOutcome("returned", payload)
-        except BaseException as error:
+        except StaleProcessError:
+            raise
+        except BaseException as raised:
             # Even `SystemExit` must not stop the other calls.
             running.spawned.clear()
+            error = self.loader.script.explain(raised) if self.loader.script else raised
             details = f"{format_traceback(error)}during {description}"
             outcome = _wire.CallOutcome(
                 "raised", serialize_exception(error, task), details
@@ -241,9 +332,18 @@ class CallRunner:
         # The initializer's files are reported with those of the first call.
         files = None if is_initializer else self.workspace.take_usage(value)
         events = self.context.take_events()
+        if not is_initializer:
+            events += tuple(map(_wire.StateDifference, self.take_differences()))
         outcome = outcome._replace(seconds=seconds, events=events, files=files)
         fork = running.replay.fork if running.replay else None
         return CallFinished(outcome, running.spawned, fork)
+
+    def take_differences(self) -> list[str]:
+        """Return the variables that were found to have other values than in the caller."""
+        script = self.loader.script
+        return self.modules.take_differences() + (
+            script.take_differences() if script else []
+        )
 
 
 class ArgumentFormatter(reprlib.Repr):
@@ -273,10 +373,15 @@ argument_formatter = ArgumentFormatter()
 
 def describe(call: LoadedCall) -> str:
     """Return an expression for a call, with abbreviated arguments."""
-    arguments = [argument_formatter.repr(value) for value in call.args]
+    arguments = list(map(argument_formatter.repr, call.args[:FORMATTED_ARGUMENTS_MAX]))
+    if len(call.args) > FORMATTED_ARGUMENTS_MAX:
+        arguments.append("...")
+    function_name = _wire.function_name(call.function)
+    if isinstance(call.function, _wire.ChunkCall):
+        return f"the calls of `{function_name}` on {', '.join(arguments)}"
     for name, value in call.kwargs.items():
         arguments.append(f"{name}={argument_formatter.repr(value)}")
-    return f"the call `{_wire.function_name(call.function)}({', '.join(arguments)})`"
+    return f"the call `{function_name}({', '.join(arguments)})`"
 
 
 def serialize(value: Any, task: TaskDirectory) -> _wire.Payload:
@@ -351,11 +456,22 @@ def format_traceback(error: BaseException) -> str:
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename.startswith(WORKER_DIRECTORY):
         frames = frames.tb_next
-    return "".join(traceback.format_exception(type(error), error, frames))
+    text = "".join(traceback.format_exception(type(error), error, frames))
+    if model := find_unsent_model(error):
+        text += f"{_wire.UNSENT_MODEL_PREFIX}{model}\n"
+    return text
 
 
-def flush_streams() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        # A call may have closed or replaced it.
-        with contextlib.suppress(Exception):
-            stream.flush()
+def find_unsent_model(error: BaseException) -> str | None:
+    """Return the model that a Hugging Face library has tried to download, if that was the cause."""
+    causes: list[BaseException] = [error]
+    while (
+        cause := causes[-1].__cause__ or causes[-1].__context__
+    ) and cause not in causes:
+        causes.append(cause)
+    for cause in causes:
+        if type(cause).__name__ in DOWNLOAD_ERRORS:
+            for frame, _ in traceback.walk_tb(cause.__traceback__):
+                if isinstance(model := frame.f_locals.get("repo_id"), str):
+                    return model
+    return None

@@ -1,4 +1,4 @@
-"""Gives calls the caller's interpreter state, and collects their warnings and log records."""
+"""Gives calls the caller's interpreter state, and forwards their warnings and log records."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import logging
 import os
 import re
 import sys
+import threading
 import types
 import warnings
-from collections.abc import Iterator, Sequence
-from importlib.machinery import ModuleSpec, PathFinder
+from collections.abc import Callable, Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
 from .. import _wire
@@ -26,18 +27,23 @@ class InheritedContext:
     """Applies a `_wire.CallerContext` to this process.
 
     Attributes:
-        events: The warnings and log records that have not been reported yet.
+        events: What has not been reported yet.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_import: Callable[[types.ModuleType], None]) -> None:
+        """`on_import` gets each of the user's modules after it has been executed."""
         self.events: list[Event] = []
         self.current: _wire.CallerContext | None = None
         self.base_path = list(sys.path)
-        self.finder = OwnModuleFinder()
+        self.finder = OwnModuleFinder(on_import)
         sys.meta_path.insert(0, self.finder)
         sys.meta_path.append(MissedImportFinder(self.events))
         warnings.showwarning = self.record_warning
-        forward_logging(self.events)
+        self.writer = LiveEventWriter()
+        self.forwarder = LogForwarder(self.writer)
+        forward_logging(self.forwarder)
+        for stream in (sys.stdout, sys.stderr):
+            stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
 
     def apply(self, context: _wire.CallerContext | None) -> None:
         """Adopt a context. What calls have changed stays while the context is the same."""
@@ -54,6 +60,26 @@ class InheritedContext:
         levels = {name: logging.NOTSET for name, _ in previous.log_levels}
         for name, level in (levels | dict(context.log_levels)).items():
             logging.getLogger(name).setLevel(level)
+
+    @contextlib.contextmanager
+    def importing_script(self) -> Iterator[None]:
+        """Drop the warnings and log records of a block, and how it configures them.
+
+        The caller has run the same code, so it has those handlers and filters.
+        """
+        self.writer.is_muted = True
+        try:
+            with keep_warning_filters():
+                yield
+        finally:
+            self.writer.is_muted = False
+            for handler in set(logging.root.handlers) - {self.forwarder}:
+                self.forwarder.is_configured = True
+                logging.root.removeHandler(handler)
+                handler.close()
+            logging.root.addHandler(self.forwarder)
+            for name, level in self.current.log_levels if self.current else ():
+                logging.getLogger(name).setLevel(level)
 
     def take_events(self) -> tuple[Event, ...]:
         events = tuple(self.events)
@@ -74,9 +100,29 @@ class InheritedContext:
     ) -> None:
         categories = tuple(map(class_name, category.__mro__))
         filename = self.finder.original_path(filename)
-        self.events.append(
+        self.writer.write(
             _wire.WarningRecord(str(message), categories, filename, lineno)
         )
+
+
+class LiveEventWriter:
+    """Writes events to the task's standard error, even if a call redirects that."""
+
+    def __init__(self) -> None:
+        self.is_muted = False
+        self._descriptor = os.dup(2)
+        self._renew_lock()
+        # A fork has no thread that could release the lock.
+        os.register_at_fork(after_in_child=self._renew_lock)
+
+    def write(self, event: _wire.LiveEvent) -> None:
+        remaining = b"" if self.is_muted else _wire.encode_live_event(event)
+        with self._lock:
+            while remaining:
+                remaining = remaining[os.write(self._descriptor, remaining) :]
+
+    def _renew_lock(self) -> None:
+        self._lock = threading.RLock()
 
 
 class OwnModuleFinder:
@@ -85,8 +131,9 @@ class OwnModuleFinder:
     Code that looks for a file next to itself then finds it in the workspace.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_import: Callable[[types.ModuleType], None]) -> None:
         self.module_files: dict[str, str] = {}
+        self.on_import = on_import
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: object = None
@@ -96,16 +143,28 @@ class OwnModuleFinder:
         spec = PathFinder.find_spec(name, path or [_wire.OWN_MODULES_DIRECTORY])
         if not spec or not (spec.origin or "").endswith(".py"):
             return None
+        spec.loader = OwnModuleLoader(name, spec.origin or "")
+        spec.loader.on_import = self.on_import
         spec.origin = self.original_path(spec.origin or "")
         return spec
 
     def original_path(self, path: str) -> str:
-        """Return the caller's path of a file, if it is a copy from the working directory."""
+        """Return the caller's path of a file, if it belongs to one of the user's modules."""
         if not path.startswith(f"{_wire.OWN_MODULES_DIRECTORY}/"):
             return path
         top, *rest = os.path.relpath(path, _wire.OWN_MODULES_DIRECTORY).split("/")
         location = self.module_files.get(top.removesuffix(".py"))
         return os.path.join(location, *rest) if location else path
+
+
+class OwnModuleLoader(SourceFileLoader):
+    """Reports a module once it has been executed."""
+
+    on_import: Callable[[types.ModuleType], None]
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        super().exec_module(module)
+        self.on_import(module)
 
 
 class MissedImportFinder:
@@ -159,11 +218,16 @@ class NamedCategory(type):
 
 
 class LogForwarder(logging.Handler):
-    """A handler of the root logger that adds each record to a list of events."""
+    """A handler of the root logger that sends each record to the caller.
 
-    def __init__(self, events: list[Event]) -> None:
+    Attributes:
+        is_configured: Whether it stands for the handlers that the script's top level adds.
+    """
+
+    def __init__(self, writer: LiveEventWriter) -> None:
         super().__init__()
-        self.events = events
+        self.writer = writer
+        self.is_configured = False
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -177,20 +241,22 @@ class LogForwarder(logging.Handler):
         except Exception:
             self.handleError(record)
             return
-        fields["msg"] = fields.pop("message")
-        self.events.append(_wire.LogRecord(fields, has_own_handler(record.name)))
+        # The message comes first, for those who read `swarm logs`.
+        del fields["msg"]
+        fields = {"msg": fields.pop("message"), **fields}
+        self.writer.write(_wire.LogRecord(fields, has_own_handler(record.name)))
 
 
-def forward_logging(events: list[Event]) -> None:
+def forward_logging(forwarder: LogForwarder) -> None:
     """Send log records to the caller, until a call configures logging itself."""
-    forwarder = LogForwarder(events)
     logging.root.addHandler(forwarder)
     basic_config = logging.basicConfig
 
     # It does nothing while the root logger has a handler.
     @functools.wraps(basic_config)
     def configure(**kwargs: Any) -> None:
-        logging.root.removeHandler(forwarder)
+        if not forwarder.is_configured:
+            logging.root.removeHandler(forwarder)
         basic_config(**kwargs)
 
     logging.basicConfig = configure

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import fcntl
+import functools
 import logging
+import multiprocessing.util
 import os
 import stat
 import sys
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from .. import _paths, _wire
@@ -26,6 +29,7 @@ class WorkspaceObserver:
         self._environment = guard_environment()
         self._hidden: frozenset[str] = frozenset()
         self._working_directory = os.getcwd()
+        self.exit_handlers = ExitHandlers()
 
     def apply(self, settings: _wire.WorkspaceSettings) -> None:
         """Adopt the settings of the next task."""
@@ -41,6 +45,21 @@ class WorkspaceObserver:
         finally:
             if error := self._environment.read_error:
                 raise error
+
+    @contextlib.contextmanager
+    def importing_script(self) -> Iterator[None]:
+        """Undo what a block does to the working directory, and ignore its exit handlers.
+
+        The caller's directory and variables already have the effects of its top level.
+        """
+        self.exit_handlers.is_ignoring = True
+        try:
+            with self.checking_variables():
+                yield
+        finally:
+            self.exit_handlers.is_ignoring = False
+            self._environment.is_changed_by_user = False
+            os.chdir(self._working_directory)
 
     def take_usage(self, value: object) -> _wire.FileUsage | None:
         """Describe the call that has just returned `value`, or raised."""
@@ -63,6 +82,44 @@ class WorkspaceObserver:
             finders.pop(entry, None)
         finders.update(dict.fromkeys(directories, EmptyDirectoryFinder()))
         self._hidden = directories
+
+
+class ExitHandlers:
+    """Notices the functions that the user's code wants to run when this process exits.
+
+    Attributes:
+        has_any: Whether there is one. It may write results.
+        is_ignoring: Whether new ones are dropped.
+    """
+
+    def __init__(self) -> None:
+        self.has_any = False
+        self.is_ignoring = False
+        register: Any = atexit.register
+        finalizer: Any = multiprocessing.util.Finalize
+        create_finalizer = finalizer.__init__
+
+        @functools.wraps(register)
+        def register_handler(
+            function: Callable[..., Any], /, *args: Any, **kwargs: Any
+        ) -> Any:
+            return register(function, *args, **kwargs) if self._accept() else function
+
+        @functools.wraps(create_finalizer)
+        def create_handler(instance: Any, *args: Any, **kwargs: Any) -> None:
+            create_finalizer(instance, *args, **kwargs)
+            priority, _ = instance._key
+            if priority is not None and not self._accept():
+                instance.cancel()
+
+        atexit.register = register_handler
+        finalizer.__init__ = create_handler
+
+    def _accept(self) -> bool:
+        if not is_used_by_user():
+            return True
+        self.has_any |= not self.is_ignoring
+        return not self.is_ignoring
 
 
 class EmptyDirectoryFinder:
@@ -110,9 +167,13 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
 
 def has_open_file() -> bool:
     """Return whether this process has a file open for writing that may be a result."""
-    descriptors = {int(it) for it in os.listdir("/proc/self/fd")} - {0, 1, 2}
-    writable = set(filter(is_writable_file, descriptors))
+    writable = writable_descriptors()
     return bool(writable and writable - log_descriptors())
+
+
+def writable_descriptors() -> set[int]:
+    descriptors = {int(it) for it in os.listdir("/proc/self/fd")} - {0, 1, 2}
+    return set(filter(is_writable_file, descriptors))
 
 
 def is_writable_file(descriptor: int) -> bool:
@@ -146,9 +207,9 @@ def guard_environment() -> GuardedEnvironment:
 
 
 def is_used_by_user() -> bool:
-    """Return whether the user's code is reading or changing a variable.
+    """Return whether the user's code has called into this module.
 
-    Libraries probe for many, such as `DISPLAY`, and work without them.
+    Libraries probe for many variables, such as `DISPLAY`, and work without them.
     """
     frame: types.FrameType | None = sys._getframe()
     while frame and frame.f_globals.get("__name__") in (
@@ -163,3 +224,10 @@ def is_used_by_user() -> bool:
         "<frozen",
     )
     return bool(frame and not frame.f_code.co_filename.startswith(library_directories))
+
+
+def flush_streams() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        # A call may have closed or replaced it.
+        with contextlib.suppress(Exception):
+            stream.flush()

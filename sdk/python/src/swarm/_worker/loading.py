@@ -11,6 +11,8 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
+import gc
+import mmap
 import sys
 import types
 from collections.abc import Callable, Iterator
@@ -18,11 +20,16 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from .. import _wire
+from .._canonical import CACHED_FUNCTION
+from .script import ImportedScript, SentVariable
 from .task import TaskDirectory
 
 # The number of sets of definitions that a process keeps, with whatever they have cached.
 LOADED_DEFINITIONS_MAX = 16
-DEFINITION_TYPES = (types.FunctionType, type, type(functools.cache(abs)))
+# Superseded definitions are collected at once if the process has grown by this much. That
+# takes longer than many calls.
+COLLECTED_BYTES_MIN = 8 << 20
+DEFINITION_TYPES = (types.FunctionType, type, CACHED_FUNCTION)
 
 
 class LoadedCall(NamedTuple):
@@ -42,11 +49,14 @@ class LoadedDefinitions:
         members: All functions and classes among them and inside them, in the same order in
             every process. The key of a member is the complement of its index.
         classes: All classes among them and inside them.
+        variables: Their variables in the imported script.
         effects: What unpickling did to objects that other definitions share: classes, and
             the namespace of the initializer. This is repeated after those have been used.
     """
 
     generation: int = 0
+    function_name: str = ""
+    variables: list[SentVariable] = field(default_factory=list)
     objects: list[Any] = field(default_factory=list)
     members: list[Any] = field(default_factory=list)
     classes: set[type] = field(default_factory=set)
@@ -63,6 +73,7 @@ class CallLoader:
 
     Attributes:
         active: The definitions whose effects are in place.
+        script: The caller's script, if this process has imported it.
         namespace: If there is an initializer, the globals of all functions of `__main__`.
         pinned_names: The global variables that the initializer uses.
         pinned_classes: The classes that it uses.
@@ -73,6 +84,8 @@ class CallLoader:
             tuple[str, _wire.Payload], LoadedDefinitions
         ] = collections.OrderedDict()
         self.active: LoadedDefinitions | None = None
+        self.script: ImportedScript | None = None
+        self.collected_at_bytes = resident_bytes()
         self.namespace: dict[str, Any] | None = None
         self.pinned_names: set[str] = set()
         self.pinned_classes: set[type] = set()
@@ -83,9 +96,16 @@ class CallLoader:
         """Make later calls see what is loaded and assigned in this block."""
         self.namespace = {}
         self.restored_classes = set()
-        yield
+        with self.script.initializing() if self.script else contextlib.nullcontext():
+            yield
         self.pinned_names = set(self.namespace)
         self.pinned_classes, self.restored_classes = self.restored_classes, None
+
+    def begin_pool(self) -> None:
+        """Note that the following calls must not see the variables of earlier ones."""
+        if self.script:
+            self.script.begin_pool()
+            self.active = None
 
     def load(self, task: TaskDirectory, call: _wire.WireCall) -> LoadedCall:
         """Unpickle a call."""
@@ -99,8 +119,8 @@ class CallLoader:
         """Return the key of each of a call's definitions by its id, if they are loaded."""
         if not call.definitions:
             return {}
-        scope, _, _, payload = call.definitions
-        return self.cache.get((scope, payload), LoadedDefinitions()).keys_by_id
+        key = (call.definitions.scope, call.definitions.payload)
+        return self.cache.get(key, LoadedDefinitions()).keys_by_id
 
     def activate(
         self, references: References, definitions: _wire.Definitions
@@ -114,18 +134,36 @@ class CallLoader:
                 for effect in loaded.effects:
                     effect()
         else:
+            earlier_variables = loaded.variables if loaded else []
             self.cache.pop(key, None)
-            loaded = LoadedDefinitions(definitions.generation)
+            loaded = LoadedDefinitions(
+                definitions.generation, definitions.function_name
+            )
             self.active = None
+            if not references.task.settings.dynamic:
+                self.drop_superseded(definitions.function_name)
             unpickler = CallUnpickler(references, definitions.payload, loaded)
-            loaded.objects = unpickler.load()
-            if references.task.settings.dynamic:
-                loaded.members = unpickler.list_definitions()
+            loaded.objects, variables = unpickler.load()
+            if self.script:
+                loaded.variables = self.script.prepare(variables, earlier_variables)
             self.cache[key] = loaded
             if len(self.cache) > LOADED_DEFINITIONS_MAX:
                 self.cache.popitem(last=False)
+        if self.script and loaded is not self.active:
+            self.script.assign(loaded.variables)
         self.active = loaded
         return loaded
+
+    def drop_superseded(self, function_name: str) -> None:
+        """Free the earlier versions of a function, with whatever they have cached."""
+        keys = [
+            key for key, it in self.cache.items() if it.function_name == function_name
+        ]
+        for key in keys:
+            del self.cache[key]
+        if keys and resident_bytes() > self.collected_at_bytes + COLLECTED_BYTES_MIN:
+            gc.collect()
+            self.collected_at_bytes = resident_bytes()
 
 
 class References:
@@ -170,10 +208,13 @@ class CallUnpickler(_wire.PayloadUnpickler):
         self.loader = references.loader
         self.definitions = definitions
 
-    def list_definitions(self) -> list[Any]:
-        """Return the functions and classes that have been unpickled, in that order."""
-        unpickled = self.memo.copy().values()
-        return [it for it in unpickled if issubclass(type(it), DEFINITION_TYPES)]
+    def load_keeping_memo(self) -> Any:
+        loaded = super().load_keeping_memo()
+        if self.definitions and self.references.task.settings.dynamic:
+            unpickled = self.memo.copy().values()
+            members = (it for it in unpickled if issubclass(type(it), DEFINITION_TYPES))
+            self.definitions.members = list(members)
+        return loaded
 
     def persistent_load(self, key: int) -> Any:
         return self.references.resolve(key)
@@ -182,6 +223,8 @@ class CallUnpickler(_wire.PayloadUnpickler):
         found = super().find_class(module, name)
         if found is _wire.reference:
             return self.references.resolve
+        if found is _wire.script_definition and self.loader.script:
+            return self.loader.script.find_definition
         if self.loader.namespace is not None and module.startswith("cloudpickle"):
             if name == "_make_function":
                 return functools.partial(make_function, found, self.loader.namespace)
@@ -224,6 +267,11 @@ class CallUnpickler(_wire.PayloadUnpickler):
             self.definitions.effects.append(effect)
         else:
             self.loader.active = None
+
+
+def resident_bytes() -> int:
+    with open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[1]) * mmap.PAGESIZE
 
 
 def make_function(

@@ -17,17 +17,30 @@ import site
 import sys
 import time
 import traceback
+import uuid
+from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import NoReturn
 
 from .. import _wire
-from .calls import CallFinished, CallRunner, CallStarted, RequestFinished, RunRequest
+from .._errors import import_hint
+from .calls import (
+    CallFinished,
+    CallRunner,
+    CallStarted,
+    ImportFinished,
+    ImportRequest,
+    RequestFinished,
+    RunRequest,
+)
 from .scheduling import fork_line, return_line
 from .task import TaskDirectory
 
 # The file descriptor on which the worker reports each task's exit status to the node.
 STATUS_FD = 3
+# The status that has the node revert the changes to files, and send the task again.
+RESET_STATUS = -1
 # How often the child's exit is checked. Its own children may keep its connection open.
 EXIT_POLL_SECONDS = 0.5
 # How long a child may take to run its exit handlers when it is retired.
@@ -37,13 +50,16 @@ CLOSE_TIMEOUT_SECONDS = 60
 # Spawned calls are grouped into tasks of about this duration.
 TARGET_TASK_SECONDS = 0.2
 
-ChildMessage = CallStarted | CallFinished | RequestFinished
+SANDBOX_ID = uuid.uuid4().hex
+
+ChildMessage = CallStarted | CallFinished | ImportFinished | RequestFinished
 
 
 class CallProcess:
     """A child process that runs calls, with the processes that they start."""
 
-    def __init__(self, private_fds: list[int]) -> None:
+    def __init__(self, private_fds: list[int], number: int | None) -> None:
+        """Start the child. Its `number` defaults to its process id."""
         self.connection, child_connection = Pipe()
         self.call_count = 0
         self.has_changed_environment = False
@@ -53,8 +69,11 @@ class CallProcess:
             self.connection.close()
             for fd in private_fds:
                 os.close(fd)
-            run_child(child_connection)
+            run_child(child_connection, number or os.getpid())
         child_connection.close()
+        self.identity = _wire.WorkerIdentity(
+            uuid.uuid4().hex, self.pid, number or self.pid, SANDBOX_ID
+        )
 
     def receive(self, deadline: float) -> ChildMessage:
         """Return the next message.
@@ -100,39 +119,97 @@ class Supervisor:
         self.private_fds = private_fds
         self.process: CallProcess | None = None
         self.pool_id = ""
+        self.function: object = None
+        self.used_number = 0
 
-    def run_task(self, path: Path) -> bool:
-        """Run a task's calls and write its outputs. Returns whether the task succeeded."""
+    def run_task(self, path: Path, reset_files: Callable[[], None]) -> bool:
+        """Run a task's calls and write its outputs. Returns whether the task succeeded.
+
+        `reset_files` has the node revert all changes so far. It works only once.
+        """
         task = TaskDirectory(path)
-        is_next_pool = task.settings.pool_id != self.pool_id
-        if is_next_pool and self.process and self.process.has_changed_environment:
-            self.retire_process(grace_seconds=0)
-        self.pool_id = task.settings.pool_id
+        self.retire_if_unsuitable(task)
         finished: list[CallFinished] = []
+        workers = set()
         budget = task.settings.batch_seconds_max or math.inf
+        can_reset = not task.settings.workspace.is_in_place
         while len(finished) < len(task.calls) and budget > 0:
+            if self.process and self.process.has_exited():
+                self.retire_process(grace_seconds=0)
+            if not self.process:
+                # The task that gets the other calls can revert the effects of the import.
+                if finished and task.settings.batch_seconds_max:
+                    break
+                is_first = can_reset and not finished
+                can_reset = False
+                if failure := self.start_process(
+                    task, reset_files if is_first else None
+                ):
+                    finished += [failure] * (len(task.calls) - len(finished))
+                    break
+            assert self.process
+            identity = self.process.identity
             results = self.run_calls(task, len(finished), budget)
             budget -= sum(result.outcome.seconds for result in results)
             finished += results
+            workers.update([identity] if results else [])
         outcomes = [result.outcome for result in finished]
         failures = [it for it in outcomes if it.kind not in ("returned", "suspended")]
         log = "".join(f"{it.details}\n" for it in failures).encode(errors="replace")
-        sys.stderr.buffer.write(log)
+        sys.stderr.buffer.write(log and _wire.TRACEBACKS_RECORD + log)
         sys.stderr.flush()
-        report = report_for_caller(task, outcomes, log_bytes=len(log))
+        report = report_for_caller(task, outcomes, tuple(workers))
         (path / _wire.RESULTS_FILE).write_bytes(pickle.dumps(report))
         write_spawned_tasks(path / "tasks.jsonl", finished)
         write_forks_and_returns(task, finished)
         # The node discards what a failed task spawned, including its successful calls' work.
         return task.settings.dynamic or not failures
 
+    def retire_if_unsuitable(self, task: TaskDirectory) -> None:
+        """Stop a process whose earlier pool could affect the calls of the next."""
+        settings = task.settings
+        definitions = task.calls[0].definitions if task.calls else None
+        function = (settings.function_name, definitions and definitions.payload)
+        if settings.pool_id != self.pool_id:
+            may_lack_memory = settings.has_memory_limit and function != self.function
+            if self.process and (
+                self.process.has_changed_environment or may_lack_memory
+            ):
+                self.retire_process(grace_seconds=0)
+            self.pool_id, self.function = settings.pool_id, function
+
+    def start_process(
+        self, task: TaskDirectory, reset_files: Callable[[], None] | None
+    ) -> CallFinished | None:
+        """Start a child, and have it import the script. Returns the calls' result if it dies."""
+        number = task.settings.worker_number
+        # The tasks of a dynamic job all have the same settings.
+        is_unique = number != self.used_number and not task.settings.dynamic
+        self.used_number = number
+        process = self.process = CallProcess(
+            self.private_fds, number if is_unique else None
+        )
+        if not (script := task.read_startup().script):
+            return None
+        failure = None
+        try:
+            process.connection.send(ImportRequest(task.path, reset_files is not None))
+            process.receive(deadline=math.inf)
+        except (EOFError, OSError):
+            exit_code = self.retire_process(EXIT_TIMEOUT_SECONDS)
+            failure = crashed(
+                "the import of the script", exit_code, import_hint(script.path)
+            )
+        if reset_files:
+            reset_files()
+        return failure
+
     def run_calls(
         self, task: TaskDirectory, start: int, budget: float
     ) -> list[CallFinished]:
         """Run calls from `start` on, until the budget in seconds or the child is used up."""
-        if self.process and self.process.has_exited():
-            self.retire_process(grace_seconds=0)
-        process = self.process = self.process or CallProcess(self.private_fds)
+        process = self.process
+        assert process
         timeout = task.settings.timeout
         calls_max = task.settings.calls_per_process_max or sys.maxsize
         stop = min(len(task.calls), start + calls_max - process.call_count)
@@ -145,7 +222,7 @@ class Supervisor:
                 if isinstance(message, CallStarted):
                     description = message.description
                     deadline = time.monotonic() + (timeout or math.inf)
-                else:
+                elif isinstance(message, CallFinished):
                     results.append(message)
                     description, deadline = "the call", math.inf
         except TimeoutError:
@@ -160,11 +237,11 @@ class Supervisor:
             )
         process.call_count += len(results)
         process.has_changed_environment = message.has_changed_environment
-        if message.has_open_file:
+        if message.must_exit:
             # The node collects the task's files next, and never sees a later write.
             if self.retire_process(CLOSE_TIMEOUT_SECONDS) != 0:
                 return [left_file_open()] * len(results)
-        elif process.call_count >= calls_max:
+        elif message.is_stale or process.call_count >= calls_max:
             self.retire_process(EXIT_TIMEOUT_SECONDS)
         return results
 
@@ -185,23 +262,30 @@ def main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.close(STATUS_FD)
     supervisor = Supervisor([task_fd, status_fd])
-    for line in os.fdopen(task_fd, closefd=False):
-        succeeded = supervisor.run_task(Path(line.strip()))
+    lines = os.fdopen(task_fd, closefd=False)
+
+    def reset_files() -> None:
+        os.write(status_fd, b"%d\n" % RESET_STATUS)
+        if not lines.readline():
+            sys.exit()
+
+    for line in lines:
+        succeeded = supervisor.run_task(Path(line.strip()), reset_files)
         os.write(status_fd, b"0\n" if succeeded else b"1\n")
 
 
-def run_child(connection: Connection) -> NoReturn:
+def run_child(connection: Connection, number: int) -> NoReturn:
     """Serve the supervisor in a forked process, and exit normally, with flushes and handlers."""
     try:
         os.setpgid(0, 0)
-        CallRunner(connection).serve()
+        CallRunner(connection, number).serve()
     except BaseException:
         traceback.print_exc()
         os._exit(1)
     sys.exit(0)
 
 
-def crashed(description: str, exit_code: int) -> CallFinished:
+def crashed(description: str, exit_code: int, advice: str = "") -> CallFinished:
     if exit_code >= 0:
         cause = f"exited with code {exit_code}"
         hint = "raise an exception instead of calling `os._exit`"
@@ -210,14 +294,14 @@ def crashed(description: str, exit_code: int) -> CallFinished:
         hint = "run the call on this machine to debug it"
         if exit_code == -signal.SIGKILL:
             hint = 'if it ran out of memory, allow more, as in `memory="8GiB"`'
-    details = f"the worker process {cause} during {description}\nhint: {hint}"
-    return CallFinished(_wire.CallOutcome("crashed", details=details))
+    details = f"the worker process {cause} during {description}\nhint: {hint}\n{advice}"
+    return CallFinished(_wire.CallOutcome("crashed", details=details.rstrip()))
 
 
 def left_file_open() -> CallFinished:
     details = (
-        "the worker process had a file open for writing, and did not exit normally "
-        f"within {CLOSE_TIMEOUT_SECONDS} s, so the file may be incomplete\n"
+        "the worker process had a file open for writing or an exit handler, and did not exit normally "
+        f"within {CLOSE_TIMEOUT_SECONDS} s, so its files may be incomplete\n"
         "hint: close files before the call returns"
     )
     return CallFinished(_wire.CallOutcome("crashed", details=details))
@@ -232,11 +316,13 @@ def timed_out(description: str, seconds: float) -> CallFinished:
 
 
 def report_for_caller(
-    task: TaskDirectory, outcomes: list[_wire.CallOutcome], log_bytes: int
+    task: TaskDirectory,
+    outcomes: list[_wire.CallOutcome],
+    workers: tuple[_wire.WorkerIdentity, ...],
 ) -> _wire.TaskReport:
     """Leave out the outcomes that go to a parent, and those of parents that wait again."""
     if not task.scheduled:
-        return _wire.TaskReport(outcomes, log_bytes)
+        return _wire.TaskReport(outcomes, workers)
     resumed = []
     other_events: list[_wire.Event] = []
     for scheduled, outcome in zip(task.scheduled, outcomes, strict=True):
@@ -244,7 +330,7 @@ def report_for_caller(
             resumed.append(outcome._replace(origin=scheduled.origin))
         else:
             other_events += outcome.events
-    return _wire.TaskReport(resumed, log_bytes, tuple(other_events))
+    return _wire.TaskReport(resumed, workers, tuple(other_events))
 
 
 def write_forks_and_returns(task: TaskDirectory, finished: list[CallFinished]) -> None:

@@ -6,6 +6,7 @@ import base64
 import mmap
 import pickle
 import weakref
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +60,12 @@ class TaskDirectory:
     def read(self, part: _wire.Part) -> bytes:
         """Return the content of a part."""
         return part if isinstance(part, bytes) else self.find_blob(part).read_bytes()
+
+    def read_startup(self) -> _wire.Startup:
+        """Return what a process does before its first call."""
+        data = zlib.decompress(self.read(self.settings.startup.data))
+        startup: _wire.Startup = pickle.loads(data)
+        return startup
 
     def map(self, part: _wire.Part) -> bytearray | mmap.mmap:
         """Return a writable view of a part, whose changes no other call sees."""

@@ -1,0 +1,119 @@
+"""Summarizes the public attributes of the user's modules, to compare them between processes.
+
+A program that was written for `fork` may assign to them at any time, but workers have only
+what the import assigns. No user code runs here, and the cost of each attribute is bounded.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import pathlib
+import sys
+import types
+from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import Any
+
+# The digests of a module's attributes, by their names.
+ModuleDigests = dict[str, bytes]
+
+# Of a container with more objects, or of deeper ones, only the length counts.
+OBJECTS_MAX = 10_000
+DEPTH_MAX = 6
+# Of a string or an array, only the length and this many bytes count.
+CONTENT_BYTES_MAX = 1 << 20
+DIGEST_BYTES = 6
+SCALAR_TYPES = (bool, complex, float, range, types.NoneType)
+RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
+
+
+def imported_modules(
+    packages: Container[str],
+) -> Iterator[tuple[str, types.ModuleType]]:
+    """Yield the imported modules that are, or are inside, these top-level modules."""
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] in packages and type(module) is types.ModuleType:
+            yield name, module
+
+
+def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleDigests:
+    """Return the digests of a module's attributes. `packages` are the user's modules."""
+    digests = {}
+    for name, value in public_data(vars(module)):
+        if not issubclass(type(value), type):
+            digests[name] = digest(value, packages)
+        elif (value.__module__, value.__name__) == (module.__name__, name):
+            for inner_name, inner in public_data(vars(value)):
+                digests[f"{name}.{inner_name}"] = digest(inner, packages)
+        elif value.__name__ != name:
+            digests[name] = digest(value, packages)
+    return digests
+
+
+def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the public attributes, except submodules and functions under their own names."""
+    for name, value in list(attributes.items()):
+        kind = type(value)
+        is_definition = kind is types.FunctionType and value.__name__ == name
+        is_public = type(name) is str and not name.startswith("_")
+        if is_public and not (is_definition or issubclass(kind, types.ModuleType)):
+            yield name, value
+
+
+def digest(
+    value: Any, packages: Container[str], objects_max: int = OBJECTS_MAX, depth: int = 0
+) -> bytes:
+    kind = type(value)
+    parts = [kind.__name__.encode(), own_content(value)]
+    children, is_ordered = find_children(value, packages)
+    parts.append(b"%d" % len(children))
+    if 0 < len(children) <= objects_max and depth < DEPTH_MAX:
+        share = objects_max // len(children)
+        digests = [digest(it, packages, share, depth + 1) for it in list(children)]
+        parts += digests if is_ordered else sorted(digests)
+    return hashlib.blake2b(b"\0".join(parts), digest_size=DIGEST_BYTES).digest()
+
+
+def own_content(value: Any) -> bytes:
+    """Return what identifies a plain value, apart from the objects that it contains."""
+    kind = type(value)
+    if kind is int:
+        return b"%x" % value
+    if kind in (str, bytes):
+        return ascii((len(value), value[:CONTENT_BYTES_MAX])).encode()
+    if kind in SCALAR_TYPES or issubclass(kind, pathlib.PurePath):
+        return ascii(value).encode()
+    if issubclass(kind, enum.Enum):
+        return ascii(value._name_).encode()
+    if issubclass(kind, (type, types.FunctionType)):
+        return ascii(value.__qualname__).encode()
+    numpy = sys.modules.get("numpy")
+    if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.number)):
+        count = (
+            0 if value.dtype.hasobject else CONTENT_BYTES_MAX // (value.itemsize or 1)
+        )
+        return bytes(ascii(value.shape).encode() + value.flat[:count].tobytes())
+    return b""
+
+
+def find_children(value: Any, packages: Container[str]) -> tuple[Any, bool]:
+    """Return the objects inside a container or a record, and whether their order matters."""
+    kind = type(value)
+    if issubclass(kind, (list, tuple)):
+        return value, True
+    if issubclass(kind, (set, frozenset)):
+        return value, False
+    if issubclass(kind, dict):
+        return dict.items(value), False
+    package = str(kind.__module__).partition(".")[0]
+    if package in RECORD_MODULES or package in packages:
+        try:
+            return list(public_data(object.__getattribute__(value, "__dict__"))), False
+        except AttributeError:
+            pass
+    return (), True
+
+
+def differing_names(first: ModuleDigests, second: ModuleDigests) -> Iterable[str]:
+    """Return the attributes that only one side has, or that differ."""
+    return {name for name, _ in first.items() ^ second.items()}

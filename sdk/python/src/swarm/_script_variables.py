@@ -1,0 +1,200 @@
+"""Finds the variables of an imported script that a call uses, and pickles them after it.
+
+The script's functions and classes are sent by name, so their pickles have no variables. A
+variable is a global one, or an attribute of one of the script's classes.
+
+See also: `_worker.script` assigns those that differ from the worker's.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import enum
+import functools
+import operator
+import types
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from cloudpickle import cloudpickle as cloudpickle_internals
+
+from . import _wire
+from ._main_script import MainScript, needs_of_function
+
+# Other metaclasses, as of an ORM, keep their own objects in a class.
+ORDINARY_METACLASSES = (type, abc.ABCMeta)
+PLAIN_TYPES = (bool, bytes, float, int, str, types.NoneType)
+# The attributes in which descriptors and wrappers of the standard library keep a function.
+FUNCTION_HOLDERS = {
+    classmethod: ["__func__"],
+    staticmethod: ["__func__"],
+    property: ["fget", "fset", "fdel"],
+    functools.cached_property: ["func"],
+    functools.partial: ["func"],
+    functools.partialmethod: ["func"],
+}
+
+
+class UnsentValue(NamedTuple):
+    """A value that stays here, and what a worker gets in its place."""
+
+    value: Any
+    stand_in: _wire.UnsentVariable
+
+
+class ScriptVariables:
+    """The variables that one pickle needs. It is pickled as a list of `_wire.Variable`.
+
+    Args:
+        script: The script.
+        unsent: The variables that could not be pickled before.
+
+    Attributes:
+        keys: The variables that have been found.
+        current: The variable that is being pickled.
+        modules: The top-level modules that the script's functions import when they run.
+        constants: Their strings and default values, which may name files.
+    """
+
+    def __init__(
+        self, script: MainScript, unsent: dict[_wire.VariableKey, UnsentValue]
+    ) -> None:
+        self.script = script
+        self.keys: dict[_wire.VariableKey, None] = {}
+        self.current: tuple[_wire.VariableKey, Any] | None = None
+        self.modules: set[str] = set()
+        self.constants: list[Any] = []
+        self._unsent = unsent
+        self._pickled_count = 0
+        self._visited: dict[int, Any] = {}
+
+    def add(self, key: _wire.VariableKey) -> None:
+        """Add a variable, if it exists."""
+        if not is_special(key.name) and key.name in self._namespace(key):
+            self.keys[key] = None
+
+    def add_those_of(self, definition: Any) -> None:
+        """Add the variables that a function, class or object which is not pickled may use."""
+        if id(definition) in self._visited:
+            return
+        self._visited[id(definition)] = definition
+        if isinstance(definition, type):
+            self._add_those_of_class(definition)
+        elif isinstance(definition, types.FunctionType):
+            self._add_those_of_function(definition)
+        for inner in wrapped_objects(definition):
+            self.add_those_of(inner)
+
+    def reduce_remaining(self) -> tuple[Any, ...]:
+        """Reduce the variables that are known, and then those that their pickles reveal."""
+        keys = list(self.keys)[self._pickled_count :]
+        self._pickled_count += len(keys)
+        if not keys:
+            return list, ()
+        return operator.add, (list(map(PendingVariable, keys)), RemainingVariables())
+
+    def reduce_variable(
+        self, key: _wire.VariableKey, is_random: bool
+    ) -> tuple[Any, ...]:
+        """Reduce one variable. `is_random` if its value is a random number generator."""
+        value = self.value(key)
+        self.current = (key, value)
+        unsent = self._unsent.get(key)
+        if unsent and unsent.value is value:
+            self.add_those_of(value)
+            return _wire.Variable, (key, unsent.stand_in)
+        # With copies of this process's, all workers would draw the same numbers.
+        if is_random and (key.owner or key.name in self.script.constant_names):
+            return _wire.Variable, (key, _wire.UnsentVariable(""))
+        return _wire.Variable, (key, value)
+
+    def value(self, key: _wire.VariableKey) -> Any:
+        """Return the current value of a variable."""
+        return self._namespace(key)[key.name]
+
+    def _namespace(self, key: _wire.VariableKey) -> Any:
+        return vars(key.owner) if key.owner else self.script.namespace
+
+    def _add_those_of_function(self, function: types.FunctionType) -> None:
+        if function.__globals__ is self.script.namespace:
+            needs = needs_of_function(function.__code__)
+            self.modules |= needs.modules
+            self.constants += [*needs.strings, *wrapped_objects(function)]
+            for name in cloudpickle_internals._extract_code_globals(function.__code__):
+                self.add(_wire.VariableKey(None, name))
+
+    def _add_those_of_class(self, cls: type) -> None:
+        if not is_defined_by_import(self.script, cls):
+            return
+        for base in cls.__bases__:
+            self.add_those_of(base)
+        for name, value in list(vars(cls).items()):
+            self.add_those_of(value)
+            if self._is_class_variable(cls, name, value):
+                self.add(_wire.VariableKey(cls, name))
+
+    def _is_class_variable(self, cls: type, name: str, value: Any) -> bool:
+        if issubclass(cls, enum.Enum) or name == "_abc_impl":
+            return False
+        if type(cls) not in ORDINARY_METACLASSES:
+            return type(value) in PLAIN_TYPES
+        if isinstance(value, types.FunctionType):  # a method may have been replaced
+            return value.__qualname__ != f"{cls.__qualname__}.{name}"
+        return not hasattr(type(value), "__get__")
+
+
+class RemainingVariables:
+    """Stands for the variables that have not been pickled when the pickler reaches it."""
+
+
+class PendingVariable:
+    """Stands for one variable."""
+
+    def __init__(self, key: _wire.VariableKey) -> None:
+        self.key = key
+
+
+class ScriptNamespace:
+    """Unpickles as the global variables of the worker's script."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _wire.script_namespace, ()
+
+
+def is_defined_by_import(script: MainScript, definition: Any) -> bool:
+    """Return whether a worker finds a function or class by its name in the script."""
+    if getattr(definition, "__module__", None) != "__main__":
+        return False
+    outermost, *inner = getattr(definition, "__qualname__", "").split(".")
+    found = script.namespace.get(outermost)
+    for name in inner:
+        found = getattr(found, name, None)
+    return found is definition and outermost in script.constant_names
+
+
+def is_wrapper(value: Any) -> bool:
+    """Return whether an object takes the place of a function, as one of Numba does."""
+    attributes = getattr(value, "__dict__", ()) if callable(value) else ()
+    return "__wrapped__" in attributes
+
+
+def wrapped_objects(value: Any) -> Iterator[Any]:
+    """Yield the objects whose code may run when an object is called or used."""
+    yield type(value)
+    for name in FUNCTION_HOLDERS.get(type(value), ()):
+        yield getattr(value, name)
+    if is_wrapper(value):
+        yield vars(value)["__wrapped__"]
+    if isinstance(value, types.FunctionType):
+        yield from value.__defaults__ or ()
+        yield from (value.__kwdefaults__ or {}).values()
+        if isinstance(registry := vars(value).get("registry"), types.MappingProxyType):
+            yield from registry.values()  # `functools.singledispatch`
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # it is empty
+                yield cell.cell_contents
+
+
+def is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")

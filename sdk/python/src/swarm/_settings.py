@@ -1,0 +1,184 @@
+"""The global settings of common libraries, which a forked worker would inherit.
+
+Each is a complete group of plain values behind a public getter and setter, so copying it cannot
+leave a library half configured. Only values that differ from a new process's are sent.
+"""
+
+from __future__ import annotations
+
+import importlib
+import multiprocessing.context
+import operator
+import pickle
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import cloudpickle
+
+from ._errors import warn
+
+# The changed values of one group, by their names.
+Values = dict[str, Any]
+
+LOCALE_CATEGORIES = ["LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME"]
+DECIMAL_FIELDS = ["prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"]
+NUMPY_ERROR_DEFAULTS = {
+    "divide": "warn",
+    "over": "warn",
+    "under": "ignore",
+    "invalid": "warn",
+}
+NUMPY_PRINT_DEFAULTS = {
+    "edgeitems": 3,
+    "floatmode": "maxprec",
+    "infstr": "inf",
+    "legacy": False,
+    "linewidth": 75,
+    "nanstr": "nan",
+    "precision": 8,
+    "sign": "-",
+    "suppress": False,
+    "threshold": 1000,
+}
+# A worker has no display, so it chooses its own.
+MATPLOTLIB_DISPLAY_KEYS = {"backend", "interactive"}
+CSV_FIELD_LIMIT_DEFAULT = 131072
+RECURSION_LIMIT_DEFAULT = 1000
+
+
+class SettingsGroup(NamedTuple):
+    """Some settings of a module. Both functions get that module."""
+
+    module: str
+    read: Callable[[Any], Values]
+    write: Callable[[Any, Values], object]
+
+
+def changed(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> Values:
+    return {name: it for name, it in values.items() if it != defaults.get(name)}
+
+
+def read_decimal(decimal: Any) -> Values:
+    current, default = (
+        {name: getattr(context, name) for name in DECIMAL_FIELDS}
+        for context in (decimal.getcontext(), decimal.DefaultContext)
+    )
+    values = changed(current, default)
+    return values | ({"traps": dict(values["traps"])} if "traps" in values else {})
+
+
+def read_matplotlib(matplotlib: Any) -> Values:
+    # Reading the backend through the subclass would select one.
+    current, original = map(dict.items, (matplotlib.rcParams, matplotlib.rcParamsOrig))
+    values = {name: it for name, it in current if name not in MATPLOTLIB_DISPLAY_KEYS}
+    return changed(values, dict(original))
+
+
+def read_pandas(pandas: Any) -> Values:
+    config = pandas._config.config
+    defaults = {name: it.defval for name, it in config._registered_options.items()}
+    names = defaults.keys() - config._deprecated_options.keys()
+    return changed({name: pandas.get_option(name) for name in sorted(names)}, defaults)
+
+
+def read_locale(locale: Any) -> Values:
+    values = {it: locale.setlocale(getattr(locale, it)) for it in LOCALE_CATEGORIES}
+    return changed(values, dict.fromkeys(LOCALE_CATEGORIES, "C"))
+
+
+def set_attributes(target: Any, values: Values) -> None:
+    for path, value in values.items():
+        *parents, name = path.split(".")
+        setattr(
+            operator.attrgetter(*parents)(target) if parents else target, name, value
+        )
+
+
+def attributes(module: str, defaults: Values) -> SettingsGroup:
+    """Describe settings that are attributes."""
+
+    def read(target: Any) -> Values:
+        return changed(
+            {it: operator.attrgetter(it)(target) for it in defaults}, defaults
+        )
+
+    return SettingsGroup(module, read, set_attributes)
+
+
+GROUPS = {
+    "csv": SettingsGroup(
+        "csv",
+        lambda csv: changed(
+            {"": csv.field_size_limit()}, {"": CSV_FIELD_LIMIT_DEFAULT}
+        ),
+        lambda csv, values: csv.field_size_limit(values[""]),
+    ),
+    "decimal": SettingsGroup(
+        "decimal",
+        read_decimal,
+        lambda it, values: set_attributes(it.getcontext(), values),
+    ),
+    "locale": SettingsGroup(
+        "locale",
+        read_locale,
+        lambda locale, values: [
+            locale.setlocale(getattr(locale, k), v) for k, v in values.items()
+        ],
+    ),
+    "matplotlib": SettingsGroup(
+        "matplotlib", read_matplotlib, lambda it, values: it.rcParams.update(values)
+    ),
+    "mpmath": attributes("mpmath", {"mp.prec": 53}),
+    "NumPy's errors": SettingsGroup(
+        "numpy",
+        lambda numpy: changed(numpy.geterr(), NUMPY_ERROR_DEFAULTS),
+        lambda numpy, values: numpy.seterr(**values),
+    ),
+    "NumPy's printing": SettingsGroup(
+        "numpy",
+        lambda numpy: changed(numpy.get_printoptions(), NUMPY_PRINT_DEFAULTS),
+        lambda numpy, values: numpy.set_printoptions(**values),
+    ),
+    "pandas": SettingsGroup(
+        "pandas",
+        read_pandas,
+        lambda it, values: [it.set_option(*item) for item in values.items()],
+    ),
+    "Pillow's size limit": attributes(
+        "PIL.Image", {"MAX_IMAGE_PIXELS": (1 << 30) // 12}
+    ),
+    "Pillow's loader": attributes("PIL.ImageFile", {"LOAD_TRUNCATED_IMAGES": False}),
+    "recursion": SettingsGroup(
+        "sys",
+        lambda _: changed({"": sys.getrecursionlimit()}, {"": RECURSION_LIMIT_DEFAULT}),
+        lambda _, values: sys.setrecursionlimit(values[""]),
+    ),
+}
+
+
+def would_fork(context: multiprocessing.context.BaseContext | None) -> bool:
+    """Return whether a local pool with this context, or the default one, forks its workers."""
+    method = (context or multiprocessing).get_start_method(allow_none=True)
+    return (method or multiprocessing.get_all_start_methods()[0]) == "fork"
+
+
+def read_all() -> dict[str, bytes]:
+    """Return the pickled changes of each group, as this thread sees them."""
+    groups = {}
+    for name, group in GROUPS.items():
+        try:
+            if (module := sys.modules.get(group.module)) and (
+                values := group.read(module)
+            ):
+                groups[name] = cloudpickle.dumps(values)
+        except Exception as error:
+            warn(f"calls do not inherit the settings of {name}: {error!r}")
+    return groups
+
+
+def write_all(groups: Mapping[str, bytes]) -> None:
+    """Adopt the caller's changes."""
+    for name, pickled in groups.items():
+        group = GROUPS[name]
+        group.write(importlib.import_module(group.module), pickle.loads(pickled))

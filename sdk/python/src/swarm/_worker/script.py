@@ -1,0 +1,210 @@
+"""Imports the caller's script, and keeps its variables at the values that calls were sent with.
+
+Invariant: a variable is assigned only if the caller's value differs from the one that this
+process last got, or from that of its import. So objects keep their identity, and what calls
+have changed stays, as in a local worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import marshal
+import sys
+import types
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from typing import Any
+
+from .. import _wire
+from .._canonical import CanonicalPickler
+from .._errors import SerializationError, import_hint
+
+IMMUTABLE_TYPES = (bool, bytes, float, int, str, types.NoneType)
+
+
+class StaleProcessError(BaseException):
+    """The calls of an earlier pool have run with other values, and may have cached results."""
+
+
+@dataclass
+class SentVariable:
+    """A variable as a call was sent with it.
+
+    Attributes:
+        referenced_ids: The ids of the values of other variables that its value contains.
+    """
+
+    key: _wire.VariableKey
+    value: Any
+    digest: str
+    referenced_ids: set[int]
+
+
+class ImportedScript:
+    """The caller's script in this process."""
+
+    def __init__(self, script: _wire.Script) -> None:
+        self.path = script.path
+        self._differences: list[str] = []
+        self._code = marshal.loads(script.code)
+        self._module = module = types.ModuleType(_wire.SCRIPT_MODULE)
+        module.__file__ = script.path
+        module.__loader__ = SourceFileLoader(_wire.SCRIPT_MODULE, script.path)
+        if script.module_name:
+            module.__package__ = script.module_name.rpartition(".")[0]
+            module.__spec__ = ModuleSpec(script.module_name, None, origin=script.path)
+        self._digests: dict[_wire.VariableKey, str | None] = {}
+        self._earlier_keys: set[_wire.VariableKey] = set()
+        self._pinned: set[_wire.VariableKey] = set()
+        self._unsent: dict[str, str] = {}
+
+    def execute(self) -> None:
+        """Run the script's top level."""
+        sys.modules["__main__"] = sys.modules[_wire.SCRIPT_MODULE] = self._module
+        exec(self._code, vars(self._module))
+
+    def find_definition(self, qualified_name: str) -> Any:
+        """Return one of the script's functions or classes."""
+        found: Any = self._module
+        try:
+            for name in qualified_name.split("."):
+                found = getattr(found, name)
+        except AttributeError:
+            raise SerializationError(
+                f"importing the script does not define `{qualified_name}`\n"
+                + import_hint(self.path)
+            ) from None
+        return found
+
+    def begin_pool(self) -> None:
+        """Note that the following calls expect a process in which no others have run."""
+        self._earlier_keys.update(self._digests)
+        self._digests.clear()
+
+    @contextlib.contextmanager
+    def initializing(self) -> Iterator[None]:
+        """Keep later calls from assigning the variables that this block uses or assigns."""
+        before = dict(vars(self._module))
+        yield
+        self._pinned.update(self._digests)
+        for name, value in vars(self._module).items():
+            if name not in before or before[name] is not value:
+                self._pinned.add(_wire.VariableKey(None, name))
+
+    def prepare(
+        self, variables: Sequence[_wire.Variable], earlier: Sequence[SentVariable]
+    ) -> list[SentVariable]:
+        """Hash the variables of a call. `earlier` are those of an equal pickle, if any."""
+        values = (value for _, value in variables if type(value) not in IMMUTABLE_TYPES)
+        ids = set(map(id, values))
+        known = {it.key: it for it in earlier if not it.referenced_ids}
+        prepared = []
+        for key, value in variables:
+            if type(value) is _wire.UnsentVariable:
+                self._note_unsent(key, value.reason)
+            elif key in known:
+                prepared.append(SentVariable(key, value, known[key].digest, set()))
+            else:
+                pickler = VariablePickler(ids - {id(value)})
+                digest = pickler.digest_or_unique(value)
+                prepared.append(SentVariable(key, value, digest, pickler.found_ids))
+        return prepared
+
+    def assign(self, variables: Sequence[SentVariable]) -> None:
+        """Give the variables the values of a call.
+
+        Raises:
+            StaleProcessError: If the call needs a new process.
+        """
+        changed = []
+        compared = set()
+        kept = []
+        for variable in variables:
+            key, namespace = variable.key, self._namespace(variable.key)
+            if key not in self._digests and key not in self._pinned:
+                self._digests[key] = self._current_digest(key)
+                compared.add(key)
+                if key in self._earlier_keys and self._digests[key] != variable.digest:
+                    raise StaleProcessError
+            if key not in self._pinned and self._digests[key] != variable.digest:
+                changed.append(variable)
+            elif key.name in namespace and type(variable.value) not in IMMUTABLE_TYPES:
+                kept.append((variable, namespace[key.name]))
+        # A new value that contains an unchanged one must contain this process's object.
+        kept_objects = {id(it.value): own for it, own in kept if it.value is not own}
+        for variable in changed:
+            if not kept_objects.keys().isdisjoint(
+                {id(variable.value), *variable.referenced_ids}
+            ):
+                with contextlib.suppress(Exception):
+                    variable.value = copy.deepcopy(variable.value, kept_objects)
+            owner, name = variable.key
+            setattr(owner or self._module, name, variable.value)
+            self._digests[variable.key] = variable.digest
+        for variable, own in kept:
+            if variable.key in compared:
+                variable.value = own  # this frees the copy
+
+    def take_differences(self) -> list[str]:
+        """Return the variables that are ``None`` here, because their values could not be sent."""
+        differences, self._differences = self._differences, []
+        return [
+            it for it in differences if _wire.VariableKey(None, it) not in self._pinned
+        ]
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Return a better exception if a call has used a variable that could not be sent."""
+        name = getattr(error, "name", None) if type(error) is NameError else None
+        if name not in self._unsent:
+            return error
+        explained = SerializationError(self._unsent[name])
+        return explained.with_traceback(error.__traceback__)
+
+    def _note_unsent(self, key: _wire.VariableKey, reason: str) -> None:
+        if not reason or key in self._pinned or key.name in self._unsent:
+            return
+        self._unsent[key.name] = reason
+        if self._namespace(key).get(key.name, True) is None:
+            self._differences.append(key.name)
+
+    def _current_digest(self, key: _wire.VariableKey) -> str | None:
+        namespace = self._namespace(key)
+        if key.name not in namespace:
+            return None
+        return VariablePickler(set()).digest_or_unique(namespace[key.name])
+
+    def _namespace(self, key: _wire.VariableKey) -> Mapping[str, Any]:
+        return vars(key.owner or self._module)
+
+
+class VariablePickler(CanonicalPickler):
+    """Hashes a value without the script's variables, and notes which of some objects it has."""
+
+    def __init__(self, wanted_ids: set[int]) -> None:
+        super().__init__()
+        self.wanted_ids = wanted_ids
+        self.found_ids: set[int] = set()
+
+    def digest_or_unique(self, value: Any) -> str:
+        try:
+            return self.digest(value)
+        except Exception:
+            return uuid.uuid4().hex
+
+    def persistent_id(self, value: Any) -> Any:
+        if id(value) in self.wanted_ids:
+            self.found_ids.add(id(value))
+        return super().persistent_id(value)
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        is_by_value = (
+            isinstance(value, types.FunctionType) and reduced is not NotImplemented
+        )
+        if is_by_value and value.__globals__ is _wire.script_namespace():
+            _, slots = reduced[2]
+            slots.update(__globals__={}, __module__=None)
+        return reduced
