@@ -13,6 +13,7 @@ BACKEND_CHANGES = {
     "from concurrent.futures import ProcessPoolExecutor": (
         "from swarm import Executor as ProcessPoolExecutor"
     ),
+    "from multiprocessing import Pool": "from swarm import Pool",
     "from loky import get_reusable_executor": "import swarm",
     "get_reusable_executor(1).map": "swarm.map",
     "get_reusable_executor(2).map": "swarm.map",

@@ -36,6 +36,7 @@ if typing.TYPE_CHECKING:
     from ._job import Job, Result, job
     from ._local import local
     from ._map import map
+    from ._pool import Pool
     from ._spawn import spawn
 
 __all__ = [
@@ -48,6 +49,7 @@ __all__ = [
     "Job",
     "MissingModuleError",
     "MissingProgramError",
+    "Pool",
     "RemoteError",
     "ReplayError",
     "Result",
@@ -74,6 +76,7 @@ _MODULES = [
     "_job",
     "_map",
     "_executor",
+    "_pool",
 ]
 
 if not typing.TYPE_CHECKING:
