@@ -12,11 +12,12 @@ from tests.python_programs.workstation import TIMEOUT_SECONDS, Workstation, Work
 
 KERNEL_SOURCE = pathlib.Path(__file__).with_name("kernel.py").read_text()
 
-# Each defines `ProcessPoolExecutor`, `WORKERS`, `submit` and `parallel_map`.
+# Each defines `ProcessPoolExecutor`, `WORKERS`, `POOL_MODULE`, `submit` and `parallel_map`.
 LOKY_BACKEND = """\
 from loky import ProcessPoolExecutor
 
 WORKERS = 1
+POOL_MODULE = "multiprocessing"
 
 def submit(function, *args):
     future = pool.submit(function, *args)
@@ -32,6 +33,7 @@ import swarm
 from swarm import Executor as ProcessPoolExecutor
 
 WORKERS = None
+POOL_MODULE = "swarm"
 
 def submit(function, *args):
     return pool.submit(function, *args)

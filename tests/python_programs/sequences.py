@@ -18,6 +18,7 @@ from hypothesis import stateful
 from hypothesis import strategies as st
 
 from tests.python_programs.notebooks import DifferenceError, NotebookPair
+from tests.python_programs.scripts import LIBRARY, scripts
 from tests.python_programs.workstation import Workstations
 
 STEPS_PER_SEQUENCE = 8
@@ -44,9 +45,19 @@ FUNCTIONS = st.sampled_from(
 )
 # Hypothesis favours the ends of a list.
 RESTART_BUDGETS = st.sampled_from([0] * 6 + [2] + [0] * 5)
+POOL_BUDGETS = st.sampled_from([0] * 3 + [1] + [0] * 2)
+# Statements that give `pool` other workers.
+POOL_CHANGES = st.sampled_from(
+    [
+        "pool.shutdown(); pool = ProcessPoolExecutor(WORKERS)",
+        "pool.shutdown(wait=False); pool = ProcessPoolExecutor(WORKERS)",
+        "pool = ProcessPoolExecutor(WORKERS, initializer=remember, initargs=[SCALE])",
+        "pool = ProcessPoolExecutor(WORKERS, initializer=remember, initargs=[a[:2]])",
+    ]
+)
 
 FIRST_CELL = """\
-import functools, importlib, os, pathlib, shutil, zlib
+import functools, importlib, os, pathlib, shutil, subprocess, sys, zlib
 import numpy as np
 
 if not os.path.exists("helper.py"):
@@ -89,6 +100,19 @@ def append(path):
 def remove(path):
     pathlib.Path(path).unlink(missing_ok=True)
 
+def remember(value):
+    sys.remembered = digest(value)
+
+def keep_open(path):
+    sys.journal = open(path, "a")
+
+def record(value):
+    print(value, file=sys.journal, flush=True)
+
+def run_script(source):
+    pathlib.Path("script.py").write_text(source)
+    print(subprocess.check_output([sys.executable, "script.py", POOL_MODULE], text=True))
+
 pool = ProcessPoolExecutor(WORKERS)
 """
 CLASS_CELL = """\
@@ -105,6 +129,7 @@ def observe(value):
     return helper.describe([{version}, digest(value), digest(a), Model().predict(0), files])
 """
 OBSERVING_CELL = "print(submit(observe, [b, table, model]).result())"
+REMEMBERED_CELL = "print(submit(lambda: getattr(sys, 'remembered', None)).result())"
 VARIABLES_CELL = f"""\
 {CLASS_CELL.format(version=0)}
 {FUNCTION_CELL.format(version=0)}
@@ -141,7 +166,10 @@ class Session:
             self._notebooks = NotebookPair(self._workstations, validate=self._validate)
             self.restart()
         self._notebooks.cells.clear()
-        self.execute('shutil.rmtree("data", ignore_errors=True); os.mkdir("data")')
+        self.execute(
+            "for it in ['data', 'script']: shutil.rmtree(it, ignore_errors=True)"
+        )
+        self.execute('os.mkdir("data")')
         self.execute(VARIABLES_CELL)
 
     def restart(self) -> None:
@@ -180,13 +208,17 @@ class NotebookMachine(stateful.RuleBasedStateMachine):
         super().__init__()
         self._session = session
         self._restarts_left = 0
+        self._pools_left = 0
         self._changes_accumulate = False
         self._is_consistent = False
 
-    @stateful.initialize(restarts=RESTART_BUDGETS, changes_accumulate=st.booleans())
-    def begin(self, restarts: int, changes_accumulate: bool) -> None:
+    @stateful.initialize(
+        restarts=RESTART_BUDGETS, pools=POOL_BUDGETS, changes_accumulate=st.booleans()
+    )
+    def begin(self, restarts: int, pools: int, changes_accumulate: bool) -> None:
         """Start from the initial variables, and without data files."""
         self._restarts_left = restarts
+        self._pools_left = pools
         self._changes_accumulate = changes_accumulate
         self._session.begin_sequence()
         self._is_consistent = True
@@ -293,6 +325,36 @@ class NotebookMachine(stateful.RuleBasedStateMachine):
         self._is_consistent = False
         self._session.restart()
         self._change(VARIABLES_CELL)
+
+    @stateful.precondition(lambda self: self._pools_left > 0)
+    @stateful.rule(change=POOL_CHANGES)
+    def replace_pool(self, change: str) -> None:
+        """Start another pool, whose workers have only the state of its initializer."""
+        self._pools_left -= 1
+        self._session.counts["new pools"] += 1
+        self._change(change)
+        self._submit(REMEMBERED_CELL)
+
+    @stateful.precondition(lambda self: self._pools_left > 0)
+    @stateful.rule(path=FILES, value=VALUES)
+    def write_through_open_file(self, path: str, value: int) -> None:
+        """Append to a file that the workers of a short-lived pool keep open."""
+        self._pools_left -= 1
+        self._session.counts["pools with open files"] += 1
+        cell = f"""
+            with ProcessPoolExecutor(1, initializer=keep_open, initargs=[{path!r}]) as writers:
+                list(writers.map(record, range({value + 1})))
+        """
+        self._submit(cell, compare_files=True)
+
+    @stateful.precondition(lambda self: self._pools_left > 0)
+    @stateful.rule(source=scripts())
+    def run_guarded_script(self, source: str) -> None:
+        """Run a script that workers import."""
+        self._pools_left -= 1
+        self._session.counts["guarded scripts"] += 1
+        self._execute(f"pathlib.Path('setup_library.py').write_text({LIBRARY!r})")
+        self._submit(f"run_script({source!r})", compare_files=True)
 
     def teardown(self) -> None:
         """Observe all state once more, so that no change goes unchecked."""
