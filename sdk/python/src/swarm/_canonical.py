@@ -88,6 +88,8 @@ class CanonicalPickler(cloudpickle.Pickler):
             return types.CodeType, tuple(attributes)
         if isinstance(value, CACHED_FUNCTION):
             return functools.cache, (value.__wrapped__,)
+        if is_special_module(value):
+            return types.ModuleType, (value.__name__,)
         if is_default_generator(value):
             return type(value), ()  # a worker uses its own
         reduced = super().reducer_override(value)
@@ -97,6 +99,13 @@ class CanonicalPickler(cloudpickle.Pickler):
             attributes.pop("__firstlineno__", None)
             attributes.pop("__slotnames__", None)  # a cache that pickling adds
         return reduced
+
+
+def is_special_module(value: Any) -> bool:
+    """Return whether an object is an imported module of a class that cloudpickle does not know."""
+    kind = type(value)
+    is_subclass = kind is not types.ModuleType and issubclass(kind, types.ModuleType)
+    return is_subclass and sys.modules.get(value.__name__) is value
 
 
 def is_sortable(value: Any) -> bool:

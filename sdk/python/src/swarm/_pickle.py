@@ -8,6 +8,7 @@ from __future__ import annotations
 import dis
 import enum
 import functools
+import importlib
 import inspect
 import io
 import logging
@@ -25,7 +26,7 @@ import cloudpickle
 
 from . import _paths, _wire
 from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
-from ._canonical import CACHED_FUNCTION
+from ._canonical import CACHED_FUNCTION, is_special_module
 from ._errors import Error, SerializationError
 from ._future import Future
 from ._results import classes_sent_by_value
@@ -259,6 +260,8 @@ class DependencyPickler(cloudpickle.Pickler):
         self.output.modules |= required_modules(value)
         if isinstance(value, types.CodeType):
             return self.reduce_code(value)
+        if is_special_module(value):
+            return importlib.import_module, (value.__name__,)
         if isinstance(value, Future):
             self.output.futures[id(value)] = value
             return _wire.reference, (id(value),)
