@@ -83,8 +83,16 @@ const USER_ENV: [(&str, &str); 4] = [
 ];
 
 /// Makes Hugging Face libraries look for models only on disk. Otherwise they try to reach
-/// huggingface.co for half a minute before reporting what is missing.
-const OFFLINE_OPTIONS: [&str; 3] = ["--setenv", "HF_HUB_OFFLINE", "1"];
+/// huggingface.co for half a minute before reporting what is missing. ONNX Runtime's telemetry would
+/// count as an attempt to use the network.
+const OFFLINE_OPTIONS: [&str; 6] = [
+    "--setenv",
+    "HF_HUB_OFFLINE",
+    "1",
+    "--setenv",
+    "ORT_DISABLE_TELEMETRY",
+    "1",
+];
 
 /// The name servers, for commands with network access.
 const RESOLVER_CONFIG_FILE: &str = "/etc/resolv.conf";

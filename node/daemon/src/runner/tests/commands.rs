@@ -353,6 +353,7 @@ async fn a_command_does_not_see_the_environment_of_its_node() {
         "HOME",
         "LANG",
         "LOGNAME",
+        "ORT_DISABLE_TELEMETRY",
         "PATH",
         "PWD",
         "PYTHONDONTWRITEBYTECODE",
