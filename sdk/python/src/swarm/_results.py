@@ -33,6 +33,10 @@ from ._errors import (
 from ._receipts import Receipt
 
 FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
+SHARED_MEMORY_HINT = (
+    "calls cannot attach to the `SharedMemory` of your program; pass the array as an "
+    "argument, which is sent to each machine once, and return what changes"
+)
 # Tracebacks that the sandbox may have caused, and their remedies.
 HINTS = {
     re.compile(r"ImportError: |ModuleNotFoundError: "): (
@@ -42,10 +46,9 @@ HINTS = {
         "calls have network access only with `network=True`, and their `localhost` is "
         "not this machine"
     ),
-    re.compile(r'shared_memory\.py", line.*\n(    .*\n)*FileNotFoundError: '): (
-        "calls cannot attach to the `SharedMemory` of your program; pass the array as an "
-        "argument, which is sent to each machine once, and return what changes"
-    ),
+    re.compile(
+        r'shared_memory\.py", line.*\n(    .*\n)*FileNotFoundError: '
+    ): SHARED_MEMORY_HINT,
     re.compile(r"\bBdbQuit\b"): (
         "workers have no terminal; call the function directly to debug it"
     ),
@@ -228,9 +231,9 @@ def restore_exception(value: RemoteValue, details: str) -> BaseException:
         hints = [
             f'pass `models=["{model[1]}"]` to send it from your Hugging Face cache'
         ]
-        # The library's own message, which advises checking the network, is printed last.
-        if hasattr(error, "add_note"):
-            error.add_note(f"hint: {hints[0]}")
+    # The error's own message is printed last, and misleads in these cases.
+    if hasattr(error, "add_note") and (model or SHARED_MEMORY_HINT in hints):
+        error.add_note(f"hint: {hints[0]}")
     details += "".join(f"\nhint: {hint}" for hint in hints)
     error.__cause__ = RemoteError(FRAME_WITHOUT_SOURCE.sub(add_source_line, details))
     return error
