@@ -183,12 +183,18 @@ def is_writable_file(descriptor: int) -> bool:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode) or status.st_nlink == 0:
             return False
-        path = os.readlink(f"/proc/self/fd/{descriptor}")
+        path = descriptor_path(descriptor)
     except OSError:  # it has been closed
         return False
     return not path.startswith(
         ("/dev/", "/run/swarm/", os.path.expanduser("~/.cache/"))
     )
+
+
+def descriptor_path(descriptor: int) -> str:
+    # With `self` in the path, the access log would say that the call has looked at the file.
+    # What it has appended could then not be merged with the appends of other calls.
+    return os.readlink(f"/proc/{os.getpid()}/fd/{descriptor}")
 
 
 def log_descriptors() -> set[int]:

@@ -16,7 +16,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from .._errors import WorkspaceError
-from .files import TEMPORARY_DIRECTORIES, flush_streams, writable_descriptors
+from .files import (
+    TEMPORARY_DIRECTORIES,
+    descriptor_path,
+    flush_streams,
+    writable_descriptors,
+)
 
 # For each audit event that changes files, the positions of its paths, each with that of its
 # directory descriptor.
@@ -67,7 +72,7 @@ def flush_open_files() -> list[OpenFile]:
             with contextlib.suppress(OSError, ValueError):
                 if candidate.fileno() in descriptors:
                     candidate.flush()
-    return [OpenFile(it, os.readlink(f"/proc/self/fd/{it}")) for it in descriptors]
+    return [OpenFile(it, descriptor_path(it)) for it in descriptors]
 
 
 def reopen_replaced(files: Sequence[OpenFile]) -> None:
