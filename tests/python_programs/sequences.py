@@ -111,7 +111,9 @@ def record(value):
 
 def run_script(source):
     pathlib.Path("script.py").write_text(source)
-    print(subprocess.check_output([sys.executable, "script.py", POOL_MODULE], text=True))
+    # A forked worker could inherit buffered output, and print it again.
+    command = [sys.executable, "-u", "script.py", POOL_MODULE]
+    print(subprocess.check_output(command, text=True))
 
 pool = ProcessPoolExecutor(WORKERS)
 """
@@ -184,6 +186,12 @@ class Session:
             self._notebooks.execute(textwrap.dedent(cell).strip())
             if compare_files:
                 self._notebooks.compare_files()
+
+    def run_script(self, source: str) -> None:
+        """Run a script of `scripts` in both notebooks' directories, and compare the results."""
+        self.counts["guarded scripts"] += 1
+        self.execute(f"pathlib.Path('setup_library.py').write_text({LIBRARY!r})")
+        self.execute(f"run_script({source!r})", compare_files=True)
 
     def close(self) -> None:
         """End the notebooks."""
@@ -352,9 +360,9 @@ class NotebookMachine(stateful.RuleBasedStateMachine):
     def run_guarded_script(self, source: str) -> None:
         """Run a script that workers import."""
         self._pools_left -= 1
-        self._session.counts["guarded scripts"] += 1
-        self._execute(f"pathlib.Path('setup_library.py').write_text({LIBRARY!r})")
-        self._submit(f"run_script({source!r})", compare_files=True)
+        self._is_consistent = False
+        self._session.run_script(source)
+        self._is_consistent = True
 
     def teardown(self) -> None:
         """Observe all state once more, so that no change goes unchecked."""
@@ -379,8 +387,32 @@ class NotebookMachine(stateful.RuleBasedStateMachine):
 
 def run_sequences(session: Session, count: int, *, seed: int, shrink: bool) -> None:
     """Run `count` sequences, and raise the error of one that fails."""
+
+    @hypothesis.seed(seed)
+    def create_machine() -> NotebookMachine:
+        return NotebookMachine(session)
+
+    stateful.run_state_machine_as_test(
+        create_machine, settings=_settings(count, shrink)
+    )
+
+
+def run_scripts(session: Session, count: int, *, seed: int, shrink: bool) -> None:
+    """Like `run_sequences`, for sequences that only run a script. Few of the others do."""
+
+    @hypothesis.seed(seed)
+    @_settings(count, shrink)
+    @hypothesis.given(scripts())
+    def run(source: str) -> None:
+        session.begin_sequence()
+        session.run_script(source)
+
+    run()
+
+
+def _settings(count: int, shrink: bool) -> hypothesis.settings:
     shrinking = [hypothesis.Phase.shrink] if shrink else []
-    settings = hypothesis.settings(
+    return hypothesis.settings(
         max_examples=count,
         stateful_step_count=STEPS_PER_SEQUENCE,
         deadline=None,
@@ -391,9 +423,3 @@ def run_sequences(session: Session, count: int, *, seed: int, shrink: bool) -> N
         phases=[hypothesis.Phase.generate, *shrinking],
         suppress_health_check=list(hypothesis.HealthCheck),
     )
-
-    @hypothesis.seed(seed)
-    def create_machine() -> NotebookMachine:
-        return NotebookMachine(session)
-
-    stateful.run_state_machine_as_test(create_machine, settings=settings)

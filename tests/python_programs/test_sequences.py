@@ -8,7 +8,7 @@ import hypothesis.errors
 import pytest
 
 from tests.python_programs.notebooks import DifferenceError
-from tests.python_programs.sequences import Session, run_sequences
+from tests.python_programs.sequences import Session, run_scripts, run_sequences
 
 COUNTS = [
     pytest.param(5, marks=pytest.mark.full),
@@ -22,14 +22,15 @@ def pytest_generate_tests(metafunc):
     metafunc.parametrize("count", counts)
 
 
-def test_sequences(count, workstations, pytestconfig, tmp_path):
+@pytest.mark.parametrize("run", [run_sequences, run_scripts], ids=["cells", "scripts"])
+def test_sequences(run, count, workstations, pytestconfig, tmp_path):
     hypothesis.configuration.set_hypothesis_home_dir(tmp_path)
     seed, shrink, validate = map(
         pytestconfig.getoption, ["sequence_seed", "shrink", "validate"]
     )
     with contextlib.closing(Session(workstations, validate=validate)) as session:
         try:
-            run_sequences(session, count, seed=seed, shrink=shrink)
+            run(session, count, seed=seed, shrink=shrink)
         except (DifferenceError, hypothesis.errors.Flaky):
             cells = textwrap.indent("\n".join(session.failed_cells), "    ")
             pytest.fail(
