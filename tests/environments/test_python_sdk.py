@@ -16,7 +16,8 @@ SYSTEM_SITE = pathlib.Path("/usr/lib/python3/dist-packages")
 DEPENDENCIES = ["cloudpickle", "packaging"]
 # The compressed size of a large package's data.
 TABLE_BYTES = 3_000_000
-SMALL_CHANGE_BYTES_MAX = 1_000_000
+# Each program is packed with the small files on its `sys.path`, which here include the SDK.
+SMALL_CHANGE_BYTES_MAX = TABLE_BYTES * 2 // 3
 
 
 class TestPythonSdk:
