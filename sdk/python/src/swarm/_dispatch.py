@@ -302,6 +302,8 @@ class Dispatcher:
                 may_repeat = self.submitter.may_repeat(repeat_count)
                 result = job.read_task(index, record, len(calls), may_repeat=may_repeat)
                 self._finish_task(tasks.pop(index), result, cancellations)
+                # These would keep the values alive until the next task finishes.
+                del calls, result
         except Exception as error:
             with contextlib.suppress(Error):
                 job.cancel()
