@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.harness.cluster import Account
+from tests.harness.cluster import EQUAL_SPEED, Account
 from tests.harness.fixture import ROOTS
 from tests.harness.paths import TARGET_DIRECTORY, public_directory
 from tests.harness.prerequisites import require_installed, skip_missing
@@ -158,6 +158,8 @@ def swarm_binary(
         # At their default priority, tasks would starve beside other tests.
         patch.setenv("SWARM_TASK_PRIORITY", "normal")
         patch.setenv("SWARM_ON_BATTERY", "true")
+        for name, value in EQUAL_SPEED.items():
+            patch.setenv(name, value)
         yield binary
 
 

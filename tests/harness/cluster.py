@@ -16,6 +16,8 @@ from tests.harness.paths import link_or_copy
 
 SLOTS_PER_NODE = 2
 SYSTEM_PATH = "/usr/bin:/bin"
+# Beside other tests, nodes measure unequal speeds, and the slow ones may get no task.
+EQUAL_SPEED = {"SWARM_SPEED": "1"}
 # Stands in for root. It is not `nobody`, whose id the kernel also shows for unmapped users.
 UNPRIVILEGED_ID = 61234
 # Generous, because a loaded machine starts nodes slowly.
@@ -277,7 +279,7 @@ class Cluster:
             time.sleep(0.1)
 
     def _environment(self) -> dict[str, str]:
-        return {"PATH": SYSTEM_PATH, "HOME": str(self._directory)}
+        return {"PATH": SYSTEM_PATH, "HOME": str(self._directory), **EQUAL_SPEED}
 
     def _log_path(self, name: str) -> pathlib.Path:
         return self._directory / f"{name}.log"

@@ -725,8 +725,8 @@ pub(super) struct StartNodeArgs {
     #[arg(long, value_name = "DIR", hide = true)]
     pub(super) power_supply_dir: Option<PathBuf>,
 
-    /// Advertise this speed, where 1 is a desktop core, instead of measuring it; for benchmarks
-    #[arg(long, value_name = "FACTOR", hide = true)]
+    /// Advertise this speed, where 1 is a desktop core, instead of measuring it; for tests
+    #[arg(long, value_name = "FACTOR", env = "SWARM_SPEED", hide = true)]
     pub(super) speed: Option<swarm_protocol::NodeSpeed>,
 }
 

@@ -226,8 +226,7 @@ impl TwoNodes {
             return None;
         }
         let (anna, ben) = (TestDir::closed(), TestDir::closed());
-        // With unequal speeds, the faster node would start a second attempt without a checkpoint.
-        let anna_node = TestNode::start_with(&anna, &["--name", "anna", "--speed", "1"]);
+        let anna_node = TestNode::start_with(&anna, &["--name", "anna"]);
         anna.succeed(&["pause"]);
         Some(Self {
             ben_node: join(&anna, &ben, "ben"),
@@ -240,17 +239,7 @@ impl TwoNodes {
 
 fn join(member: &TestDir, dir: &TestDir, name: &str) -> TestNode {
     let invitation = member.succeed(&["invite", "-o", "id"]).stdout;
-    let node = TestNode::start_with(
-        dir,
-        &[
-            "--name",
-            name,
-            "--speed",
-            "1",
-            "--bootstrap",
-            invitation.trim(),
-        ],
-    );
+    let node = TestNode::start_with(dir, &["--name", name, "--bootstrap", invitation.trim()]);
     eventually("the node has joined", || {
         member.succeed(&["nodes"]).stdout.contains(name)
     });

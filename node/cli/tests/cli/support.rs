@@ -175,6 +175,8 @@ impl TestDir {
         for (name, value) in [
             ("SWARM_TASK_PRIORITY", "normal"),
             ("SWARM_ON_BATTERY", "true"),
+            // Beside other tests, nodes measure unequal speeds, and the slow ones may get no task.
+            ("SWARM_SPEED", "1"),
         ] {
             if command.get_envs().all(|(known, _)| known != name) {
                 command.env(name, value);
