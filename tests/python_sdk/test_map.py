@@ -96,21 +96,27 @@ def test_modules_without_files_are_skipped(
     assert list(swarm.map(abs, [-1], packages=[synthetic.__name__, "xxsubtype"])) == [1]
 
 
-def test_packages_option_adds_undetected_modules() -> None:
-    def version() -> str:
-        return str(importlib.import_module("iniconfig").__name__)
-
+def test_module_with_a_computed_name_is_sent_after_the_first_attempt() -> None:
     def is_available(name: str) -> bool:
         return importlib.util.find_spec(name) is not None
 
-    with pytest.raises(ModuleNotFoundError, match=r'packages=\["iniconfig"\]'):
-        list(swarm.map(lambda _: version(), [0]))
-    with pytest.raises(swarm.MissingModuleError):
-        list(swarm.map(is_available, ["iniconfig"]))
-    assert list(swarm.map(is_available, ["no_such_module"])) == [False]
-    assert list(swarm.map(lambda _: version(), [0], packages=["iniconfig"])) == [
-        "iniconfig"
-    ]
+    def name_of(name: str) -> str:
+        return str(importlib.import_module(name).__name__)
+
+    names = ["iniconfig", "no_such_module"]
+    assert list(swarm.map(is_available, names)) == [True, False]
+    with swarm.Executor() as executor:
+        assert executor.submit(name_of, "iniconfig").result() == "iniconfig"
+
+
+def test_packages_option_adds_modules_for_calls_that_cannot_be_repeated() -> None:
+    def name_of(name: str) -> str:
+        return str(importlib.import_module(name).__name__)
+
+    names = ["iniconfig"]
+    with pytest.raises(swarm.MissingModuleError, match=r'packages=\["iniconfig"\]'):
+        list(swarm.map(name_of, names, dynamic=True))
+    assert list(swarm.map(name_of, names, dynamic=True, packages=names)) == names
 
 
 def test_results_outlive_the_submitting_process() -> None:

@@ -75,8 +75,9 @@ class ReplayError(Error):
 class MissingModuleError(Error, ModuleNotFoundError):
     """A call looked for a module that this machine has, but that was not sent.
 
-    This happens with imports by a computed name. The call fails even if the function handled
-    the missing module. This is also a `ModuleNotFoundError`.
+    This happens if a library imports a module that it does not declare, or if a call that
+    cannot be repeated imports one by a computed name. The call then fails even if the function
+    handled the missing module. This is also a `ModuleNotFoundError`.
     """
 
 

@@ -13,7 +13,7 @@ import pickle
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from . import _node, _wire, _workspace
@@ -31,7 +31,13 @@ from ._errors import (
 )
 from ._output import TaskOutput, inline_content, without_records
 from ._receipts import Receipt
-from ._results import RemoteValue, TaskOutputs, interpret, report_differences
+from ._results import (
+    RemoteValue,
+    TaskOutputs,
+    interpret,
+    missed_modules,
+    report_differences,
+)
 from ._worker_pool import WorkerPool
 
 # The API's description of consecutive tasks that have the same state.
@@ -71,7 +77,7 @@ class TaskResult(NamedTuple):
         calls: The results of its calls, without those that the worker handed back.
         error: What kept the task from reporting on any of its calls.
         file_error: Why not all of its files have arrived. Each of `calls` has it too.
-        has_missed_files: Whether it is to run again, with files that it did not have.
+        has_missed_files: Whether it is to run again, with files or modules that it did not have.
     """
 
     calls: Sequence[CallResult] = ()
@@ -117,6 +123,7 @@ class RemoteJob:
     Attributes:
         task_count: The number of tasks.
         modules: The top-level modules that its calls can import.
+        later_modules: Those that its submitter sends with later jobs.
         placement: Equal for jobs that the same nodes can run.
         attached_in: If another process submitted it, the directory that gets its files.
         is_attached: Whether it runs before its inputs are replicated, since this process waits.
@@ -133,6 +140,7 @@ class RemoteJob:
     task_count: int
     modules: frozenset[str] = frozenset()
     placement: object = None
+    later_modules: set[str] = field(default_factory=set)
     attached_in: str | None = None
     is_attached: bool = False
     receipt: Receipt | None = None
@@ -215,7 +223,7 @@ class RemoteJob:
 
         The files of a failed task are dropped if its calls run again: if `is_repeated`, or
         if `call_count` calls need isolation. If `may_repeat`, nothing is passed on of a task
-        that has missed files which another attempt gets.
+        that has missed files or modules which another attempt gets.
         """
         with self._outputs_lock:
             output = self._outputs.pop(index, None)
@@ -244,6 +252,11 @@ class RemoteJob:
             output.discard()
             return failure
         report: _wire.TaskReport = pickle.loads(outputs.read(_wire.RESULTS_FILE))
+        missed = {name for it in report.outcomes for name in missed_modules(it)}
+        if may_repeat and not missed <= self.modules:
+            self.later_modules.update(missed)
+            output.discard()
+            return TaskResult(has_missed_files=True)
         delivery = self._deliver_files(index, record)
         problem = delivery.error
         if may_repeat and delivery.is_resolved:

@@ -188,10 +188,14 @@ def interpret(
 
 def unshipped_module_error(outcome: _wire.CallOutcome) -> Error | None:
     """Return an error if a call has looked for a module that only this machine has."""
-    for event in outcome.events:
-        if isinstance(event, _wire.MissedImport) and is_importable(event.module):
-            return missing_module_error(event.module, outcome)
-    return None
+    modules = missed_modules(outcome)
+    return missing_module_error(modules[0], outcome) if modules else None
+
+
+def missed_modules(outcome: _wire.CallOutcome) -> list[str]:
+    """Return the modules that a call has looked for, and that only this machine has."""
+    events = (it for it in outcome.events if isinstance(it, _wire.MissedImport))
+    return [event.module for event in events if is_importable(event.module)]
 
 
 def missing_module_error(module: str, outcome: _wire.CallOutcome) -> Error:

@@ -190,6 +190,7 @@ class JobSubmitter:
             raise explain_rejection(error) from None
         placement = (environment.id, repr(self.options.task_keys()))
         job = RemoteJob(self.connection, job_id, len(batches), modules, placement)
+        job.later_modules = self.modules
         job.is_attached = self.is_attached
         job.script_path = self._script.wire.path if self._script else None
         # Reused results are from the workers of other processes.
