@@ -30,14 +30,13 @@ from . import _paths, _wire
 from ._blobs import BlobPool
 from ._errors import Error, warn
 from ._future import Future
+from ._machine_local import MachineLocalStateError, is_instance
 from ._main_script import MainScript
 from ._pickle import (
     BodyPickler,
     DependencyPickler,
-    MachineLocalStateError,
     Pickled,
     StableArrays,
-    is_instance,
     pickling_error,
 )
 from ._script_variables import RemainingVariables, ScriptVariables, UnsentValue
@@ -303,8 +302,7 @@ class CapturePass:
                 if known and known.value is value:
                     raise
                 reason = str(pickling_error(cause, {key.name: value}))
-                unsent = UnsentValue(value, _wire.UnsentVariable(reason))
-                self._capturer.unsent_values[key] = unsent
+                self._capturer.unsent_values[key] = UnsentValue(value, reason)
             else:
                 return pickler
 

@@ -6,8 +6,12 @@ what the import assigns. No user code runs here, and the cost of each attribute 
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import enum
 import hashlib
+import io
+import logging
 import pathlib
 import sys
 import types
@@ -25,6 +29,8 @@ CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
 SCALAR_TYPES = (bool, complex, float, range, types.NoneType)
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
+# Each process has its own, which lead to most other objects.
+SINGLETON_TYPES = (logging.Logger, type, types.FunctionType, types.ModuleType)
 
 
 def imported_modules(
@@ -60,8 +66,16 @@ def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
+def digest_deeply(value: Any) -> bytes:
+    """Return a digest that also covers private attributes and the objects of libraries."""
+    return digest(value, None)
+
+
 def digest(
-    value: Any, packages: Container[str], objects_max: int = OBJECTS_MAX, depth: int = 0
+    value: Any,
+    packages: Container[str] | None,
+    objects_max: int = OBJECTS_MAX,
+    depth: int = 0,
 ) -> bytes:
     kind = type(value)
     parts = [kind.__name__.encode(), own_content(value)]
@@ -87,6 +101,9 @@ def own_content(value: Any) -> bytes:
         return ascii(value._name_).encode()
     if issubclass(kind, (type, types.FunctionType)):
         return ascii(value.__qualname__).encode()
+    if issubclass(kind, (io.BufferedIOBase, io.FileIO, io.TextIOWrapper)):
+        with contextlib.suppress(AttributeError, ValueError):  # unnamed or detached
+            return ascii(value.name).encode()
     numpy = sys.modules.get("numpy")
     if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.number)):
         count = (
@@ -96,22 +113,32 @@ def own_content(value: Any) -> bytes:
     return b""
 
 
-def find_children(value: Any, packages: Container[str]) -> tuple[Any, bool]:
+def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, bool]:
     """Return the objects inside a container or a record, and whether their order matters."""
     kind = type(value)
-    if issubclass(kind, (list, tuple)):
+    if issubclass(kind, (list, tuple, collections.deque)):
         return value, True
     if issubclass(kind, (set, frozenset)):
         return value, False
     if issubclass(kind, dict):
         return dict.items(value), False
+    if issubclass(kind, SINGLETON_TYPES):
+        return (), True
     package = str(kind.__module__).partition(".")[0]
+    if packages is None:
+        return list(attributes_of(value).items()), False
     if package in RECORD_MODULES or package in packages:
-        try:
-            return list(public_data(object.__getattribute__(value, "__dict__"))), False
-        except AttributeError:
-            pass
+        return list(public_data(attributes_of(value))), False
     return (), True
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return an object's `__dict__`, or an empty one, without running its `__getattr__`."""
+    try:
+        attributes = object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return {}
+    return attributes if isinstance(attributes, dict) else {}
 
 
 def differing_names(first: ModuleDigests, second: ModuleDigests) -> Iterable[str]:

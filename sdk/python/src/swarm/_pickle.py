@@ -29,6 +29,7 @@ from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
 from ._canonical import CACHED_FUNCTION, is_special_module
 from ._errors import Error, SerializationError
 from ._future import Future
+from ._machine_local import MachineLocalStateError, is_instance, reject_machine_local
 from ._results import classes_sent_by_value
 from ._script_variables import (
     PendingVariable,
@@ -48,43 +49,6 @@ STABLE_ARRAY_BYTES_MIN = 1 << 20
 STABLE_ARRAYS_MAX = 64
 # A pickle has at most this many blobs. Further buffers stay inside it.
 BUFFERS_MAX = 1000
-SYNCHRONIZATION_REMEDY = (
-    "calls share no memory; return the data from each call, and combine or write it in the "
-    "caller"
-)
-# Shared state that stops being shared on another machine: its module, class and remedy.
-MACHINE_LOCAL_CLASSES = [
-    (
-        "partd.core",
-        "Interface",
-        "Dask's disk-based shuffle with `partd` would lose rows; pass "
-        '`shuffle="tasks"` to a bag; for a data frame, pass `shuffle_method="tasks"`, '
-        "or create the `swarm.Executor` after `import dask` and before the data frame",
-    ),
-    ("multiprocessing.managers", "BaseProxy", "return the data from the call instead"),
-    (
-        "multiprocessing.connection",
-        "Connection",
-        "return the data from the call instead",
-    ),
-    (
-        "multiprocessing.shared_memory",
-        "SharedMemory",
-        "pass an array, and return changes",
-    ),
-    (
-        "multiprocessing.shared_memory",
-        "ShareableList",
-        "pass a list, and return changes",
-    ),
-    ("multiprocessing.queues", "Queue", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.queues", "SimpleQueue", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.sharedctypes", "SynchronizedBase", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.synchronize", "Barrier", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.synchronize", "Condition", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.synchronize", "Event", SYNCHRONIZATION_REMEDY),
-    ("multiprocessing.synchronize", "SemLock", SYNCHRONIZATION_REMEDY),
-]
 RANDOM_GENERATOR_CLASSES = [
     ("random", "Random"),
     ("numpy.random", "Generator"),
@@ -94,10 +58,6 @@ RANDOM_GENERATOR_CLASSES = [
 paths_of_blobs: weakref.WeakKeyDictionary[CapturedBlob, _paths.CallPaths] = (
     weakref.WeakKeyDictionary()
 )
-
-
-class MachineLocalStateError(Exception):
-    """An object refers to state that only the processes of this machine share."""
 
 
 @dataclass
@@ -328,12 +288,7 @@ class DependencyPickler(cloudpickle.Pickler):
         return constructor, tuple(restored)
 
     def reduce_array(self, array: Any) -> Any:
-        if is_writable_memmap(array):
-            raise MachineLocalStateError(
-                "a writable `numpy.memmap` cannot be sent to another machine, because "
-                "writes to it would be lost\n"
-                'hint: return the values from the call, or open it with `mode="r"`'
-            )
+        reject_machine_local(array)
         numpy = sys.modules["numpy"]
         is_plain = type(array) in (numpy.ndarray, numpy.memmap)
         if not is_plain or array.nbytes < _wire.BLOB_BYTES_MIN:
@@ -347,12 +302,7 @@ class DependencyPickler(cloudpickle.Pickler):
 
     def reduce_stateful(self, value: Any) -> Any:
         """Check an object for state that must not simply be copied."""
-        if origin := machine_local_origin(value):
-            module, remedy = origin
-            raise MachineLocalStateError(
-                f"a `{type(value).__name__}` of `{module}` cannot be sent to another "
-                f"machine, because it refers to state on this one\nhint: {remedy}"
-            )
+        reject_machine_local(value)
         if is_random_generator(value):
             # `from random import gauss` imports a method of the module's generator.
             if value is vars(random)["_inst"]:
@@ -415,26 +365,8 @@ def bind_to_script(value: Any, reduced: Any, variables: ScriptVariables) -> Any:
     )
 
 
-def machine_local_origin(value: Any) -> tuple[str, str] | None:
-    """Return the module and the remedy of an object that only local processes can share."""
-    bases = {(it.__module__, it.__name__) for it in type(value).__mro__}
-    for module, name, remedy in MACHINE_LOCAL_CLASSES:
-        if (module, name) in bases:
-            return module, remedy
-    # `RawValue` and `RawArray` return plain objects of `ctypes`.
-    if ("_ctypes", "_CData") in bases and "_wrapper" in getattr(value, "__dict__", ()):
-        return "multiprocessing.sharedctypes", SYNCHRONIZATION_REMEDY
-    return None
-
-
 def is_random_generator(value: Any) -> bool:
     return any(is_instance(value, *names) for names in RANDOM_GENERATOR_CLASSES)
-
-
-def is_instance(value: Any, module: str, name: str) -> bool:
-    """Like `isinstance`, for a class whose module may not have been imported."""
-    cls = getattr(sys.modules.get(module), name, None)
-    return cls is not None and isinstance(value, cls)
 
 
 def is_global(definition: Any) -> bool:
@@ -443,15 +375,6 @@ def is_global(definition: Any) -> bool:
     for name in getattr(definition, "__qualname__", "").split("."):
         found = getattr(found, name, None)
     return found is definition
-
-
-def is_writable_memmap(array: Any) -> bool:
-    owner = array
-    while owner is not None:
-        if is_instance(owner, "numpy", "memmap") and owner.mode in ("r+", "w+"):
-            return bool(array.flags.writeable)
-        owner = getattr(owner, "base", None)
-    return False
 
 
 def has_identity(value: Any) -> bool:

@@ -20,7 +20,11 @@ from typing import Any, NamedTuple
 from cloudpickle import cloudpickle as cloudpickle_internals
 
 from . import _wire
+from ._machine_local import MachineLocalStateError, reject_shared_object
 from ._main_script import MainScript, needs_of_function
+from ._module_state import digest_deeply
+from ._partial_copy import partial_copy
+from ._stand_ins import Original, UnsentObject
 
 # Other metaclasses, as of an ORM, keep their own objects in a class.
 ORDINARY_METACLASSES = (type, abc.ABCMeta)
@@ -37,10 +41,10 @@ FUNCTION_HOLDERS = {
 
 
 class UnsentValue(NamedTuple):
-    """A value that stays here, and what a worker gets in its place."""
+    """A value that cannot be pickled, and the error for a call that needs it."""
 
     value: Any
-    stand_in: _wire.UnsentVariable
+    reason: str
 
 
 class ScriptVariables:
@@ -102,8 +106,14 @@ class ScriptVariables:
         self.current = (key, value)
         unsent = self._unsent.get(key)
         if unsent and unsent.value is value:
-            self.add_those_of(value)
-            return _wire.Variable, (key, unsent.stand_in)
+            return _wire.Variable, (key, self._describe_unsent(key, unsent))
+        try:
+            reject_shared_object(value)
+        except MachineLocalStateError as error:
+            # The initializer may replace it before any call uses it.
+            reason = f"the variable `{key.name}` cannot be used: {error}"
+            original = Original(key.name, reason, f"<{type(value).__name__}>", b"")
+            return _wire.Variable, (key, UnsentObject(original))
         # With copies of this process's, all workers would draw the same numbers.
         if is_random and (key.owner or key.name in self.script.constant_names):
             return _wire.Variable, (key, _wire.UnsentVariable(""))
@@ -112,6 +122,16 @@ class ScriptVariables:
     def value(self, key: _wire.VariableKey) -> Any:
         """Return the current value of a variable."""
         return self._namespace(key)[key.name]
+
+    def _describe_unsent(
+        self, key: _wire.VariableKey, unsent: UnsentValue
+    ) -> _wire.UnsentVariable:
+        self.add_those_of(unsent.value)
+        copy = partial_copy(key.name, unsent.value, self.add_those_of)
+        # The digest cannot tell one connection from another that has taken its place.
+        is_comparable = copy or key.owner or key.name in self.script.constant_names
+        digest = digest_deeply(unsent.value) if is_comparable else b""
+        return _wire.UnsentVariable(unsent.reason, digest, copy)
 
     def _namespace(self, key: _wire.VariableKey) -> Any:
         return vars(key.owner) if key.owner else self.script.namespace

@@ -130,9 +130,14 @@ class UnsentVariable(NamedTuple):
 
     Attributes:
         reason: The error for a call that needs the variable, if the import has not set it.
+            Empty if workers are meant to have other values.
+        digest: The value's `digest_deeply`, to tell whether the import has created an equal one.
+        partial_copy: A pickle of the value with stand-ins, for use otherwise. May be empty.
     """
 
     reason: str
+    digest: bytes = b""
+    partial_copy: bytes = b""
 
 
 class WarningFilter(NamedTuple):

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from .. import _settings, _wire
+from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
 from .files import WorkspaceObserver, flush_streams, has_open_file
@@ -295,7 +295,7 @@ class CallRunner:
         started_at = time.monotonic()
         try:
             self.context.apply(call.context)
-            with self.workspace.checking_variables():
+            with self.workspace.checking_variables(), _stand_ins.failing_on_use():
                 with keep_warning_filters():
                     _settings.write_all(self.pending_settings)
                     self.pending_settings = {}

@@ -7,9 +7,12 @@ have changed stays, as in a local worker.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import copy
+import hashlib
 import marshal
+import pickle
 import sys
 import types
 import uuid
@@ -18,11 +21,13 @@ from dataclasses import dataclass
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any
 
-from .. import _wire
+from .. import _stand_ins, _wire
 from .._canonical import CanonicalPickler
 from .._errors import SerializationError, import_hint
+from .._module_state import digest_deeply
 
 IMMUTABLE_TYPES = (bool, bytes, float, int, str, types.NoneType)
+CONTAINER_TYPES = (argparse.Namespace, dict, list, tuple, types.SimpleNamespace)
 
 
 class StaleProcessError(BaseException):
@@ -60,6 +65,7 @@ class ImportedScript:
         self._earlier_keys: set[_wire.VariableKey] = set()
         self._pinned: set[_wire.VariableKey] = set()
         self._unsent: dict[str, str] = {}
+        self._initial_digests: dict[_wire.VariableKey, bytes] = {}
 
     def execute(self) -> None:
         """Run the script's top level."""
@@ -104,7 +110,7 @@ class ImportedScript:
         prepared = []
         for key, value in variables:
             if type(value) is _wire.UnsentVariable:
-                self._note_unsent(key, value.reason)
+                prepared += self._prepare_unsent(key, value)
             elif key in known:
                 prepared.append(SentVariable(key, value, known[key].digest, set()))
             else:
@@ -149,7 +155,7 @@ class ImportedScript:
                 variable.value = own  # this frees the copy
 
     def take_differences(self) -> list[str]:
-        """Return the variables that are ``None`` here, because their values could not be sent."""
+        """Return the variables that differ here, because their values could not be sent."""
         differences, self._differences = self._differences, []
         return [
             it for it in differences if _wire.VariableKey(None, it) not in self._pinned
@@ -158,17 +164,38 @@ class ImportedScript:
     def explain(self, error: BaseException) -> BaseException:
         """Return a better exception if a call has used a variable that could not be sent."""
         name = getattr(error, "name", None) if type(error) is NameError else None
-        if name not in self._unsent:
+        if name in self._unsent:
+            reason = self._unsent[name]
+        elif is_about_stand_in(error) and _stand_ins.received:
+            reason = "\n".join(it.reason for it in _stand_ins.received.values())
+        else:
             return error
-        explained = SerializationError(self._unsent[name])
-        return explained.with_traceback(error.__traceback__)
+        return SerializationError(reason).with_traceback(error.__traceback__)
 
-    def _note_unsent(self, key: _wire.VariableKey, reason: str) -> None:
-        if not reason or key in self._pinned or key.name in self._unsent:
-            return
-        self._unsent[key.name] = reason
-        if self._namespace(key).get(key.name, True) is None:
+    def _prepare_unsent(
+        self, key: _wire.VariableKey, unsent: _wire.UnsentVariable
+    ) -> list[SentVariable]:
+        """Return a copy of what could be sent of a variable, unless the import's value will do."""
+        if not unsent.reason or key in self._pinned:
+            return []
+        namespace = self._namespace(key)
+        own = namespace.get(key.name)
+        if key not in self._initial_digests:
+            self._initial_digests[key] = digest_deeply(own)
+        was_assigned = key in self._digests or key in self._earlier_keys
+        if self._initial_digests[key] == unsent.digest and not was_assigned:
+            return []
+        with contextlib.suppress(Exception):  # there is none, or it cannot be rebuilt
+            value = _stand_ins.fill_in(pickle.loads(unsent.partial_copy), own, set())
+            # Code that finds `None` may create a client of its own, but not a container.
+            is_lazy = key.name in namespace and own is None
+            if not is_lazy or isinstance(value, CONTAINER_TYPES):
+                digest = hashlib.sha256(unsent.partial_copy).hexdigest()
+                return [SentVariable(key, value, digest, set())]
+        if key.name in namespace and key.name not in self._unsent:
             self._differences.append(key.name)
+        self._unsent[key.name] = unsent.reason
+        return []
 
     def _current_digest(self, key: _wire.VariableKey) -> str | None:
         namespace = self._namespace(key)
@@ -178,6 +205,15 @@ class ImportedScript:
 
     def _namespace(self, key: _wire.VariableKey) -> Mapping[str, Any]:
         return vars(key.owner or self._module)
+
+
+def is_about_stand_in(error: BaseException) -> bool:
+    """Return whether native code has rejected an `UnsentObject` without calling any method."""
+    texts = (it for it in error.args if type(it) is str)
+    name = _stand_ins.UnsentObject.__name__
+    return type(error) in (AttributeError, TypeError) and any(
+        name in it for it in texts
+    )
 
 
 class VariablePickler(CanonicalPickler):
