@@ -106,19 +106,37 @@ impl StagePreparer {
         has_only_reference.then(|| state.pins.clone())
     }
 
-    async fn has_system(&self, fingerprint: &str) -> bool {
+    /// Returns a fingerprint that is at most [`FINGERPRINT_TTL`] old.
+    async fn recent_system_fingerprint(&self) -> String {
         let latest = self.system.lock().await.latest.clone();
-        // A mismatch is always checked again, since the user may just have installed the program.
-        latest.is_some_and(|(latest, at)| latest == fingerprint && at.elapsed() < FINGERPRINT_TTL)
-            || self.refresh_system_fingerprint().await == fingerprint
+        match latest.filter(|(_, computed_at)| computed_at.elapsed() < FINGERPRINT_TTL) {
+            Some((fingerprint, _)) => fingerprint,
+            None => self.refresh_system_fingerprint().await,
+        }
     }
 
     /// Returns the manifest of the first variant whose target this node matches.
     async fn choose_variant(&self, environment: &Environment) -> Result<Hash, StagePrepareError> {
+        let chosen = self.first_matching_variant(environment).await;
+        if chosen.is_ok() || environment.reference_target().is_none() {
+            return chosen;
+        }
+        // The user may just have installed a program. While another variant fits, an outdated
+        // fingerprint only costs its transfer.
+        self.refresh_system_fingerprint().await;
+        self.first_matching_variant(environment).await
+    }
+
+    async fn first_matching_variant(
+        &self,
+        environment: &Environment,
+    ) -> Result<Hash, StagePrepareError> {
         let mut mismatch = StagePrepareError::NoEnvironmentVariant;
         for variant in &environment.variants {
             let is_match = match &variant.target {
-                EnvironmentTarget::System(fingerprint) => self.has_system(fingerprint).await,
+                EnvironmentTarget::System(fingerprint) => {
+                    self.recent_system_fingerprint().await == *fingerprint
+                }
                 EnvironmentTarget::Arch(arch) => arch == std::env::consts::ARCH,
                 EnvironmentTarget::Installed(programs) => {
                     let probed = self.probe_programs(programs).await;
