@@ -7,6 +7,7 @@
 //!
 //! See also: `fetch` opens the sessions and decides when the fetch has failed.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,9 +24,14 @@ use crate::network::{
     ChunkRequestOptions, ChunkResponse, DownloadSession, PeerTransferError, YIELD_INTERVAL,
 };
 
-/// The maximum number of pipelined requests per source: the next response is prepared while one is
+/// The smallest number of pipelined requests per source: the next response is prepared while one is
 /// being received.
-const REQUESTS_MAX: usize = 2;
+const REQUESTS_MIN: usize = 2;
+/// The largest number, which fills the largest send window.
+const REQUESTS_MAX: usize = 32;
+/// A source is asked for as much as it has sent within this time. That fills a link with a shorter
+/// round trip, and keeps a slow source from holding back what others could send.
+const PIPELINE_DURATION: Duration = Duration::from_millis(250);
 /// The initial and maximum interval at which a session with nothing to request checks again, and
 /// polls a partial source for new chunk groups.
 const IDLE_BACKOFF: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(50)];
@@ -42,6 +48,10 @@ pub(super) struct SharedBlobDownloadState {
     pub(super) suggested_sources: Mutex<Vec<NodeId>>,
     requesters: Arc<BlobRequesters>,
 }
+
+/// When the latest responses of a source arrived, oldest first.
+#[derive(Default)]
+struct RecentResponses(VecDeque<Instant>);
 
 impl SharedBlobDownloadState {
     pub(super) fn new(arriving: PartialBlob, requesters: Arc<BlobRequesters>) -> Self {
@@ -64,11 +74,13 @@ impl SharedBlobDownloadState {
     ) -> Result<(), PeerTransferError> {
         let mut idle_backoff = IDLE_BACKOFF[0];
         let mut deferred_until = Instant::now();
+        let mut recent = RecentResponses::default();
         loop {
             let priority = self.requesters.priority();
             let priority = priority.unwrap_or(BlobFetchPriority::Background);
             if Instant::now() >= deferred_until && !session.must_yield(priority) {
-                self.send_requests(session_id, &mut session, priority)
+                let depth = recent.pipeline_depth(priority, Instant::now());
+                self.send_requests(session_id, &mut session, priority, depth)
                     .await?;
             }
             if session.pending_requests() > 0 {
@@ -78,6 +90,7 @@ impl SharedBlobDownloadState {
                 match response {
                     ChunkResponse::Data(groups, encoded) => {
                         idle_backoff = IDLE_BACKOFF[0];
+                        recent.record(now);
                         self.plan
                             .lock()
                             .record_response_time(session_id, now - started_at);
@@ -107,8 +120,9 @@ impl SharedBlobDownloadState {
         session_id: SessionId,
         session: &mut DownloadSession,
         priority: BlobFetchPriority,
+        depth: usize,
     ) -> Result<(), PeerTransferError> {
-        while session.pending_requests() < REQUESTS_MAX {
+        while session.pending_requests() < depth {
             let claimed = self.plan.lock().next_request(session_id, Instant::now());
             let Some(groups) = claimed else { break };
             let options = ChunkRequestOptions {
@@ -162,5 +176,54 @@ impl SharedBlobDownloadState {
         }
         self.changed.notify_one();
         Ok(())
+    }
+}
+
+impl RecentResponses {
+    fn record(&mut self, now: Instant) {
+        if self.0.len() == REQUESTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(now);
+    }
+
+    /// How many requests may be pending.
+    fn pipeline_depth(&self, priority: BlobFetchPriority, now: Instant) -> usize {
+        // What has been requested cannot yield to this node's urgent downloads any more.
+        if priority == BlobFetchPriority::Background {
+            return REQUESTS_MIN;
+        }
+        let is_recent = |at: &&Instant| now.duration_since(**at) < PIPELINE_DURATION;
+        self.0.iter().filter(is_recent).count().max(REQUESTS_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The depth after `rounds` round trips, in each of which all pending requests are answered.
+    fn depth_after(rounds: u32, round_trip: Duration, priority: BlobFetchPriority) -> usize {
+        let mut recent = RecentResponses::default();
+        let mut now = Instant::now();
+        for _ in 0..rounds {
+            let depth = recent.pipeline_depth(priority, now);
+            now += round_trip;
+            (0..depth).for_each(|_| recent.record(now));
+        }
+        recent.pipeline_depth(priority, now)
+    }
+
+    #[test]
+    fn pipeline_grows_until_it_fills_a_long_link() {
+        let depth = depth_after(6, Duration::from_millis(50), BlobFetchPriority::Immediate);
+        assert_eq!(depth, REQUESTS_MAX);
+    }
+
+    #[test]
+    fn pipeline_stays_short_for_slow_sources_and_background_fetches() {
+        let slow = depth_after(20, Duration::from_secs(1), BlobFetchPriority::Immediate);
+        let background = depth_after(20, Duration::from_millis(1), BlobFetchPriority::Background);
+        assert_eq!((slow, background), (REQUESTS_MIN, REQUESTS_MIN));
     }
 }
