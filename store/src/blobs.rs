@@ -35,6 +35,7 @@ use parking_lot::{Mutex, MutexGuard};
 use swarm_protocol::Hash;
 
 use crate::CrashPoint;
+use crate::file_system_sync::FileSystemSync;
 use crate::guard::{BlobGuard, BlobGuardTable};
 use crate::partial::{self, PartialBlob};
 use crate::source::VerifiedBlobReader;
@@ -51,6 +52,9 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// How many temporary files are written before they are synced together. Each stays open until
 /// then, and a process may be limited to 1,024 file descriptors.
 const PENDING_FILES_MAX: usize = 64;
+/// The number of blobs from which the whole file system is synced instead of each file. That also
+/// writes the data of other programs, which a few blobs should not have to wait for.
+const SHARED_SYNC_BLOBS_MIN: usize = 16;
 
 /// A content-addressed store of blobs in one directory. Clones are handles to the same store.
 #[derive(Clone, Debug)]
@@ -298,12 +302,56 @@ impl BlobStore {
         Ok(self.put_all([bytes])?.remove(0))
     }
 
-    /// Stores several blobs and returns their hashes in the same order. Each directory is synced
-    /// only once. After an error, any subset of the blobs may have been stored.
+    /// Stores several blobs and returns their hashes in the same order. Many blobs share two syncs
+    /// if the file system allows. After an error, any subset of the blobs may have been stored.
     pub fn put_all<'a>(
         &self,
         blobs: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<Vec<Hash>, BlobError> {
+        let blobs = Vec::from_iter(blobs);
+        if blobs.len() >= SHARED_SYNC_BLOBS_MIN
+            && let Some(file_system) = FileSystemSync::open(&self.inner.root)
+            && let Some(hashes) = self.put_with_shared_syncs(&blobs, &file_system)?
+        {
+            return Ok(hashes);
+        }
+        self.put_with_own_syncs(&blobs)
+    }
+
+    /// Syncs the whole file system, once for the content and once for the names.
+    ///
+    /// Returns `None` if a sync fails, since that may be due to any file of any program. Writing the
+    /// blobs again shows whether they are affected.
+    fn put_with_shared_syncs(
+        &self,
+        blobs: &[&[u8]],
+        file_system: &FileSystemSync,
+    ) -> Result<Option<Vec<Hash>>, BlobError> {
+        let mut hashes = Vec::new();
+        let mut written = Vec::new();
+        for bytes in blobs {
+            let (hash, temp) = self.write_temp(bytes)?;
+            hashes.push(hash);
+            written.extend(temp.map(|temp| (hash, temp.path)));
+        }
+        CrashPoint::BlobUnsynced.hit();
+        if !written.is_empty() && file_system.sync().is_err() {
+            return Ok(None);
+        }
+        CrashPoint::BlobUnnamed.hit();
+        for (hash, temp) in written {
+            self.persist(temp, hash)?;
+        }
+        CrashPoint::BlobNamed.hit();
+        if file_system.sync().is_err() {
+            return Ok(None);
+        }
+        CrashPoint::BlobDurable.hit();
+        Ok(Some(hashes))
+    }
+
+    /// Syncs each file, and each of their directories once.
+    fn put_with_own_syncs(&self, blobs: &[&[u8]]) -> Result<Vec<Hash>, BlobError> {
         let mut hashes = Vec::new();
         let mut written = Vec::with_capacity(PENDING_FILES_MAX);
         for bytes in blobs {
@@ -325,10 +373,10 @@ impl BlobStore {
     fn persist_all(&self, written: &mut Vec<(Hash, TempFile)>) -> Result<(), BlobError> {
         written
             .iter()
-            .try_for_each(|(_, temp)| self.sync(&temp.file, &temp.path))?;
+            .try_for_each(|(_, temp)| self.sync(&temp.file, &temp.path.location))?;
         written
             .drain(..)
-            .try_for_each(|(hash, temp)| self.persist(temp, hash))
+            .try_for_each(|(hash, temp)| self.persist(temp.path, hash))
     }
 
     /// Stores the contents of a reader, and returns the blob's hash and length. `path` identifies
@@ -540,8 +588,8 @@ impl BlobStore {
         }
         let mut temp = self.create_temp()?;
         temp.write(tree)?;
-        self.rename_tree(&temp.path, hash)?;
-        temp.mark_persisted();
+        self.rename_tree(&temp.path.location, hash)?;
+        temp.path.mark_persisted();
         Ok(())
     }
 
@@ -561,18 +609,23 @@ impl BlobStore {
         Ok(())
     }
 
-    fn persist(&self, synced: TempFile, hash: Hash) -> Result<(), BlobError> {
-        self.rename(&synced.path, hash)?;
+    fn persist(&self, synced: TempPath, hash: Hash) -> Result<(), BlobError> {
+        self.rename(&synced.location, hash)?;
         synced.mark_persisted();
         Ok(())
     }
 
-    /// Renames a synced file into place; the rename is durable once the directory is synced. An
+    /// Renames a verified and synced file into place; the rename is durable once the directory is synced. An
     /// existing file of the same blob, whether identical or corrupt, is replaced.
     pub(crate) fn rename(&self, from: &Path, hash: Hash) -> Result<(), BlobError> {
         let _rename_guard = self.lock_renames();
         self.record_use(hash);
-        self.replace_file(from, &self.path(hash))
+        let written = fs::metadata(from);
+        self.replace_file(from, &self.path(hash))?;
+        if let Ok(written) = written {
+            self.verification_cache().record_write(hash, &written);
+        }
+        Ok(())
     }
 
     fn replace_file(&self, from: &Path, to: &Path) -> Result<(), BlobError> {
@@ -605,15 +658,17 @@ impl BlobStore {
             .mode(BLOB_MODE)
             .open(&path);
         let file = file.map_err(|error| self.io_failure("create", &path, error))?;
-        Ok(TempFile {
+        let path = TempPath {
             blobs: self.clone(),
-            file,
-            path,
+            location: path,
             reserved_bytes: 0,
-        })
+        };
+        Ok(TempFile { file, path })
     }
 
-    pub(crate) fn open_with_len(&self, hash: Hash) -> Result<(File, u64), BlobError> {
+    /// Opens a blob's file, and returns it with its length in bytes. The content is **not
+    /// verified**.
+    pub fn open_with_len(&self, hash: Hash) -> Result<(File, u64), BlobError> {
         let path = self.path(hash);
         let file = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => BlobError::Missing { hash },
@@ -686,33 +741,45 @@ impl BlobWriter {
         } = self;
         let (hash, tree) = hasher.finish();
         blobs.save_tree(hash, &tree)?;
-        blobs.sync(&temp.file, &temp.path)?;
-        blobs.persist(temp, hash)?;
+        blobs.sync(&temp.file, &temp.path.location)?;
+        blobs.persist(temp.path, hash)?;
         blobs.sync_prefix_dir(hash)?;
         Ok((hash, len))
     }
 }
 
-/// A temporary file, removed on drop unless it was renamed into place.
+/// A temporary file that is open for writing.
 #[derive(Debug)]
 struct TempFile {
-    blobs: BlobStore,
     file: File,
-    path: PathBuf,
+    path: TempPath,
+}
+
+/// The name of a temporary file, which is removed on drop unless it was renamed into place.
+#[derive(Debug)]
+struct TempPath {
+    blobs: BlobStore,
+    location: PathBuf,
     /// The bytes charged to the storage budget for this file.
     reserved_bytes: u64,
 }
 
 impl TempFile {
     fn write(&mut self, chunk: &[u8]) -> Result<(), BlobError> {
-        self.blobs
-            .reserve_space(self.reserved_bytes, chunk.len() as u64)?;
-        self.reserved_bytes += chunk.len() as u64;
+        let TempPath {
+            blobs,
+            location,
+            reserved_bytes,
+        } = &mut self.path;
+        blobs.reserve_space(*reserved_bytes, chunk.len() as u64)?;
+        *reserved_bytes += chunk.len() as u64;
         self.file
             .write_all(chunk)
-            .map_err(|error| self.blobs.io_failure("write", &self.path, error))
+            .map_err(|error| blobs.io_failure("write", location, error))
     }
+}
 
+impl TempPath {
     /// Consumes a temporary file that was renamed into place, without returning its bytes to the
     /// storage budget as dropping it would.
     fn mark_persisted(mut self) {
@@ -720,11 +787,11 @@ impl TempFile {
     }
 }
 
-impl Drop for TempFile {
+impl Drop for TempPath {
     fn drop(&mut self) {
         // Errors are ignored: a renamed file no longer exists here, and the next `open` removes any
         // leftover.
-        let _ = fs::remove_file(&self.path);
+        let _ = fs::remove_file(&self.location);
         self.blobs.release_space(self.reserved_bytes);
     }
 }

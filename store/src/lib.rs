@@ -11,6 +11,7 @@ mod blobs;
 mod commit_marker;
 mod contract;
 mod crash_point;
+mod file_system_sync;
 mod guard;
 mod layout;
 mod memory;

@@ -5,7 +5,7 @@
 //! the modification time unchanged, such as bit rot, is detected once the cache entry expires.
 
 use std::collections::HashMap;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -37,6 +37,15 @@ impl BlobVerificationCache {
         Ok(())
     }
 
+    /// Notes a file whose content was verified while it was written.
+    pub(crate) fn record_write(&self, hash: Hash, written: &Metadata) {
+        if written.len() >= CACHED_BYTES_MIN
+            && let Ok(modified) = written.modified()
+        {
+            self.insert(hash, modified);
+        }
+    }
+
     fn is_valid(&self, hash: Hash, modified: SystemTime) -> bool {
         let entries = self.0.lock();
         entries
@@ -56,7 +65,7 @@ impl BlobVerificationCache {
 }
 
 impl BlobStore {
-    /// Like [`verify`](Self::verify), but skips large blobs that were verified in the last ten
+    /// Like [`verify`](Self::verify), but skips large blobs that were verified or stored in the last ten
     /// minutes.
     pub fn verify_cached(&self, hash: Hash) -> Result<u64, BlobError> {
         let (file, len) = self.open_with_len(hash)?;

@@ -193,6 +193,38 @@ fn verification_of_large_blob_is_cached_until_mtime_changes() {
 }
 
 #[test]
+fn stored_blob_is_not_hashed_again_until_it_is_modified() {
+    let (_dir, blobs) = empty_store();
+    let hash = blobs.put(&vec![1; 2 << 20]).unwrap();
+    let file = File::options().write(true).open(blobs.path(hash)).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+
+    file.write_all_at(b"damage", 0).unwrap();
+    file.set_modified(modified).unwrap();
+    assert!(blobs.verify_cached(hash).is_ok(), "it was hashed again");
+
+    file.set_modified(modified + Duration::from_secs(1))
+        .unwrap();
+    assert!(blobs.verify_cached(hash).is_err());
+}
+
+#[test]
+fn large_batch_with_duplicates_and_stored_blobs_is_charged_once() {
+    let (dir, blobs) = empty_store();
+    blobs.put(&[0]).unwrap();
+    let contents = Vec::from_iter((0..200).map(|number| [number % 100]));
+
+    let hashes = blobs.put_all(contents.iter().map(|it| &it[..])).unwrap();
+
+    assert_eq!(
+        hashes,
+        Vec::from_iter(contents.iter().map(|it| Hash::of(it)))
+    );
+    assert_eq!(blobs.used_bytes(), 100);
+    assert_no_temp_files(dir.path());
+}
+
+#[test]
 fn storing_blob_again_repairs_undetected_corruption() {
     let (_dir, blobs) = empty_store();
     let hash = blobs.put(b"hello").unwrap();
