@@ -7,6 +7,9 @@
 //! Variants and fields are encoded by name. Older versions ignore unknown fields, and report
 //! unknown variants as [`DecodeError::UnknownVariant`], which readers skip.
 
+use std::io::Read;
+
+use ciborium_ll::Header;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -59,6 +62,25 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, Decode
     } else {
         Err(DecodeError::Trailing(rest.len()))
     }
+}
+
+/// Reads the start of an encoded list, and returns the number of elements that it claims to have.
+/// [`decode_list_element`] then reads one at a time.
+pub fn decode_list_len(mut reader: impl Read) -> Result<usize, DecodeError> {
+    let mut version = [0];
+    let version = reader.read_exact(&mut version).ok().map(|()| version[0]);
+    if version != Some(ENCODING_VERSION) {
+        return Err(DecodeError::Version(version));
+    }
+    match ciborium_ll::Decoder::from(reader).pull() {
+        Ok(Header::Array(Some(len))) => Ok(len),
+        _ => Err(DecodeError::Malformed("expected a list".to_owned())),
+    }
+}
+
+/// Reads the next element of a list, and nothing beyond it.
+pub fn decode_list_element<T: DeserializeOwned>(reader: impl Read) -> Result<T, DecodeError> {
+    ciborium::de::from_reader_with_recursion_limit(reader, RECURSION_MAX).map_err(classify_error)
 }
 
 fn classify_error(error: ciborium::de::Error<std::io::Error>) -> DecodeError {

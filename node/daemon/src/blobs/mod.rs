@@ -14,12 +14,13 @@
 //! (decision 0170).
 //!
 //! See also: `queue` chooses the next blob; `fetch` runs one fetch; `locate` finds blobs without
-//! fetching them; `network` transfers the data; `swarm_store::Blobs` verifies and stores it.
+//! fetching them; `list` reads a long list in parts; `network` transfers the data; `swarm_store::Blobs` verifies and stores it.
 
 mod batch;
 mod candidates;
 pub(crate) mod collector;
 mod fetch;
+mod list;
 mod locate;
 mod plan;
 mod provider;
@@ -44,6 +45,7 @@ use tokio::sync::{mpsc, watch};
 use crate::blocking::blocking;
 use crate::network::Network;
 use fetch::BlobFetchContext;
+pub(crate) use list::{PagedList, ReadListError};
 pub(crate) use provider::BlobAnnouncer;
 use queue::{BlobFetchQueue, FetchPermitClass};
 use requesters::BlobRequesters;

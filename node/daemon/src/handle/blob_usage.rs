@@ -17,6 +17,7 @@ use swarm_protocol::{
 };
 use swarm_store::BlobStore;
 
+use crate::blobs::{PagedList, ReadListError};
 use crate::handle::UserRequestError;
 
 /// The users of the blobs that individual tasks reference.
@@ -70,13 +71,12 @@ impl TaskBlobUsage {
         let mut usage = Self::default();
         for (position, stage) in (0..).zip(&spec.stages) {
             if let Some(workspace) = stage.program.workspace() {
-                let tasks: Vec<WorkspaceTask> =
-                    decode(store, workspace.tasks, WORKSPACE_BLOB_BYTES_MAX)?;
-                usage.add_workspace_tasks(position, stage, &tasks);
+                let tasks = PagedList::open(store, workspace.tasks)?;
+                usage.add_workspace_tasks(position, stage, &tasks)?;
             }
             if let Some(list) = item_list(stage) {
-                let items: Vec<TaskArrayParameter> = decode(store, list, LIST_BYTES_MAX)?;
-                usage.add_stage(position, stage, items.iter().map(TaskArrayParameter::blobs));
+                let items = PagedList::<TaskArrayParameter>::open(store, list)?;
+                usage.add_stage(position, stage, &items, |item| item.blobs().collect())?;
             }
         }
         if !usage.0.is_empty() {
@@ -107,37 +107,49 @@ impl TaskBlobUsage {
         users.map_or(BundleUsage::Shared, |users| users.usage)
     }
 
-    fn add_workspace_tasks(&mut self, position: u16, stage: &StageSpec, tasks: &[WorkspaceTask]) {
-        self.add_stage(position, stage, tasks.iter().map(WorkspaceTask::blobs));
-        if !stage.program.as_process().is_some_and(|it| it.persistent) {
-            return;
-        }
-        for hash in tasks.iter().flat_map(WorkspaceTask::blobs) {
-            if let Some(users) = self.0.get_mut(&hash) {
-                users.is_listing_fixed = true;
-                // For a persistent worker, a single entry applies to all tasks.
-                if tasks.len() == 1 {
-                    users.usage = BundleUsage::Shared;
-                }
-            }
-        }
-    }
-
-    /// Records the blobs of each task of a stage, in task order.
-    fn add_stage(
+    fn add_workspace_tasks(
         &mut self,
         position: u16,
         stage: &StageSpec,
-        tasks: impl Iterator<Item = impl Iterator<Item = Hash>>,
-    ) {
+        tasks: &PagedList<WorkspaceTask>,
+    ) -> Result<(), ReadListError> {
+        self.add_stage(position, stage, tasks, |task| task.blobs().collect())?;
+        if !stage.program.as_process().is_some_and(|it| it.persistent) {
+            return Ok(());
+        }
+        tasks.for_each(|task| {
+            for hash in task.blobs() {
+                if let Some(users) = self.0.get_mut(&hash) {
+                    users.is_listing_fixed = true;
+                    // For a persistent worker, a single entry applies to all tasks.
+                    if tasks.len() == 1 {
+                        users.usage = BundleUsage::Shared;
+                    }
+                }
+            }
+        })
+    }
+
+    /// Records the blobs of each task of a stage, from a list with an element for each.
+    fn add_stage<T: DeserializeOwned>(
+        &mut self,
+        position: u16,
+        stage: &StageSpec,
+        list: &PagedList<T>,
+        blobs_of: impl Fn(&T) -> Vec<Hash>,
+    ) -> Result<(), ReadListError> {
         let mut skipped = stage.options.skip.clone();
         skipped.sort_unstable_by_key(|range| range.first);
         let mut skipped = skipped.into_iter().peekable();
-        for (task, blobs) in (0..stage.count).zip(tasks) {
+        let mut tasks = 0..stage.count;
+        list.for_each(|element| {
+            let Some(task) = tasks.next() else { return };
             while skipped.next_if(|range| range.end() <= task).is_some() {}
             let runs = skipped.peek().is_none_or(|range| task < range.first);
-            blobs.for_each(|hash| self.add_use(hash, position, task, runs));
-        }
+            for hash in blobs_of(&element) {
+                self.add_use(hash, position, task, runs);
+            }
+        })
     }
 
     fn add_use(&mut self, hash: Hash, position: u16, task: u32, runs: bool) {
@@ -242,8 +254,12 @@ mod tests {
         let mut stage = StageSpec::plain("main", Hash::of(b"module"));
         stage.count = tasks.len() as u32;
         stage.options.skip = skip.to_vec();
-        let blobs = tasks.iter().map(|letters| letters.bytes().map(blob));
-        usage.add_stage(position, &stage, blobs);
+        let directory = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(&directory.path().join("blobs")).unwrap();
+        let list = store.put(&codec::encode(&tasks)).unwrap();
+        let list = PagedList::open(&store, list).unwrap();
+        let blobs_of = |letters: &String| letters.bytes().map(blob).collect();
+        usage.add_stage(position, &stage, &list, blobs_of).unwrap();
     }
 
     fn blob(letter: u8) -> Hash {

@@ -12,6 +12,7 @@ use swarm_protocol::{
 use swarm_store::BlobError;
 
 use crate::blobs::BlobUnavailable;
+use crate::blobs::ReadListError;
 use crate::core::commands::ProtocolCoreCommandError;
 use crate::core::reused_results::REUSED_RESULTS_BYTES_MAX;
 use crate::handle::reuse::REUSE_TASKS_MAX;
@@ -87,4 +88,13 @@ pub enum UserRequestError {
     /// This node's record did not show the changed labels in time.
     #[error("the node did not confirm the change of its labels")]
     LabelsNotConfirmed,
+}
+
+impl From<ReadListError> for UserRequestError {
+    fn from(error: ReadListError) -> Self {
+        match error {
+            ReadListError::Blob(error) => Self::Blob(error),
+            ReadListError::Decode(error) => Self::BlobList(error),
+        }
+    }
 }

@@ -84,6 +84,10 @@ impl StagePreparer {
             kind,
             reason: format_error_chain(&error),
         };
+        // The next lease fetches the list again.
+        if stage.has_failed_list() {
+            return failure(LeasePrepareFailureKind::Temporary);
+        }
         if shortage_behind(&error).is_some() && tasks().nth(1).is_some() {
             return failure(LeasePrepareFailureKind::TooManyInputs);
         }
@@ -92,7 +96,10 @@ impl StagePreparer {
             has_offline_source: false,
         }) = &error
         {
-            let needs_blob = |task: &u32| stage.submitted_files_of(*task).contains(hash);
+            let needs_blob = |task: &u32| {
+                let files = stage.submitted_files_of(*task);
+                files.is_ok_and(|files| files.contains(hash))
+            };
             let affected: BTreeSet<u32> = tasks().filter(needs_blob).collect();
             if !affected.is_empty() {
                 return failure(LeasePrepareFailureKind::MissingInputOf(affected));

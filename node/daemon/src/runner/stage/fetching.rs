@@ -11,14 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 use swarm_protocol::{BundleUsage, Hash, LeasedTaskBatch, NodeId, codec};
+use swarm_store::BlobError;
 
 use super::{StagePrepareError, StagePreparer};
-use crate::blobs::BlobSources;
+use crate::blobs::{BlobSources, PagedList};
 use crate::blocking::blocking;
 
 /// Size limit for an encoded list of items or of a directory tree's files: about ten million short
 /// lines.
 const LIST_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// About how much memory a list of short paths or commands takes, with the copies that are made of
+/// it, for each byte of its encoding.
+const MEMORY_PER_ENCODED_BYTE: u64 = 8;
+/// A node decodes this much however little memory it offers to tasks.
+const ALWAYS_DECODED_BYTES_MAX: u64 = 8 << 20;
 /// Limit on concurrent shard queries for an upstream stage, and on concurrent fetches from
 /// different holders.
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 8;
@@ -56,15 +62,66 @@ impl RequiredBlobs {
 }
 
 impl StagePreparer {
+    /// Fetches and decodes a whole list.
     pub(super) async fn fetch_list<T: DeserializeOwned + Send + 'static>(
         &self,
         hash: Hash,
         sources: &BlobSources,
     ) -> Result<Vec<T>, StagePrepareError> {
-        let bytes = self
-            .fetch_bytes(hash, LIST_BYTES_MAX as u64, sources)
+        self.fetch_decoded(hash, LIST_BYTES_MAX, sources).await
+    }
+
+    /// Fetches a list with an element for each task, of which this node may need only a few.
+    pub(super) async fn fetch_paged_list<T: DeserializeOwned + Send + Sync + 'static>(
+        &self,
+        hash: Hash,
+        sources: &BlobSources,
+    ) -> Result<PagedList<T>, StagePrepareError> {
+        self.fetch_bounded(hash, LIST_BYTES_MAX, sources).await?;
+        let blobs = self.blobs.clone();
+        let list = blocking(move || PagedList::open(&blobs, hash)).await?;
+        self.check_memory_to_decode(list.largest_page_bytes())?;
+        Ok(list)
+    }
+
+    /// Fetches and decodes a blob of at most `bytes_max`.
+    pub(super) async fn fetch_decoded<T: DeserializeOwned + Send + 'static>(
+        &self,
+        hash: Hash,
+        bytes_max: usize,
+        sources: &BlobSources,
+    ) -> Result<T, StagePrepareError> {
+        let len = self.fetch_bounded(hash, bytes_max, sources).await?;
+        self.check_memory_to_decode(len)?;
+        let blobs = self.blobs.clone();
+        blocking(move || Ok(codec::decode(&blobs.read(hash, len)?, bytes_max)?)).await
+    }
+
+    /// Fetches and verifies a blob of at most `bytes_max`, and returns its length.
+    async fn fetch_bounded(
+        &self,
+        hash: Hash,
+        bytes_max: usize,
+        sources: &BlobSources,
+    ) -> Result<u64, StagePrepareError> {
+        self.fetch_verified(RequiredBlobs::one(hash), sources)
             .await?;
-        Ok(blocking(move || codec::decode(&bytes, LIST_BYTES_MAX)).await?)
+        let (len, max) = (self.blobs.len(hash)?, bytes_max as u64);
+        if len > max {
+            return Err(BlobError::TooLarge { max }.into());
+        }
+        Ok(len)
+    }
+
+    /// Leaves a stage to larger nodes if decoding this many bytes could exhaust the memory.
+    fn check_memory_to_decode(&self, encoded_bytes: u64) -> Result<(), StagePrepareError> {
+        let wanted = encoded_bytes.saturating_mul(MEMORY_PER_ENCODED_BYTE);
+        let offered = self.capacity.memory_bytes;
+        if encoded_bytes > ALWAYS_DECODED_BYTES_MAX && wanted > offered {
+            let wanted = wanted.next_multiple_of(1 << 20);
+            return Err(StagePrepareError::ListTooLarge { wanted, offered });
+        }
+        Ok(())
     }
 
     pub(super) async fn fetch_bytes(

@@ -7,6 +7,7 @@
 //! See also: `runner::inputs` builds the directory that a task sees.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use swarm_jobfile::{
@@ -18,12 +19,12 @@ use swarm_protocol::{
     CapturedOutputContent, Hash, InputFile, InputFileSource, InputSource, InputStagingMode,
     InputTreeFile, InvalidRelativePathError, LeasedTaskBatch, Outcome, RelativePath, ShardId,
     StageSpec, StdinSource, TaskArrayParameter, TaskDependency, TaskIndexRange,
-    UpstreamOutputSelector, codec,
+    UpstreamOutputSelector,
 };
 
 use super::fetching::{CONCURRENT_REQUESTS_MAX, RequiredBlobs};
 use super::{PreparedStage, StagePrepareError, StagePreparer};
-use crate::blobs::BlobSources;
+use crate::blobs::{BlobSources, PagedList, ReadListError};
 use crate::blocking::blocking;
 use crate::core::reused_results::{REUSED_RESULTS_BYTES_MAX, ReusedResults, apply_reused_results};
 use crate::runner::inputs::StageInputFiles;
@@ -41,6 +42,8 @@ pub(in crate::runner) enum InvalidInputName {
 #[derive(Clone, Copy)]
 struct UpstreamOutput<'a> {
     stage: u16,
+    /// The items of that stage, if it has a list.
+    items: Option<&'a PagedList<TaskArrayParameter>>,
     output: &'a UpstreamOutputSelector,
     /// The file name template, rendered with the upstream task's variables.
     name: Option<&'a str>,
@@ -114,8 +117,10 @@ impl StagePreparer {
                     output,
                     name,
                 } => {
+                    let upstream_items = self.load_upstream_items(batch, *upstream).await?;
                     let source = UpstreamOutput {
                         stage: *upstream,
+                        items: upstream_items.as_ref(),
                         output,
                         name: name.as_deref(),
                         input_dir: &destination()?,
@@ -167,6 +172,16 @@ impl StagePreparer {
         files.into_iter().map(link).collect()
     }
 
+    async fn load_upstream_items(
+        &self,
+        batch: &LeasedTaskBatch,
+        position: u16,
+    ) -> Result<Option<PagedList<TaskArrayParameter>>, StagePrepareError> {
+        let stage = batch.spec.stages.get(usize::from(position));
+        let stage = stage.ok_or(StagePrepareError::NoStage(position))?;
+        self.load_items(stage, &batch.into()).await
+    }
+
     /// Resolves one declared output of the given upstream tasks to input files, and adds their
     /// blobs to `required`.
     async fn upstream_links(
@@ -203,7 +218,6 @@ impl StagePreparer {
                 count,
             });
         }
-        let items = self.load_items(stage, &batch.into()).await?;
         let params = JobParams::new(batch.spec.options.params.clone());
         let mut links = Vec::new();
         let mut known = 0;
@@ -217,8 +231,8 @@ impl StagePreparer {
             known += done.count;
             let holders: Vec<_> = results.holders().collect();
             for index in done.indexes() {
-                let item = items.as_ref().and_then(|items| items.get(index as usize));
-                let variables = task_variables(stage, index, item).with_params(&params);
+                let item = source.items.map_or(Ok(None), |items| items.get(index))?;
+                let variables = task_variables(stage, index, item.as_deref()).with_params(&params);
                 for link in source.links(results.outcome(), &variables)? {
                     if let InputFileSource::Blob(hash) = link.content {
                         required.add(hash, &holders);
@@ -278,7 +292,10 @@ impl StagePreparer {
             .reused_results
             .filter(|_| !stage.options.skip.is_empty())
         {
-            Some(hash) => self.fetch_reused_results(hash, &batch.into()).await?,
+            Some(hash) => {
+                self.fetch_decoded(hash, REUSED_RESULTS_BYTES_MAX, &batch.into())
+                    .await?
+            }
             None => ReusedResults::new(),
         };
         let mut all = Vec::new();
@@ -291,17 +308,6 @@ impl StagePreparer {
             all.extend(spans.into_iter().map(|span| (part, span)));
         }
         Ok(all)
-    }
-
-    async fn fetch_reused_results(
-        &self,
-        hash: Hash,
-        sources: &BlobSources,
-    ) -> Result<ReusedResults, StagePrepareError> {
-        let bytes = self
-            .fetch_bytes(hash, REUSED_RESULTS_BYTES_MAX as u64, sources)
-            .await?;
-        Ok(blocking(move || codec::decode(&bytes, REUSED_RESULTS_BYTES_MAX)).await?)
     }
 
     /// Fetches the per-task inputs of a batch: the outputs of the upstream tasks that each task
@@ -328,9 +334,11 @@ impl StagePreparer {
                 continue;
             };
             let input_dir = input.path.parse()?;
+            let upstream_items = self.load_upstream_items(batch, *upstream).await?;
             for task in batch.tasks.iter().flat_map(|(range, _)| range.indexes()) {
                 let source = UpstreamOutput {
                     stage: *upstream,
+                    items: upstream_items.as_ref(),
                     output,
                     name: name.as_deref(),
                     input_dir: &input_dir,
@@ -362,31 +370,45 @@ impl StagePreparer {
     /// Fetches the submitted files that only the tasks of this batch need.
     pub(super) async fn fetch_submitted_files(
         &self,
-        stage: &PreparedStage,
+        stage: &Arc<PreparedStage>,
         batch: &LeasedTaskBatch,
     ) -> Result<(), StagePrepareError> {
-        let indexes = batch.tasks.iter().flat_map(|(range, _)| range.indexes());
-        let mut required = RequiredBlobs::default();
-        for hash in indexes.flat_map(|index| stage.submitted_files_of(index)) {
-            required.add(hash, &[]);
+        if stage.items_with_files().is_none() && stage.workspace().is_none() {
+            return Ok(());
         }
-        self.fetch_verified(required, &batch.into()).await
+        let stage = Arc::clone(stage);
+        let ranges = Vec::from_iter(batch.tasks.iter().map(|(range, _)| *range));
+        let required = blocking(move || {
+            let mut required = RequiredBlobs::default();
+            for index in ranges.into_iter().flat_map(|range| range.indexes()) {
+                for hash in stage.submitted_files_of(index)? {
+                    required.add(hash, &[]);
+                }
+            }
+            Ok::<_, ReadListError>(required)
+        });
+        self.fetch_verified(required.await?, &batch.into()).await
     }
 }
 
 impl PreparedStage {
     /// The blobs of a task's item, and of its own files in the workspace.
-    pub(super) fn submitted_files_of(&self, task: u32) -> Vec<Hash> {
+    pub(super) fn submitted_files_of(&self, task: u32) -> Result<Vec<Hash>, ReadListError> {
+        let mut files = Vec::new();
+        if let Some(items) = self.items_with_files() {
+            files.extend(items.get(task)?.iter().flat_map(|item| item.blobs()));
+        }
+        if let Some(workspace) = self.workspace() {
+            files.extend(workspace.blobs_of(task)?);
+        }
+        Ok(files)
+    }
+
+    /// The stage's items, if its tasks use their files.
+    fn items_with_files(&self) -> Option<&PagedList<TaskArrayParameter>> {
         let uses_item_files = self.spec().stdin == StdinSource::Item
             || matches!(self.inputs, StageInputFiles::PerTask { .. });
-        let items = self.items.as_ref().filter(|_| uses_item_files);
-        let item = items.and_then(|items| items.get(task as usize));
-        let item_files = item.into_iter().flat_map(TaskArrayParameter::blobs);
-        let workspace_files = self
-            .workspace()
-            .into_iter()
-            .flat_map(|it| it.blobs_of(task));
-        item_files.chain(workspace_files).collect()
+        self.items.as_ref().filter(|_| uses_item_files)
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) use self::render::TaskRenderer;
 pub(super) use self::results::SpawnError;
 pub(super) use self::staging::TaskFiles;
 use self::workspace::{PreparedWorkspace, WorkspaceCache};
-use crate::blobs::{BlobSources, BlobUnavailable};
+use crate::blobs::{BlobSources, BlobUnavailable, PagedList, ReadListError};
 use crate::blocking::blocking;
 use crate::live_logs::TaskKey;
 use crate::runner::TaskRunnerCallbacks;
@@ -134,6 +134,15 @@ pub(super) enum StagePrepareError {
         format_size(*.offered)
     )]
     InsufficientMemory { wanted: u64, offered: u64 },
+    #[error(
+        "the job's list of files or commands needs about {} of memory, but this node offers {} \
+         (swarm start --memory)",
+        format_size(*.wanted),
+        format_size(*.offered)
+    )]
+    ListTooLarge { wanted: u64, offered: u64 },
+    #[error(transparent)]
+    List(#[from] ReadListError),
     #[error(transparent)]
     WasmHost(#[from] WasmHostError),
     #[error("cannot exchange files with the compiler process")]
@@ -252,7 +261,7 @@ pub(super) struct PreparedStage {
     /// The stage's program, shared by the actions of all its tasks.
     program: Arc<Program>,
     executable: StageExecutable,
-    items: Option<Arc<Vec<TaskArrayParameter>>>,
+    items: Option<PagedList<TaskArrayParameter>>,
     params: JobParams,
     /// The slots that an attempt takes on this node.
     slots: usize,
@@ -333,8 +342,9 @@ impl StagePreparer {
         batch: &LeasedTaskBatch,
     ) -> Result<Arc<PreparedStage>, LeasePrepareFailure> {
         let key = (batch.lease.shard.job, batch.lease.shard.stage);
-        self.prepared
-            .remove_if(&key, |stage| stage.is_program_uninstalled());
+        self.prepared.remove_if(&key, |stage| {
+            stage.is_program_uninstalled() || stage.has_failed_list()
+        });
         let prepare = || async {
             let guard = self.blobs.guard([]);
             match self
@@ -355,7 +365,7 @@ impl StagePreparer {
 
     async fn fetch_task_inputs(
         &self,
-        stage: &PreparedStage,
+        stage: &Arc<PreparedStage>,
         batch: &LeasedTaskBatch,
     ) -> Result<(), StagePrepareError> {
         self.fetch_submitted_files(stage, batch).await?;
@@ -443,10 +453,10 @@ impl StagePreparer {
         &self,
         stage: &StageSpec,
         sources: &BlobSources,
-    ) -> Result<Option<Arc<Vec<TaskArrayParameter>>>, StagePrepareError> {
+    ) -> Result<Option<PagedList<TaskArrayParameter>>, StagePrepareError> {
         match stage.elements {
             TaskArray::List(hash) | TaskArray::Json(hash) => {
-                Ok(Some(Arc::new(self.fetch_list(hash, sources).await?)))
+                Ok(Some(self.fetch_paged_list(hash, sources).await?))
             }
             _ => Ok(None),
         }
@@ -471,6 +481,12 @@ impl PreparedStage {
             StageExecutable::Module(_) => None,
             StageExecutable::Process(process) => process.workspace.as_ref(),
         }
+    }
+
+    /// Whether the file of one of the stage's lists has become unreadable.
+    fn has_failed_list(&self) -> bool {
+        self.items.as_ref().is_some_and(PagedList::has_failed)
+            || self.workspace().is_some_and(|it| it.tasks.has_failed())
     }
 
     /// The number of slots that one attempt occupies.

@@ -43,6 +43,7 @@ impl PreparedStage {
     ) -> Result<Action, SpawnError> {
         let spec = self.spec();
         let item = self.item(task.index)?;
+        let item = item.as_deref();
         item.map_or(Ok(()), |item| self.verify_item(item))?;
         let variables = task_variables(spec, task.index, item).with_params(&self.params);
         let task_links = self
@@ -89,7 +90,8 @@ impl PreparedStage {
     ) -> Result<Option<RelativePath>, SpawnError> {
         let spec = self.spec();
         let template = spec.options.checkpoint.as_ref().map_or(".", |it| &it.path);
-        let variables = task_variables(spec, index, self.item(index)?).with_params(&self.params);
+        let item = self.item(index)?;
+        let variables = task_variables(spec, index, item.as_deref()).with_params(&self.params);
         Ok(parse_checkpoint_path(&render(template, &variables)?)
             .map_err(TaskInputSetupError::Path)?)
     }
@@ -98,17 +100,13 @@ impl PreparedStage {
         let Some(workspace) = self.workspace() else {
             return Ok(None);
         };
-        let task = workspace.task(index);
-        Ok(Some(Arc::clone(task.ok_or(SpawnError::NoItem)?)))
+        Ok(Some(workspace.task(index)?.ok_or(SpawnError::NoItem)?))
     }
 
-    fn item(&self, index: u32) -> Result<Option<&TaskArrayParameter>, SpawnError> {
+    fn item(&self, index: u32) -> Result<Option<Arc<TaskArrayParameter>>, SpawnError> {
         match &self.items {
             None => Ok(None),
-            Some(items) => items
-                .get(index as usize)
-                .map(Some)
-                .ok_or(SpawnError::NoItem),
+            Some(items) => items.get(index)?.map(Some).ok_or(SpawnError::NoItem),
         }
     }
 

@@ -20,6 +20,7 @@ use swarm_store::{BlobError, BlobStore, OutOfSpace, is_disk_full};
 
 use super::files::InvalidInputName;
 use super::{PreparedStage, StageExecutable, TaskFiles, expansion, report_disk_errors};
+use crate::blobs::ReadListError;
 use crate::runner::inputs::TaskInputSetupError;
 use crate::runner::outputs::{self, CancellableReader, InvalidOutputName, OutputStorageError};
 use crate::runner::space::{shortage_behind, wait_for_room};
@@ -38,6 +39,8 @@ const PROBE_BYTES: usize = 64 * 1024;
 pub(in crate::runner) enum SpawnError {
     #[error("the stage's item list has no entry for this task")]
     NoItem,
+    #[error(transparent)]
+    List(#[from] ReadListError),
     #[error("`{0}` on this node differs from the file on the submitting machine")]
     SharedFileMismatch(String),
     #[error("cannot render the template for an argument or variable")]
@@ -80,6 +83,7 @@ impl SpawnError {
         matches!(
             self,
             Self::Render(_)
+                | Self::List(ReadListError::Decode(_))
                 | Self::Argument { .. }
                 | Self::Variable { .. }
                 | Self::InputName(_)

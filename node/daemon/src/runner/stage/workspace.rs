@@ -13,11 +13,11 @@ use swarm_executor::{
 use swarm_protocol::workspace::{
     PACK_BYTES_MAX, WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceManifest, WorkspaceTask,
 };
-use swarm_protocol::{Hash, LeasedTaskBatch, codec};
+use swarm_protocol::{Hash, LeasedTaskBatch};
 
 use super::fetching::RequiredBlobs;
 use super::{StagePrepareError, StagePreparer};
-use crate::blobs::BlobSources;
+use crate::blobs::{BlobSources, PagedList, ReadListError};
 use crate::blocking::blocking;
 
 /// A workspace whose shared files are on this node.
@@ -25,7 +25,7 @@ pub(super) struct PreparedWorkspace {
     pub(super) definition: Arc<WorkspaceDefinition>,
     files: Arc<WorkspaceFiles>,
     /// By task index. Their own files are fetched for each lease.
-    tasks: Vec<Arc<WorkspaceTask>>,
+    pub(super) tasks: PagedList<WorkspaceTask>,
 }
 
 /// A valid manifest, and where its content is.
@@ -57,17 +57,12 @@ impl StagePreparer {
         if let Some(files) = self.workspaces.manifests.get(blobs.manifest) {
             return Ok(files);
         }
-        let bytes_max = WORKSPACE_BLOB_BYTES_MAX;
-        let encoded = self
-            .fetch_bytes(blobs.manifest, bytes_max as u64, sources)
+        let manifest: WorkspaceManifest = self
+            .fetch_decoded(blobs.manifest, WORKSPACE_BLOB_BYTES_MAX, sources)
             .await?;
-        let manifest = blocking(move || {
-            let manifest: WorkspaceManifest = codec::decode(&encoded, bytes_max)?;
-            // The environment creates mount points for the paths in the manifest.
-            manifest.check().map_err(WorkspaceError::from)?;
-            Ok::<_, StagePrepareError>(manifest)
-        })
-        .await?;
+        // The environment creates mount points for the paths in the manifest.
+        let checked = blocking(move || manifest.check().map(|()| manifest)).await;
+        let manifest = checked.map_err(WorkspaceError::from)?;
         let mut packs = Vec::new();
         for hash in &manifest.packs {
             packs.push(self.fetch_pack(*hash, sources).await?);
@@ -84,9 +79,7 @@ impl StagePreparer {
         is_persistent: bool,
         sandboxed: &SandboxedProgram,
     ) -> Result<PreparedWorkspace, StagePrepareError> {
-        let tasks = self
-            .fetch_list::<WorkspaceTask>(blobs.tasks, &batch.into())
-            .await?;
+        let tasks = self.fetch_paged_list(blobs.tasks, &batch.into()).await?;
         let (shared_files, sandboxed) = (Arc::clone(&files), sandboxed.clone());
         let definition = blocking(move || match is_persistent {
             true => shared_files.worker_definition(&sandboxed),
@@ -99,7 +92,7 @@ impl StagePreparer {
         Ok(PreparedWorkspace {
             definition,
             files,
-            tasks: tasks.into_iter().map(Arc::new).collect(),
+            tasks,
         })
     }
 
@@ -126,15 +119,16 @@ impl PreparedWorkspace {
     }
 
     /// The blobs that only this task needs.
-    pub(super) fn blobs_of(&self, index: u32) -> impl Iterator<Item = Hash> {
-        let blobs = self.task(index).into_iter().flat_map(|task| task.blobs());
-        blobs.filter(|hash| !self.files.is_packed(*hash))
+    pub(super) fn blobs_of(&self, index: u32) -> Result<Vec<Hash>, ReadListError> {
+        let task = self.task(index)?;
+        let blobs = task.iter().flat_map(|task| task.blobs());
+        Ok(blobs.filter(|hash| !self.files.is_packed(*hash)).collect())
     }
 
-    pub(super) fn task(&self, index: u32) -> Option<&Arc<WorkspaceTask>> {
-        match (self.definition.program(), &self.tasks[..]) {
-            (WorkspaceProgram::PersistentWorker, [common]) => Some(common),
-            (_, tasks) => tasks.get(index as usize),
+    pub(super) fn task(&self, index: u32) -> Result<Option<Arc<WorkspaceTask>>, ReadListError> {
+        match (self.definition.program(), self.tasks.len()) {
+            (WorkspaceProgram::PersistentWorker, 1) => self.tasks.get(0),
+            _ => self.tasks.get(index),
         }
     }
 }
