@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 import swarm
+from swarm import _node
 from tests.harness.cluster import Account
 from tests.python_sdk.support import SLOTS
 
@@ -19,3 +20,9 @@ def nodes(
         swarm.local(nodes=SLOTS, disk="2GiB"),
     ):
         yield
+
+
+@pytest.fixture(autouse=True)
+def forget_unread_errors() -> None:
+    """Keep the warning about an earlier test's error out of this one's standard error."""
+    _node.state.unread_errors.clear()

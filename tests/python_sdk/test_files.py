@@ -176,6 +176,23 @@ def test_file_that_would_be_lost_or_missed_is_an_error(pool: swarm.Executor) -> 
     assert type(error) is swarm.WorkspaceError and "include=[" in str(error)
 
 
+def test_unread_error_is_printed_while_the_program_waits_for_its_effect(
+    directory: Path,
+) -> None:
+    script = """
+        import io, multiprocessing, sys, time, swarm._node
+        swarm._node.UNREAD_NOTICE_SECONDS = 0.1
+        sys.stderr = io.StringIO()
+        with multiprocessing.Manager() as manager, swarm.Pool(1) as pool:
+            unread = pool.map_async(manager.Queue().put, [1])
+            while not sys.stderr.getvalue():
+                time.sleep(0.02)
+        print(sys.stderr.getvalue())
+    """
+    printed = run_script(script, directory).stdout
+    assert "has not been read yet" in printed and "multiprocessing.managers" in printed
+
+
 def test_error_in_a_future_that_nobody_reads_is_printed_at_exit(
     directory: Path,
 ) -> None:

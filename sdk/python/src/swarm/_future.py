@@ -9,7 +9,7 @@ from concurrent.futures._base import PENDING
 from typing import Any, TypeVar
 
 from . import _node
-from ._errors import CallCancelledError, Error
+from ._errors import Error
 from ._results import RemoteValue
 
 T = TypeVar("T")
@@ -133,8 +133,8 @@ class Future(futures.Future[T]):
             except Error as error:
                 result = error
         # A local pool would not have failed, so a program may never look at its futures.
-        if isinstance(result, Error) and not isinstance(result, CallCancelledError):
-            _node.state.unread_errors[self] = result
+        if isinstance(result, BaseException):
+            _node.note_unread(self, result)
         # A user may have completed the future.
         with contextlib.suppress(futures.InvalidStateError):
             if isinstance(result, RemoteValue):

@@ -12,6 +12,7 @@ import os
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
@@ -19,13 +20,16 @@ from typing import Protocol
 from . import _local, _wire
 from ._blobs import BlobPool
 from ._client import NodeClient, data_dir
-from ._errors import Error, print_message
+from ._errors import CallCancelledError, Error, print_message
 from ._helper import WorkspaceHelper
 from ._receipts import DeliveryReporter
 from ._ssh import SshProxy
 
 # A process that exits says what it is waiting for after this time.
 EXIT_NOTICE_SECONDS = 5
+# An error is printed if it is still unread after this time, because the program may be waiting
+# for an effect of the call, and never exit.
+UNREAD_NOTICE_SECONDS = 10.0
 
 
 class Work(Protocol):
@@ -62,6 +66,8 @@ class ProcessState:
         self.exit_callbacks: list[Callable[[], None]] = []
         # The errors of this package in futures that nobody has looked at, by future.
         self.unread_errors: dict[object, Error] = {}
+        # Acquired for good by whoever starts `watch_unread_errors`.
+        self.unread_watcher = threading.Lock()
         self.is_exiting = False
         # The proof for calls that run in place, by working directory.
         self.proofs: dict[str, str] = {}
@@ -161,6 +167,31 @@ def finish() -> None:
             connection.helper.close()
         for proxy in state.ssh_proxies.values():
             proxy.close()
+
+
+def note_unread(result: object, error: BaseException | None) -> None:
+    """Have an error that a local pool would not have had reported, unless it is read."""
+    if isinstance(error, Error) and not isinstance(error, CallCancelledError):
+        state.unread_errors.setdefault(result, error)
+        if state.unread_watcher.acquire(blocking=False):
+            start_thread(watch_unread_errors)
+
+
+def watch_unread_errors() -> None:
+    """Print the first error that stays unread. Later ones are only counted at exit."""
+    while not (overdue := errors_that_stay_unread()):
+        pass
+    print_message(
+        "warning: a call has failed, and its result has not been read yet; "
+        f"it raised {type(overdue[0]).__name__}: {overdue[0]}"
+    )
+
+
+def errors_that_stay_unread() -> list[Error]:
+    """Wait for `UNREAD_NOTICE_SECONDS`, and return the errors that were unread throughout."""
+    earlier = state.unread_errors.copy()
+    time.sleep(UNREAD_NOTICE_SECONDS)
+    return [error for result, error in earlier.items() if result in state.unread_errors]
 
 
 def report_unread_errors() -> None:

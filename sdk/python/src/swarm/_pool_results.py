@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from . import _node
-from ._errors import CallCancelledError, Error
+from ._errors import Error
 
 T = TypeVar("T")
 ErrorCallback = Callable[[BaseException], object]
@@ -101,7 +101,7 @@ class AsyncResult(Generic[T]):
             elif self._error_callback:
                 self._error_callback(outcome.error)
             else:
-                note_unread(self, outcome)
+                _node.note_unread(self, outcome.error)
         except BaseException as error:
             self._outcome = ChunkOutcome(None, error)
             raise
@@ -179,7 +179,7 @@ class ResultIterator(Generic[T]):
         return value
 
     def receive(self, index: int, outcome: ChunkOutcome) -> None:
-        note_unread(self, outcome)
+        _node.note_unread(self, outcome.error)
         with self._changed:
             self._early[index if self._is_ordered else self._next_index] = outcome
             while self._next_index in self._early:
@@ -199,10 +199,3 @@ class ResultIterator(Generic[T]):
 
     def _has_answer(self) -> bool:
         return bool(self._ready or self._abandonment) or self._next_index == self._count
-
-
-def note_unread(result: object, outcome: ChunkOutcome) -> None:
-    """Have an error that a local pool would not have had reported at exit, unless it is read."""
-    error = outcome.error
-    if isinstance(error, Error) and not isinstance(error, CallCancelledError):
-        _node.state.unread_errors.setdefault(result, error)
