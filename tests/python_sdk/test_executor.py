@@ -134,6 +134,14 @@ def test_joblib_backend_runs_calls() -> None:
     assert negated == [-(number**2) for number in range(20)]
 
 
+def test_joblib_batches_tiny_calls_despite_a_long_round_trip() -> None:
+    with joblib.Parallel(2, "swarm") as parallel:
+        backend = parallel._backend
+        for _ in range(5):
+            backend.batch_completed(backend.compute_batch_size(), 0.4)
+        assert backend.compute_batch_size() == 32
+
+
 @pytest.mark.filterwarnings("ignore:.*adjusting the input task iterator")
 def test_joblib_reads_an_endless_input_lazily() -> None:
     taken = itertools.count()

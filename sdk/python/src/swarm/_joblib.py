@@ -67,6 +67,10 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
 
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
+    # joblib counts the round trip as part of a batch. On a slow link that alone exceeds its
+    # default of 0.2 s, so tiny calls would never be batched.
+    MIN_IDEAL_BATCH_DURATION = 1.0
+    MAX_IDEAL_BATCH_DURATION = 5.0
 
     def __init__(self, *, is_exclusive: bool = False, **kwargs: Any) -> None:
         super().__init__(**kwargs)
