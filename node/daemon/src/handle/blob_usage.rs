@@ -15,7 +15,7 @@ use swarm_protocol::{
     InputTreeFile, JobFileText, JobSpec, StageSpec, StdinSource, TaskArray, TaskArrayParameter,
     TaskIndexRange, codec,
 };
-use swarm_store::BlobStore;
+use swarm_store::{BlobError, BlobStore};
 
 use crate::blobs::{PagedList, ReadListError};
 use crate::handle::UserRequestError;
@@ -71,11 +71,11 @@ impl TaskBlobUsage {
         let mut usage = Self::default();
         for (position, stage) in (0..).zip(&spec.stages) {
             if let Some(workspace) = stage.program.workspace() {
-                let tasks = PagedList::open(store, workspace.tasks)?;
+                let tasks = open_list(store, workspace.tasks, WORKSPACE_BLOB_BYTES_MAX)?;
                 usage.add_workspace_tasks(position, stage, &tasks)?;
             }
             if let Some(list) = item_list(stage) {
-                let items = PagedList::<TaskArrayParameter>::open(store, list)?;
+                let items = open_list::<TaskArrayParameter>(store, list, LIST_BYTES_MAX)?;
                 usage.add_stage(position, stage, &items, |item| item.blobs().collect())?;
             }
         }
@@ -226,6 +226,19 @@ fn environment_manifests(stage: &StageSpec) -> impl Iterator<Item = Hash> + '_ {
     environment.flat_map(|environment| environment.variants.iter().map(|it| it.manifest))
 }
 
+/// Opens a local list of at most `bytes_max`. Blocks.
+fn open_list<T: DeserializeOwned>(
+    store: &BlobStore,
+    hash: Hash,
+    bytes_max: usize,
+) -> Result<PagedList<T>, ReadListError> {
+    let max = bytes_max as u64;
+    if store.len(hash)? > max {
+        return Err(BlobError::TooLarge { max }.into());
+    }
+    PagedList::open(store, hash)
+}
+
 /// Reads a local blob and decodes its CBOR content. Blocks.
 pub(super) fn decode<T: DeserializeOwned>(
     store: &BlobStore,
@@ -264,6 +277,20 @@ mod tests {
 
     fn blob(letter: u8) -> Hash {
         Hash::of(&[letter])
+    }
+
+    #[test]
+    fn list_above_its_limit_is_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(&directory.path().join("blobs")).unwrap();
+        let encoded = codec::encode(&vec!["item"; 10]);
+        let list = store.put(&encoded).unwrap();
+
+        assert!(open_list::<String>(&store, list, encoded.len()).is_ok());
+        assert!(matches!(
+            open_list::<String>(&store, list, encoded.len() - 1),
+            Err(ReadListError::Blob(BlobError::TooLarge { .. }))
+        ));
     }
 
     #[test]
