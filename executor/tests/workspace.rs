@@ -111,7 +111,8 @@ fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
             (while kill -USR1 $$ && kill -STOP $$ && kill -ALRM $$ && kill -CONT $$ && kill -WINCH $$; do /bin/true; done) 2>/dev/null &
             i=0; while [ $((i += 1)) -le 10000 ]; do [ -e a.txt ] && [ ! -e none ] && true < a.txt || echo wrong; done
             i=0; while [ $((i += 1)) -le 30 ]; do (exit $i); echo -n "$? "; done'
-        for signal in TERM KILL SEGV TRAP; do sh -c "kill -$signal \$\$"; echo -n "$? "; done 2>/dev/null
+        for signal in TERM KILL SEGV TRAP; do sh -c "kill -$signal \$\$"; echo -n "$? "; done 2>/dev/null"#;
+    const STOP_AND_CONTINUE: &str = r#"
         sh -c 'kill -STOP $$; echo resumed' &
         until grep -q '^State:.[tT]' /proc/$!/status && grep -q STOP /proc/$!/cmdline; do :; done
         while kill -CONT $! 2>/dev/null; do /bin/true; done"#;
@@ -119,6 +120,10 @@ fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
     let outcomes = [true, false].map(|is_traced| {
         let mut slot = TestSlot::new()?;
         slot.shell = slot.shell.clone().with_tracing(is_traced);
+        // Not paused: the end of a pause sends SIGCONT, possibly before the script has seen the stop.
+        let stopped = slot.run(STOP_AND_CONTINUE);
+        assert_eq!(stopped.status, AttemptStatus::Exited(0));
+        assert_eq!(stopped.stdout, "resumed\n");
         slot.is_paused_often = true;
         let storm = slot.run(STORM);
         assert_eq!(storm.report.accesses.is_some(), is_traced);
@@ -131,7 +136,7 @@ fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
     };
     assert_eq!(traced, untraced);
     assert!(
-        traced.1.ends_with("30 143 137 139 133 resumed\n"),
+        traced.1.ends_with("30 143 137 139 133 "),
         "{traced:?}"
     );
     assert!(traced.1.starts_with("1 2 3 "), "{traced:?}");
