@@ -135,10 +135,7 @@ fn storm_of_signals_and_pauses_makes_no_difference_under_the_tracer() {
         return;
     };
     assert_eq!(traced, untraced);
-    assert!(
-        traced.1.ends_with("30 143 137 139 133 "),
-        "{traced:?}"
-    );
+    assert!(traced.1.ends_with("30 143 137 139 133 "), "{traced:?}");
     assert!(traced.1.starts_with("1 2 3 "), "{traced:?}");
     assert_eq!(
         (traced.2, traced.3),

@@ -86,6 +86,8 @@ pub enum Event {
     },
     /// A user queries the swarm. Answered by [`ClientNotification::QueryAnswered`].
     Query { token: u64, query: Query },
+    /// Like [`Self::Query`], but asks no other node. The response may be out of date or unknown.
+    LocalQuery { token: u64, query: Query },
     /// A fetch started by [`Effects::fetch`] has finished.
     Fetched {
         fetch: u64,

@@ -24,6 +24,7 @@ use crate::jobs::JobTable;
 use crate::lattice::Segment;
 use crate::publishing::ModuleRegistryReplicator;
 use crate::queries::ClusterQueryTracker;
+use crate::queries::QueryScope;
 use crate::shards::{LeaseTaskOutcomes, QuotaRequest, ShardTable};
 use crate::swarm::{NodeContext, SEQUENCE_START_MAX};
 use crate::worker::{RUNNING_KEY, Worker, on_work_probe};
@@ -262,7 +263,11 @@ impl Node {
             }
             Event::Query { token, query } => {
                 self.queries
-                    .start_query(&mut self.cx, &self.jobs, token, query)
+                    .start_query(&mut self.cx, &self.jobs, token, query, QueryScope::Swarm)
+            }
+            Event::LocalQuery { token, query } => {
+                self.queries
+                    .start_query(&mut self.cx, &self.jobs, token, query, QueryScope::Local)
             }
             Event::Fetched { fetch, complete } => self.on_fetched(fetch, complete),
             Event::FactsRead { shard, segments } => self.on_facts_read(shard, segments),

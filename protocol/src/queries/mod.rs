@@ -33,6 +33,14 @@ const PENDING_QUERIES_MAX: usize = 16 * 1024;
 /// stage.
 const SHARDS_LISTED_MAX: usize = 8;
 
+/// Which nodes a query may be sent to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QueryScope {
+    Swarm,
+    /// Only this node, and only if it is among those that would be asked first.
+    Local,
+}
+
 #[derive(Debug)]
 struct PendingClusterQuery {
     token: u64,
@@ -58,6 +66,7 @@ impl ClusterQueryTracker {
         jobs: &JobTable,
         token: u64,
         query: Query,
+        scope: QueryScope,
     ) {
         if self.open.len() >= PENDING_QUERIES_MAX {
             cx.effects.notify.push(ClientNotification::QueryAnswered {
@@ -87,6 +96,10 @@ impl ClusterQueryTracker {
         );
         let mut fallbacks: Vec<_> = linked.filter(|node| !first.contains(node)).collect();
         match &query {
+            _ if scope == QueryScope::Local => {
+                first.retain(|node| *node == cx.me());
+                fallbacks.clear();
+            }
             Query::Modules(name) if name.is_empty() => first = vec![cx.me()],
             // This node may be the one that submits the job, so its own view counts, too.
             Query::ExplainJob(_) | Query::JobData(_) if !first.contains(&cx.me()) => {

@@ -10,6 +10,7 @@ use swarm_protocol::lattice::Span;
 use swarm_protocol::{
     DataRelease, Event, JobId, JobSpec, JobStatus, ShardId, StageSpec, TaskIndexRange,
 };
+use tokio::sync::watch;
 
 use super::convert;
 use super::errors::to_api_error;
@@ -70,6 +71,7 @@ async fn tasks(
 ) -> ApiResult<Response> {
     let job = resolve_job_id(&api.handle, &id).await?;
     let attached_client = query.attached.then(|| api.handle.attached_jobs.attach(job));
+    let completion = api.handle.job_completions.subscribe(job);
     let (spec, status) = wait_for_job(&api.handle, &id, job, poll_timeout(query.wait_ms)).await?;
     let body = StreamingResponseSender::body(|sender| async move {
         let _attached_client = attached_client;
@@ -83,7 +85,11 @@ async fn tasks(
         };
         let mut chunk = Vec::new();
         let sent = match query.follow {
-            true => builder.send_as_they_finish(&mut chunk, &sender).await,
+            true => {
+                builder
+                    .send_as_they_finish(completion, &mut chunk, &sender)
+                    .await
+            }
             false => builder.send_current_states(&mut chunk, &sender).await,
         };
         // The HTTP status has already been sent, so report an error as the last line.
@@ -115,11 +121,13 @@ impl TaskListBuilder<'_> {
 
     async fn send_as_they_finish(
         &mut self,
+        completion: watch::Receiver<bool>,
         chunk: &mut Vec<u8>,
         sender: &StreamingResponseSender,
     ) -> Result<(), StreamAborted> {
         let (handle, job, status) = (self.handle, self.job, self.status.clone());
-        let mut follower = FinishedTaskFollower::new(handle, job, self.spec, status, self.shards());
+        let mut follower =
+            FinishedTaskFollower::new(handle, job, self.spec, status, completion, self.shards());
         while !sender.is_closed()
             && let Some((stage, spans)) = follower.next().await?
         {

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_protocol::{
-    Checkpoint, ClientNotification, Event, JobId, JobStatus, Query, QueryResponse, ShardId,
-    SignedJob, UserRequestRejection,
+    Checkpoint, ClientNotification, Event, JobId, JobState, JobStatus, Query, QueryResponse,
+    ShardId, SignedJob, UserRequestRejection,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -117,17 +117,16 @@ impl ProtocolCoreHandle {
         &self,
         query: Query,
     ) -> Result<QueryResponse, ProtocolCoreCommandError> {
-        let extract = |notice| {
-            if let ClientNotification::QueryAnswered {
-                response: extract, ..
-            } = notice
-            {
-                Some(extract)
-            } else {
-                None
-            }
-        };
-        self.command(|token| Event::Query { token, query }, extract)
+        self.command(|token| Event::Query { token, query }, query_response)
+            .await
+    }
+
+    /// Like [`Self::query`], but returns only what this node knows as a replica.
+    pub(crate) async fn query_locally(
+        &self,
+        query: Query,
+    ) -> Result<QueryResponse, ProtocolCoreCommandError> {
+        self.command(|token| Event::LocalQuery { token, query }, query_response)
             .await
     }
 
@@ -136,6 +135,12 @@ impl ProtocolCoreHandle {
         &self,
         job: JobId,
     ) -> Result<(SignedJob, JobStatus), ProtocolCoreCommandError> {
+        // Other replicas can add nothing to a success.
+        if let QueryResponse::Job { job, status } = self.query_locally(Query::Job(job)).await?
+            && status.state() == JobState::Done
+        {
+            return Ok((job, status));
+        }
         for _ in 0..JOB_LOOKUP_ATTEMPTS_MAX {
             if let QueryResponse::Job { job, status } = self.query(Query::Job(job)).await? {
                 return Ok((job, status));
@@ -262,6 +267,13 @@ impl ProtocolCoreHandle {
                 return;
             }
         }
+    }
+}
+
+fn query_response(notice: ClientNotification) -> Option<QueryResponse> {
+    match notice {
+        ClientNotification::QueryAnswered { response, .. } => Some(response),
+        _ => None,
     }
 }
 

@@ -27,6 +27,12 @@ impl ProtocolCoreHandle {
         shard: ShardId,
         tasks: TaskIndexRange,
     ) -> Result<Vec<Span>, ProtocolCoreCommandError> {
+        let first_page = self.query_locally(Query::Shard { shard, first: 0 }).await?;
+        if let QueryResponse::Shard { segment, .. } = first_page
+            && count_finished(&segment, tasks) >= tasks.count
+        {
+            return Ok(segment);
+        }
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let [mut backoff, backoff_max] = RETRY_BACKOFF;
         loop {

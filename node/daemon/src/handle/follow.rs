@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use swarm_protocol::lattice::{Span, TerminalTaskState};
 use swarm_protocol::{JobId, JobSpec, JobStatus, ShardId, TaskIndexRange};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::handle::{NodeHandle, UserRequestError};
@@ -29,6 +30,8 @@ pub(crate) struct FinishedTaskFollower<'a> {
     job: JobId,
     spec: &'a JobSpec,
     status: JobStatus,
+    /// Subscribed before `status` was read, so that no completion is missed.
+    completion: watch::Receiver<bool>,
     shards: Vec<FollowedShard>,
     /// The position in `shards` of the next one to query in this round.
     cursor: usize,
@@ -48,12 +51,13 @@ struct FollowedShard {
 }
 
 impl<'a> FinishedTaskFollower<'a> {
-    /// Follows the given shards of a job.
+    /// Follows the given shards of a job. `completion` must be older than `status`.
     pub(crate) fn new(
         handle: &'a NodeHandle,
         job: JobId,
         spec: &'a JobSpec,
         status: JobStatus,
+        completion: watch::Receiver<bool>,
         shards: Vec<ShardId>,
     ) -> Self {
         let follow = |id: ShardId| {
@@ -67,6 +71,7 @@ impl<'a> FinishedTaskFollower<'a> {
             job,
             spec,
             status,
+            completion,
             shards: shards.into_iter().map(follow).collect(),
             cursor: 0,
             query_time: Duration::ZERO,
@@ -124,15 +129,9 @@ impl<'a> FinishedTaskFollower<'a> {
         let pause = (std::mem::take(&mut self.query_time) * PAUSE_PER_QUERY_TIME)
             .max(self.last_result.elapsed() / IDLE_BACKOFF_DIVISOR)
             .clamp(pause_min, pause_max);
-        let mut completion = self.handle.job_completions.subscribe(self.job);
+        let _timed_out = timeout(pause, self.completion.changed()).await;
+        self.completion = self.handle.job_completions.subscribe(self.job);
         self.status = self.handle.commands.job(self.job).await?.1;
-        if self.status.state().is_terminal() {
-            return Ok(());
-        }
-        let is_finished = timeout(pause, completion.changed()).await.is_ok();
-        if is_finished {
-            self.status = self.handle.commands.job(self.job).await?.1;
-        }
         Ok(())
     }
 }
