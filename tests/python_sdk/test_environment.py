@@ -292,7 +292,7 @@ def test_credentials_in_a_package_are_not_shipped(
 def test_placement_note_is_printed_when_it_changes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    job = _remote.RemoteJob(_node.connect(), "job", task_count=1)
+    job = _remote.RemoteJob(_node.connect(), "job", "job", task_count=1)
     notes = iter([None, "ben is old", "ben is old", "ben is new"])
     monkeypatch.setattr(job, "details", lambda: {"placement_note": next(notes)})
     monkeypatch.setattr(_remote, "PLACEMENT_CHECK_SECONDS", 0)

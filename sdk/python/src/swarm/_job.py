@@ -447,6 +447,8 @@ def job(id: str) -> Job[Any]:
     is_dynamic = len(details["stages"]) > 1
     collector = ResultCollector(call_count, is_dynamic=is_dynamic, is_detached=True)
     directory = _workspace.working_directory()
-    remote_job = RemoteJob(connection, job_id, len(batches), attached_in=directory)
+    remote_job = RemoteJob(
+        connection, job_id, details["job"], len(batches), attached_in=directory
+    )
     collector.follow(remote_job, batches)
     return Job(job_id, collector)

@@ -121,6 +121,8 @@ class RemoteJob:
     """A job on the node.
 
     Attributes:
+        id: The short id, for messages.
+        full_id: The id for requests. To resolve the short one, the node must list all jobs.
         task_count: The number of tasks.
         modules: The top-level modules that its calls can import.
         later_modules: Those that its submitter sends with later jobs.
@@ -137,6 +139,7 @@ class RemoteJob:
 
     connection: _node.Connection
     id: str
+    full_id: str
     task_count: int
     modules: frozenset[str] = frozenset()
     placement: object = None
@@ -161,13 +164,13 @@ class RemoteJob:
 
     def details(self, wait_ms: int = 0) -> dict[str, Any]:
         """Return the API's description of the job, once it has finished or after a wait."""
-        path = f"/v1/jobs/{self.id}?wait_ms={wait_ms}"
+        path = f"/v1/jobs/{self.full_id}?wait_ms={wait_ms}"
         details: dict[str, Any] = self.client.retry(lambda: self.client.get(path))
         return details
 
     def cancel(self) -> None:
         """Cancel the job and its later generations."""
-        self.client.post(f"/v1/jobs/{self.id}/cancel")
+        self.client.post(f"/v1/jobs/{self.full_id}/cancel")
 
     def next_generation(self) -> RemoteJob | None:
         """Wait for a dynamic job to finish, and return the job that continues it.
@@ -182,7 +185,9 @@ class RemoteJob:
             if not details["stages"][EXPANSION_STAGE]["done"]:
                 raise self._expansion_error()
             return None
-        successor = dataclasses.replace(self, id=successor_id, task_count=0)
+        successor = dataclasses.replace(
+            self, id=successor_id, full_id=successor_id, task_count=0
+        )
         details = successor.details()
         successor.task_count = details["stages"][0]["tasks"]
         successor.first_task = details["stages"][0].get("first_index", 0)
@@ -206,7 +211,7 @@ class RemoteJob:
                 if remaining:
                     self.details(wait_ms=100)
             if self.receipt:
-                self.receipt.job_ids.append(self.id)
+                self.receipt.job_ids.append(self.full_id)
         finally:
             finished.set()
 
@@ -287,7 +292,7 @@ class RemoteJob:
         self, index: int, record: TaskRecord
     ) -> _workspace.DeliveryResult:
         delivery = _workspace.deliver(
-            self.connection, self.id, index, record, self.attached_in
+            self.connection, self.full_id, index, record, self.attached_in
         )
         if delivery.error:  # the user may fetch the files again
             self.receipt = None
@@ -298,7 +303,9 @@ class RemoteJob:
         return delivery
 
     def _stream_tasks(self, remaining: set[int]) -> Iterator[tuple[int, TaskRecord]]:
-        path = f"/v1/jobs/{self.id}/tasks?stage=0&follow=true&from={min(remaining)}"
+        path = (
+            f"/v1/jobs/{self.full_id}/tasks?stage=0&follow=true&from={min(remaining)}"
+        )
         path += "&attached=true" if self.is_attached else ""
         with self.client.open("GET", path, timeout=None) as response:
             for line in response:
@@ -334,7 +341,9 @@ class RemoteJob:
     ) -> set[int]:
         """Follow the tasks that are still running, and return all that are running now."""
         first = min(remaining.copy(), default=0)
-        listed = self.client.get(f"/v1/jobs/{self.id}/running?stage=0&from={first}")
+        listed = self.client.get(
+            f"/v1/jobs/{self.full_id}/running?stage=0&from={first}"
+        )
         running = {it["task"] for it in listed["items"]}
         with self._outputs_lock:
             for index in sorted(running & running_before & remaining):
@@ -348,7 +357,7 @@ class RemoteJob:
         # A job that has made progress waits for its nodes to return.
         if details["done"] or details["failed"]:
             return
-        for reason in self.client.get(f"/v1/jobs/{self.id}/explain")["reasons"]:
+        for reason in self.client.get(f"/v1/jobs/{self.full_id}/explain")["reasons"]:
             if reason["cause"] == "no_node":
                 self.unschedulable = Error(
                     f"no node can run the calls: {reason['text']}\n"
@@ -364,7 +373,7 @@ class RemoteJob:
 
     def _expansion_error(self) -> Error:
         """Describe why the task that submits the next generation did not succeed."""
-        path = f"/v1/jobs/{self.id}/tasks?stage={EXPANSION_STAGE}"
+        path = f"/v1/jobs/{self.full_id}/tasks?stage={EXPANSION_STAGE}"
         return self._task_error(self.client.retry(lambda: self.client.get(path)), b"")
 
     def _task_error(self, record: TaskRecord, stderr: bytes) -> Error:

@@ -183,13 +183,15 @@ class JobSubmitter:
         if max_parallel:
             definition["max_parallel"] = max_parallel
         try:
-            job_id = self._post(definition, files, workspace.attachments)
+            job_id, full_id = self._post(definition, files, workspace.attachments)
         except RequestRejectedError as error:
             # A node with a full disk deletes unused layers early.
             _environment.cache.expire()
             raise explain_rejection(error) from None
         placement = (environment.id, repr(self.options.task_keys()))
-        job = RemoteJob(self.connection, job_id, len(batches), modules, placement)
+        job = RemoteJob(
+            self.connection, job_id, full_id, len(batches), modules, placement
+        )
         job.later_modules = self.modules
         job.is_attached = self.is_attached
         job.script_path = self._script.wire.path if self._script else None
@@ -403,8 +405,8 @@ class JobSubmitter:
         definition: Mapping[str, Any],
         files: list[TaskFiles],
         attachments: Mapping[str, str],
-    ) -> str:
-        """Send the job and the list of its tasks, and return the job's id."""
+    ) -> tuple[str, str]:
+        """Send the job and the list of its tasks, and return its short and its full id."""
         boundary = uuid.uuid4().hex
         body = []
         parts = {
@@ -429,7 +431,7 @@ class JobSubmitter:
             submitted = json.load(response)
         for stage in submitted.get("reuse", ()):
             print_message(f"{definition['name']}: {describe_reuse(stage)}")
-        return str(submitted["id"])
+        return submitted["id"], submitted["job"]
 
 
 @dataclass
