@@ -27,9 +27,11 @@ use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::thread;
 
 use parking_lot::{Mutex, MutexGuard};
 use swarm_protocol::Hash;
@@ -55,6 +57,8 @@ const PENDING_FILES_MAX: usize = 64;
 /// The number of blobs from which the whole file system is synced instead of each file. That also
 /// writes the data of other programs, which a few blobs should not have to wait for.
 const SHARED_SYNC_BLOBS_MIN: usize = 16;
+/// How many files or directories of one call are synced at the same time.
+const CONCURRENT_SYNCS_MAX: usize = 8;
 
 /// A content-addressed store of blobs in one directory. Clones are handles to the same store.
 #[derive(Clone, Debug)]
@@ -364,16 +368,15 @@ impl BlobStore {
         }
         self.persist_all(&mut written)?;
         let directories: BTreeSet<_> = hashes.iter().map(|hash| self.prefix_dir(*hash)).collect();
-        directories.iter().try_for_each(|dir| self.sync_dir(dir))?;
+        sync_concurrently(&Vec::from_iter(directories), |dir| self.sync_dir(dir))?;
         Ok(hashes)
     }
 
-    /// Syncs the temporary files and renames them into place. The first sync flushes the file
-    /// system journal for all of them.
+    /// Syncs the temporary files and renames them into place.
     fn persist_all(&self, written: &mut Vec<(Hash, TempFile)>) -> Result<(), BlobError> {
-        written
-            .iter()
-            .try_for_each(|(_, temp)| self.sync(&temp.file, &temp.path.location))?;
+        sync_concurrently(written, |(_, temp)| {
+            self.sync(&temp.file, &temp.path.location)
+        })?;
         written
             .drain(..)
             .try_for_each(|(hash, temp)| self.persist(temp.path, hash))
@@ -794,6 +797,29 @@ impl Drop for TempPath {
         let _ = fs::remove_file(&self.location);
         self.blobs.release_space(self.reserved_bytes);
     }
+}
+
+/// Calls `sync` for several items at a time, so that they wait for the disk together.
+fn sync_concurrently<T: Sync>(
+    items: &[T],
+    sync: impl Fn(&T) -> Result<(), BlobError> + Sync,
+) -> Result<(), BlobError> {
+    let sync_all = |part: &[T]| part.iter().try_for_each(&sync);
+    let mut parts = items.chunks(items.len().div_ceil(CONCURRENT_SYNCS_MAX).max(1));
+    let own_part = parts.next().unwrap_or_default();
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for part in parts {
+            match thread::Builder::new().spawn_scoped(scope, move || sync_all(part)) {
+                Ok(thread) => threads.push(thread),
+                Err(_) => sync_all(part)?,
+            }
+        }
+        sync_all(own_part)?;
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// Passes each chunk of `source` to `visit`, and returns the total length in bytes.
