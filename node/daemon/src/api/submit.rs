@@ -9,9 +9,10 @@
 //!
 //! See also: `jobfile`, which parses job files.
 
-use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::{Component, Path};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, symlink};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use axum::Json;
@@ -19,6 +20,7 @@ use axum::body::to_bytes;
 use axum::extract::multipart::Field;
 use axum::extract::{DefaultBodyLimit, FromRequest, Multipart, Query, Request, State};
 use axum::http::{HeaderMap, HeaderValue, header};
+use futures::{StreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use swarm_api::display::short_id;
@@ -46,6 +48,8 @@ const JOB_FIELD: &str = "job";
 const PARAMETER_FIELD: &str = "set";
 /// Length limit of an `Idempotency-Key` header.
 const KEY_BYTES_MAX: usize = 255;
+/// An uploaded file up to this size becomes a blob only if the job needs it as one.
+const SMALL_UPLOAD_BYTES_MAX: usize = 16 << 10;
 /// Media types accepted for a job submission.
 const JOB_MEDIA_TYPES: &[&str] = &[
     "text/toml",
@@ -106,7 +110,7 @@ async fn submit(
         }
         JobSubmissionBody::Spec(spec) => (*spec, None),
         JobSubmissionBody::File(file) => {
-            let plan = file.into_plan(&api.handle).await?;
+            let plan = file.to_plan(&api.handle).await?;
             if query.plan {
                 return Ok(Json(SubmitOrPlanResponse::Planned(Box::new(
                     plan_response(&api.handle, &plan),
@@ -205,6 +209,14 @@ struct UploadedJobFile {
     parameters: Vec<(String, String)>,
 }
 
+/// A file that was uploaded with a job file.
+enum UploadedFile {
+    /// The content, which is often only a list of items.
+    Small(Vec<u8>),
+    /// The path of its blob.
+    Stored(PathBuf),
+}
+
 impl JobSubmissionBody {
     async fn receive(handle: &NodeHandle, request: Request) -> ApiResult<Self> {
         let kind = request
@@ -271,8 +283,7 @@ async fn create_upload_dir(handle: &NodeHandle) -> ApiResult<TempDir> {
 }
 
 impl UploadedJobFile {
-    /// Reads a multipart form. Stores each file as a blob and links it at the path where the job
-    /// file expects it.
+    /// Reads a multipart form, and places each file at the path where the job file expects it.
     async fn from_multipart(handle: &NodeHandle, request: Request) -> ApiResult<Self> {
         let mut form = Multipart::from_request(request, &())
             .await
@@ -304,10 +315,9 @@ impl UploadedJobFile {
                 }
                 _ => {
                     files += 1;
-                    let stored = receive_blob(handle, part).await?;
-                    let blob = handle.blobs.path(parse_hash(&stored.hash)?);
+                    let upload = UploadedFile::receive(handle, part).await?;
                     let dir = dir.path().to_owned();
-                    blocking(move || link_upload(&blob, &dir, &name)).await?;
+                    blocking(move || upload.place(&dir, &name)).await?;
                 }
             }
         }
@@ -323,20 +333,16 @@ impl UploadedJobFile {
         })
     }
 
-    /// Parses the job file into the same plan that `swarm submit` would produce.
-    async fn into_plan(self, handle: &NodeHandle) -> ApiResult<JobReadyToSign> {
-        let Self {
-            text,
-            syntax,
-            dir,
-            parameters,
-        } = self;
+    /// Parses the job file into the same plan that `swarm submit` would produce. The plan refers to
+    /// the uploaded files, which last as long as this value.
+    async fn to_plan(&self, handle: &NodeHandle) -> ApiResult<JobReadyToSign> {
+        let (text, syntax, dir) = (self.text.clone(), self.syntax, self.dir.path().to_owned());
         let read = move |options: &JobFileLoadOptions<'_>| match syntax {
-            JobFileFormat::Toml => jobfile::parse(&text, dir.path(), "job.toml", options),
-            JobFileFormat::Json => jobfile::parse_json(&text, dir.path(), "job.json", options),
+            JobFileFormat::Toml => jobfile::parse(&text, &dir, "job.toml", options),
+            JobFileFormat::Json => jobfile::parse_json(&text, &dir, "job.json", options),
         };
         handle
-            .load_job_file(parameters, true, read)
+            .load_job_file(self.parameters.clone(), true, read)
             .await
             .map_err(|error| job_file_api_error(&error))
     }
@@ -385,32 +391,64 @@ fn multipart_error(error: &(impl std::error::Error + 'static)) -> ApiError {
     ApiError::with_cause(ErrorCode::Usage, "invalid multipart form", error)
 }
 
-/// Symlinks a stored blob to `dir/name`, rejecting names that would escape `dir`.
-fn link_upload(blob: &Path, dir: &Path, name: &str) -> ApiResult<()> {
-    let escaped = name.escape_debug();
-    let is_inside_dir = !name.is_empty()
-        && Path::new(name)
-            .components()
-            .all(|part| matches!(part, Component::Normal(_)));
-    if !is_inside_dir {
-        let message = format!(
-            "invalid field name `{escaped}`: expected the file's relative path as written in the job file"
-        );
-        return Err(ApiError::new(ErrorCode::Usage, message)
-            .hint("name each part by its relative path, as in `curl -F job=@job.toml -F data/x.csv=@data/x.csv …`"));
+impl UploadedFile {
+    async fn receive(handle: &NodeHandle, mut part: Field<'_>) -> ApiResult<Self> {
+        let mut head = Vec::new();
+        while head.len() <= SMALL_UPLOAD_BYTES_MAX {
+            match part
+                .chunk()
+                .await
+                .map_err(|error| multipart_error(&error))?
+            {
+                Some(chunk) => head.extend_from_slice(&chunk),
+                None => return Ok(Self::Small(head)),
+            }
+        }
+        let content = stream::iter([Ok(head.into())]).chain(part);
+        let stored = receive_blob(handle, content).await?;
+        Ok(Self::Stored(handle.blobs.path(parse_hash(&stored.hash)?)))
     }
-    let path = dir.join(name);
-    let linked = path
-        .parent()
-        .map_or(Ok(()), fs::create_dir_all)
-        .and_then(|()| symlink(blob, &path));
-    linked.map_err(|error| {
-        ApiError::with_cause(
-            ErrorCode::Usage,
-            &format!("failed to store uploaded file `{escaped}`"),
-            &error,
-        )
-    })
+
+    /// Creates the file `dir/name`, rejecting names that would escape `dir`.
+    fn place(&self, dir: &Path, name: &str) -> ApiResult<()> {
+        let escaped = name.escape_debug();
+        let is_inside_dir = !name.is_empty()
+            && Path::new(name)
+                .components()
+                .all(|part| matches!(part, Component::Normal(_)));
+        if !is_inside_dir {
+            let message = format!(
+                "invalid field name `{escaped}`: expected the file's relative path as written in the job file"
+            );
+            return Err(ApiError::new(ErrorCode::Usage, message)
+            .hint("name each part by its relative path, as in `curl -F job=@job.toml -F data/x.csv=@data/x.csv …`"));
+        }
+        let path = dir.join(name);
+        let created = path
+            .parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .and_then(|()| self.create(&path));
+        created.map_err(|error| {
+            ApiError::with_cause(
+                ErrorCode::Usage,
+                &format!("failed to store uploaded file `{escaped}`"),
+                &error,
+            )
+        })
+    }
+
+    fn create(&self, path: &Path) -> io::Result<()> {
+        match self {
+            // A form has no permissions. Like a blob, the file may be a program.
+            Self::Small(content) => File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o755)
+                .open(path)?
+                .write_all(content),
+            Self::Stored(blob) => symlink(blob, path),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -420,15 +458,15 @@ mod tests {
     #[test]
     fn uploaded_file_cannot_escape_upload_directory() {
         let blob = tempfile::NamedTempFile::new().unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        link_upload(blob.path(), dir.path(), "data/x.csv").unwrap();
-        assert!(dir.path().join("data/x.csv").is_file());
-        for name in ["", "/etc/x", "../x", "a/../../x", ".", "data/x.csv"] {
-            assert_eq!(
-                link_upload(blob.path(), dir.path(), name).unwrap_err().code,
-                ErrorCode::Usage,
-                "{name}"
-            );
+        let small = UploadedFile::Small(b"a,b".to_vec());
+        for upload in [small, UploadedFile::Stored(blob.path().to_owned())] {
+            let dir = tempfile::tempdir().unwrap();
+            upload.place(dir.path(), "data/x.csv").unwrap();
+            assert!(dir.path().join("data/x.csv").is_file());
+            for name in ["", "/etc/x", "../x", "a/../../x", ".", "data/x.csv"] {
+                let error = upload.place(dir.path(), name).unwrap_err();
+                assert_eq!(error.code, ErrorCode::Usage, "{name}");
+            }
         }
     }
 }
