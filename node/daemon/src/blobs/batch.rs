@@ -2,15 +2,17 @@
 //! individually.
 //!
 //! Invariants: only data that matches a requested hash is stored; blobs that a node fails to send
-//! correctly are left to individual fetches; the origin is asked last.
+//! correctly are left to individual fetches; the origin is asked last, except about a small job.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{StreamExt, stream};
-use swarm_protocol::{BlobFetchPriority, Hash, NodeId};
+use swarm_protocol::{BlobFetchPriority, Hash, NodeId, codec};
 use swarm_store::BlobStore;
+use tokio::time::timeout;
 
 use super::BlobSources;
+use super::candidates::ORIGIN_WAIT;
 use super::fetch::BlobFetchContext;
 use crate::blocking::blocking;
 use crate::network::{BATCH_BLOBS_MAX, PeerTransferError};
@@ -54,6 +56,38 @@ pub(super) async fn fetch_batches(
             .await;
     }
     wanted
+}
+
+/// Fetches a job's blob list and its few small blobs from the submitter, and stores them together.
+/// Whatever does not arrive promptly is left to other fetches.
+///
+/// Fetching them individually would ask the other replicas first, which are just as early, and would
+/// sync the list before it asks for the rest.
+pub(super) async fn fetch_small_job(
+    context: &BlobFetchContext,
+    list: Hash,
+    sources: &BlobSources,
+    priority: BlobFetchPriority,
+) {
+    let is_linked = |node: &NodeId| context.linked.borrow().contains(node);
+    let Some(origin) = sources.origin.filter(is_linked) else {
+        return;
+    };
+    let origin = BatchedBlobFetchPeer::new(context, origin, priority);
+    let mut received = origin.fetch_promptly(vec![list]).await;
+    let Some(encoded_list) = received.first() else {
+        return;
+    };
+    let entries: Vec<Hash> = codec::decode(encoded_list, encoded_list.len()).unwrap_or_default();
+    let wanted = context.missing(entries).await;
+    if wanted.len() < BATCH_BLOBS_MIN {
+        received.extend(origin.fetch_promptly(wanted).await);
+    }
+    let blobs = context.blobs.clone();
+    let stored = blocking(move || blobs.put_all(received.iter().map(Vec::as_slice))).await;
+    if let Err(error) = stored {
+        tracing::debug!(%error, "failed to store the blobs of a small job");
+    }
 }
 
 /// Returns only nodes that are already connected, because dialling could delay the whole fetch for
@@ -138,6 +172,23 @@ impl<'a> BatchedBlobFetchPeer<'a> {
         }
         missing.extend(wanted);
         missing
+    }
+
+    /// Returns those of the blobs that are missing locally, and that the node sends within
+    /// [`ORIGIN_WAIT`].
+    async fn fetch_promptly(&self, hashes: Vec<Hash>) -> Vec<Vec<u8>> {
+        let wanted = self.context.missing(hashes).await;
+        if wanted.is_empty() {
+            return Vec::new();
+        }
+        let network = &self.context.network;
+        let request = network.fetch_small_blobs(self.node, &wanted, self.priority);
+        match timeout(ORIGIN_WAIT, request).await {
+            Ok(Ok(received)) if self.verify(&wanted, &received) => {
+                received.into_iter().flatten().collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     fn verify(&self, requested: &[Hash], received: &[Option<Vec<u8>>]) -> bool {

@@ -270,6 +270,7 @@ impl BlobFetcher {
         sources: BlobSources,
         priority: BlobFetchPriority,
     ) -> Result<(), JobBlobFetchError> {
+        batch::fetch_small_job(&self.context, list, &sources, priority).await;
         self.ensure_from(vec![list], sources.clone(), priority)
             .await?;
         let blobs = self.context.blobs.clone();
