@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use libp2p::connection_limits::{self, ConnectionLimits};
+use libp2p::core::upgrade::Version;
 use libp2p::gossipsub::{self, IdentTopic, MessageAuthenticity, ValidationMode};
 use libp2p::identity::Keypair;
 use libp2p::swarm::NetworkBehaviour;
@@ -126,8 +127,10 @@ pub(super) fn build_swarm(
         .map_err(|error| setup(&error))?;
     let behaviour = Behaviour::new(&keypair, gate, names, mdns, records, relayed)
         .map_err(|error| setup(&error))?;
-    let config =
-        libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(IDLE_MAX);
+    // A request goes out with the name of its protocol, which saves a round trip for each stream.
+    let config = libp2p::swarm::Config::with_tokio_executor()
+        .with_idle_connection_timeout(IDLE_MAX)
+        .with_substream_upgrade_protocol_override(Version::V1Lazy);
     Ok(Swarm::new(
         transport,
         behaviour,

@@ -11,12 +11,14 @@
 //! See also: `link` and `rpc` use the streams.
 
 use std::collections::VecDeque;
+use std::future::{Ready, ready};
+use std::iter;
 use std::task::{Context, Poll};
 
 use futures::future::Either;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
-use libp2p::core::upgrade::{ReadyUpgrade, SelectUpgrade};
+use libp2p::core::upgrade::{OutboundUpgrade, ReadyUpgrade, SelectUpgrade, UpgradeInfo};
 use libp2p::swarm::handler::{
     ConnectionEvent, DialUpgradeError, FullyNegotiatedInbound, FullyNegotiatedOutbound,
 };
@@ -26,6 +28,7 @@ use libp2p::swarm::{
     THandlerInEvent, THandlerOutEvent, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId, Stream, StreamProtocol};
+use multistream_select::NegotiationError;
 use tokio::sync::oneshot;
 
 /// The capacity of a connection's queue of inbound streams. `libp2p::Swarm` drains it immediately,
@@ -167,6 +170,38 @@ pub(super) struct OpenStreamRequest {
 /// A stream upgrade that only negotiates the protocol name, without a handshake.
 type PlainUpgrade = ReadyUpgrade<StreamProtocol>;
 
+/// Like [`PlainUpgrade`], for a stream that this node opens.
+pub(super) struct OutboundStreamUpgrade {
+    name: StreamProtocol,
+    /// Otherwise the stream is usable at once, and its first read fails if the peer refuses it.
+    awaits_confirmation: bool,
+}
+
+impl UpgradeInfo for OutboundStreamUpgrade {
+    type Info = StreamProtocol;
+    type InfoIter = Vec<StreamProtocol>;
+
+    fn protocol_info(&self) -> Self::InfoIter {
+        // Lazy negotiation waits for the response to every proposal but the last.
+        let fallback = StreamProtocol::new("/swarm/refused");
+        let fallback = self.awaits_confirmation.then_some(fallback);
+        iter::once(self.name.clone()).chain(fallback).collect()
+    }
+}
+
+impl OutboundUpgrade<Stream> for OutboundStreamUpgrade {
+    type Output = Stream;
+    type Error = NegotiationError;
+    type Future = Ready<Result<Stream, NegotiationError>>;
+
+    fn upgrade_outbound(self, stream: Stream, negotiated: StreamProtocol) -> Self::Future {
+        ready(match negotiated == self.name {
+            true => Ok(stream),
+            false => Err(NegotiationError::Failed),
+        })
+    }
+}
+
 /// The per-connection handler of [`StreamBehaviour`].
 pub(super) struct StreamHandler {
     protocols: StreamProtocols,
@@ -178,7 +213,7 @@ impl ConnectionHandler for StreamHandler {
     type FromBehaviour = OpenStreamRequest;
     type ToBehaviour = (StreamKind, Stream);
     type InboundProtocol = SelectUpgrade<PlainUpgrade, PlainUpgrade>;
-    type OutboundProtocol = PlainUpgrade;
+    type OutboundProtocol = OutboundStreamUpgrade;
     type InboundOpenInfo = ();
     type OutboundOpenInfo = OpenStreamRequest;
 
@@ -201,8 +236,12 @@ impl ConnectionHandler for StreamHandler {
         let Some(open) = self.opening.pop_front() else {
             return Poll::Pending;
         };
-        let protocol =
-            SubstreamProtocol::new(ReadyUpgrade::new(self.protocols.for_kind(open.kind)), open);
+        let upgrade = OutboundStreamUpgrade {
+            name: self.protocols.for_kind(open.kind),
+            // A link must not come up with a node of another swarm.
+            awaits_confirmation: open.kind == StreamKind::Control,
+        };
+        let protocol = SubstreamProtocol::new(upgrade, open);
         Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol })
     }
 
@@ -241,7 +280,7 @@ impl ConnectionHandler for StreamHandler {
             }
             ConnectionEvent::DialUpgradeError(DialUpgradeError { info, error }) => {
                 let error = match error {
-                    StreamUpgradeError::NegotiationFailed => {
+                    StreamUpgradeError::NegotiationFailed | StreamUpgradeError::Apply(_) => {
                         "the peer does not support this protocol".to_owned()
                     }
                     other => other.to_string(),
