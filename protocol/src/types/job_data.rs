@@ -172,6 +172,7 @@ impl StageSpec {
             (Some(&outcome.stdout), intermediates.stdout),
             (Some(&outcome.stderr), false),
             (outcome.changes.as_deref(), false),
+            (outcome.inline_result.as_deref(), false),
         ];
         let captured = captured
             .into_iter()

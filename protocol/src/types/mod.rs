@@ -90,8 +90,8 @@ pub use self::node_name::{InvalidNodeName, NODE_NAME_BYTES_MAX, NodeName};
 pub use self::node_references::{PlacementConstraintNode, ResolveNodeConstraintError};
 pub(crate) use self::node_set::NodeSet;
 pub use self::outcome::{
-    AttemptStatus, CapturedOutputContent, INLINE_BYTES_MAX, Outcome, OutcomeReportingNode,
-    OutputFile, ResourceUsage,
+    AttemptStatus, CapturedOutputContent, INLINE_BYTES_MAX, INLINE_RESULT_FILE, Outcome,
+    OutcomeReportingNode, OutputFile, ResourceUsage,
 };
 pub use self::outputs::{
     InvalidOutputPath, OUTPUTS_MAX, OutputDeclarationError, OutputFileSpec, TaskOutputFilePath,

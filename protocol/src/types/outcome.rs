@@ -13,6 +13,9 @@ use crate::{Hash, NodeId, TaskOutputFilePath};
 /// Output up to this size is stored inline in the task's record, and longer output as a blob. At 1
 /// KiB, a line or two need no blob transfer, and a full shard still fits in a few frames.
 pub const INLINE_BYTES_MAX: usize = 1024;
+/// The file in which a persistent worker may leave a result of up to [`INLINE_BYTES_MAX`] bytes, if it
+/// runs in a workspace. See [`Outcome::inline_result`].
+pub const INLINE_RESULT_FILE: &str = "swarm-result";
 /// Maximum size of the human-readable failure reason stored with a task.
 const REASON_BYTES_MAX: usize = 16 * 1024;
 
@@ -305,6 +308,10 @@ pub struct Outcome {
     /// For a task that ran in a [workspace](crate::workspace), its change archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<Box<CapturedOutputContent>>,
+    /// The content of [`INLINE_RESULT_FILE`]. Unlike an output file, it is part of the record, so no
+    /// blob has to be replicated before the outcome counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inline_result: Option<Box<CapturedOutputContent>>,
     /// A command's resource usage. Boxed, since a node may hold millions of module outcomes, which
     /// have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -327,6 +334,7 @@ impl Outcome {
             truncated: [false; 2],
             outputs_omitted: 0,
             changes: None,
+            inline_result: None,
             usage: None,
             producer: None,
         }
@@ -343,6 +351,7 @@ impl Outcome {
             truncated,
             outputs_omitted,
             changes,
+            inline_result,
             usage,
             producer: _,
         } = self;
@@ -354,6 +363,7 @@ impl Outcome {
             && *truncated == other.truncated
             && *outputs_omitted == other.outputs_omitted
             && *changes == other.changes
+            && *inline_result == other.inline_result
             && *usage == other.usage
     }
 
@@ -375,6 +385,7 @@ impl Outcome {
         [&self.stdout, &self.stderr]
             .into_iter()
             .chain(self.changes.as_deref())
+            .chain(self.inline_result.as_deref())
     }
 
     /// The blobs that the outcome references, with their claimed sizes in bytes.

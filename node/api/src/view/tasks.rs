@@ -47,6 +47,9 @@ pub struct TaskRangeListEntry {
     /// The change archive of a task that ran in a workspace, whether or not it succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<InlineOrBlobOutput>,
+    /// The file `swarm-result` of a persistent worker in a workspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inline_result: Option<InlineOrBlobOutput>,
     /// The ids of the nodes that store the result's blobs.
     pub holders: Vec<String>,
     /// The hashes of the result's blobs that were deleted to free disk space.

@@ -20,8 +20,9 @@ use swarm_executor::{entry_names, open_entry};
 use swarm_jobfile::{RenderError, TemplateVariables, is_glob, output_matcher, render_output_path};
 use swarm_protocol::limits::FILE_PATH_BYTES_MAX;
 use swarm_protocol::{
-    AttemptStatus, DeclaredOutput, InvalidRelativePathError, OutputDeclarationError, OutputFile,
-    OutputFileSpec, check_outputs, format_size, select_portable,
+    AttemptStatus, DeclaredOutput, INLINE_BYTES_MAX, INLINE_RESULT_FILE, InvalidRelativePathError,
+    OutputDeclarationError, OutputFile, OutputFileSpec, check_outputs, format_size,
+    select_portable,
 };
 use swarm_store::{BlobError, BlobStore};
 
@@ -54,9 +55,40 @@ pub(super) struct CollectedOutputs {
     pub(super) files: Vec<OutputFile>,
     /// The paths of files that were skipped because they cannot be stored.
     pub(super) omitted: Vec<String>,
+    /// Set by [`Self::with_inline_result`].
+    pub(super) inline_result: Option<Vec<u8>>,
 }
 
 impl CollectedOutputs {
+    /// Adds the task's [`INLINE_RESULT_FILE`] in `dir`, if it has written one. The inner error is the
+    /// attempt's status if that is too large or not a file.
+    pub(super) fn with_inline_result(
+        mut self,
+        dir: &Path,
+    ) -> Result<Result<Self, AttemptStatus>, OutputStorageError> {
+        let unreadable = |source| OutputStorageError::Open {
+            path: INLINE_RESULT_FILE.to_owned(),
+            source,
+        };
+        let dir = open_entry(CWD, dir).map_err(unreadable)?;
+        match open_output(&dir, INLINE_RESULT_FILE)? {
+            OutputPathLookupResult::Missing => {}
+            OutputPathLookupResult::File(file, len) if len <= INLINE_BYTES_MAX as u64 => {
+                let mut content = Vec::new();
+                file.take(len)
+                    .read_to_end(&mut content)
+                    .map_err(unreadable)?;
+                self.inline_result = Some(content);
+            }
+            _ => {
+                return Ok(Err(AttemptStatus::InvalidOutput(format!(
+                    "`{INLINE_RESULT_FILE}` must be a file of at most {INLINE_BYTES_MAX} bytes"
+                ))));
+            }
+        }
+        Ok(Ok(self))
+    }
+
     /// A line for the task's standard error that names omitted files; empty if there is none.
     pub(super) fn omitted_warning(&self) -> String {
         if self.omitted.is_empty() {
@@ -227,6 +259,7 @@ pub(super) fn collect(
     Ok(Ok(CollectedOutputs {
         files: stored,
         omitted,
+        inline_result: None,
     }))
 }
 
@@ -402,6 +435,25 @@ mod tests {
             required: true,
             bytes_max: None,
         }
+    }
+
+    #[test]
+    fn inline_result_is_optional_small_and_never_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(INLINE_RESULT_FILE);
+        let read = || {
+            let collected = CollectedOutputs::default().with_inline_result(dir.path());
+            collected.unwrap().map(|it| it.inline_result)
+        };
+        assert_eq!(read(), Ok(None));
+        fs::write(&path, [7; INLINE_BYTES_MAX]).unwrap();
+        assert_eq!(read(), Ok(Some(vec![7; INLINE_BYTES_MAX])));
+        fs::write(&path, [7; INLINE_BYTES_MAX + 1]).unwrap();
+        assert!(matches!(read(), Err(AttemptStatus::InvalidOutput(_))));
+        fs::remove_file(&path).unwrap();
+        fs::write(dir.path().join("secret"), "key").unwrap();
+        symlink("secret", &path).unwrap();
+        assert!(matches!(read(), Err(AttemptStatus::InvalidOutput(_))));
     }
 
     #[test]

@@ -61,6 +61,7 @@ pub(super) fn sanitize_volunteer_outcome(stage: &StageSpec, outcome: &mut Outcom
     let log_bytes = outcome.stdout.len().max(outcome.stderr.len());
     let is_possible = (outcome.outputs.is_empty() || !stage.outputs.is_empty())
         && (outcome.changes.is_none() || stage.program.workspace().is_some())
+        && outcome.inline_result.is_none()
         && bytes <= stage.limits.outputs_bytes_max
         && log_bytes
             <= stage

@@ -389,6 +389,12 @@ pub struct TaskOutputLimits {
 }
 
 impl StageSpec {
+    /// Whether tasks may write [`INLINE_RESULT_FILE`](crate::INLINE_RESULT_FILE).
+    pub fn has_inline_results(&self) -> bool {
+        let process = self.program.as_process();
+        process.is_some_and(|it| it.persistent && it.workspace.is_some())
+    }
+
     /// One task that runs `program`, with the defaults of a job file.
     pub fn new(name: &str, program: Program) -> Self {
         let mut defaults = Self::minimal(name, program);
@@ -540,7 +546,11 @@ impl JobSpec {
     pub fn required_protocol_version(&self) -> u16 {
         // Deliberately not `PROTOCOL_VERSION`: when that is incremented, jobs that use no new
         // feature must still run on older nodes (decision 0111).
-        if self.runs_in_place() { 2 } else { 1 }
+        let has_inline_results = self.stages.iter().any(StageSpec::has_inline_results);
+        match self.runs_in_place() || has_inline_results {
+            true => 2,
+            false => 1,
+        }
     }
 
     /// Whether the user wants earlier results to stand in for this stage's tasks. A stage with side

@@ -237,13 +237,14 @@ class RemoteJob:
         files = [*record["outputs"], *record.get("failed_outputs", [])]
         blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
         # Small results arrive now, with the report.
-        receipt = self.receipt if len(blobs) > 1 else None
+        receipt = self.receipt if blobs.keys() - {_wire.RESULTS_FILE} else None
         outputs = TaskOutputs(
             self.client, blobs, record["holders"], self.modules, receipt
         )
         stdout, stderr = (self._read_stream(record, it) for it in ("stdout", "stderr"))
         lacks_program = record.get("remedy", {}).get("kind") == "ship_program"
-        if lacks_program or _wire.RESULTS_FILE not in blobs:
+        inline_result = record.get("inline_result")
+        if lacks_program or not (inline_result or _wire.RESULTS_FILE in blobs):
             failure = TaskResult(error=self._task_error(record, stderr))
             if not failure.needs_isolation(call_count):
                 delivery = _workspace.DeliveryResult()
@@ -256,7 +257,8 @@ class RemoteJob:
                 return TaskResult(error=delivery.error or failure.error)
             output.discard()
             return failure
-        report: _wire.TaskReport = pickle.loads(outputs.read(_wire.RESULTS_FILE))
+        part = inline_content(inline_result) if inline_result else _wire.RESULTS_FILE
+        report: _wire.TaskReport = pickle.loads(outputs.read(part))
         missed = {name for it in report.outcomes for name in missed_modules(it)}
         if may_repeat and not missed <= self.modules:
             self.later_modules.update(missed)

@@ -359,7 +359,7 @@ class JobSubmitter:
             for name, value in {**models, **(self.options.env or {})}.items()
         }
         outputs = {
-            _wire.RESULTS_FILE: {"required": True},
+            _wire.RESULTS_FILE: {"required": False},
             _wire.BLOBS_DIRECTORY: {"required": False},
         }
         return {

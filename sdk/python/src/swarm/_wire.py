@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 # Identifies this format in a job's labels, for `swarm.job`.
-FORMAT_VERSION = "4"
+FORMAT_VERSION = "5"
 # A pickle or buffer of at least this size is a blob of its own.
 BLOB_BYTES_MIN = 64 << 10
 # The variable that identifies the calling process. It is set in every worker.
@@ -36,6 +36,9 @@ SHARED_INPUT = "shared"
 CALLS_FILE = "calls"
 # A task's outputs: its `TaskReport`, and the blobs that it names.
 RESULTS_FILE = "results"
+# Replaces `RESULTS_FILE` up to this size. It is part of the task's record, and not a blob.
+INLINE_RESULT_FILE = "swarm-result"
+INLINE_RESULT_BYTES_MAX = 1024
 BLOBS_DIRECTORY = "blobs"
 # In a dynamic job, what a task tells the node about calls that fork or join.
 FORK_JOIN_FILE = "swarm-calls.jsonl"

@@ -70,6 +70,10 @@ pub(in crate::api) fn task_range_item(
             .changes
             .as_deref()
             .map(InlineOrBlobOutput::from_content),
+        inline_result: outcome
+            .inline_result
+            .as_deref()
+            .map(InlineOrBlobOutput::from_content),
         holders: results.holders().map(|node| node.to_hex()).collect(),
         released: stage
             .output_blobs(outcome)

@@ -246,14 +246,20 @@ impl PreparedStage {
         let mut collection = match files.out_dir.filter(|_| is_finished) {
             Some(dir) => {
                 let bytes_max = spec.limits.outputs_bytes_max;
-                outputs::collect(
+                let collection = outputs::collect(
                     dir.path(),
                     &files.outputs,
                     &files.added_inputs,
                     bytes_max,
                     blobs,
                     is_cancelled,
-                )?
+                )?;
+                match collection {
+                    Ok(collected) if spec.has_inline_results() => {
+                        collected.with_inline_result(dir.path())?
+                    }
+                    other => other,
+                }
             }
             None => Ok(Default::default()),
         };
@@ -284,6 +290,10 @@ impl PreparedStage {
             truncated,
             outputs_omitted,
             changes: changes.map(Box::new),
+            inline_result: collected
+                .inline_result
+                .map(CapturedOutputContent::Inline)
+                .map(Box::new),
             ..Outcome::without_output(status)
         })
     }

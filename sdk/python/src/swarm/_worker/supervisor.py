@@ -158,8 +158,10 @@ class Supervisor:
         log = "".join(f"{it.details}\n" for it in failures).encode(errors="replace")
         sys.stderr.buffer.write(log and _wire.TRACEBACKS_RECORD + log)
         sys.stderr.flush()
-        report = report_for_caller(task, outcomes, tuple(workers))
-        (path / _wire.RESULTS_FILE).write_bytes(pickle.dumps(report))
+        report = pickle.dumps(report_for_caller(task, outcomes, tuple(workers)))
+        is_inline = len(report) <= _wire.INLINE_RESULT_BYTES_MAX
+        name = _wire.INLINE_RESULT_FILE if is_inline else _wire.RESULTS_FILE
+        (path / name).write_bytes(report)
         write_spawned_tasks(path / "tasks.jsonl", finished)
         write_forks_and_returns(task, finished)
         # The node discards what a failed task spawned, including its successful calls' work.
