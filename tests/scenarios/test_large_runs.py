@@ -44,7 +44,7 @@ class TestLittleMemory:
         machine.write({"items": f"{'x' * 100_000}\n" * 100})
         run = machine.run("swarm run -j1 true :::: items")
 
-        assert_failed(run, "list of files or commands needs about 77MiB", "--memory")
+        assert_failed(run, "commands or results needs about 77MiB", "--memory")
         assert_succeeded(machine.run("head -n 10 items | swarm run -j1 true"))
 
 

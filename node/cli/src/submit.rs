@@ -250,6 +250,7 @@ fn load_options<'a>(
         name,
         param_values,
         confined: false,
+        list_memory_bytes_max: None,
         validate: &validate_module,
         resolve,
         submitter,

@@ -84,6 +84,7 @@ pub(super) struct JobBlobLoader<'a> {
     shared_dirs: Vec<PathBuf>,
     /// Whether paths are restricted to the `base` directory.
     confined: bool,
+    list_memory_bytes_max: Option<u64>,
 }
 
 /// A task's WebAssembly module, resolved to its hash.
@@ -166,6 +167,7 @@ impl<'a> JobBlobLoader<'a> {
             skip_hashing: false,
             shared_dirs: Vec::new(),
             confined: options.confined,
+            list_memory_bytes_max: options.list_memory_bytes_max,
         }
     }
 
@@ -379,6 +381,14 @@ impl<'a> JobBlobLoader<'a> {
         let path = self.resolve_path(task_path)?;
         self.check_named(&path, task_path)?;
         let bytes = read_bounded(&path, LIST_BYTES_MAX as u64, task_path)?;
+        if let Some(memory_max) = self.list_memory_bytes_max
+            && estimated_list_memory(&bytes) > memory_max
+        {
+            return Err(task_path.error(
+                "is too long for the memory of this node (swarm start --memory); \
+                 split the job, or use `swarm submit`",
+            ));
+        }
         self.files
             .insert(task_path.path()?.to_owned(), bytes.len() as u64);
         text::decode(bytes)
@@ -711,6 +721,14 @@ fn open_regular_file(
         return Err(task_path.error("is not a regular file"));
     }
     File::open(path).map_err(|error| task_path.io_error(&error))
+}
+
+/// About how many bytes of memory the items of a file of lines, or of a JSON array, take.
+fn estimated_list_memory(content: &[u8]) -> u64 {
+    const MEMORY_PER_BYTE: u64 = 4;
+    const MEMORY_PER_VALUE: u64 = 200;
+    let separators = content.iter().filter(|byte| matches!(byte, b'\n' | b','));
+    content.len() as u64 * MEMORY_PER_BYTE + separators.count() as u64 * MEMORY_PER_VALUE
 }
 
 fn read_bounded(

@@ -103,6 +103,8 @@ pub struct JobFileLoadOptions<'a> {
     pub param_values: Vec<(String, String)>,
     /// Whether the job file may only refer to files within its own directory.
     pub confined: bool,
+    /// On a node, the memory that a list of items may take while it is read, in bytes.
+    pub list_memory_bytes_max: Option<u64>,
     /// Validates each local WebAssembly module.
     pub validate: &'a ModuleValidator<'a>,
     /// Resolves the names of published modules.

@@ -25,6 +25,10 @@ pub(super) fn to_api_error(error: UserRequestError) -> ApiError {
             ErrorCode::Invalid,
             "split the job, or submit it without reuse to run all of it again",
         ),
+        UserRequestError::ListTooLarge(_) => (
+            ErrorCode::Invalid,
+            "split the job, or use a node with more memory",
+        ),
         UserRequestError::IdempotencyKeyReused(_) => {
             (ErrorCode::Invalid, "use a new key for each job")
         }

@@ -57,12 +57,14 @@ struct CachedPage<T> {
     elements: Vec<Arc<T>>,
 }
 
-/// Keeps what is read through it, and hashes all of it.
-struct RecordingReader<R> {
+/// Hashes what is read through it, as a whole and page by page.
+struct HashingReader<R> {
     source: R,
-    recorded: Vec<u8>,
-    /// The position of `recorded` in the source.
-    offset: u64,
+    /// What is not hashed yet. Hashing is slow for the few bytes of each read.
+    pending: Vec<u8>,
+    /// The positions of the current page in the source, so far.
+    page: Range<u64>,
+    page_hasher: blake3::Hasher,
     hasher: blake3::Hasher,
 }
 
@@ -70,10 +72,11 @@ impl<T: DeserializeOwned> PagedList<T> {
     /// Verifies a local blob and finds its pages. Blocks.
     pub(crate) fn open(blobs: &BlobStore, hash: Hash) -> Result<Self, ReadListError> {
         let (file, _) = blobs.open_with_len(hash)?;
-        let mut reader = RecordingReader {
+        let mut reader = HashingReader {
             source: BufReader::new(&file),
-            recorded: Vec::new(),
-            offset: 0,
+            pending: Vec::new(),
+            page: 0..0,
+            page_hasher: blake3::Hasher::new(),
             hasher: blake3::Hasher::new(),
         };
         let pages = match reader.find_pages() {
@@ -175,7 +178,7 @@ impl ListPage {
     }
 }
 
-impl<R: Read> RecordingReader<R> {
+impl<R: Read> HashingReader<R> {
     fn find_pages(&mut self) -> Result<Vec<ListPage>, DecodeError> {
         let count = codec::decode_list_len(&mut *self)?;
         self.take_page(0..0);
@@ -183,7 +186,7 @@ impl<R: Read> RecordingReader<R> {
         let mut first = 0;
         for end in 1..=count {
             codec::decode_list_element::<IgnoredAny>(&mut *self)?;
-            if self.recorded.len() >= PAGE_BYTES || end == count {
+            if self.page.end - self.page.start >= PAGE_BYTES as u64 || end == count {
                 pages.push(self.take_page(first..end));
                 first = end;
             }
@@ -197,23 +200,33 @@ impl<R: Read> RecordingReader<R> {
 
     /// Makes a page of what has been read since the last one.
     fn take_page(&mut self, indexes: Range<usize>) -> ListPage {
-        let start = self.offset;
-        self.offset += self.recorded.len() as u64;
-        self.hasher.update(&self.recorded);
-        let hash = Hash::of(&self.recorded);
-        self.recorded.clear();
+        self.hash_pending();
+        let hash = Hash::from_bytes(*self.page_hasher.finalize().as_bytes());
+        self.page_hasher.reset();
+        let bytes = self.page.clone();
+        self.page.start = bytes.end;
         ListPage {
             indexes,
-            bytes: start..self.offset,
+            bytes,
             hash,
         }
     }
+
+    fn hash_pending(&mut self) {
+        self.hasher.update(&self.pending);
+        self.page_hasher.update(&self.pending);
+        self.pending.clear();
+    }
 }
 
-impl<R: Read> Read for RecordingReader<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.source.read(buffer)?;
-        self.recorded.extend_from_slice(&buffer[..len]);
+        self.pending.extend_from_slice(&buffer[..len]);
+        self.page.end += len as u64;
+        if self.pending.len() >= 2 * PAGE_BYTES {
+            self.hash_pending();
+        }
         Ok(len)
     }
 }

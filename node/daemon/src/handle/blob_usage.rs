@@ -17,7 +17,7 @@ use swarm_protocol::{
 };
 use swarm_store::{BlobError, BlobStore};
 
-use crate::blobs::{PagedList, ReadListError};
+use crate::blobs::{ListMemoryLimit, PagedList, ReadListError};
 use crate::handle::UserRequestError;
 
 /// The users of the blobs that individual tasks reference.
@@ -54,12 +54,14 @@ pub(super) fn metadata_blobs(spec: &JobSpec) -> BTreeSet<Hash> {
 pub(super) fn software_blobs(
     store: &BlobStore,
     spec: &JobSpec,
+    limit: ListMemoryLimit,
 ) -> Result<BTreeSet<Hash>, UserRequestError> {
     let stages = || spec.stages.iter();
     let modules = stages().filter_map(|stage| stage.program.as_module());
     let mut blobs: BTreeSet<Hash> = modules.map(|module| module.wasm).collect();
     for hash in BTreeSet::from_iter(stages().flat_map(environment_manifests)) {
-        let manifest: EnvironmentManifest = decode(store, hash, ENVIRONMENT_MANIFEST_BYTES_MAX)?;
+        let manifest: EnvironmentManifest =
+            decode(store, hash, ENVIRONMENT_MANIFEST_BYTES_MAX, limit)?;
         blobs.extend(manifest.layers.iter().map(|layer| layer.hash));
     }
     Ok(blobs)
@@ -67,21 +69,25 @@ pub(super) fn software_blobs(
 
 impl TaskBlobUsage {
     /// Reads the lists of a job whose metadata is in `store`. Blocks.
-    pub(super) fn read(store: &BlobStore, spec: &JobSpec) -> Result<Self, UserRequestError> {
+    pub(super) fn read(
+        store: &BlobStore,
+        spec: &JobSpec,
+        limit: ListMemoryLimit,
+    ) -> Result<Self, UserRequestError> {
         let mut usage = Self::default();
         for (position, stage) in (0..).zip(&spec.stages) {
             if let Some(workspace) = stage.program.workspace() {
-                let tasks = open_list(store, workspace.tasks, WORKSPACE_BLOB_BYTES_MAX)?;
+                let tasks = open_list(store, workspace.tasks, WORKSPACE_BLOB_BYTES_MAX, limit)?;
                 usage.add_workspace_tasks(position, stage, &tasks)?;
             }
             if let Some(list) = item_list(stage) {
-                let items = open_list::<TaskArrayParameter>(store, list, LIST_BYTES_MAX)?;
+                let items = open_list::<TaskArrayParameter>(store, list, LIST_BYTES_MAX, limit)?;
                 usage.add_stage(position, stage, &items, |item| item.blobs().collect())?;
             }
         }
         if !usage.0.is_empty() {
             for stage in &spec.stages {
-                usage.share(stage_inputs(store, stage)?);
+                usage.share(stage_inputs(store, stage, limit)?);
             }
         }
         Ok(usage)
@@ -186,7 +192,11 @@ impl TaskBlobUsage {
 }
 
 /// The data that all tasks of a stage read.
-fn stage_inputs(store: &BlobStore, stage: &StageSpec) -> Result<Vec<Hash>, UserRequestError> {
+fn stage_inputs(
+    store: &BlobStore,
+    stage: &StageSpec,
+    limit: ListMemoryLimit,
+) -> Result<Vec<Hash>, UserRequestError> {
     let files = stage.inputs.iter().filter_map(|input| match input.source {
         InputSource::File(hash) => Some(hash),
         _ => None,
@@ -196,12 +206,12 @@ fn stage_inputs(store: &BlobStore, stage: &StageSpec) -> Result<Vec<Hash>, UserR
         blobs.push(hash);
     }
     for list in tree_lists(stage) {
-        let files: Vec<InputTreeFile> = decode(store, list, LIST_BYTES_MAX)?;
+        let files: Vec<InputTreeFile> = decode(store, list, LIST_BYTES_MAX, limit)?;
         blobs.extend(files.iter().map(|file| file.hash));
     }
     if let Some(workspace) = stage.program.workspace() {
         let manifest: WorkspaceManifest =
-            decode(store, workspace.manifest, WORKSPACE_BLOB_BYTES_MAX)?;
+            decode(store, workspace.manifest, WORKSPACE_BLOB_BYTES_MAX, limit)?;
         blobs.extend(manifest.blobs());
     }
     Ok(blobs)
@@ -231,12 +241,15 @@ fn open_list<T: DeserializeOwned>(
     store: &BlobStore,
     hash: Hash,
     bytes_max: usize,
-) -> Result<PagedList<T>, ReadListError> {
+    limit: ListMemoryLimit,
+) -> Result<PagedList<T>, UserRequestError> {
     let max = bytes_max as u64;
     if store.len(hash)? > max {
         return Err(BlobError::TooLarge { max }.into());
     }
-    PagedList::open(store, hash)
+    let list = PagedList::open(store, hash)?;
+    limit.check_list(list.largest_page_bytes())?;
+    Ok(list)
 }
 
 /// Reads a local blob and decodes its CBOR content. Blocks.
@@ -244,7 +257,9 @@ pub(super) fn decode<T: DeserializeOwned>(
     store: &BlobStore,
     hash: Hash,
     bytes_max: usize,
+    limit: ListMemoryLimit,
 ) -> Result<T, UserRequestError> {
+    limit.check_list(store.len(hash)?)?;
     let bytes = store.read(hash, bytes_max as u64)?;
     codec::decode(&bytes, bytes_max).map_err(UserRequestError::BlobList)
 }
@@ -286,10 +301,11 @@ mod tests {
         let encoded = codec::encode(&vec!["item"; 10]);
         let list = store.put(&encoded).unwrap();
 
-        assert!(open_list::<String>(&store, list, encoded.len()).is_ok());
+        let limit = ListMemoryLimit::for_requests(0);
+        assert!(open_list::<String>(&store, list, encoded.len(), limit).is_ok());
         assert!(matches!(
-            open_list::<String>(&store, list, encoded.len() - 1),
-            Err(ReadListError::Blob(BlobError::TooLarge { .. }))
+            open_list::<String>(&store, list, encoded.len() - 1, limit),
+            Err(UserRequestError::Blob(BlobError::TooLarge { .. }))
         ));
     }
 

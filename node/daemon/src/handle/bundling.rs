@@ -91,9 +91,9 @@ impl NodeHandle {
         spec.options.bundles.clear();
         guard.add_uploads([spec.blobs]);
         let blob_guard = guard.blobs.clone();
-        let (store, list) = (self.blobs.clone(), spec.blobs);
+        let (store, list, limit) = (self.blobs.clone(), spec.blobs, self.list_memory_limit);
         let local = blocking(move || {
-            let listed: Vec<Hash> = decode(&store, list, BLOB_LIST_BYTES_MAX)?;
+            let listed: Vec<Hash> = decode(&store, list, BLOB_LIST_BYTES_MAX, limit)?;
             blob_guard.add(listed.iter().copied());
             let locations = BlobLocations::measure(&store, listed.iter().copied())?;
             Ok((listed, locations))
@@ -147,8 +147,8 @@ impl NodeHandle {
         let metadata = &metadata_blobs(spec) & &listed;
         let wanted = metadata.iter().copied().collect();
         self.fetcher.ensure(wanted, sources).await?;
-        let (store, spec) = (self.blobs.clone(), spec.clone());
-        let software = &blocking(move || software_blobs(&store, &spec)).await? - &metadata;
+        let (store, spec, limit) = (self.blobs.clone(), spec.clone(), self.list_memory_limit);
+        let software = &blocking(move || software_blobs(&store, &spec, limit)).await? - &metadata;
         listed.retain(|hash| !(metadata.contains(hash) || software.contains(hash)));
         Ok(ClassifiedJobBlobs {
             metadata,
@@ -159,8 +159,8 @@ impl NodeHandle {
     }
 
     async fn read_task_usage(&self, spec: &JobSpec) -> Result<TaskBlobUsage, UserRequestError> {
-        let (store, spec) = (self.blobs.clone(), spec.clone());
-        blocking(move || TaskBlobUsage::read(&store, &spec)).await
+        let (store, spec, limit) = (self.blobs.clone(), spec.clone(), self.list_memory_limit);
+        blocking(move || TaskBlobUsage::read(&store, &spec, limit)).await
     }
 
     async fn bundle(

@@ -11,8 +11,7 @@ use swarm_protocol::{
 };
 use swarm_store::BlobError;
 
-use crate::blobs::BlobUnavailable;
-use crate::blobs::ReadListError;
+use crate::blobs::{BlobUnavailable, ListTooLarge, ReadListError};
 use crate::core::commands::ProtocolCoreCommandError;
 use crate::core::reused_results::REUSED_RESULTS_BYTES_MAX;
 use crate::handle::reuse::REUSE_TASKS_MAX;
@@ -35,6 +34,9 @@ pub enum UserRequestError {
     /// One of the job's lists, such as that of its blobs or items, cannot be decoded.
     #[error("failed to decode one of the job's lists")]
     BlobList(#[source] DecodeError),
+    /// One of the job's lists does not fit in this node's memory.
+    #[error(transparent)]
+    ListTooLarge(#[from] ListTooLarge),
     /// A blob cannot be read or written.
     #[error(transparent)]
     Blob(#[from] BlobError),

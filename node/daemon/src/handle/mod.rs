@@ -46,9 +46,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::availability::Availability;
-use crate::blobs::BlobFetcher;
-use crate::blobs::BlobUnavailable;
 use crate::blobs::collector::BlobGarbageCollector;
+use crate::blobs::{BlobFetcher, BlobUnavailable, ListMemoryLimit};
 use crate::blocking::blocking;
 use crate::core::clock::ProtocolTimeConverter;
 use crate::core::commands::ProtocolCoreHandle;
@@ -107,6 +106,7 @@ pub struct NodeHandle {
     pub(crate) job_completions: JobCompletionWaiters,
     /// The blob store. Its methods block, so call them on blocking threads.
     pub(crate) blobs: BlobStore,
+    pub(crate) list_memory_limit: ListMemoryLimit,
     pub(crate) fetcher: BlobFetcher,
     pub(crate) network: Network,
     pub(crate) live_logs: LiveTaskOutputRegistry,
@@ -198,6 +198,10 @@ impl NodeHandle {
         from: &[NodeId],
         bytes_max: usize,
     ) -> Result<T, UserRequestError> {
+        let len = self
+            .with_blob(hash, from, move |blobs| blobs.len(hash))
+            .await?;
+        self.list_memory_limit.check_list(len)?;
         let bytes = self.read_blob(hash, from, bytes_max as u64).await?;
         codec::decode(&bytes, bytes_max).map_err(UserRequestError::BlobList)
     }

@@ -76,6 +76,7 @@ impl NodeHandle {
                 name: None,
                 param_values: parameters,
                 confined,
+                list_memory_bytes_max: Some(node.list_memory_limit.memory_bytes()),
                 validate,
                 resolve: &resolve,
                 submitter: None,

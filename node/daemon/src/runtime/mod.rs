@@ -50,6 +50,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use crate::api::{ApiServer, HttpServerOptions};
 use crate::availability::Availability;
+use crate::blobs::ListMemoryLimit;
 use crate::blobs::collector::{BlobGarbageCollector, BlobGcConfig, DiskSpaceEvictor};
 use crate::blobs::{BlobAnnouncer, BlobFetcher};
 use crate::blocking::blocking;
@@ -296,6 +297,7 @@ impl NodeComponents {
             drain_timeout: options.drain_timeout,
             job_completions: published.job_waiters.clone(),
             blobs,
+            list_memory_limit: ListMemoryLimit::for_requests(options.memory_bytes),
             fetcher: fetcher.clone(),
             network: network.clone(),
             live_logs,

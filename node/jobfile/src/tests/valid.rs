@@ -670,6 +670,7 @@ fn parameters_are_substituted_and_usable_in_expressions() {
             name: None,
             param_values,
             confined: false,
+            list_memory_bytes_max: None,
             validate: &check_wasm_header,
             resolve: &resolve_test_module,
             submitter: None,

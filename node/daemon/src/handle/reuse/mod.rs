@@ -226,6 +226,7 @@ impl NodeHandle {
     ) -> Result<JobTasks, UserRequestError> {
         let mut loaded = self.load_items(job, spec, spec.submitter).await?;
         let reused = self.reused_results(spec).await?;
+        let mut encoded_bytes = 0;
         for ((position, stage), tasks) in (0..).zip(&spec.stages).zip(&mut loaded.stages) {
             for number in 0..stage.shards() {
                 let shard = ShardId {
@@ -234,6 +235,8 @@ impl NodeHandle {
                     number,
                 };
                 let mut spans = self.shard_spans_with(spec, status, shard, &reused).await?;
+                encoded_bytes += spans.iter().map(Span::estimated_size).sum::<usize>();
+                self.list_memory_limit.check_results(encoded_bytes as u64)?;
                 tasks.add_checkpoints(&spans);
                 if stage.program.workspace().is_some() {
                     tasks.add_failures(&spans);

@@ -329,6 +329,7 @@ impl Project {
             name: None,
             param_values: Vec::new(),
             confined: false,
+            list_memory_bytes_max: None,
             validate: &|_, _| Ok(0),
             resolve: &|name| Err(name.to_owned()),
             submitter: None,

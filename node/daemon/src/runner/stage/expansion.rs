@@ -138,7 +138,10 @@ impl StagePreparer {
         self.fetch_verified(required, sources).await?;
         let blobs = self.blobs.clone();
         let first = spec.stages[0].elements.clone();
+        let limit = self.list_memory_limit();
         let next = blocking(move || {
+            let item_bytes: u64 = files.iter().map(|it| it.file.len * it.tasks as u64).sum();
+            limit.check_results(item_bytes + reports.encoded_bytes(&spec, &blobs)?)?;
             let mut generation = SpawnedTaskParameterFiles::default();
             for DynamicTasksFile { file, tasks, .. } in files {
                 // The node that ran the task should have checked the file, but it is not trusted.

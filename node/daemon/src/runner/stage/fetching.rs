@@ -14,17 +14,12 @@ use swarm_protocol::{BundleUsage, Hash, LeasedTaskBatch, NodeId, codec};
 use swarm_store::BlobError;
 
 use super::{StagePrepareError, StagePreparer};
-use crate::blobs::{BlobSources, PagedList};
+use crate::blobs::{BlobSources, ListMemoryLimit, PagedList};
 use crate::blocking::blocking;
 
 /// Size limit for an encoded list of items or of a directory tree's files: about ten million short
 /// lines.
 const LIST_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// About how much memory a list of short paths or commands takes, with the copies that are made of
-/// it, for each byte of its encoding.
-const MEMORY_PER_ENCODED_BYTE: u64 = 8;
-/// A node decodes this much however little memory it offers to tasks.
-const ALWAYS_DECODED_BYTES_MAX: u64 = 8 << 20;
 /// Limit on concurrent shard queries for an upstream stage, and on concurrent fetches from
 /// different holders.
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 8;
@@ -80,7 +75,8 @@ impl StagePreparer {
         self.fetch_bounded(hash, LIST_BYTES_MAX, sources).await?;
         let blobs = self.blobs.clone();
         let list = blocking(move || PagedList::open(&blobs, hash)).await?;
-        self.check_memory_to_decode(list.largest_page_bytes())?;
+        self.list_memory_limit()
+            .check_list(list.largest_page_bytes())?;
         Ok(list)
     }
 
@@ -92,7 +88,7 @@ impl StagePreparer {
         sources: &BlobSources,
     ) -> Result<T, StagePrepareError> {
         let len = self.fetch_bounded(hash, bytes_max, sources).await?;
-        self.check_memory_to_decode(len)?;
+        self.list_memory_limit().check_list(len)?;
         let blobs = self.blobs.clone();
         blocking(move || Ok(codec::decode(&blobs.read(hash, len)?, bytes_max)?)).await
     }
@@ -113,15 +109,9 @@ impl StagePreparer {
         Ok(len)
     }
 
-    /// Leaves a stage to larger nodes if decoding this many bytes could exhaust the memory.
-    fn check_memory_to_decode(&self, encoded_bytes: u64) -> Result<(), StagePrepareError> {
-        let wanted = encoded_bytes.saturating_mul(MEMORY_PER_ENCODED_BYTE);
-        let offered = self.capacity.memory_bytes;
-        if encoded_bytes > ALWAYS_DECODED_BYTES_MAX && wanted > offered {
-            let wanted = wanted.next_multiple_of(1 << 20);
-            return Err(StagePrepareError::ListTooLarge { wanted, offered });
-        }
-        Ok(())
+    /// A stage that exceeds this limit is left to larger nodes.
+    pub(super) fn list_memory_limit(&self) -> ListMemoryLimit {
+        ListMemoryLimit::for_stages(self.capacity.memory_bytes)
     }
 
     pub(super) async fn fetch_bytes(

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use swarm_jobfile::{
     JobParams, RenderError, TemplateVariables, UPSTREAM_FILES_MAX, render, render_output_path,
     selects_output, task_variables,
@@ -281,11 +281,16 @@ impl StagePreparer {
             ));
             async move { spans.await.map(|spans| (part, spans)) }
         });
-        let parts: Vec<_> = stream::iter(parts)
-            .buffered(CONCURRENT_REQUESTS_MAX)
-            .try_collect()
-            .await
-            .map_err(StagePrepareError::Query)?;
+        let mut responses = stream::iter(parts).buffered(CONCURRENT_REQUESTS_MAX);
+        let mut parts = Vec::new();
+        let mut encoded_bytes = 0;
+        while let Some(response) = responses.next().await {
+            let (part, spans) = response.map_err(StagePrepareError::Query)?;
+            encoded_bytes += spans.iter().map(Span::estimated_size).sum::<usize>();
+            self.list_memory_limit()
+                .check_results(encoded_bytes as u64)?;
+            parts.push((part, spans));
+        }
         let reused = match batch
             .spec
             .options

@@ -64,7 +64,7 @@ pub(crate) use self::render::TaskRenderer;
 pub(super) use self::results::SpawnError;
 pub(super) use self::staging::TaskFiles;
 use self::workspace::{PreparedWorkspace, WorkspaceCache};
-use crate::blobs::{BlobSources, BlobUnavailable, PagedList, ReadListError};
+use crate::blobs::{BlobSources, BlobUnavailable, ListTooLarge, PagedList, ReadListError};
 use crate::blocking::blocking;
 use crate::live_logs::TaskKey;
 use crate::runner::TaskRunnerCallbacks;
@@ -134,13 +134,8 @@ pub(super) enum StagePrepareError {
         format_size(*.offered)
     )]
     InsufficientMemory { wanted: u64, offered: u64 },
-    #[error(
-        "the job's list of files or commands needs about {} of memory, but this node offers {} \
-         (swarm start --memory)",
-        format_size(*.wanted),
-        format_size(*.offered)
-    )]
-    ListTooLarge { wanted: u64, offered: u64 },
+    #[error(transparent)]
+    ListTooLarge(#[from] ListTooLarge),
     #[error(transparent)]
     List(#[from] ReadListError),
     #[error(transparent)]

@@ -124,6 +124,22 @@ impl GenerationReports {
         Ok(Self(endings))
     }
 
+    /// The total size of the blobs that [`Self::schedule_calls`] decodes. Blocks.
+    pub(super) fn encoded_bytes(
+        &self,
+        spec: &JobSpec,
+        blobs: &BlobStore,
+    ) -> Result<u64, BlobError> {
+        let reports = self.0.iter().filter_map(|(_, ending)| match ending {
+            TaskEnding::Reported(hash) => Some(*hash),
+            TaskEnding::Unreported { .. } => None,
+        });
+        reports
+            .chain(tree_blob(spec))
+            .map(|hash| blobs.len(hash))
+            .sum()
+    }
+
     /// Applies the reports to the generation's tree, and stores the tree of the next one. Blocks.
     pub(super) fn schedule_calls(
         self,
