@@ -98,10 +98,12 @@ impl<'a> CommandJobBuilder<'a> {
             ..workspace.manifest
         };
         let files = workspace.blobs.into_iter().map(blob_to_upload);
+        let labels = (!self.args.on_all).then(|| commands.tasks().map(label).collect());
+        drop(commands);
         let attachment = WorkspaceAttachment {
             manifest: &manifest,
             tasks: &workspace.tasks,
-            labels: (!self.args.on_all).then(|| commands.tasks().map(label).collect()),
+            labels,
             delivery: &delivery,
             files: files.chain(environment.blobs()).collect(),
             in_place: self.proof,

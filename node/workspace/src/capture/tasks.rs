@@ -1,7 +1,7 @@
 //! Collects what each task's lines and items refer to, and moves what tasks have in common to the
 //! job.
 //!
-//! Invariant: each distinct word is examined once, and a word that all tasks have is never copied
+//! Invariant: each distinct word that needs a file is examined once, and a word that all tasks have is never copied
 //! per task, so that a large glob in the line of many tasks costs no more than in one.
 
 use std::collections::{BTreeSet, HashMap};
@@ -20,6 +20,9 @@ use super::{CaptureError, CommandToCapture, PathValue};
 pub const SHARED_NAMED_BYTES_MAX: u64 = 1_000_000;
 /// The corresponding limit on the number of named files.
 pub const SHARED_NAMED_FILES_MAX: usize = 200;
+/// The size of the table up to which it also remembers references that need no file. Those that
+/// recur are mostly in the first commands.
+const UNUSED_REFERENCES_MAX: usize = 10_000;
 
 /// Something in a command that may refer to files.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -37,7 +40,7 @@ enum FileReference {
 /// What the distinct references of a job need.
 #[derive(Default)]
 struct ReferenceTable {
-    indices: HashMap<FileReference, usize>,
+    indices: HashMap<FileReference, Option<usize>>,
     uses: Vec<PathUses>,
 }
 
@@ -52,11 +55,12 @@ impl WorkspacePlanner<'_> {
             let mut indices = BTreeSet::new();
             for command in commands {
                 for reference in self.references(command, &environment)? {
-                    indices.insert(self.look_up(reference, &mut table)?);
+                    indices.extend(self.look_up(reference, &mut table)?);
                 }
             }
-            references_by_task.push(indices);
+            references_by_task.push(Box::from_iter(indices));
         }
+        drop(table.indices);
         let mut tasks = self.distribute(table.uses, &references_by_task);
         self.share_repeated_uses(&mut tasks);
         self.named_inputs = paths_used_as(&self.common, PathUse::Sent)
@@ -113,11 +117,12 @@ impl WorkspacePlanner<'_> {
         }
     }
 
+    /// Returns the index of a reference's uses, or `None` if it has none.
     fn look_up(
         &mut self,
         reference: FileReference,
         table: &mut ReferenceTable,
-    ) -> Result<usize, CaptureError> {
+    ) -> Result<Option<usize>, CaptureError> {
         if let Some(index) = table.indices.get(&reference) {
             return Ok(*index);
         }
@@ -130,13 +135,27 @@ impl WorkspacePlanner<'_> {
                 self.add_program(name, *is_required, &mut uses)?;
             }
         }
-        table.indices.insert(reference, table.uses.len());
-        table.uses.push(uses);
-        Ok(table.uses.len() - 1)
+        uses.retain(|(path_use, path)| !self.is_implied(*path_use, path));
+        let index = (!uses.is_empty()).then_some(table.uses.len());
+        if index.is_some() {
+            table.uses.push(uses);
+        }
+        if index.is_some() || table.indices.len() < UNUSED_REFERENCES_MAX {
+            table.indices.insert(reference, index);
+        }
+        Ok(index)
+    }
+
+    /// Whether a use adds nothing to the working directory, which every task has. That is the case
+    /// for each word that is not a file, such as a number.
+    fn is_implied(&mut self, path_use: PathUse, path: &WorkspacePath) -> bool {
+        path_use == PathUse::Visible
+            && path.parent().as_ref() == Some(&self.working_directory)
+            && self.file_system.file(path).is_none()
     }
 
     /// Gives the uses of each reference to its tasks, or to the job if all tasks have it.
-    fn distribute(&mut self, mut uses: Vec<PathUses>, tasks: &[BTreeSet<usize>]) -> Vec<PathUses> {
+    fn distribute(&mut self, mut uses: Vec<PathUses>, tasks: &[Box<[usize]>]) -> Vec<PathUses> {
         let mut task_counts = vec![0; uses.len()];
         tasks.iter().flatten().for_each(|it| task_counts[*it] += 1);
         for (uses, task_count) in uses.iter_mut().zip(task_counts) {
@@ -145,14 +164,14 @@ impl WorkspacePlanner<'_> {
                 self.common.extend(common);
             }
         }
-        let collect = |indices: &BTreeSet<usize>| {
+        let collect = |indices: &[usize]| {
             let task_uses = indices.iter().flat_map(|index| &uses[*index]);
             let mut task_uses = task_uses.cloned().collect();
             send_sidecars(&mut task_uses);
             task_uses
         };
         send_sidecars(&mut self.common);
-        tasks.iter().map(collect).collect()
+        tasks.iter().map(Box::as_ref).map(collect).collect()
     }
 
     /// Moves to the job what all tasks need through different words, and listings that
