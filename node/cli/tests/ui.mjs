@@ -20,6 +20,8 @@ import { fileURLToPath } from 'node:url';
 
 const LIBRARIES = ['playwright-core@1.66.1', 'axe-core@4.14.1'];
 const NAMES = ['attic-pi', 'lab-2', 'laptop', 'tiny'];
+/** A name of the first node under which the browser treats its pages as those of another machine. */
+const REMOTE_HOST = 'attic.test';
 /** The timeout of each step, generous enough for slow machines. */
 const STEP_TIMEOUT_MS = 300_000;
 
@@ -36,9 +38,10 @@ process.on('exit', () => {
 
 if (!chromium) skip('Chromium not found; install it or set $CHROMIUM');
 const { playwright, axe } = loadLibraries();
-const browser = await playwright.chromium.launch({ executablePath: chromium, args: process.getuid() === 0 ? ['--no-sandbox'] : [] });
+const browserFlags = [`--host-resolver-rules=MAP ${REMOTE_HOST} 127.0.0.1`, ...(process.getuid() === 0 ? ['--no-sandbox'] : [])];
+const browser = await playwright.chromium.launch({ executablePath: chromium, args: browserFlags });
 
-const first = await start(0, ...(option === '--quick' ? ['--allow-commands', 'any'] : []));
+const first = await start(0, ...(option === '--quick' ? ['--allow-commands', 'any', '--http-host', REMOTE_HOST] : []));
 if (option === '--quick') {
   await quickTest();
   await browser.close();
@@ -61,6 +64,7 @@ async function quickTest() {
   await checkNodeIsPaused(page);
   await checkFormSubmitsJob(page);
   await checkFormRunsPackedProgram(page);
+  await checkFormWorksFromAnotherAddress();
   await checkJobsAreRemoved(page);
   await checkLimitedNodeIsExplained(page);
   assert.deepEqual([crossOriginRequests, pageErrors], [[], []], 'no request leaves the origin, and no script fails');
@@ -143,6 +147,34 @@ async function checkFormSubmitsJob(page) {
   await page.evaluate(() => { location.hash = '#/'; });
   run(0, 'rm', '@last');
   report('the form submits a job with stored files');
+}
+
+/** Submits a command with a file from a page that is not a secure context, and so lacks some of the browser's functions. */
+async function checkFormWorksFromAnotherAddress() {
+  const { page, faults: pageErrors } = await open(await browser.newContext(), REMOTE_HOST);
+  assert.equal(await page.evaluate('isSecureContext'), false);
+  writeFileSync(join(work, 'names.txt'), 'cleo\nanna\n');
+  await page.getByRole('link', { name: 'Submit', exact: true }).click();
+  await page.getByLabel('Job name').fill('sorted');
+  await page.getByLabel('Shell command').fill('sort names.txt > sorted.txt');
+  await page.getByLabel('Output files').fill('sorted.txt');
+  await page.locator('.drop').getByLabel('Files').setInputFiles(join(work, 'names.txt'));
+  await page.getByText('names.txt', { exact: true }).waitFor();
+  await page.getByText('sorted is valid: 1 task').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('button', { name: 'Submit' }).click();
+  await page.waitForURL(/#\/jobs\/\w+/, { timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('button', { name: 'Preview' }).click({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText('anna\ncleo').waitFor({ timeout: STEP_TIMEOUT_MS });
+  const shown = page.waitForEvent('dialog').then(async (dialog) => {
+    await dialog.dismiss();
+    return dialog.defaultValue();
+  });
+  await page.getByTitle('Copy the job ID').click();
+  assert.match(await shown, /^sorted-/);
+  assert.deepEqual(pageErrors, []);
+  await page.close();
+  run(0, 'rm', '@last');
+  report('the form submits a command with a file from an address other than localhost');
 }
 
 /** Runs a command whose program the node can only get from the environment that is pasted into the form. */
@@ -296,13 +328,14 @@ async function takeScreenshots(directory) {
 }
 
 /** Opens the first node's dashboard, and records script errors and cross-origin requests. */
-async function open(context) {
+async function open(context, hostname = '127.0.0.1') {
   const files = process.env.UI_FILES;
   const file = (url) => join(resolve(files), new URL(url).pathname.replace(/^\/$/, 'index.html'));
   if (files) await context.route((url) => existsSync(file(url)), (route) => route.fulfill({ path: file(route.request().url()) }));
   const page = await context.newPage();
   const [pageErrors, crossOriginRequests] = [[], []];
-  const url = run(0, 'ui', '--print').trim().split(/\s+/).find((word) => word.startsWith('http'));
+  const printed = run(0, 'ui', '--print').trim().split(/\s+/).find((word) => word.startsWith('http'));
+  const url = Object.assign(new URL(printed), { hostname }).href;
   page.on('pageerror', (error) => pageErrors.push(error.message));
   page.on('request', (request) => {
     const { origin, protocol } = new URL(request.url());

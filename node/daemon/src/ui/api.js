@@ -86,7 +86,7 @@ export async function request(path, options = {}) {
 export async function verifyNodeKnowsToken(token) {
   if (!token || location.protocol !== 'http:' || !crypto.subtle) return;
   const secret = await sha256(token);
-  const nonce = crypto.randomUUID();
+  const nonce = randomHex();
   const response = await fetch(`/proof/${secret.slice(0, 32)}/${nonce}`).catch(() => {
     throw new ApiError(0, 'the node is not responding');
   });
@@ -97,9 +97,14 @@ export async function verifyNodeKnowsToken(token) {
 
 /** The SHA-256 hash in hexadecimal. @param {string} text */
 async function sha256(text) {
-  const bytes = new Uint8Array(await crypto.subtle.digest('SHA-256', new TextEncoder().encode(text)));
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
+  return toHex(new Uint8Array(await crypto.subtle.digest('SHA-256', new TextEncoder().encode(text))));
 }
+
+/** 128 random bits. Browsers offer `crypto.randomUUID` only on localhost and with TLS. */
+export const randomHex = () => toHex(crypto.getRandomValues(new Uint8Array(16)));
+
+/** @param {Uint8Array} bytes */
+const toHex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('');
 
 /** @param {string} path @param {AbortSignal} [signal] @returns {Promise<any>} */
 export const get = async (path, signal) => (await request(path, { signal })).json();

@@ -241,6 +241,8 @@ export const showError = (error) => showToast(error.hint ? `${error.message} (hi
 
 /** @param {string} text @param {string} what */
 export async function copy(text, what) {
+  // Browsers offer the clipboard only on localhost and with TLS.
+  if (!navigator.clipboard) return void prompt(`Copy ${what}`, text);
   await navigator.clipboard.writeText(text);
   showToast(`Copied ${what}`);
 }

@@ -68,7 +68,7 @@ function jobFile(fields, stored, dropped) {
   const storedModule = stored.find((file) => file.name === program);
   // Braces in a command are the shell's, not those of a template.
   const script = program.replaceAll('{{', '{{ "{{" }}');
-  const input = (/** @type {string} */ name, /** @type {string} */ source) => name !== program && `inputs.${toml(name)} = { ${source}${isModule ? '' : ', here = true'} }`;
+  const input = (/** @type {string} */ name, /** @type {string} */ source) => name !== program && `inputs.${toml(name)} = { ${source}${isModule ? '' : ', here = "copy"'} }`;
 
   const lines = [
     isModule ? `wasm = ${toml(storedModule ? `blake3:${storedModule.hash}` : program)}` : `command = ${toml(['sh', '-c', script, 'sh', ...itemArguments])}`,

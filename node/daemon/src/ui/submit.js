@@ -1,6 +1,6 @@
 // The Submit page: fill in a form or drop files, validate the job, and submit it.
 
-import { post } from './api.js';
+import { post, randomHex } from './api.js';
 import { actionButton, bytes, showError, h, preserve, showToast, pluralize, render } from './dom.js';
 import { jobForm } from './job-form.js';
 
@@ -51,7 +51,7 @@ export function submit(root) {
   }
 
   async function send() {
-    const job = await post('/v1/jobs', { body: form(), headers: { 'idempotency-key': crypto.randomUUID() } });
+    const job = await post('/v1/jobs', { body: form(), headers: { 'idempotency-key': randomHex() } });
     showToast(`Submitted: ${job.id}`, '.good');
     location.hash = `#/jobs/${job.job}`;
   }
