@@ -109,7 +109,7 @@ const DAEMON_LAYERS: [&[&str]; 9] = [
     &["runner"],
     &["blobs"],
     &["network"],
-    &["core", "live_logs"],
+    &["core", "live_logs", "machine_usage"],
     &[
         "recent_runs",
         "supervisor",

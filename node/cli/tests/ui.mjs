@@ -58,6 +58,7 @@ process.exit(0);
 async function quickTest() {
   submitFailingJob(0);
   const { page, faults: pageErrors, foreign: crossOriginRequests } = await open(await browser.newContext({ viewport: { width: 1400, height: 900 } }));
+  await checkMachineIsListed(page);
   await openFailedTaskOutput(page);
   await checkAccessibility(page, '');
   await checkClosedViewDoesNotDraw(page);
@@ -86,6 +87,12 @@ async function checkTokenIsNotLeaked(page) {
   impostor.close();
   assert.deepEqual(receivedTokens.filter(Boolean), [], 'no token is sent to another process');
   report('the page does not send its token to a process that takes the node’s port');
+}
+
+async function checkMachineIsListed(page) {
+  const cells = /^attic-pi .*alive 0 of 2 \d+ % [\d.]+ [MG]B of [\d.]+ [MGT]B 100 % idle: no job is waiting$/;
+  await page.getByRole('region', { name: 'Machines' }).getByRole('row', { name: cells }).waitFor({ timeout: STEP_TIMEOUT_MS });
+  report('the first page shows a machine with its slots, CPU, memory and speed, and why it is idle');
 }
 
 /** Navigates from the overview to the output of a failed task. */
@@ -226,8 +233,10 @@ async function checkLimitedNodeIsExplained(page) {
   await start(1, '--bootstrap', readFileSync(join(work, '0.out'), 'utf8').match(/^listen (\S+)/m)[1]);
   const member = () => list(0, 'nodes').find((node) => node.name === NAMES[1]);
   await waitUntil('the second node is known', () => member()?.command_limitation);
-  const { id, command_limitation: limitation } = member();
-  await page.evaluate((id) => { location.hash = `#/nodes/${id}`; }, id);
+  const { command_limitation: limitation } = member();
+  await page.getByRole('link', { name: 'Overview' }).click();
+  const row = page.getByRole('row', { name: /^lab-2 .* [MGT]B .* runs no commands: / });
+  await row.getByRole('link', { name: NAMES[1] }).click({ timeout: STEP_TIMEOUT_MS });
   await page.getByText(limitation.reason).waitFor({ timeout: STEP_TIMEOUT_MS });
   await page.getByText(limitation.remedy).waitFor({ timeout: STEP_TIMEOUT_MS });
   report('a node that runs no commands is shown with the reason and the remedy');
@@ -256,6 +265,7 @@ async function checkExcludedNodeIsNamed(page) {
   run(0, 'submit', file);
   await page.getByRole('link', { name: 'Overview' }).click();
   await page.getByText(/running tile on attic-pi, lab-2, laptop only: tiny has only 1 slot/).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('row', { name: /^tiny .* idle: left out of wide, because it has only 1 slot/ }).waitFor({ timeout: STEP_TIMEOUT_MS });
   await page.getByRole('heading', { name: /^1 job is running on [123] of 4 nodes/ }).waitFor({ timeout: STEP_TIMEOUT_MS });
   await page.locator('article').getByRole('link', { name: 'wide', exact: true }).click();
   await page.getByRole('list', { name: 'Nodes that are left out' }).getByText('tiny has only 1 slot (for tile)').waitFor();

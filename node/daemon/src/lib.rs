@@ -14,6 +14,7 @@ mod core;
 mod driver;
 mod handle;
 mod live_logs;
+mod machine_usage;
 mod network;
 mod owner_command;
 mod recent_runs;

@@ -19,6 +19,7 @@ mod runs;
 mod storage;
 mod tasks;
 mod tokens;
+mod usage;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -70,6 +71,7 @@ pub use self::tasks::{
 pub use self::tokens::{
     ApiTokenListEntry, CreateApiTokenRequest, CreatedApiToken, TOKEN_SCHEMA, TOKENS_SCHEMA,
 };
+pub use self::usage::{MACHINE_USAGE_SCHEMA, MachineUsage, NodeMachineUsage};
 use crate::{ApiError, ErrorCode};
 
 /// A list response, tagged with the schema id of its items.

@@ -21,6 +21,7 @@ const DASHBOARD_FILES: &[(&str, &[u8])] = embed_files![
     "job.js",
     "jobs.js",
     "live.js",
+    "machines.js",
     "main.js",
     "nodes.js",
     "overview.js",

@@ -1,4 +1,4 @@
-//! `/v1/runs` and `/v1/jobs/{id}/replicas`: the timeline of task runs, and the replicas of a job.
+//! What nodes are doing: the timeline of task runs, the usage of machines, and the replicas of a job.
 //!
 //! See also: `recent_runs` records each node's own runs.
 
@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use swarm_api::view::{self, JobReplicaHolder, ListResponse, NodeTaskTimeline};
+use swarm_api::view::{self, JobReplicaHolder, ListResponse, NodeMachineUsage, NodeTaskTimeline};
 
 use super::jobs::resolve_job_id;
 use super::routes::ApiRoutes;
@@ -19,6 +19,11 @@ pub(super) fn routes() -> ApiRoutes {
             "/v1/runs",
             "List each node's recent and running tasks",
             runs,
+        )
+        .get(
+            "/v1/machine-usage",
+            "Measure the use of each machine's CPUs and memory",
+            machine_usage,
         )
         .get(
             "/v1/jobs/{id}/replicas",
@@ -65,6 +70,19 @@ async fn runs(
         .collect();
     items.sort_unstable_by(|a, b| a.node.cmp(&b.node));
     Ok(Json(ListResponse::new(view::RUNS_SCHEMA, items)))
+}
+
+async fn machine_usage(State(api): State<ApiState>) -> Json<ListResponse<NodeMachineUsage>> {
+    let mut usages = api.handle.machine_usages().await;
+    usages.sort_unstable_by_key(|(node, _)| *node);
+    let items = usages.into_iter().map(|(node, usage)| NodeMachineUsage {
+        node: node.to_hex(),
+        usage,
+    });
+    Json(ListResponse::new(
+        view::MACHINE_USAGE_SCHEMA,
+        items.collect(),
+    ))
 }
 
 async fn job_replicas(

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, future, stream};
 use serde::de::DeserializeOwned;
-use swarm_api::view::TaskTimelineEntry;
+use swarm_api::view::{MachineUsage, TaskTimelineEntry};
 use swarm_protocol::admission::{NodeAdmissionState, Role};
 use swarm_protocol::placement::{MembershipRing, PlacementKey};
 use swarm_protocol::workspace::AccessLog;
@@ -54,6 +54,7 @@ use crate::core::commands::ProtocolCoreHandle;
 use crate::core::event_log::EventLog;
 use crate::core::job_waiters::JobCompletionWaiters;
 use crate::live_logs::{LiveTaskOutputRegistry, LogChunk, TaskOutputChunkRequest};
+use crate::machine_usage::{SAMPLE_DURATION, measure_machine_usage};
 use crate::network::{Network, NodeIdentity};
 use crate::recent_runs::TaskTimelineQuery;
 use crate::runner::TaskRunner;
@@ -338,6 +339,27 @@ impl NodeHandle {
         }
         let response = timeout(TIMELINE_TIMEOUT, self.network.fetch_runs(node, &request)).await;
         Some((node, response.ok()?.ok()?))
+    }
+
+    /// Returns how busy the machines are of all nodes that respond in time.
+    pub(crate) async fn machine_usages(&self) -> Vec<(NodeId, MachineUsage)> {
+        let members = self.members();
+        let live = members.iter().filter(|member| member.state.is_live());
+        let requests = Vec::from_iter(live.map(|member| self.machine_usage(member.record.node)));
+        stream::iter(requests)
+            .buffer_unordered(TIMELINE_REQUESTS_MAX)
+            .filter_map(future::ready)
+            .collect()
+            .await
+    }
+
+    async fn machine_usage(&self, node: NodeId) -> Option<(NodeId, MachineUsage)> {
+        if node == self.node() {
+            return Some((node, measure_machine_usage().await?));
+        }
+        let request = self.network.fetch_machine_usage(node);
+        let response = timeout(SAMPLE_DURATION + TIMELINE_TIMEOUT, request).await;
+        Some((node, response.ok()?.ok()??))
     }
 
     /// Keeps the idle workers of a pool from expiring, on all nodes that respond in time.

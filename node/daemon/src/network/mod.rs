@@ -71,7 +71,7 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use serde_bytes::ByteBuf;
 use swarm_api::ssh::SshDestination;
-use swarm_api::view::TaskTimelineEntry;
+use swarm_api::view::{MachineUsage, TaskTimelineEntry};
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::message::FRAME_BYTES_MAX;
 use swarm_protocol::workspace::AccessLog;
@@ -640,6 +640,18 @@ impl Network {
         match self.call(from, &PeerRequest::Runs(*request)).await? {
             PeerResponseFrame::Runs(runs) => Ok(runs),
             PeerResponseFrame::Unknown => Ok(Vec::new()),
+            _ => Err(PeerTransferError::Corrupt),
+        }
+    }
+
+    /// Requests how busy a peer's machine is. Returns `None` if the peer cannot tell.
+    pub(crate) async fn fetch_machine_usage(
+        &self,
+        from: NodeId,
+    ) -> Result<Option<MachineUsage>, PeerTransferError> {
+        match self.call(from, &PeerRequest::MachineUsage).await? {
+            PeerResponseFrame::MachineUsage(usage) => Ok(usage),
+            PeerResponseFrame::Unknown => Ok(None),
             _ => Err(PeerTransferError::Corrupt),
         }
     }

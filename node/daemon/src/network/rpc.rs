@@ -19,7 +19,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use swarm_api::view::TaskTimelineEntry;
+use swarm_api::view::{MachineUsage, TaskTimelineEntry};
 use swarm_protocol::admission::Invitation;
 use swarm_protocol::codec::{self, DecodeError};
 use swarm_protocol::workspace::AccessLog;
@@ -35,6 +35,7 @@ use super::peer_stream::PeerStream;
 use super::{LinkRoute, clones, query_link_routes, transport};
 use crate::core::commands::ProtocolCoreHandle;
 use crate::live_logs::{LiveTaskOutputRegistry, TaskKey, TaskOutputChunkRequest};
+use crate::machine_usage::measure_machine_usage;
 use crate::recent_runs::TaskTimelineQuery;
 use crate::worker_pools::{WorkerPoolId, WorkerPoolRenewals};
 
@@ -63,6 +64,8 @@ pub(super) enum PeerRequest {
     LiveAccesses(TaskKey),
     /// Requests the peer's recent and running tasks.
     Runs(TaskTimelineQuery),
+    /// Requests how busy the peer's machine is.
+    MachineUsage,
     /// Queries which of these blobs are pinned on the peer. With `keep`, the peer first tries to
     /// fetch and pin them all.
     Pins { blobs: Vec<Hash>, keep: bool },
@@ -101,6 +104,7 @@ pub(super) enum PeerResponseFrame {
     LogChunk(Option<[ByteBuf; 2]>),
     LiveAccesses(Option<AccessLog>),
     Runs(Vec<TaskTimelineEntry>),
+    MachineUsage(Option<MachineUsage>),
     /// For each requested blob, whether it is pinned on the responding node.
     Pins(Vec<bool>),
     /// A blob's content, or `None` if it is missing or too large for a batch.
@@ -280,6 +284,9 @@ impl PeerRequestHandler {
             }
             Some(Ok(PeerRequest::Runs(request))) if is_trusted => {
                 PeerResponseFrame::Runs(self.live_logs.timeline(&request))
+            }
+            Some(Ok(PeerRequest::MachineUsage)) if is_trusted => {
+                PeerResponseFrame::MachineUsage(measure_machine_usage().await)
             }
             Some(Ok(PeerRequest::RenewWorkerPool(pool))) if is_trusted => {
                 self.worker_pools.renew(pool);

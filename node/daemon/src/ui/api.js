@@ -10,7 +10,7 @@
  * @typedef {{ acknowledged: boolean, has_replica: boolean, input_bytes: number, replicated_bytes: number, missing_bytes: number,
  *   inputs_released: boolean, results_released: boolean }} JobData
  * @typedef {{ capacity_bytes: number, used_bytes: number, available_bytes: number }} DiskSpace
- * @typedef {{ id: string, name: string, state: string, slots: number, slots_free: number, version: string, address: string,
+ * @typedef {{ id: string, name: string, state: string, slots: number, slots_free: number, speed?: number, version: string, address: string,
  *   last_seen_ago_ms: number, memory_bytes: number, disk?: DiskSpace, arch: string, labels: string[],
  *   command_limitation?: { runs: string, reason: string, remedy: string, is_intended: boolean },
  *   role?: string, pause?: { reason: string, description: string } }} Member
@@ -21,7 +21,7 @@
  *   failed_on: string | null, stdout: Bytes, stderr: Bytes, outputs: { path: string, hash: string, len_bytes: number }[],
  *   holders: string[], released?: string[], disputed: boolean, producer?: string, usage?: { run_ms: number, cpu_ms: number, memory_bytes: number } }} TaskRun
  * @typedef {{ text: string, cause: string, stage?: string, first?: string, first_position?: number, tasks?: number }} Reason
- * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string }} Explanation
+ * @typedef {{ state: string, reasons: Reason[], hint: string, placement_note?: string, excluded_nodes?: ExcludedNode[] }} Explanation
  */
 
 // `localhost` has two addresses, and another program may listen on the one that the node does not use.

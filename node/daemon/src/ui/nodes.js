@@ -53,7 +53,7 @@ export function nodes(root, rest) {
 }
 
 /** @param {import('./api.js').Member} node */
-function stateBadge(node) {
+export function nodeStateBadge(node) {
   return node.pause && node.state === 'alive'
     ? h('span.state.paused', { title: `Paused ${node.pause.description}` }, 'paused')
     : h(`span.state.${node.state}`, null, node.state);
@@ -96,7 +96,7 @@ function detail(node, running, timeline) {
   const canPause = node.state === 'alive' && (isLocal || node.role !== 'volunteer');
   const row = (/** @type {string} */ name, /** @type {import('./dom.js').Child} */ value) => value !== '' && value != null && [h('dt', null, name), h('dd', null, value)];
   return h('aside', { key: node.id },
-    h('h2', null, node.name, ' ', stateBadge(node), isLocal && h('small', null, ' serves this page')),
+    h('h2', null, node.name, ' ', nodeStateBadge(node), isLocal && h('small', null, ' serves this page')),
     timeline,
     running.length ? h('ul.runs', null, running.slice(0, 8).map((run) =>
       h('li', null, h('a', { href: `#/jobs/${run.job}` }, live.jobName(run.job)), run.tasks > 1 ? ` ${pluralize(run.tasks, 'short task')}` : ` task ${run.first}, for ${formatDuration(Date.now() - run.began)}`)))
@@ -127,7 +127,7 @@ function table(list, selected) {
     h('thead', null, h('tr', null, ['Node', 'State', 'Commands', 'Slots', 'Memory', 'Free disk', 'Architecture', 'Version', 'Last seen'].map((title) => h('th', { scope: 'col' }, title)))),
     h('tbody', null, virtualRows(list.querySelector('tbody'), live.nodes, (node) => h('tr', { key: node.id, 'aria-selected': node.id === selected && 'true' },
       h('td', null, h('a', { href: `#/nodes/${node.id}` }, node.name)),
-      h('td', null, stateBadge(node)),
+      h('td', null, nodeStateBadge(node)),
       h('td', { title: node.command_limitation?.reason }, commandSupport(node)),
       h('td.number', null, number(node.slots)),
       h('td.number', null, bytes(node.memory_bytes)),

@@ -1,8 +1,9 @@
-// The Overview page: running and failed jobs with explanations, and warnings.
+// The Overview page: the machines, running and failed jobs with explanations, and warnings.
 
 import { relativeTime, colour, h, preserve, number, progress, pluralize, render, formatDuration } from './dom.js';
 import { NEWEST_JOBS_MAX, WINDOW_MS, live } from './live.js';
-import { legend, ring } from './ring.js';
+import { MachineTable } from './machines.js';
+import { legend } from './ring.js';
 import { Timeline } from './timeline.js';
 import { withInlineCode, isFinished, parseReason, taskLink, cachedExplanation } from './explanation.js';
 
@@ -16,15 +17,15 @@ export function overview(root) {
     name: (run) => `${live.jobName(run.job)} on ${live.nodeName(run.node)}`,
     open: (run) => `#/jobs/${run.job}`,
   }, live.runHistory);
+  const machines = new MachineTable();
   return {
     update() {
       timeline.set(live.nodes, [WINDOW_MS, null]);
       const running = live.jobs.filter((job) => !isFinished(job));
       const failed = live.jobs.filter((job) => job.state === 'failed');
       render(root,
-        h('section.hero', null,
-          h('div', null, h('h1', null, headline(running)), statistics(failed.length), warnings()),
-          h('div.picture', null, ring(live.nodes, timeline.runHistory, { jobName: live.jobName }))),
+        h('section.summary', null, h('div', null, h('h1', null, headline(running)), warnings()), statistics(failed.length)),
+        machines.draw(running),
         h('section', null, h('h2', null, 'Last two minutes', timeline.rows.length < live.nodes.length && h('small', null, `on the ${timeline.rows.length} busiest nodes`)), preserve(timeline.element), legend()),
         h('div.columns', null,
           h('section', null, h('h2', null, 'Running and waiting', running.length > RUNNING_SHOWN && viewAllLink('running', running.length)),
