@@ -66,6 +66,7 @@ async function quickTest() {
   await checkFormSubmitsJob(page);
   await checkFormRunsPackedProgram(page);
   await checkFormWorksFromAnotherAddress();
+  await checkJobShowsItsTasks(page);
   await checkJobsAreRemoved(page);
   await checkLimitedNodeIsExplained(page);
   assert.deepEqual([crossOriginRequests, pageErrors], [[], []], 'no request leaves the origin, and no script fails');
@@ -182,6 +183,24 @@ async function checkFormWorksFromAnotherAddress() {
   await page.close();
   run(0, 'rm', '@last');
   report('the form submits a command with a file from an address other than localhost');
+}
+
+/** Opens a job of which one task has failed, and the last one does not end. */
+async function checkJobShowsItsTasks(page) {
+  const script = 'case $0 in rotten.png) echo broken header >&2; exit 3 ;; huge.png) sleep 600 ;; *) echo $0 ;; esac';
+  const items = ['a.png', 'b.png', 'c.png', 'rotten.png', 'huge.png'];
+  const task = { command: ['sh', '-c', script, '{{ item }}'], each: { items } };
+  writeFileSync(join(work, 'photos.json'), JSON.stringify({ name: 'photos', task: { resize: task } }));
+  run(0, 'submit', join(work, 'photos.json'));
+  await page.evaluate((job) => { location.hash = `#/jobs/${job}`; }, list(0, 'ls')[0].job);
+  await page.getByText(/3 of 5 tasks done, 1 failed; about .* left/).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByText(/Slowest: resize\[4\] \(huge.png\)/).waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('img', { name: /^Task timeline/ }).waitFor();
+  await page.locator('a.task:first-child', { hasText: 'resize[3] (rotten.png)' }).click({ timeout: STEP_TIMEOUT_MS });
+  await page.getByRole('region', { name: 'Selected task' }).getByText('broken header').waitFor({ timeout: STEP_TIMEOUT_MS });
+  await page.evaluate(() => { location.hash = '#/'; });
+  run(0, 'rm', '--force', '@last');
+  report('a job shows its remaining time and its straggler, and names its tasks by their items, failed ones first');
 }
 
 /** Runs a command whose program the node can only get from the environment that is pasted into the form. */

@@ -64,9 +64,9 @@ pub use self::storage::{
     NODE_DISK_USAGE_SCHEMA, NodeDiskSpace, NodeDiskUsageEntry, PRUNE_JOBS_MAX, PruneJobsRequest,
 };
 pub use self::tasks::{
-    AttemptResourceUsageView, InlineOrBlobOutput, LOG_CHUNK_BYTES_MAX, LiveAccessesResponse,
-    LogChunkResponse, OutputFileListEntry, RUNNING_SCHEMA, RunningTask, TaskEndState,
-    TaskListEntry, TaskRangeListEntry,
+    AttemptResourceUsageView, ITEM_LABELS_SCHEMA, InlineOrBlobOutput, LOG_CHUNK_BYTES_MAX,
+    LiveAccessesResponse, LogChunkResponse, OutputFileListEntry, RUNNING_SCHEMA, RunningTask,
+    TaskEndState, TaskItemLabel, TaskListEntry, TaskRangeListEntry,
 };
 pub use self::tokens::{
     ApiTokenListEntry, CreateApiTokenRequest, CreatedApiToken, TOKEN_SCHEMA, TOKENS_SCHEMA,

@@ -7,6 +7,18 @@ use swarm_protocol::CapturedOutputContent;
 use super::parse_hash;
 use crate::{ApiError, ErrorCode};
 
+/// Schema id of a list of [`TaskItemLabel`].
+pub const ITEM_LABELS_SCHEMA: &str = "swarm.item-labels/1";
+
+/// What one task of a stage works on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct TaskItemLabel {
+    /// The task's position in its stage, from 0.
+    pub task: u32,
+    /// The start of its item, such as `in/cat.png`, or its matrix values, such as `x = 1, y = 2`.
+    pub label: String,
+}
+
 /// A range of consecutive tasks of one stage with the same result. Each line of the task list is
 /// one such range.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

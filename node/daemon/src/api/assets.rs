@@ -17,6 +17,7 @@ const DASHBOARD_FILES: &[(&str, &[u8])] = embed_files![
     "explanation.js",
     "files.js",
     "icon.svg",
+    "item-labels.js",
     "job-form.js",
     "job.js",
     "jobs.js",

@@ -1,11 +1,15 @@
 //! Streams the tasks of a job as JSON Lines, generated while the client reads them.
 
+use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use swarm_api::view::{TaskEndState, TaskRangeListEntry};
+use swarm_api::view::{
+    ITEM_LABELS_SCHEMA, ListResponse, TaskEndState, TaskItemLabel, TaskRangeListEntry,
+};
+use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::lattice::Span;
 use swarm_protocol::{
     DataRelease, Event, JobId, JobSpec, JobStatus, ShardId, StageSpec, TaskIndexRange,
@@ -14,7 +18,7 @@ use tokio::sync::watch;
 
 use super::convert;
 use super::errors::to_api_error;
-use super::jobs::{poll_timeout, resolve_job_id, wait_for_job};
+use super::jobs::{find_job, poll_timeout, resolve_job_id, wait_for_job};
 use super::routes::{ApiRoutes, JSON_LINES};
 use super::server::{ApiResult, ApiState};
 use super::streaming::{StreamAborted, StreamingResponseSender};
@@ -23,6 +27,8 @@ use crate::handle::{NodeHandle, UserRequestError};
 
 /// Size of a response chunk: large enough for few system calls, small enough to use little memory.
 const CHUNK_BYTES: usize = 128 << 10;
+/// How many tasks one request for items may name.
+const LABELLED_TASKS_MAX: usize = 1000;
 
 pub(super) fn routes() -> ApiRoutes {
     ApiRoutes::default()
@@ -32,6 +38,11 @@ pub(super) fn routes() -> ApiRoutes {
             tasks,
         )
         .media_types(&[], &[JSON_LINES])
+        .get(
+            "/v1/jobs/{id}/items",
+            "Get the items or matrix values of some tasks",
+            item_labels,
+        )
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -53,6 +64,16 @@ struct ListTasksQueryParams {
     attached: bool,
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ItemLabelsQueryParams {
+    /// The index of the stage.
+    #[serde(default)]
+    stage: u16,
+    /// Comma-separated positions of up to 1,000 tasks in the stage.
+    tasks: String,
+}
+
 /// Builds the lines of one response.
 struct TaskListBuilder<'a> {
     handle: &'a NodeHandle,
@@ -62,6 +83,27 @@ struct TaskListBuilder<'a> {
     query: &'a ListTasksQueryParams,
     /// Looked up for the first result that has a blob, which spares most small jobs a query.
     release: Option<DataRelease>,
+}
+
+async fn item_labels(
+    State(api): State<ApiState>,
+    Path(id): Path<String>,
+    Query(query): Query<ItemLabelsQueryParams>,
+) -> ApiResult<Json<ListResponse<TaskItemLabel>>> {
+    let tasks: Option<Vec<u32>> = query.tasks.split(',').map(|it| it.parse().ok()).collect();
+    let Some(tasks) = tasks.filter(|it| it.len() <= LABELLED_TASKS_MAX) else {
+        let message = format!("`tasks` must be a list of up to {LABELLED_TASKS_MAX} numbers");
+        return Err(ApiError::new(ErrorCode::Usage, message));
+    };
+    let (_, spec, _) = find_job(&api.handle, &id).await?;
+    let Some(stage) = spec.stages.get(usize::from(query.stage)) else {
+        let message = format!("{id} has no stage {}", query.stage);
+        return Err(ApiError::new(ErrorCode::NotFound, message));
+    };
+    let labels = api.handle.task_labels(stage, spec.submitter, tasks).await;
+    let labels = labels.map_err(to_api_error)?.into_iter();
+    let items = labels.map(|(task, label)| TaskItemLabel { task, label });
+    Ok(Json(ListResponse::new(ITEM_LABELS_SCHEMA, items.collect())))
 }
 
 async fn tasks(

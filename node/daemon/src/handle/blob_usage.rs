@@ -217,7 +217,7 @@ fn stage_inputs(
     Ok(blobs)
 }
 
-const fn item_list(stage: &StageSpec) -> Option<Hash> {
+pub(super) const fn item_list(stage: &StageSpec) -> Option<Hash> {
     match stage.elements {
         TaskArray::List(hash) | TaskArray::Json(hash) => Some(hash),
         _ => None,
@@ -237,7 +237,7 @@ fn environment_manifests(stage: &StageSpec) -> impl Iterator<Item = Hash> + '_ {
 }
 
 /// Opens a local list of at most `bytes_max`. Blocks.
-fn open_list<T: DeserializeOwned>(
+pub(super) fn open_list<T: DeserializeOwned>(
     store: &BlobStore,
     hash: Hash,
     bytes_max: usize,

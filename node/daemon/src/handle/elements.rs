@@ -1,64 +1,61 @@
-//! The per-task elements of a stage: array numbers, matrix values or list items.
+//! The per-task elements of a stage: matrix values or list items.
 
-use swarm_protocol::{NodeId, StageSpec, TaskArray as Kind, TaskArrayParameter};
+use swarm_jobfile::LIST_BYTES_MAX;
+use swarm_protocol::{NodeId, StageSpec, TaskArrayParameter};
 
+use super::blob_usage::{item_list, open_list};
+use crate::blocking::blocking;
 use crate::handle::{NodeHandle, UserRequestError};
 
-/// The per-task elements of a stage, with its item list loaded if it has one.
-pub(super) struct StageTaskParameters<'a> {
-    stage: &'a StageSpec,
-    items: Vec<TaskArrayParameter>,
-}
-
-/// A task's array number, matrix values and list item, each if the stage has them.
-type TaskElement<'a> = (
-    Option<i64>,
-    Vec<(&'a str, &'a str)>,
-    Option<&'a TaskArrayParameter>,
-);
+/// The length at which a label is cut off, in bytes.
+const LABEL_BYTES_MAX: usize = 1024;
 
 impl NodeHandle {
-    /// Loads a stage's elements. Fails if its item list exceeds `bytes_max` bytes.
-    pub(super) async fn load_elements<'a>(
+    /// Loads all items of a stage, which are none unless it has a list.
+    pub(super) async fn load_item_list(
         &self,
-        stage: &'a StageSpec,
+        stage: &StageSpec,
         holder: NodeId,
-        bytes_max: usize,
-    ) -> Result<StageTaskParameters<'a>, UserRequestError> {
-        let items = match stage.elements {
-            Kind::List(hash) | Kind::Json(hash) => {
-                self.decode_blob(hash, &[holder], bytes_max).await?
-            }
-            _ => Vec::new(),
+    ) -> Result<Vec<TaskArrayParameter>, UserRequestError> {
+        match item_list(stage) {
+            Some(hash) => self.decode_blob(hash, &[holder], LIST_BYTES_MAX).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns a label, such as `in/cat.png` or `x = 1, y = 2`, for each of these tasks that has more
+    /// than an index.
+    pub(crate) async fn task_labels(
+        &self,
+        stage: &StageSpec,
+        holder: NodeId,
+        mut tasks: Vec<u32>,
+    ) -> Result<Vec<(u32, String)>, UserRequestError> {
+        tasks.retain(|task| *task < stage.count);
+        let Some(hash) = item_list(stage) else {
+            let label = |task| Some((task, matrix_label(stage, task)?));
+            return Ok(tasks.into_iter().filter_map(label).collect());
         };
-        Ok(StageTaskParameters { stage, items })
+        let _guard = self.blobs.guard([hash]);
+        self.fetcher.ensure(vec![hash], &[holder]).await?;
+        let (blobs, limit) = (self.blobs.clone(), self.list_memory_limit);
+        blocking(move || {
+            let items = open_list::<TaskArrayParameter>(&blobs, hash, LIST_BYTES_MAX, limit)?;
+            let mut labels = Vec::new();
+            for task in tasks {
+                if let Some(item) = items.get(task)? {
+                    let end = item.text.floor_char_boundary(LABEL_BYTES_MAX);
+                    labels.push((task, item.text[..end].to_owned()));
+                }
+            }
+            Ok(labels)
+        })
+        .await
     }
 }
 
-impl StageTaskParameters<'_> {
-    pub(super) fn into_items(self) -> Vec<TaskArrayParameter> {
-        self.items
-    }
-
-    /// Returns a task's element, or `None` if `index` is out of range.
-    fn get(&self, index: u32) -> Option<TaskElement<'_>> {
-        let number = match self.stage.elements {
-            Kind::Numbers { start } => Some(start.saturating_add(index.into())),
-            _ => None,
-        };
-        let item = self.items.get(index as usize);
-        (index < self.stage.count).then(|| (number, self.stage.elements.values(index), item))
-    }
-
-    /// Returns a label for a task, such as `in/cat.png` or `x = 1, y = 2`, or `None` if the task
-    /// has only an index.
-    pub(super) fn label(&self, index: u32) -> Option<String> {
-        let (_, values, item) = self.get(index)?;
-        let values: Vec<String> = values
-            .iter()
-            .map(|(name, value)| format!("{name} = {value}"))
-            .collect();
-        item.map(|item| item.text.clone())
-            .or_else(|| (!values.is_empty()).then(|| values.join(", ")))
-    }
+fn matrix_label(stage: &StageSpec, task: u32) -> Option<String> {
+    let values = stage.elements.values(task).into_iter();
+    let values = Vec::from_iter(values.map(|(name, value)| format!("{name} = {value}")));
+    (!values.is_empty()).then(|| values.join(", "))
 }

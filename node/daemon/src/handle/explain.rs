@@ -30,8 +30,6 @@ use crate::handle::{NodeHandle, UserRequestError};
 const DETAIL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size limit of a stderr blob that is read for its last line.
 const STDERR_BYTES_MAX: u64 = 4 << 20;
-/// Size limit of an item list that is read to find a task's item.
-const ITEMS_BYTES_MAX: usize = 4 << 20;
 
 /// The reasons why a job is not done, with its spec and status.
 #[derive(Clone, Debug)]
@@ -223,15 +221,10 @@ impl NodeHandle {
         let (Some(index), Some(stage)) = (reason.first_position, stage) else {
             return;
         };
-        let elements = timeout(
-            DETAIL_FETCH_TIMEOUT,
-            self.load_elements(stage, spec.submitter, ITEMS_BYTES_MAX),
-        )
-        .await;
-        reason.item = elements
-            .ok()
-            .and_then(Result::ok)
-            .and_then(|elements| elements.label(index));
+        let labels = self.task_labels(stage, spec.submitter, vec![index]);
+        if let Ok(Ok(mut labels)) = timeout(DETAIL_FETCH_TIMEOUT, labels).await {
+            reason.item = labels.pop().map(|(_, label)| label);
+        }
     }
 
     /// Adds the last line of a failed attempt's stderr to `reason`, if the stderr is stored as a

@@ -2,6 +2,7 @@
 
 import { request, get, post, fetchTasks } from './api.js';
 import { actionButton, relativeTime, bytes, colour, showError, copy, h, preserve, number, progress, showToast, pluralize, render, formatDuration, stateBadge } from './dom.js';
+import { ItemLabels } from './item-labels.js';
 import { live, refreshNow } from './live.js';
 import { stageGraph } from './stages.js';
 import { confirmAndRemove } from './storage.js';
@@ -12,6 +13,8 @@ import { withInlineCode, isFinished, parseReason, taskLink, taskName } from './e
 const PAGE_SIZE = 60;
 const EXPLAIN_EVERY_MS = 3000;
 const EXCLUDED_NODES_SHOWN = 16;
+/** How many tasks must have finished before the remaining time is estimated. */
+const ESTIMATE_TASKS_MIN = 3;
 const DAY_MS = 86_400_000;
 
 /** @param {HTMLElement} root @param {string[]} rest */
@@ -35,7 +38,10 @@ export function job(root, rest) {
   let isRefreshing = false;
   let stage = 0;
   let explainedAt = 0;
-  const panel = new TaskPanel(id);
+  /** The failed tasks of the selected stage, which are listed first. @type {import('./api.js').TaskRun[]} */
+  let failures = [];
+  const itemLabels = new ItemLabels(id, draw);
+  const panel = new TaskPanel(id, (stageIndex, index) => title(stageIndex, index));
   const timeline = new Timeline({
     label: 'Task timeline, one lane per slot',
     colourKey: (run) => colourKey(run.stage),
@@ -49,7 +55,10 @@ export function job(root, rest) {
   const colourKey = (/** @type {number} */ stageIndex) => (stageIndex ? `${id}/${stageIndex}` : id);
   const title = (/** @type {number} */ stageIndex, /** @type {number} */ index, count = 1) => {
     const stageDetail = jobDetail?.stages[stageIndex];
-    return stageDetail ? taskName(stageDetail, index, count) : `task ${index}`;
+    if (!stageDetail) return `task ${index}`;
+    const name = taskName(stageDetail, index, count);
+    const item = stageDetail.array && itemLabels.get(stageIndex, index);
+    return item ? `${name} (${item}${count > 1 ? ', …' : ''})` : name;
   };
   const link = (/** @type {number} */ stageIndex, /** @type {number} */ index) => taskLink(id, jobDetail?.stages[stageIndex]?.name, index);
 
@@ -80,13 +89,15 @@ export function job(root, rest) {
     const reason = ['failed', 'running'].map((cause) => reasons.find((candidate) => candidate.cause === cause)).find(Boolean) ?? reasons[0];
     const position = jobDetail.stages.findIndex((candidate) => candidate.name === (name ?? reason?.stage));
     stage = position >= 0 ? position : Math.max(0, jobDetail.stages.findLastIndex((candidate) => candidate.done > 0));
-    panel.select(stage, Number((name ? index : reason?.first_position) ?? 0), jobDetail.stages[stage]);
+    panel.select(stage, Number((name ? index : reason?.first_position) ?? 0));
   }
 
   async function loadTasks(from = 0) {
     const limit = from ? PAGE_SIZE : Math.max(PAGE_SIZE, listed.length);
     const found = await fetchTasks(id, { stage, from: from || null, state: stateFilter || null }, limit);
     listed = from ? [...listed, ...found] : found;
+    const hasFailures = !stateFilter && jobDetail?.stages[stage].failed;
+    failures = hasFailures ? await fetchTasks(id, { stage, state: 'failed' }, PAGE_SIZE) : [];
     isListComplete = found.length < limit;
   }
 
@@ -117,8 +128,8 @@ export function job(root, rest) {
       explanationSection(detail),
       h('section', null, h('h2', null, 'Stages'), stageGraph(detail.stages, stage, (stageIndex) => withRedraw(async () => {
         stage = stageIndex;
-        [stateFilter, listed] = ['', []];
-        panel.select(stageIndex, 0, detail.stages[stageIndex]);
+        [stateFilter, listed, failures] = ['', [], []];
+        panel.select(stageIndex, 0);
         await loadTasks();
       })(), colourKey)),
       h('section', null, h('h2', null, 'Timeline'),
@@ -137,6 +148,19 @@ export function job(root, rest) {
     const first = Math.min(...runs.map((run) => run.began), Date.parse(detail.submitted) + (runs.length ? DAY_MS : 0));
     const last = Math.max(first + 1000, ...runs.map((run) => run.ended ?? Date.now()));
     return [first, finished ? last + (last - first) / 100 : null];
+  }
+
+  /** Extrapolates from the tasks that have finished, which says little about other stages. @param {import('./api.js').JobDetail} detail */
+  function remainingTime(detail) {
+    const countLeft = (/** @type {import('./api.js').Stage} */ { tasks, done, failed, cancelled }) => tasks - done - failed - cancelled;
+    const stageIndex = detail.stages.findIndex(countLeft);
+    if (stageIndex < 0 || !live.isRunning(id)) return null;
+    const runs = [...timeline.runHistory.nodes.values()].flat().filter((run) => run.stage === stageIndex);
+    const finishedCount = runs.filter((run) => run.ended != null && !run.lost).reduce((sum, run) => sum + run.tasks, 0);
+    if (finishedCount < ESTIMATE_TASKS_MIN) return null;
+    const elapsedMs = Date.now() - Math.min(...runs.map((run) => run.began));
+    const remainingMs = Math.max(1000, (elapsedMs / finishedCount) * countLeft(detail.stages[stageIndex]));
+    return `; about ${formatDuration(remainingMs)} left${detail.stages.length > 1 ? ` for ${detail.stages[stageIndex].name}` : ''}`;
   }
 
   /** Summarizes the median and the longest task durations. */
@@ -159,7 +183,7 @@ export function job(root, rest) {
   function explanationSection(detail) {
     const reasons = [...(explanation?.reasons ?? [])].sort((a, b) => Number(b.cause === 'failed') - Number(a.cause === 'failed'));
     return h(`section.explanation.${detail.state}`, { 'aria-label': 'Status explanation' },
-      progress(detail), h('p.count', null, `${number(detail.done)} of ${pluralize(detail.tasks, 'task')} done`, detail.failed > 0 && h('b.bad', null, `, ${number(detail.failed)} failed`), detail.cancelled > 0 && `, ${number(detail.cancelled)} cancelled`),
+      progress(detail), h('p.count', null, `${number(detail.done)} of ${pluralize(detail.tasks, 'task')} done`, detail.failed > 0 && h('b.bad', null, `, ${number(detail.failed)} failed`), detail.cancelled > 0 && `, ${number(detail.cancelled)} cancelled`, remainingTime(detail)),
       h('ul', null, reasons.slice(0, 6).map((reason) => {
         const { task, summary, outputTail } = parseReason(reason.text);
         return h('li', null, task && reason.first ? h('a', { href: taskLink(id, reason.stage, reason.first_position) }, task) : task, task && ': ', withInlineCode(summary), outputTail && h('q', null, outputTail));
@@ -189,7 +213,8 @@ export function job(root, rest) {
   }
 
   function taskList() {
-    const rows = listed.map((run) => {
+    const others = listed.filter((run) => !failures.some((failure) => failure.first === run.first));
+    const rows = [...failures, ...others].map((run) => {
       const isSelected = panel.isSelected(stage, run);
       const range = title(stage, run.first, run.count);
       const state = run.state ?? (run.attempts ? 'retrying' : 'waiting');

@@ -2,7 +2,6 @@
 
 import { fetchBlob, get, query, readOutputTail, fetchTasks } from './api.js';
 import { actionButton, bytes, showError, h, preserve, render, formatDuration } from './dom.js';
-import { taskName } from './explanation.js';
 import { live } from './live.js';
 
 const PREVIEW_BYTES = 256 * 1024;
@@ -13,12 +12,13 @@ const OUTPUT_CHARS_MAX = 400_000;
 const ANSI_ESCAPES = /\x1b\[[0-9;?]*[ -/]*[@-~]/g;
 
 export class TaskPanel {
-  /** @param {string} job */
-  constructor(job) {
+  /** @param {string} job @param {(stage: number, index: number) => string} title */
+  constructor(job, title) {
     this.job = job;
+    this.title = title;
     this.element = h('section.panel', { key: 'task', 'aria-label': 'Selected task' });
     this.element.isSelfUpdating = true;
-    /** @type {{ stage: number, index: number, name: string } | null} */
+    /** @type {{ stage: number, index: number } | null} */
     this.selected = null;
     /** @type {import('./api.js').TaskRun | null} */
     this.run = null;
@@ -29,12 +29,12 @@ export class TaskPanel {
     this.previews = new Map();
   }
 
-  /** @param {number} stage @param {number} index @param {import('./api.js').Stage} stageDetail */
-  select(stage, index, stageDetail) {
+  /** @param {number} stage @param {number} index */
+  select(stage, index) {
     if (this.selected?.stage === stage && this.selected.index === index) return;
     this.close();
     this.abortController = new AbortController();
-    this.selected = { stage, index, name: taskName(stageDetail, index) };
+    this.selected = { stage, index };
     [this.run, this.captured, this.isRunning] = [null, { stdout: '', stderr: '' }, false];
     this.previews.clear();
     this.draw();
@@ -97,7 +97,7 @@ export class TaskPanel {
     const streams = /** @type {const} */ ([['stderr', 'Standard error'], ['stdout', 'Standard output']]).filter(([name]) => captured[name]);
     if (!failed) streams.reverse();
     render(this.element,
-      h('h2', null, selected.name, ' ', h(`span.state.${state}`, null, state)),
+      h('h2', null, this.title(selected.stage, selected.index), ' ', h(`span.state.${state}`, null, state)),
       run?.status && h(`p.task-status${failed ? '.bad' : ''}`, null, run.status, run.failed_on && !this.isRunning && ` on ${live.nodeName(run.failed_on)}`, run.attempts > 1 && `, after ${run.attempts} attempts`),
       run?.usage && h('p.quiet', null, `Used ${formatDuration(run.usage.run_ms)}`, run.usage.memory_bytes > 0 && ` and ${bytes(run.usage.memory_bytes)} of memory`, ` on ${live.nodeName(run.producer ?? '')}.`),
       streams.map(([name, title]) => this.output(title, captured[name])),

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use swarm_api::format_error_chain;
 use swarm_api::view::{SCANNED_FILE_BYTES_MAX, StageReuse, scanned_files};
-use swarm_jobfile::LIST_BYTES_MAX;
 use swarm_protocol::lattice::{
     RecordedOutcomes, Segment, ShardTaskStates, Span, TaskState, TerminalTaskState,
 };
@@ -201,10 +200,7 @@ impl NodeHandle {
     ) -> Result<JobTasks, UserRequestError> {
         let mut stages = Vec::new();
         for stage in &spec.stages {
-            let items = self
-                .load_elements(stage, holder, LIST_BYTES_MAX)
-                .await?
-                .into_items();
+            let items = self.load_item_list(stage, holder).await?;
             stages.push(StageTasks {
                 items,
                 ..StageTasks::default()
