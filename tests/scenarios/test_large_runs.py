@@ -10,15 +10,18 @@ from tests.harness.cluster import NodeOptions
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.prerequisites import require_installed, skip_missing
+from tests.harness.syncs import SYNC_TRACER, count_syncs
 
 pytestmark = pytest.mark.full
 
-SYNC_CALL = re.compile(r"\b(fsync|fdatasync|syncfs)\(")
+
+def memory_bytes(cluster, node, field):
+    status = pathlib.Path(f"/proc/{cluster.process_ids(node)[0]}/status").read_text()
+    return 1024 * int(re.findall(rf"{field}:\s*(\d+)", status)[0])
 
 
 def anonymous_bytes(cluster, node):
-    status = pathlib.Path(f"/proc/{cluster.process_ids(node)[0]}/status").read_text()
-    return 1024 * int(re.findall(r"RssAnon:\s*(\d+)", status)[0])
+    return memory_bytes(cluster, node, "RssAnon")
 
 
 class TestManyItems:
@@ -37,7 +40,10 @@ class TestManyItems:
 
 
 class TestLittleMemory:
-    nodes = (NodeOptions("node1", flags=("--memory", "64MiB")),)
+    nodes = (
+        NodeOptions("node1", slots=0, flags=("--memory", "512MiB")),
+        NodeOptions("worker", flags=("--memory", "64MiB")),
+    )
 
     def test_task_that_is_too_large_to_decode_fails_with_the_limit(self, machine):
         machine.timeout_seconds = 300
@@ -48,9 +54,52 @@ class TestLittleMemory:
         assert_succeeded(machine.run("head -n 10 items | swarm run -j1 true"))
 
 
+class TestMachineWith512Megabytes:
+    """The largest jobs that such a node accepts fit, and larger ones are refused."""
+
+    # By default, a node offers half of its machine's memory to tasks.
+    nodes = (NodeOptions("node1", flags=("--memory", "256MiB")),)
+    post = "curl -sS --unix-socket $SWARM_NODE/api.sock http://swarm/v1/jobs"
+
+    @pytest.fixture(autouse=True)
+    def stay_within_the_memory(self, machine, cluster):
+        machine.timeout_seconds = 1800
+        yield
+        assert memory_bytes(cluster, "node1", "VmHWM") < 512_000_000
+
+    def post_job_file(self, machine, item_count):
+        require_installed("job files over HTTP", ["curl"])
+        job = "name = 'many'\n[task.a]\ncommand = ['true']\neach.lines = 'items'\n"
+        machine.write({"job.toml": job, "items": "1\n" * item_count})
+        return machine.succeed(f"{self.post} -F job=@job.toml -F items=@items").stdout
+
+    def test_job_file_with_too_many_items_is_refused(self, machine):
+        assert "too long for the memory" in self.post_job_file(machine, 4_000_000)
+
+    def test_too_many_commands_to_reuse_are_refused(self, machine):
+        machine.write({"items": f"{'x' * 100_000}\n" * 100})
+        run = machine.run("swarm run --reuse true :::: items")
+
+        assert_failed(run, "needs about", "this node offers 256MiB", "split the job")
+
+    @pytest.mark.trial
+    def test_longest_list_of_a_job_file(self, machine):
+        assert '"acknowledged":true' in self.post_job_file(machine, 1_290_000)
+
+    @pytest.mark.trial
+    def test_million_commands(self, machine):
+        run = machine.start("seq 1000000 | swarm run echo")
+        run.wait_until("tasks finish", lambda: run.stdout.count("\n") > 1000)
+
+    @pytest.mark.trial
+    def test_most_commands_to_reuse(self, machine):
+        line = "seq 170000 | swarm run --reuse --halt now,success=1000 echo"
+        machine.succeed(line)
+        assert "reused" in machine.succeed(line).stderr
+
+
 class TestManySmallFiles:
-    trace = ("strace", "-f", "-qq", "--seccomp-bpf", "--trace=fsync,fdatasync,syncfs")
-    nodes = (NodeOptions("node1", slots=0, wrapper=trace), NodeOptions("worker"))
+    nodes = (NodeOptions("node1", slots=0, wrapper=SYNC_TRACER), NodeOptions("worker"))
 
     @pytest.fixture(scope="class", autouse=True)
     @classmethod
@@ -64,10 +113,10 @@ class TestManySmallFiles:
     def test_files_share_their_syncs(self, machine, cluster):
         count = 2000
         machine.write({f"in/{number}": f"{number}\n" for number in range(count)})
-        before = len(SYNC_CALL.findall(cluster.log("node1")))
+        before = count_syncs(cluster)
         gate = Gate()
         run = machine.start(f"swarm run '{gate}; cat {{}}' ::: in/*")
         run.wait_until("a task starts", gate.waiting)
 
-        syncs = len(SYNC_CALL.findall(cluster.log("node1"))) - before
+        syncs = count_syncs(cluster) - before
         assert 0 < syncs < count / 10
