@@ -29,12 +29,12 @@ pub use priority::TaskPriority;
 pub use process::{
     AllowCommandsFlag, BUBBLEWRAP_BUNDLE_DIRECTORY, BUBBLEWRAP_BUNDLE_LOADER,
     BUBBLEWRAP_BUNDLE_PROGRAM, BlobLocator, ChangeArchive, CheckpointOptions, CheckpointStore,
-    EnvironmentSetupError, InPlaceDirectory, InPlaceRefusal, InPlaceRequest, InPlaceStartError,
-    LIMIT_CHECK_INTERVAL, LiveAccessLog, MemoryReservation, NativeCommandAttempt, OfferedCommands,
-    PackIndex, ParseAllowCommandsError, PersistentWorker, ProcessBackend, ProcessBackendOptions,
-    ProcessReuseMode, SandboxHostMount, SandboxUnavailable, SandboxedProgram, TASK_INPUTS_MOUNT,
-    WORKER_DIRECTORY, WorkspaceDefinition, WorkspaceError, WorkspaceProgram,
-    find_installed_bubblewrap, has_memory_cgroup, probe_sandbox,
+    EnvironmentSetupError, FileListCounter, FileListLimit, FileListTooLarge, InPlaceDirectory,
+    InPlaceRefusal, InPlaceRequest, InPlaceStartError, LIMIT_CHECK_INTERVAL, LiveAccessLog,
+    MemoryReservation, NativeCommandAttempt, OfferedCommands, PackIndex, ParseAllowCommandsError,
+    PersistentWorker, ProcessBackend, ProcessBackendOptions, ProcessReuseMode, SandboxHostMount,
+    SandboxUnavailable, SandboxedProgram, TASK_INPUTS_MOUNT, WORKER_DIRECTORY, WorkspaceDefinition,
+    WorkspaceError, WorkspaceProgram, find_installed_bubblewrap, has_memory_cgroup, probe_sandbox,
 };
 pub use scratch::ScratchDir;
 pub use task::{CaptureFileRegion, CapturedStreamSize, FinishedTask, TaskInvocation, TaskStdin};

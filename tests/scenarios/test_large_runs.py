@@ -14,6 +14,16 @@ from tests.harness.syncs import SYNC_TRACER, count_syncs
 
 pytestmark = pytest.mark.full
 
+# Passes 20,000 paths of over 400 bytes below the directory $1 to a command.
+USE_MANY_FILES = """
+long=$(printf %0200d 0)
+mkdir -p "$1/many/$long" && cd "$1/many/$long" && shift
+case $1 in
+touch) seq -f "$long%g" 20000 | xargs touch ;;
+*) for name in $(seq -f "$long%g" 20000); do ! "$@" "$name"; done ;;
+esac
+"""
+
 
 def memory_bytes(cluster, node, field):
     status = pathlib.Path(f"/proc/{cluster.process_ids(node)[0]}/status").read_text()
@@ -81,6 +91,27 @@ class TestMachineWith512Megabytes:
         run = machine.run("swarm run --reuse true :::: items")
 
         assert_failed(run, "needs about", "this node offers 256MiB", "split the job")
+
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "swarm run 'sh files.sh {} test -e' ::: .",
+            "swarm run --no-trace 'sh files.sh {} touch' ::: .",
+        ],
+    )
+    def test_command_with_too_many_files_fails_with_the_limit(self, machine, line):
+        machine.write({"files.sh": USE_MANY_FILES})
+        run = machine.run(line)
+
+        assert_failed(run, "the task's files exceeds 8MiB", "swarm start --memory")
+
+    def test_task_with_too_many_outputs_fails_with_the_limit(self, machine):
+        command = f"['sh', '-c', '''{USE_MANY_FILES}''', 'sh', '/out', 'touch']"
+        job = f"name = 'many'\n[task.a]\ncommand = {command}\noutputs = ['many']\n"
+        machine.write({"job.toml": job})
+        run = machine.run("swarm submit --wait job.toml")
+
+        assert_failed(run, "the task's files exceeds 8MiB", "swarm start --memory")
 
     @pytest.mark.trial
     def test_longest_list_of_a_job_file(self, machine):

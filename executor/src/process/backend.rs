@@ -246,7 +246,8 @@ impl TaskLauncher<'_> {
         dirs: &AttemptDirs,
         input: Option<File>,
     ) -> io::Result<FinishedTask> {
-        let source = AttemptDirectoryChanges::new(dirs).map_err(io::Error::other)?;
+        let limit = self.options.program.file_list_limit;
+        let source = AttemptDirectoryChanges::new(dirs, limit).map_err(io::Error::other)?;
         let mut truncated = [false; 2];
         if let Some(path) = &options.restore_from {
             let mut snapshot = SnapshotReader::open(path, self.output)?;

@@ -30,6 +30,7 @@ mod cgroup;
 mod checkpoint;
 mod drivers;
 mod environment;
+mod file_list;
 #[cfg(target_os = "linux")]
 mod first_pid;
 mod host_directories;
@@ -81,6 +82,7 @@ use self::cgroup::Cgroup;
 pub use self::checkpoint::{CheckpointOptions, CheckpointStore};
 pub use self::environment::EnvironmentSetupError;
 use self::environment::SandboxEnvironment;
+pub use self::file_list::{FileListCounter, FileListLimit, FileListTooLarge};
 pub use self::host_directories::SandboxHostMount;
 use self::host_directories::resolve;
 pub use self::in_place::{InPlaceDirectory, InPlaceRefusal, InPlaceRequest, InPlaceStartError};
@@ -132,6 +134,7 @@ pub struct SandboxedProgram {
     network: bool,
     /// Whether the paths that it uses in a workspace are recorded.
     is_traced: bool,
+    file_list_limit: FileListLimit,
     /// Whether it may try to use a network that it does not have.
     is_offline: bool,
     priority: TaskPriority,
@@ -294,6 +297,7 @@ impl SandboxedProgram {
             path,
             network,
             is_traced: false,
+            file_list_limit: FileListLimit::LARGEST,
             is_offline: false,
             priority: TaskPriority::Normal,
             shared_dirs: Vec::new(),
@@ -312,6 +316,14 @@ impl SandboxedProgram {
     /// Sets whether the paths that the program uses in a workspace are recorded.
     pub fn with_tracing(self, is_traced: bool) -> Self {
         Self { is_traced, ..self }
+    }
+
+    /// Sets the limit for a task's access log, changes and checkpoints.
+    pub fn with_file_list_limit(self, file_list_limit: FileListLimit) -> Self {
+        Self {
+            file_list_limit,
+            ..self
+        }
     }
 
     /// Sets whether the program is meant to carry on without the network. Otherwise an attempt to

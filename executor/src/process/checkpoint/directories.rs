@@ -12,10 +12,7 @@ use swarm_protocol::workspace::{
 use super::{SaveChanges, SnapshotError, SnapshotSource};
 use crate::process::sandbox::AttemptDirs;
 use crate::process::workspace::{EntryStatus, WorkspaceRoot};
-use crate::process::{ChangeArchive, WorkspaceError};
-
-/// Maximum number of entries in one directory tree, about as many as an archive can list.
-const ENTRIES_MAX: usize = 2_000_000;
+use crate::process::{ChangeArchive, FileListLimit, WorkspaceError};
 
 type Listing = BTreeMap<WorkspacePath, EntryStatus>;
 
@@ -23,19 +20,27 @@ type Listing = BTreeMap<WorkspacePath, EntryStatus>;
 pub(in crate::process) struct AttemptDirectoryChanges<'a> {
     dirs: &'a AttemptDirs,
     initial: Vec<(&'a Path, Listing)>,
+    limit: FileListLimit,
 }
 
 impl<'a> AttemptDirectoryChanges<'a> {
     /// Lists the directories. The inputs must be staged, and no snapshot restored yet.
-    pub(in crate::process) fn new(dirs: &'a AttemptDirs) -> Result<Self, WorkspaceError> {
+    pub(in crate::process) fn new(
+        dirs: &'a AttemptDirs,
+        limit: FileListLimit,
+    ) -> Result<Self, WorkspaceError> {
         let mut initial = Vec::new();
         for directory in [&dirs.outputs, &dirs.temporary] {
             initial.push((
                 directory.as_path(),
-                list(&mut WorkspaceRoot::open(directory)?)?,
+                list(&mut WorkspaceRoot::open(directory)?, limit)?,
             ));
         }
-        Ok(Self { dirs, initial })
+        Ok(Self {
+            dirs,
+            initial,
+            limit,
+        })
     }
 
     /// The directories, in the order of a snapshot's archives.
@@ -55,7 +60,7 @@ impl SnapshotSource for AttemptDirectoryChanges<'_> {
         for (directory, initial) in &self.initial {
             let mut root = WorkspaceRoot::open(directory)?;
             let report = WorkspaceReport {
-                changes: changes_since(initial, &mut root)?,
+                changes: changes_since(initial, &mut root, self.limit)?,
                 ..WorkspaceReport::default()
             };
             archives.push(ChangeArchive::new(report, root.try_clone()?)?);
@@ -69,7 +74,8 @@ impl SnapshotSource for AttemptDirectoryChanges<'_> {
     }
 }
 
-fn list(root: &mut WorkspaceRoot) -> Result<Listing, WorkspaceError> {
+fn list(root: &mut WorkspaceRoot, limit: FileListLimit) -> Result<Listing, WorkspaceError> {
+    let mut counter = limit.counter();
     let mut listing = Listing::new();
     let mut pending = vec![WorkspacePath::root()];
     while let Some(directory) = pending.pop() {
@@ -81,10 +87,8 @@ fn list(root: &mut WorkspaceRoot) -> Result<Listing, WorkspaceError> {
             if status.file_type.is_dir() {
                 pending.push(path.clone());
             }
+            counter.add(path.as_bytes().len())?;
             listing.insert(path, status);
-            if listing.len() > ENTRIES_MAX {
-                return Err(WorkspaceError::TooManyChanges);
-            }
         }
     }
     Ok(listing)
@@ -94,8 +98,9 @@ fn list(root: &mut WorkspaceRoot) -> Result<Listing, WorkspaceError> {
 fn changes_since(
     initial: &Listing,
     root: &mut WorkspaceRoot,
+    limit: FileListLimit,
 ) -> Result<Vec<FileChange>, WorkspaceError> {
-    let current = list(root)?;
+    let current = list(root, limit)?;
     let removed = initial.keys().filter(|path| !current.contains_key(*path));
     let mut changes = Vec::from_iter(removed.map(|path| FileChange {
         path: path.clone(),

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, WorkspacePath};
 
+use crate::process::{FileListLimit, FileListTooLarge};
+
 /// Maximum number of paths that are remembered as missing from the installed software. They only
 /// serve as hints, and the latest are the most likely causes of a failure.
 const MISSING_SOFTWARE_MAX: usize = 200;
@@ -23,6 +25,7 @@ pub(in crate::process) struct AccessRecorder {
     hidden_mounts: BTreeSet<WorkspacePath>,
     /// If set, accesses are judged at once instead of being recorded.
     is_forbidden: Option<Box<AccessPredicate>>,
+    file_list_limit: FileListLimit,
     state: Mutex<RecordedAccesses>,
 }
 
@@ -54,6 +57,8 @@ struct RecordedAccesses {
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
     is_incomplete: bool,
+    /// Set if that is why the log is incomplete.
+    exceeded_limit: Option<FileListTooLarge>,
     has_called_ptrace: bool,
     forbidden_path: Option<WorkspacePath>,
 }
@@ -63,11 +68,13 @@ impl AccessRecorder {
         working_directory: WorkspacePath,
         software_mounts: BTreeSet<WorkspacePath>,
         shared_mounts: BTreeSet<WorkspacePath>,
+        file_list_limit: FileListLimit,
     ) -> Self {
         Self {
             working_directory: Some(working_directory),
             software_mounts,
             shared_mounts,
+            file_list_limit,
             ..Self::default()
         }
     }
@@ -96,6 +103,11 @@ impl AccessRecorder {
     /// Whether an access could not be inspected.
     pub(in crate::process) fn is_incomplete(&self) -> bool {
         self.state.lock().is_incomplete
+    }
+
+    /// Fails if the log is incomplete because of the node's limit.
+    pub(in crate::process) fn check_file_list_limit(&self) -> Result<(), FileListTooLarge> {
+        self.state.lock().exceeded_limit.map_or(Ok(()), Err)
     }
 
     /// Forgets everything, because no process of an earlier task is left.
@@ -201,10 +213,16 @@ impl AccessRecorder {
                 false => access.kinds,
             };
             known.replaces |= access.replaces;
-        } else if state.path_bytes + path.as_bytes().len() > ACCESS_LOG_BYTES_MAX {
+            return;
+        }
+        let path_bytes = state.path_bytes + path.as_bytes().len();
+        if path_bytes > ACCESS_LOG_BYTES_MAX {
             state.is_incomplete = true;
+        } else if let Err(error) = self.file_list_limit.check(state.paths.len(), path_bytes) {
+            state.is_incomplete = true;
+            state.exceeded_limit = Some(error);
         } else {
-            state.path_bytes += path.as_bytes().len();
+            state.path_bytes = path_bytes;
             state.paths.insert(path, access);
         }
     }

@@ -9,6 +9,7 @@ use swarm_protocol::workspace::{FileChange, FileChangeKind, WorkspaceReport};
 
 use super::WorkspaceError;
 use super::root::WorkspaceRoot;
+use crate::process::{FileListLimit, FileListTooLarge};
 
 /// The bytes of a task's [change archive](swarm_protocol::workspace). They must be read before the
 /// next task runs in the same workspace.
@@ -26,9 +27,9 @@ impl ChangeArchive {
         report: WorkspaceReport,
         root: WorkspaceRoot,
     ) -> Result<Self, WorkspaceError> {
-        let header = report
-            .encode_header()
-            .ok_or(WorkspaceError::TooManyChanges)?;
+        let header = report.encode_header().ok_or(FileListTooLarge {
+            limit: FileListLimit::LARGEST,
+        })?;
         let mut pending = VecDeque::from(report.changes);
         pending.retain(|change| change.content_len() > 0);
         let lengths = pending.iter().map(FileChange::content_len);

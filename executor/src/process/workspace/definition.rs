@@ -20,7 +20,7 @@ use super::{PackIndex, WorkspaceError};
 use crate::process::environment::{EnvironmentMountKind, EnvironmentMounts};
 use crate::process::sandbox::TEMPORARY_DIRECTORIES;
 use crate::process::trace::AccessRecorder;
-use crate::process::{SandboxHostMount, SandboxedProgram};
+use crate::process::{FileListLimit, SandboxHostMount, SandboxedProgram};
 
 const TEMPORARY_DIRECTORY_MODE: u32 = 0o1777;
 const DIRECTORY_MODE: u32 = 0o755;
@@ -30,6 +30,7 @@ pub struct WorkspaceDefinition {
     pub(super) manifest: WorkspaceManifest,
     program: WorkspaceProgram,
     is_traced: bool,
+    pub(super) file_list_limit: FileListLimit,
     /// The indexes of the manifest's packs.
     pub(super) packs: Vec<Arc<PackIndex>>,
     /// Entries that the sandbox needs and the manifest lacks.
@@ -80,6 +81,7 @@ impl WorkspaceDefinition {
             manifest,
             program,
             is_traced: sandboxed.is_traced,
+            file_list_limit: sandboxed.file_list_limit,
             packs,
             implied: WorkspaceEntries::new(),
             mount_points: BTreeSet::new(),
@@ -235,6 +237,7 @@ impl WorkspaceDefinition {
                 self.manifest.working_directory.clone(),
                 software,
                 shared,
+                self.file_list_limit,
             ))
         })
     }

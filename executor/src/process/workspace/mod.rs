@@ -39,10 +39,10 @@ mod worker_task;
 use std::io;
 use std::path::PathBuf;
 
-use swarm_protocol::workspace::{
-    InvalidWorkspace, InvalidWorkspacePath, REPORT_BYTES_MAX, WorkspacePath,
-};
-use swarm_protocol::{Hash, format_size};
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::{InvalidWorkspace, InvalidWorkspacePath, WorkspacePath};
+
+use super::FileListTooLarge;
 
 pub use self::access_log::LiveAccessLog;
 pub use self::archive::ChangeArchive;
@@ -85,8 +85,8 @@ pub enum WorkspaceError {
     Startup(String),
     #[error("the task was cancelled")]
     Cancelled,
-    #[error("the list of the task's files exceeds {}", format_size(REPORT_BYTES_MAX as u64))]
-    TooManyChanges,
+    #[error(transparent)]
+    TooManyFiles(#[from] FileListTooLarge),
     /// A persistent worker has asked for a reset after replacing a directory with a mount point, or
     /// inotify has lost events.
     #[error("cannot revert the changes that the worker's startup has made to the workspace")]

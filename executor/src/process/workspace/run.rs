@@ -102,7 +102,7 @@ impl WorkspaceTaskRunner<'_> {
             Err(error @ WorkspaceError::Irreversible) => {
                 AttemptStatus::InvalidOutput(error.to_string())
             }
-            Err(error @ WorkspaceError::TooManyChanges) => {
+            Err(error @ WorkspaceError::TooManyFiles(_)) => {
                 AttemptStatus::OutputTooLarge(error.to_string())
             }
             Err(WorkspaceError::OutputPath(error)) => {
@@ -226,6 +226,9 @@ impl WorkspaceTaskRunner<'_> {
         started: FileTime,
     ) -> Result<(WorkspaceReport, WorkspaceRoot), WorkspaceError> {
         let finished = now();
+        if let Some(recorder) = &state.tree.recorder {
+            recorder.check_file_list_limit()?;
+        }
         let is_cancelled = || self.attempt.is_stopped();
         let has_output = self.output[0].metadata()?.len() > 0;
         let scanned = scan(

@@ -1,5 +1,6 @@
 //! Keeps a node from decoding more of a job's lists than fits in its memory.
 
+use swarm_executor::FileListLimit;
 use swarm_protocol::format_size;
 
 /// About how much memory a list of short paths or commands takes, with the copies that are made of
@@ -8,6 +9,8 @@ const MEMORY_PER_ENCODED_BYTE: u64 = 8;
 /// How many lists of about one size a user's request holds at once. Reuse and retry have the items,
 /// the commands and the results of two jobs.
 const LISTS_PER_REQUEST: u64 = 4;
+/// How many tasks may have lists of files of the largest size at once.
+const CONCURRENT_FILE_LISTS: u64 = 4;
 /// A node decodes this much however little memory it offers to tasks.
 const ALWAYS_DECODED_BYTES_MAX: u64 = 8 << 20;
 
@@ -52,6 +55,12 @@ impl ListMemoryLimit {
     pub(crate) fn memory_bytes(self) -> u64 {
         let always_allowed = ALWAYS_DECODED_BYTES_MAX * self.memory_per_encoded_byte;
         self.offered_bytes.max(always_allowed)
+    }
+
+    /// The limit for the files that one task uses or writes.
+    pub(crate) fn file_list_limit(self) -> FileListLimit {
+        let bytes_max = self.offered_bytes / (MEMORY_PER_ENCODED_BYTE * CONCURRENT_FILE_LISTS);
+        FileListLimit::new(bytes_max.max(ALWAYS_DECODED_BYTES_MAX))
     }
 
     /// Checks a list of paths, hashes or commands.

@@ -16,7 +16,7 @@ use rustix::fs::CWD;
 use rustix::io::Errno;
 
 use swarm_api::display::abbreviate_list;
-use swarm_executor::{entry_names, open_entry};
+use swarm_executor::{FileListCounter, FileListLimit, FileListTooLarge, entry_names, open_entry};
 use swarm_jobfile::{RenderError, TemplateVariables, is_glob, output_matcher, render_output_path};
 use swarm_protocol::limits::FILE_PATH_BYTES_MAX;
 use swarm_protocol::{
@@ -144,6 +144,7 @@ pub(super) fn collect(
     declared: &[DeclaredOutput],
     added_inputs: &BTreeMap<PathBuf, SystemTime>,
     bytes_max: u64,
+    file_list_limit: FileListLimit,
     blobs: &BlobStore,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<Result<CollectedOutputs, AttemptStatus>, OutputStorageError> {
@@ -164,9 +165,10 @@ pub(super) fn collect(
     // List the tree only once, since there may be many declared directories and patterns.
     let listing = LazyCell::new(|| {
         let mut listing = Vec::new();
-        list_files(&dir, "", added_inputs, &mut listing);
+        let mut counter = file_list_limit.counter();
+        list_files(&dir, "", added_inputs, &mut counter, &mut listing)?;
         listing.sort_unstable();
-        listing
+        Ok::<_, FileListTooLarge>(listing)
     });
     for DeclaredOutput {
         path,
@@ -183,6 +185,10 @@ pub(super) fn collect(
                 ))));
             }
             entry => {
+                let listing = match &*listing {
+                    Ok(listing) => listing,
+                    Err(error) => return Ok(Err(AttemptStatus::OutputTooLarge(error.to_string()))),
+                };
                 let is_match = output_matcher(path);
                 let (files, others): (Vec<_>, Vec<_>) = listing
                     .iter()
@@ -285,16 +291,18 @@ fn list_files(
     parent: &File,
     prefix: &str,
     added_inputs: &BTreeMap<PathBuf, SystemTime>,
+    counter: &mut FileListCounter,
     listing: &mut Vec<(String, Option<u64>)>,
-) {
+) -> Result<(), FileListTooLarge> {
     for name in entry_names(parent).into_iter().flatten().flatten() {
         let path = format!("{prefix}{}", name.to_string_lossy());
+        counter.add(path.len())?;
         let input_mtime = added_inputs.get(Path::new(&path));
         let inner = open_entry(parent, &name).and_then(|inner| Ok((inner.metadata()?, inner)));
         match inner {
             Ok((metadata, inner)) if metadata.is_dir() && path.len() <= FILE_PATH_BYTES_MAX => {
                 let is_empty = entry_names(&inner).is_ok_and(|mut names| names.next().is_none());
-                list_files(&inner, &format!("{path}/"), added_inputs, listing);
+                list_files(&inner, &format!("{path}/"), added_inputs, counter, listing)?;
                 listing.extend(is_empty.then_some((path, None)));
             }
             Ok((metadata, _)) if metadata.is_file() && name.to_str().is_ok() => {
@@ -310,6 +318,7 @@ fn list_files(
             _ => listing.push((path, None)),
         }
     }
+    Ok(())
 }
 
 /// Removes duplicates, and moves paths that are not portable across operating systems to `omitted`.
@@ -469,6 +478,7 @@ mod tests {
             &[required("key")],
             &BTreeMap::new(),
             100,
+            FileListLimit::LARGEST,
             &blobs,
             &|| false,
         );
@@ -493,6 +503,7 @@ mod tests {
             &[required("sparse")],
             &BTreeMap::new(),
             u64::MAX,
+            FileListLimit::LARGEST,
             &blobs,
             &after_first_read,
         );
@@ -517,6 +528,7 @@ mod tests {
                 &[required("a")],
                 &BTreeMap::new(),
                 100,
+                FileListLimit::LARGEST,
                 &blobs,
                 &|| false,
             ))

@@ -12,8 +12,8 @@ use std::ops::RangeInclusive;
 
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent, FileTime,
-    REPORT_BYTES_MAX, WorkspacePath, WorkspaceViolation, WriteScope,
+    DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent, FileTime, WorkspacePath,
+    WorkspaceViolation, WriteScope,
 };
 
 use super::WorkspaceError;
@@ -21,11 +21,10 @@ use super::modifications::{ModificationKind, ModifiedPaths};
 use super::placeholders::{InodeAccess, InodeAccessLog};
 use super::root::EntryStatus;
 use super::tree::{CreatedEntry, TaskEvents, WorkspaceTree, paths_within};
+use crate::process::FileListCounter;
 
 /// Maximum number of violations to report for a task. One is enough to fail it.
 const VIOLATIONS_MAX: usize = 20;
-/// An upper bound for the encoded size of a change, without its paths.
-const CHANGE_BYTES: usize = 100;
 /// How much of an output placeholder is checked for having been overwritten: one disk block.
 const BLOCK_BYTES: u64 = 4096;
 
@@ -49,8 +48,7 @@ struct WorkspaceScanner<'a> {
     /// When the task ran, by the file system's clock.
     run_time: RangeInclusive<FileTime>,
     changes: BTreeMap<WorkspacePath, FileChange>,
-    /// A bound for the size of the report so far.
-    report_bytes: usize,
+    new_entries: FileListCounter,
     violations: BTreeSet<WorkspaceViolation>,
 }
 
@@ -133,6 +131,7 @@ impl<'a> WorkspaceScanner<'a> {
         is_cancelled: &'a dyn Fn() -> bool,
     ) -> Self {
         Self {
+            new_entries: tree.definition.file_list_limit.counter(),
             tree,
             accesses: &events.accesses,
             includes_scratch: false,
@@ -140,7 +139,6 @@ impl<'a> WorkspaceScanner<'a> {
             prefix_hashes: HashMap::new(),
             run_time,
             changes: BTreeMap::new(),
-            report_bytes: 0,
             violations: BTreeSet::new(),
         }
     }
@@ -238,7 +236,7 @@ impl<'a> WorkspaceScanner<'a> {
         for name in self.tree.root.children(directory)? {
             let child = directory.join(&name?).map_err(WorkspaceError::OutputPath)?;
             if !self.tree.created.contains_key(&child) {
-                self.count_report_bytes(child.as_bytes().len() + CHANGE_BYTES)?;
+                self.new_entries.add(child.as_bytes().len())?;
                 pending.push(child);
             }
         }
@@ -248,14 +246,6 @@ impl<'a> WorkspaceScanner<'a> {
         };
         let originals = paths_within(&self.tree.created, directory).filter(is_child);
         pending.extend(originals.cloned());
-        Ok(())
-    }
-
-    fn count_report_bytes(&mut self, bytes: usize) -> Result<(), WorkspaceError> {
-        self.report_bytes += bytes;
-        if self.report_bytes > REPORT_BYTES_MAX {
-            return Err(WorkspaceError::TooManyChanges);
-        }
         Ok(())
     }
 

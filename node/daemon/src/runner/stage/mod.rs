@@ -34,8 +34,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_executor::{
-    EnvironmentSetupError, OfferedCommands, TaskPriority, WasmHostError, WasmHostProcessPool,
-    WorkspaceError,
+    EnvironmentSetupError, FileListLimit, OfferedCommands, TaskPriority, WasmHostError,
+    WasmHostProcessPool, WorkspaceError,
 };
 use swarm_jobfile::{JobParams, UPSTREAM_FILES_MAX};
 use swarm_layers::{LayerCache, LayerUnpackError, MergedRoot};
@@ -270,6 +270,7 @@ pub(super) struct PreparedStage {
     guard: BlobGuard,
     /// The directory under which the inputs of commands are linked.
     in_dir: PathBuf,
+    file_list_limit: FileListLimit,
     node_name: Arc<str>,
 }
 
@@ -410,6 +411,7 @@ impl StagePreparer {
             blobs: self.blobs.clone(),
             guard: guard.clone(),
             in_dir: self.in_dir.clone(),
+            file_list_limit: self.list_memory_limit().file_list_limit(),
             node_name: Arc::clone(&self.node_name),
         }))
     }

@@ -251,6 +251,7 @@ impl PreparedStage {
                     &files.outputs,
                     &files.added_inputs,
                     bytes_max,
+                    self.file_list_limit,
                     blobs,
                     is_cancelled,
                 )?;
