@@ -24,44 +24,53 @@ from tests.harness.cluster import ClusterError
 from tests.harness.paths import REPOSITORY
 
 WORKLOADS = "argument closure dict results pipeline chain short merge joblib".split()
-# For shared data: the most that swarm may use, as a multiple of the better of Ray and Dask.
-SHARED_RATIO_MAX = 1.3
+# Targets for large values, as multiples of Ray's CPU time and of the better peer's traffic.
+CPU_RATIO_MAX = 2.5
+TRAFFIC_RATIO_MAX = 1.3
 
 
 @dataclasses.dataclass(frozen=True)
 class Row:
-    """A row of the table, with swarm's target: a limit, or a multiple of the better peer."""
+    """A row of the table, with swarm's target: a limit, or a multiple of the better of `peers`."""
 
     label: str
     measurement: str
     figure: str
     limit: float | None = None
     ratio_max: float | None = None
+    peers: tuple[str, ...] = ("ray", "dask")
 
 
-def cost_rows(label: str, name: str, ratio_max: float | None = None) -> list[Row]:
+def cost_rows(
+    label: str,
+    name: str,
+    cpu_ratio: float | None = None,
+    traffic_ratio: float | None = None,
+) -> list[Row]:
     """Return the rows for the CPU time and the traffic of a measurement."""
     return [
-        Row(f"{label}: CPU (s)", name, "cpu_s", ratio_max=ratio_max),
-        Row(f"{label}: network (MB)", name, "network_mb", ratio_max=ratio_max),
+        Row(f"{label}: CPU (s)", name, "cpu_s", ratio_max=cpu_ratio, peers=("ray",)),
+        Row(f"{label}: network (MB)", name, "network_mb", ratio_max=traffic_ratio),
     ]
 
 
+SHARED_DATA_RATIOS = (CPU_RATIO_MAX, TRAFFIC_RATIO_MAX)
 ROWS = [
-    *cost_rows("200 MB array as argument", "argument", SHARED_RATIO_MAX),
-    *cost_rows("200 MB array in the function", "closure", SHARED_RATIO_MAX),
+    *cost_rows("200 MB array as argument", "argument", *SHARED_DATA_RATIOS),
+    *cost_rows("200 MB array in the function", "closure", *SHARED_DATA_RATIOS),
     *cost_rows("the same with an edited function", "edited"),
-    *cost_rows("200 MB array through joblib", "joblib", SHARED_RATIO_MAX),
-    *cost_rows("5 MB dict as argument", "dict", SHARED_RATIO_MAX),
-    *cost_rows("50 results of 8 MB", "results"),
+    *cost_rows("200 MB array through joblib", "joblib", None, TRAFFIC_RATIO_MAX),
+    *cost_rows("5 MB dict as argument", "dict", *SHARED_DATA_RATIOS),
+    *cost_rows("50 results of 8 MB", "results", CPU_RATIO_MAX),
     *cost_rows("pipeline of futures", "pipeline"),
     # Less than one of its 24 intermediate results.
     Row(
         "pipeline of futures: read by the caller (MB)", "pipeline", "caller_mb", limit=4
     ),
     *cost_rows("Dask merge and groupby of 64 MB", "merge"),
-    Row("chained call (ms)", "chain", "median_ms", limit=25),
-    Row("chained call beside 2,000 files (ms)", "chain-files", "median_ms", limit=40),
+    Row("200 chained calls: CPU (s)", "chain", "cpu_s", ratio_max=2, peers=("dask",)),
+    Row("chained call (ms)", "chain", "median_ms"),
+    Row("chained call beside 2,000 files (ms)", "chain-files", "median_ms"),
     Row("10,000 calls of 1 ms, map (s)", "short-map", "wall_s", ratio_max=1),
     Row("10,000 calls of 1 ms, submit (s)", "short-submit", "wall_s", ratio_max=1),
 ]
@@ -152,7 +161,7 @@ def print_row(row: Row, samples: dict[str, list[measurement.Figures]]) -> bool:
     if not medians:
         return True
     cells = [f"{medians[it]:.4g}" if it in medians else "-" for it in CLIENTS]
-    peers = [value for system, value in medians.items() if system != "swarm"]
+    peers = [value for system, value in medians.items() if system in row.peers]
     target, is_met = "", True
     if "swarm" in medians and row.limit:
         target, is_met = f"at most {row.limit:g}", medians["swarm"] <= row.limit

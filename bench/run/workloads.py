@@ -35,7 +35,7 @@ def gzip_small_files(system: System, options: argparse.Namespace) -> Figures:
         (system.directory / name).write_text(generator.randbytes(2000).hex("\n", 32))
     measurement = system.run("gzip", names)
     _expect_files(system, "*.gz", len(names))
-    row = Row(f"gzip {len(names):,} files, CPU time", "s", 1.5, is_relative=True)
+    row = Row(f"gzip {len(names):,} files, CPU time", "s", 0.6, is_relative=True)
     return {row: measurement.cpu_seconds}
 
 
