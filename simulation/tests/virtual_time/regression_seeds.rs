@@ -111,6 +111,13 @@ fn task_that_a_full_node_releases_runs_elsewhere() {
     }]);
 }
 
+/// An arbiter recorded a result after its worker had lost its disk, and after another replica had
+/// taken over the repairs. Neither of them verified the worker's copy.
+#[test]
+fn holders_are_verified_if_a_former_replica_records_their_results() {
+    assert_invariants_hold([SimScenario::new(9_001_607, 8)]);
+}
+
 /// Runs a seed in both an open and a closed swarm, because a seed reproduces its bug only in the
 /// mode in which it was found.
 fn assert_holds(seed: u64, nodes: usize) {

@@ -147,7 +147,7 @@ impl LocalShardReplica {
         !holders.is_empty() && self.replica_rule(job).needs_repair(cx, holders)
     }
 
-    fn is_repaired_here(&self, cx: &NodeContext) -> bool {
+    pub(super) fn is_repaired_here(&self, cx: &NodeContext) -> bool {
         self.replicas.iter().find(|node| cx.is_reachable(**node)) == Some(&cx.me())
     }
 }

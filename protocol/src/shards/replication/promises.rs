@@ -178,7 +178,13 @@ impl ShardTable {
             .filter(|span| lacks_second_holder(cx, jobs, shard, span));
         let wanted: BTreeSet<_> = lacking.flat_map(|span| span.state.blobs()).collect();
         if wanted.is_empty() || cx.has_bug(PlantedBug::SkipsOutputs) {
-            self.merge_facts(cx, jobs, id, segment);
+            // An arbiter verifies the holders of what it records only if it repairs the shard. One
+            // that has lost that role may record results whose holders have lost their disks since.
+            let needs_verification = shard.is_repaired_here(cx)
+                && segment.iter().any(|span| !span.state.holders().is_empty());
+            if self.merge_facts(cx, jobs, id, segment) && needs_verification {
+                self.schedule_holder_verification(id);
+            }
             cx.send(
                 from,
                 Message::Recorded {
