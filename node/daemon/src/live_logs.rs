@@ -4,7 +4,7 @@
 //! Invariants: a task is registered only while it runs. No output is stored here; reads copy from
 //! the task's capture files. The output of a finished task is part of its result.
 //!
-//! See also: `work` creates the capture files and the sandbox writes them, up to a limit; `network`
+//! See also: `runner` creates the capture files and the sandbox writes them, up to a limit; `network`
 //! queries other nodes.
 
 use std::io::Read as _;
