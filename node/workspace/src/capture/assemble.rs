@@ -172,14 +172,16 @@ impl WorkspaceAssembler<'_, '_> {
                 shared.or_insert_with(|| file.entry.clone());
             }
         }
-        let mut command = |command: &CommandToCapture| -> Result<_, CaptureError> {
+        // `collect` would reserve room for four commands in each of up to a million tasks.
+        let mut task_commands = Vec::with_capacity(commands.len());
+        for command in commands {
             let stdin = command.stdin.as_deref();
-            Ok(WorkspaceCommand {
+            task_commands.push(WorkspaceCommand {
                 sequence: command.sequence,
                 line: command.line.clone(),
                 stdin: stdin.map(|it| self.required_content(it)).transpose()?,
-            })
-        };
+            });
+        }
         let paths = |path_use| paths_used_as(uses, path_use).cloned().collect();
         let sent = paths_used_as(uses, PathUse::Sent);
         Ok(WorkspaceTask {
@@ -187,10 +189,7 @@ impl WorkspaceAssembler<'_, '_> {
                 .filter(|it| !entries.contains_key(*it))
                 .cloned()
                 .collect(),
-            commands: commands
-                .iter()
-                .map(&mut command)
-                .collect::<Result<_, _>>()?,
+            commands: task_commands,
             entries,
             writable: paths(PathUse::Writable),
             appended: paths(PathUse::Appended),
