@@ -1,8 +1,9 @@
 //! Replicates the outputs of tasks before their outcomes are recorded, and repairs them afterwards.
 //!
 //! Invariants:
-//! - An outcome is recorded only when its outputs are on two trusted nodes, unless there is no
-//!   second node, or no other node has room and an attached client is receiving them.
+//! - An outcome is recorded only after two trusted nodes have had its outputs at the same time, unless
+//!   there is no second node, or no other node has room and an attached client is receiving them. A
+//!   holder that loses its disk before the record is repaired like one that loses it afterwards.
 //! - A shard's first reachable replica repairs its outputs, and verifies each holder that has
 //!   reconnected.
 //!
