@@ -119,6 +119,13 @@ class TestDroppedHalves:
         named = "OUT=/tmp/results swarm run './put {} $OUT' ::: a; cat /tmp/results/a"
         assert machine.succeed(named).stdout == "1\n"
 
+    @pytest.mark.parametrize("name", ["TMP", "TEMP", "TMPDIR"])
+    def test_temporary_directory_in_the_project_receives_results(self, machine, name):
+        machine.write({"put": f'#!/bin/sh\necho 1 > "${name}/$1"\n'})
+
+        machine.succeed(f"mkdir tmp; {name}=$PWD/tmp swarm run ./put ::: a")
+        assert machine.files("tmp") == {"a": "1\n"}
+
     def test_temporary_copy_of_a_moved_file_is_harmless(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run 'f=$(mktemp); cp {} $f; mv {} b' ::: a")

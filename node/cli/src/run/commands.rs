@@ -251,6 +251,7 @@ fn capture_environment(
     CapturedEnvironment::capture(EnvironmentRequest {
         variables,
         explicit: &args.env,
+        working_directory: &shell.working_directory,
     })
     .map_err(|error| library_error(ErrorCode::Usage, &error, error.hint()))
 }

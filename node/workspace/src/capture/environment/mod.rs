@@ -31,6 +31,8 @@ pub struct EnvironmentRequest<'a> {
     pub variables: Vec<(OsString, OsString)>,
     /// The values of `--env`: `NAME=VALUE`, or comma-separated names of variables and functions.
     pub explicit: &'a [String],
+    /// The absolute path of the directory in which tasks start.
+    pub working_directory: &'a Path,
 }
 
 /// Everything besides the user's files that makes a task behave like a local command.
@@ -46,7 +48,7 @@ pub struct CapturedEnvironment {
     /// The variables that tasks lack. Excludes those for which a task has its own value, such as
     /// `TMPDIR` and `SHLVL`. For functions, see [`Self::withheld_function`].
     pub withheld: BTreeMap<String, WithheldReason>,
-    /// The exported `TMPDIR`, for which `variables` has `/tmp`.
+    /// The exported `TMPDIR`, for which `variables` may have `/tmp`.
     pub temporary_directory: Option<EnvValue>,
     /// The time zone and the compiled locales.
     pub system_files: Vec<SystemFile>,
@@ -216,6 +218,7 @@ mod tests {
         let environment = CapturedEnvironment::capture(EnvironmentRequest {
             variables: variables.map(|(a, b)| (a.into(), b.into())).into(),
             explicit: &[],
+            working_directory: Path::new("/work"),
         })
         .unwrap();
         assert_eq!(environment.home, Some("/home/anna".into()));

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
+use std::path::Path;
 
 use swarm_protocol::{EnvName, EnvValue};
 
@@ -64,7 +65,7 @@ impl TaskVariables {
             ..Self::default()
         };
         for (name, value) in &request.variables {
-            variables.add_exported(name, value);
+            variables.add_exported(name, value, request.working_directory);
         }
         for argument in request.explicit {
             variables.add_explicit(argument)?;
@@ -105,7 +106,7 @@ impl TaskVariables {
         }
     }
 
-    fn add_exported(&mut self, name: &OsStr, value: &OsStr) {
+    fn add_exported(&mut self, name: &OsStr, value: &OsStr, working_directory: &Path) {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
             let name = name.to_string_lossy().into_owned();
             if !is_listed(TASK_VARIABLES, &name) {
@@ -116,8 +117,7 @@ impl TaskVariables {
         if is_listed(TASK_VARIABLES, name) && !is_credential_name(name) {
             return;
         }
-        // `TEMP` may also be a temperature.
-        if name == "TMPDIR" || (matches!(name, "TMP" | "TEMP") && value.starts_with('/')) {
+        if self.is_system_temporary_directory(name, Path::new(value), working_directory) {
             self.set(name, "/tmp");
         } else if let Some(reason) = withheld_reason(name, value) {
             self.withheld.insert(name.to_owned(), reason);
@@ -126,6 +126,21 @@ impl TaskVariables {
         } else {
             self.set(name, value);
         }
+    }
+
+    /// Whether a variable names the place for all programs' temporary files. Scripts also use these
+    /// names for directories of their own, whose files are results.
+    fn is_system_temporary_directory(
+        &self,
+        name: &str,
+        value: &Path,
+        working_directory: &Path,
+    ) -> bool {
+        let location = value.canonicalize().unwrap_or_else(|_| value.to_owned());
+        matches!(name, "TMPDIR" | "TMP" | "TEMP")
+            && self.exported("TMPDIR") == Some(value.as_os_str())
+            && value.is_absolute()
+            && !location.starts_with(working_directory)
     }
 
     fn add_explicit(&mut self, argument: &str) -> Result<(), EnvironmentError> {
@@ -326,6 +341,7 @@ mod tests {
                 ("HUGE".into(), "x".repeat(VARIABLE_BYTES_MAX).into()),
             ],
             explicit: &[],
+            working_directory: Path::new("/work"),
         };
         let mut warnings = Vec::new();
         let variables = TaskVariables::select(&request, &mut warnings).unwrap();
@@ -342,6 +358,7 @@ mod tests {
         let request = EnvironmentRequest {
             variables: EXPORTED.map(|(a, b)| (a.into(), b.into())).into(),
             explicit: &explicit,
+            working_directory: Path::new("/work"),
         };
         TaskVariables::select(&request, &mut Vec::new())
     }

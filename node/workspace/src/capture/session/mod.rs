@@ -286,6 +286,7 @@ fn capture_environment(context: &CallerContext) -> Result<CapturedEnvironment, E
     let environment = CapturedEnvironment::capture(EnvironmentRequest {
         variables: context.variables.clone(),
         explicit: &[],
+        working_directory: &context.working_directory,
     })?;
     Ok(CapturedEnvironment {
         umask: context.umask.unwrap_or(environment.umask),
