@@ -29,6 +29,8 @@ const LOCAL_VARIABLES: &str = "\
     LD_AUDIT LD_PRELOAD LISTEN_FDS LISTEN_PID NOTIFY_SOCKET PARALLEL PARALLEL_* PULSE_SERVER \
     SESSION_MANAGER SSH_* STY SWAYSOCK TERM_SESSION_ID TMUX* VSCODE_* WAYLAND_DISPLAY WINDOWID \
     WSL_INTEROP XAUTHORITY XDG_* XPC_* __CF*";
+/// Those of the local variables that load code into programs, and so may change what they compute.
+const PRELOAD_VARIABLES: &str = "BASH_ENV LD_AUDIT LD_PRELOAD";
 const GPU_VARIABLES: &str = "\
     CUDA_VISIBLE_DEVICES GPU_DEVICE_ORDINAL HIP_VISIBLE_DEVICES NVIDIA_VISIBLE_DEVICES \
     ONEAPI_DEVICE_SELECTOR ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK";
@@ -236,12 +238,13 @@ fn withheld_reason(name: &str, value: &str) -> Option<WithheldReason> {
     }
 }
 
-/// A warning if the user cannot tell from the name that it is withheld.
+/// A warning if the user would not expect that a variable is withheld.
 fn withheld_warning(variable: &str, reason: WithheldReason) -> Option<String> {
     let function = function_name(variable);
     let is_surprising = match reason {
         WithheldReason::NotUtf8 | WithheldReason::TooLarge => true,
         WithheldReason::CredentialValue => function.is_some(),
+        WithheldReason::Local => is_listed(PRELOAD_VARIABLES, variable),
         _ => false,
     };
     let name = function.unwrap_or(variable).escape_debug();
@@ -325,6 +328,14 @@ mod tests {
         assert_eq!(variables.passed["BASH_FUNC_get_token%%"], "() { :; }");
         assert_eq!(variables.passed["HF_TOKEN"], "x");
         assert!(!variables.withheld.contains_key("HF_TOKEN"));
+    }
+
+    #[test]
+    fn withheld_variables_that_load_code_are_reported() {
+        for name in ["BASH_ENV", "LD_PRELOAD"] {
+            assert!(withheld_warning(name, WithheldReason::Local).is_some());
+        }
+        assert_eq!(withheld_warning("DISPLAY", WithheldReason::Local), None);
     }
 
     #[test]
