@@ -265,6 +265,16 @@ class TestMissesElsewhere:
         assert "--no-trace" in run.stderr
 
 
+class TestWithheldVariables:
+    @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])
+    def test_script_beside_the_running_one_is_checked(self, machine, load):
+        machine.write({"bin/main": script(f'{load}/lib.sh"')})
+        machine.write({"bin/lib.sh": script('echo "$END_TOKEN"')})
+
+        run = machine.run("END_TOKEN=x swarm run --once bin/main")
+        assert_failed(run, "`bin/lib.sh`", "END_TOKEN")
+
+
 class TestSharedFiles:
     def test_blind_appends_of_a_script_are_merged(self, machine):
         machine.write({"add.sh": script("echo $1 >> l'og'")})

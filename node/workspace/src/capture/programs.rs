@@ -163,7 +163,7 @@ fn found_at(program: &ResolvedPath) -> &WorkspacePath {
     program.link.as_ref().unwrap_or(&program.path)
 }
 
-pub(super) fn executed_paths(analysis: &LineAnalysis) -> impl Iterator<Item = String> {
+fn executed_paths(analysis: &LineAnalysis) -> impl Iterator<Item = String> {
     let words = analysis.words.iter();
     let words = words.filter(|it| matches!(it.role, WordRole::Program | WordRole::ShellScript));
     let paths = words.map(|word| word.pattern.literal());

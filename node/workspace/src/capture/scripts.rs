@@ -3,10 +3,13 @@
 //! A shell expands a missing variable to nothing, so a script would carry on with an empty password.
 
 use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+
+use swarm_protocol::workspace::WorkspacePath;
 
 use super::file_system::{ResolvedPath, local_path};
 use super::plan::WorkspacePlanner;
-use super::programs::{executed_paths, shell_code};
+use super::programs::shell_code;
 use super::{CaptureError, WithheldReason, shell};
 
 /// Larger files are programs or self-extracting archives, rather than scripts that users write.
@@ -71,11 +74,14 @@ impl WorkspacePlanner<'_> {
                 None => {}
             }
         }
-        for path in executed_paths(&analysis) {
-            if let Some(nested) = self
-                .file_system
-                .resolve(&self.working_directory, path.as_bytes())
-            {
+        let directory = script.path.parent().unwrap_or_else(WorkspacePath::root);
+        let working_directory = self.working_directory.clone();
+        let nested_paths = analysis.words.iter().flat_map(|word| {
+            shell::candidate_paths(word, local_path(&directory), local_path(&working_directory))
+        });
+        for path in nested_paths {
+            let path = path.as_os_str().as_bytes();
+            if let Some(nested) = self.file_system.resolve(&working_directory, path) {
                 self.check_script_variables(&nested, ScriptKind::Executable)?;
             }
         }

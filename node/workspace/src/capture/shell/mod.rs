@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) use self::commands::PATH_DIRECTORIES;
 pub(super) use self::descriptors::SUBSTITUTED_DESCRIPTOR_MIN;
 pub(super) use self::pattern::{ShellPattern, UNKNOWN};
+pub(super) use self::script::candidate_paths;
 pub use self::script::{ScriptReferences, script_references};
 
 /// Recursion limit for subshells, substitutions, functions and wrapper commands.

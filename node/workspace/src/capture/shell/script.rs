@@ -46,7 +46,7 @@ pub fn script_references(
 
 /// The files that a word may run. Scripts compute their own directory in countless ways, so any
 /// unknown directory is assumed to be that one, or its parent.
-fn candidate_paths(
+pub(in crate::capture) fn candidate_paths(
     word: &ShellWord,
     script_directory: &Path,
     working_directory: &Path,
