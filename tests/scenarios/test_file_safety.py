@@ -111,6 +111,20 @@ class TestDroppedHalves:
         assert_failed(machine.run("swarm run ./put ::: a.txt"), "moved `a.txt` to")
         assert machine.files() == files
 
+    @pytest.mark.parametrize("directory", ["~/.local/share/logs", "/tmp/logs"])
+    def test_conversion_into_scratch_space_is_refused(self, machine, directory):
+        script = f'd={directory}; mkdir -p $d; gzip -c "$1" > "$d/$1.gz"; rm "$1"'
+        files = {"a.log": "the only copy\n", "archive": f"#!/bin/sh\n{script}\n"}
+        machine.write(files)
+
+        assert_failed(machine.run("swarm run ./archive ::: a.log"), "logs/a.log.gz")
+        assert machine.files() == files
+
+    def test_conversion_may_leave_a_temporary_file(self, machine):
+        machine.write({"a": "one\n"})
+        machine.succeed("swarm run 'rev {} | tee $(mktemp) > b; rm {}' ::: a")
+        assert machine.files() == {"b": "eno\n"}
+
     def test_write_to_a_temporary_path_in_a_variable_is_not_dropped(self, machine):
         machine.write({"put": '#!/bin/sh\nmkdir -p "$OUT"; echo 1 > "$OUT/$1"\n'})
 

@@ -178,6 +178,12 @@ impl WorkspaceTree {
         kinds.is_some_and(|it| it.contains(AccessKinds::WRITTEN) && !it.intersects(uses_content))
     }
 
+    /// Whether the task is known to have opened a file for reading.
+    pub(super) fn has_read(&self, path: &WorkspacePath) -> bool {
+        let recorder = self.recorder.as_ref();
+        recorder.is_some_and(|it| it.kinds(path).contains(AccessKinds::READ))
+    }
+
     fn is_own_scratch_file(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
         !kinds.intersects(AccessKinds::OBSERVED)
             && self.write_scope(path, false) == WriteScope::Scratch

@@ -259,6 +259,9 @@ pub(super) fn violation_remedy(
         WorkspaceViolation::ForbiddenWrite(path)
         | WorkspaceViolation::MovedToScratch {
             destination: path, ..
+        }
+        | WorkspaceViolation::ConvertedToScratch {
+            destination: path, ..
         } => Some(Remedy::NamePath(path.display_from(working_directory))),
         WorkspaceViolation::NetworkAttempt => Some(Remedy::AllowNetwork),
         WorkspaceViolation::IncompleteAccessLog => Some(Remedy::DisableTracing),

@@ -125,6 +125,11 @@ pub enum WorkspaceViolation {
         path: WorkspacePath,
         destination: WorkspacePath,
     },
+    /// The task read and removed the file at `path`, and has written new content only to scratch space.
+    ConvertedToScratch {
+        path: WorkspacePath,
+        destination: WorkspacePath,
+    },
     /// The task tried to reach the network, to which it has no access.
     NetworkAttempt,
     /// The task left a socket, FIFO or device, which cannot be delivered.
@@ -205,6 +210,11 @@ impl WorkspaceViolation {
             ),
             Self::MovedToScratch { path, destination } => format!(
                 "moved `{}` to `{}`, where files are temporary and not delivered",
+                show(path),
+                show(destination)
+            ),
+            Self::ConvertedToScratch { path, destination } => format!(
+                "removed `{}` and wrote only `{}`, where files are temporary and not delivered",
                 show(path),
                 show(destination)
             ),

@@ -1,10 +1,11 @@
-//! Finds the files that a task has moved to scratch space, where they would be lost.
+//! Finds the files that a task has moved or converted to scratch space, where they would be lost.
 
 use std::collections::HashMap;
 use std::io;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileChangeKind, FileContent, WorkspacePath, WorkspaceViolation, WriteScope,
+    EntryKind, FileChange, FileChangeKind, FileContent, WorkspacePath, WorkspaceViolation,
+    WriteScope,
 };
 
 use super::WorkspaceScanner;
@@ -31,17 +32,48 @@ impl WorkspaceScanner<'_> {
         if displaced.is_empty() || !self.violations.is_empty() {
             return Ok(());
         }
-        for (destination, status) in self.scratch_files(modified)? {
+        let scratch_files = self.scratch_files(modified)?;
+        for &(ref destination, status) in &scratch_files {
             for file in displaced.get(&status.len).into_iter().flatten() {
-                if self.holds(&destination, status, file)?
-                    && !self.is_in_result(file, status.len)?
-                {
+                if self.holds(destination, status, file)? && !self.is_in_result(file, status.len)? {
                     let (path, destination) = (file.path.clone(), destination.clone());
                     self.report(WorkspaceViolation::MovedToScratch { path, destination });
                 }
             }
         }
+        if self.violations.is_empty() {
+            self.report_conversion_to_scratch(&displaced, &scratch_files);
+        }
         Ok(())
+    }
+
+    /// Reports a task that may have compressed or converted a file into scratch space.
+    fn report_conversion_to_scratch(
+        &mut self,
+        displaced: &HashMap<u64, Vec<DisplacedFile>>,
+        scratch_files: &[(WorkspacePath, EntryStatus)],
+    ) {
+        let has_content = |change: &FileChange| {
+            change.content_len() > 0 || matches!(change.kind, FileChangeKind::Link { .. })
+        };
+        if self.changes.values().any(has_content) {
+            return;
+        }
+        let manifest = &self.tree.definition.manifest;
+        let may_be_result = |(path, status): &&(WorkspacePath, EntryStatus)| {
+            status.len > 0
+                && self.run_time.contains(&status.modified)
+                && !manifest.is_rebuilt(path)
+                && !path.ancestors().any(|it| manifest.is_cache(&it))
+        };
+        let written = scratch_files.iter().filter(may_be_result);
+        let largest = written.max_by_key(|(_, status)| status.len);
+        let removed = displaced.values().flatten().map(|file| &file.path);
+        let source = removed.filter(|path| self.tree.has_read(path)).min();
+        if let Some((path, (destination, _))) = source.zip(largest) {
+            let (path, destination) = (path.clone(), destination.clone());
+            self.report(WorkspaceViolation::ConvertedToScratch { path, destination });
+        }
     }
 
     fn displaced_files_by_len(&self) -> HashMap<u64, Vec<DisplacedFile>> {
