@@ -276,6 +276,14 @@ class TestWithheldVariables:
 
 
 class TestSharedFiles:
+    @pytest.mark.parametrize("write", [">>", ">"])
+    def test_file_is_not_newer_than_what_is_derived_from_it(self, machine, write):
+        machine.write({"table": "1\n"})
+        machine.succeed("ln table link")
+
+        machine.succeed(f"swarm run 'echo 2 {write} {{}}; wc -l {{}} > sum' ::: table")
+        machine.succeed("! [ table -nt sum ]")
+
     def test_blind_appends_of_a_script_are_merged(self, machine):
         machine.write({"add.sh": script("echo $1 >> l'og'")})
 

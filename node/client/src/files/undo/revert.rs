@@ -912,8 +912,9 @@ fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
                 });
             }
             UndoRecord::Written { path, status } => {
+                // A resumed delivery logs it again, possibly after it has set the file's time.
                 if let Some(position) = latest_writes.get(path) {
-                    changes[*position].written = Some(status);
+                    changes[*position].written.get_or_insert(status);
                 }
             }
             UndoRecord::Delivery(_) | UndoRecord::Directory { .. } => {}

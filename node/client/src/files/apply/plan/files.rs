@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use rustix::fs::OFlags;
@@ -24,7 +25,7 @@ use crate::files::apply::staging::{CopyError, StagedKind};
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion, starts_with};
 use crate::files::apply::{ApplyError, is_appended};
-use crate::files::tree::{FileStatus, LocalFileKind};
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 
 /// A temporary file, hard link or symbolic link.
 struct StagedFile {
@@ -84,7 +85,7 @@ impl TaskPlanner<'_> {
                 path: step.path,
                 original,
                 mode,
-                modified: (!self.is_during_task(change.change.modified)).then_some(modified),
+                modified: self.time_after_writing_into(&place, change.change.modified),
             });
         }
         Ok(())
@@ -413,9 +414,25 @@ impl TaskPlanner<'_> {
             path: place.path.clone(),
             inode: Some(original.inode),
             mode: has_new_mode.then(|| permitted_mode(accepted.change, false)),
-            modified: (!self.is_during_task(modified)).then_some(modified),
+            modified: self.time_after_writing_into(place, modified),
         });
         Ok(())
+    }
+
+    /// The time to give an existing file after writing into it. `None` keeps the time of that write,
+    /// unless the file would then be newer than what the task has derived from it.
+    fn time_after_writing_into(&self, place: &FilePlace, modified: FileTime) -> Option<FileTime> {
+        if !self.is_during_task(modified) {
+            return Some(modified);
+        }
+        let has_other_changes = self.result.report.changes.len() > 1;
+        // Only its owner can set the time of a file.
+        let is_owned = || {
+            let metadata = as_std_path(&place.path).symlink_metadata();
+            metadata.is_ok_and(|it| it.uid() == rustix::process::geteuid().as_raw())
+        };
+        let earlier = place.status?.modified;
+        (has_other_changes && is_owned()).then(|| self.local_time(modified).max(earlier))
     }
 
     /// Finds the content that the file at the workspace path `source` had for the task.
