@@ -120,3 +120,26 @@ def test_values_that_compare_equal_are_different_calls() -> None:
 def test_reuse_is_refused_for_calls_with_side_effects() -> None:
     with pytest.raises(ValueError, match="cannot be combined"):
         swarm.map(abs, [1], reuse=True, network=True)
+
+
+@pytest.mark.parametrize(
+    "lookup", ["globals()[name]", "eval(name)", "getattr(sys.modules[__name__], name)"]
+)
+def test_edit_of_a_function_that_is_found_by_name_counts(
+    tmp_path: Path, lookup: str
+) -> None:
+    script = f"""
+    import sys
+
+    def area(x):
+        return x * 2
+
+    def work(name):
+        return {lookup}(3)
+
+    if __name__ == "__main__":
+        print(list(swarm.map(work, ["area"], reuse=True)))
+    """
+    assert json.loads(run_script(script, tmp_path).stdout) == [6]
+    edited = script.replace("x * 2", "x**2")
+    assert json.loads(run_script(edited, tmp_path).stdout) == [9]

@@ -30,6 +30,8 @@ DEFINING_OPERATIONS = {"LOAD_CONST", "MAKE_FUNCTION", "SET_FUNCTION_ATTRIBUTE"}
 STORING_OPERATIONS = {"STORE_NAME", "STORE_GLOBAL"}
 GLOBAL_ASSIGNMENTS = {"STORE_GLOBAL", "DELETE_GLOBAL"}
 ASSIGNMENTS = {"STORE_NAME", "DELETE_NAME", *GLOBAL_ASSIGNMENTS}
+# The built-in functions through which code can reach a function that it does not name.
+REFLECTIVE_FUNCTIONS = {"eval", "exec", "globals"}
 JUMP_OPCODES = {*dis.hasjrel, *dis.hasjabs}
 
 running_code: dict[types.ModuleType, types.CodeType] = {}
@@ -126,6 +128,8 @@ def analyze(main: types.ModuleType, code: types.CodeType) -> MainScript | None:
     if package := main.__package__:
         modules.add(package.partition(".")[0])
     strings = (text for it in needs for text in it.strings)
+    functions = list(nested_code(code))
+    reachable = functions if any(map(uses_reflection, [code, *functions])) else called
     spec_name = main.__spec__.name if main.__spec__ else None
     return MainScript(
         namespace=vars(main),
@@ -133,7 +137,7 @@ def analyze(main: types.ModuleType, code: types.CodeType) -> MainScript | None:
         modules=frozenset(modules),
         paths=_paths.in_pickled([path, *strings]),
         constant_names=frozenset(assigned - reassigned),
-        fingerprint=fingerprint(unguarded, called),
+        fingerprint=fingerprint(unguarded, reachable),
     )
 
 
@@ -181,6 +185,20 @@ def called_code(top_level: Sequence[dis.Instruction]) -> list[types.CodeType]:
             called.append(code)
             pending += [it for name in code.co_names for it in functions.pop(name, [])]
     return called
+
+
+def uses_reflection(code: types.CodeType) -> bool:
+    """Return whether some code may look up the script's functions by a computed name."""
+    instructions = instructions_of(code)
+    loaded = {
+        it.argval for it in instructions if it.opname in ("LOAD_GLOBAL", "LOAD_NAME")
+    }
+    names = set(code.co_names)
+    return bool(
+        loaded & REFLECTIVE_FUNCTIONS
+        or names & {"__main__", "__globals__"}
+        or names >= {"sys", "modules"}
+    )
 
 
 def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
