@@ -12,6 +12,7 @@ import os
 import pickle
 import reprlib
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -25,7 +26,7 @@ import cloudpickle
 from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
-from .files import WorkspaceObserver, flush_streams, has_open_file
+from .files import WorkspaceObserver, flush_streams, has_busy_thread, has_open_file
 from .identity import become_worker, refuse_breakpoint
 from .import_effects import (
     OpenFile,
@@ -233,6 +234,7 @@ class CallRunner:
     def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:
         reopen_replaced(self.files_of_import)
         self.files_of_import = []
+        threads = set(threading.enumerate())
         seconds = 0.0
         is_stale = False
         try:
@@ -244,8 +246,10 @@ class CallRunner:
                     break
         except StaleProcessError:
             is_stale = True
+        # A thread may open a file just before it ends, so threads are examined first.
+        may_write_later = has_busy_thread(threads) or has_open_file()
         return RequestFinished(
-            must_exit=self.workspace.exit_handlers.has_any or has_open_file(),
+            must_exit=may_write_later or self.workspace.exit_handlers.has_any,
             has_changed_environment=self.workspace.has_changed_environment(),
             is_stale=is_stale,
         )

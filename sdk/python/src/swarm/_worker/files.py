@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import concurrent.futures.thread
 import contextlib
 import fcntl
 import functools
@@ -11,8 +12,9 @@ import multiprocessing.util
 import os
 import stat
 import sys
+import threading
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Any
 
 from .. import _paths, _wire
@@ -20,6 +22,9 @@ from .._errors import WorkspaceError
 
 # The sandbox's own directories, unless the caller has named a path in them.
 TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")
+# The queue of each thread of a `ThreadPoolExecutor`, and the function in which it waits.
+POOL_THREAD_QUEUES = concurrent.futures.thread._threads_queues
+POOL_THREAD_LOOP = concurrent.futures.thread._worker.__code__
 
 
 class WorkspaceObserver:
@@ -169,6 +174,24 @@ def has_open_file() -> bool:
     """Return whether this process has a file open for writing that may be a result."""
     writable = writable_descriptors()
     return bool(writable and writable - log_descriptors())
+
+
+def has_busy_thread(earlier: Set[threading.Thread]) -> bool:
+    """Return whether the interpreter would wait for a thread that may still write a result.
+
+    Of the `earlier` threads, only those of a `ThreadPoolExecutor` can have been given work.
+    """
+    for thread in threading.enumerate():
+        if thread.daemon or thread is threading.main_thread():
+            continue
+        frame = sys._current_frames().get(thread.ident or 0)
+        work_queue = POOL_THREAD_QUEUES.get(thread)
+        if work_queue is None:
+            if thread not in earlier:
+                return True
+        elif not work_queue.empty() or (frame and frame.f_code is not POOL_THREAD_LOOP):
+            return True
+    return False
 
 
 def writable_descriptors() -> set[int]:

@@ -302,9 +302,9 @@ def crashed(description: str, exit_code: int, advice: str = "") -> CallFinished:
 
 def left_file_open() -> CallFinished:
     details = (
-        "the worker process had a file open for writing or an exit handler, and did not exit normally "
-        f"within {CLOSE_TIMEOUT_SECONDS} s, so its files may be incomplete\n"
-        "hint: close files before the call returns"
+        "the worker process had a file open for writing, a running thread or an exit handler, "
+        f"and did not exit normally within {CLOSE_TIMEOUT_SECONDS} s, so its files may be incomplete\n"
+        "hint: close files and join threads before the call returns, or make them daemon threads"
     )
     return CallFinished(_wire.CallOutcome("crashed", details=details))
 
