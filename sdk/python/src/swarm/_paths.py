@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import functools
+import gc
 import itertools
 import os
 import pathlib
 import site
 import sys
+import types
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
+
+from . import _wire
 
 # Linux's `PATH_MAX`.
 PATH_LENGTH_MAX = 4096
@@ -18,6 +22,9 @@ MENTIONS_MAX = 20_000
 # The items of a tuple, list or dict count as arguments up to this length and depth.
 CONTAINER_ITEMS_MAX = 64
 CONTAINER_DEPTH_MAX = 2
+# A result is searched for paths until this many of its objects have been found.
+RESULT_OBJECTS_MAX = 256
+CONTAINER_TYPES = (dict, frozenset, list, set, tuple, types.SimpleNamespace)
 
 
 class CallPaths(NamedTuple):
@@ -62,6 +69,31 @@ def in_pickled(objects: Iterable[Any]) -> CallPaths:
         frozenset(filter(may_be_path, paths)),
         frozenset(itertools.islice(mentions, MENTIONS_MAX)),
     )
+
+
+def in_result(value: Any) -> list[str]:
+    """Return the paths among the first objects that a result refers to. Runs no user code."""
+    objects = [value]
+    paths = []
+    for item in objects:
+        kind = type(item)
+        if issubclass(kind, (str, pathlib.PurePath)):
+            paths.append(item if issubclass(kind, str) else str(item))
+        elif len(objects) < RESULT_OBJECTS_MAX and holds_user_data(kind):
+            objects += gc.get_referents(item)[:CONTAINER_ITEMS_MAX]
+    return list(filter(may_be_path, dict.fromkeys(paths)))
+
+
+def holds_user_data(kind: type) -> bool:
+    """Return whether a class is a container or the user's own.
+
+    A library's object may name a temporary directory that it no longer needs.
+    """
+    module = kind.__module__
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    is_installed = file.startswith((*installation_directories(), _wire.PORTABLE_SITE))
+    is_own = module in ("__main__", "__mp_main__") or (bool(file) and not is_installed)
+    return is_own or issubclass(kind, CONTAINER_TYPES)
 
 
 def argument_strings(values: Iterable[Any], depth: int = 0) -> Iterator[str]:
