@@ -234,7 +234,7 @@ class LogForwarder(logging.Handler):
             # This also stores the formatted traceback in the record.
             self.format(record)
             fields = {
-                name: value if type(value) in PLAIN_TYPES else str(value)
+                name: value if survives_json(value) else str(value)
                 for name, value in vars(record).items()
                 if name not in ("args", "exc_info")
             }
@@ -245,6 +245,15 @@ class LogForwarder(logging.Handler):
         del fields["msg"]
         fields = {"msg": fields.pop("message"), **fields}
         self.writer.write(_wire.LogRecord(fields, has_own_handler(record.name)))
+
+
+def survives_json(value: Any, depth_max: int = 8) -> bool:
+    """Return whether a value is the same after it has been encoded as JSON and decoded."""
+    if type(value) is dict and all(type(key) is str for key in value):
+        value = list(value.values())
+    if type(value) is list and depth_max:
+        return all(survives_json(item, depth_max - 1) for item in value)
+    return type(value) in PLAIN_TYPES
 
 
 def forward_logging(forwarder: LogForwarder) -> None:
