@@ -54,6 +54,14 @@ class TestUndo:
         assert machine.files("/srv") == {"b": "public\n"}
         assert "nothing to undo" in machine.run("swarm undo").stderr
 
+    def test_task_cannot_lock_the_trash_away(self, machine):
+        machine.write({"a": "one\n", "state/note": ""})
+        line = "XDG_STATE_HOME=$PWD/state swarm run ::: 'chmod 600 state' 'rm a'"
+
+        assert_failed(machine.run(line), "`state`", "trash")
+        machine.succeed("XDG_STATE_HOME=$PWD/state swarm undo")
+        assert machine.read("a") == "one\n"
+
     def test_no_trash_keeps_nothing(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run --no-trash gzip ::: a")

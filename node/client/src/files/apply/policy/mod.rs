@@ -137,10 +137,15 @@ impl ChangeApplier {
 impl ResultPolicy<'_> {
     fn check(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, target) = (&accepted.change.path, &accepted.target);
-        let takes_away = matches!(
-            accepted.change.kind,
-            FileChangeKind::Remove | FileChangeKind::Write { .. } | FileChangeKind::Symlink { .. }
-        );
+        let takes_away = match accepted.change.kind {
+            FileChangeKind::Remove
+            | FileChangeKind::Write { .. }
+            | FileChangeKind::Link { .. }
+            | FileChangeKind::Symlink { .. } => true,
+            // Without access to a directory around it, the trash is gone too.
+            FileChangeKind::Metadata => accepted.change.mode & 0o500 != 0o500,
+            _ => false,
+        };
         let is_affected = |reserved: &WorkspacePath| {
             target.starts_with(reserved) || (takes_away && reserved.starts_with(target))
         };
