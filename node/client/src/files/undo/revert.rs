@@ -192,6 +192,13 @@ impl<'a> RunReverter<'a> {
             let current = self.status(change.path).ok().flatten();
             let is_in_place = change.written.is_none()
                 && current.is_some_and(|it| is_same_file(&it, &old.status));
+            // Undoing a later run may bring the file back under its new name, for another attempt.
+            let is_linked = self
+                .moved_files
+                .contains_key(&(change.task, change.path.clone()));
+            if matches!(old.fate, OriginalFate::Moved(_)) && !is_linked && !is_in_place {
+                self.pinned_inodes.insert(old.status.inode);
+            }
             if !is_available && !is_in_place {
                 is_incomplete = true;
                 let path = change.path.display_from(&self.base);
