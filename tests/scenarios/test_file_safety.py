@@ -71,6 +71,13 @@ class TestUndo:
         machine.succeed("swarm undo tidy && swarm undo edit")
         assert machine.files() == {"a": "one\n"}
 
+    def test_it_keeps_a_file_that_is_being_written(self, machine):
+        machine.succeed("swarm run --once 'echo one > log'")
+
+        run = machine.run("exec 7>> log; swarm undo; code=$?; echo two >&7; exit $code")
+        assert_failed(run, "`log`", "open for writing")
+        assert machine.files() == {"log": "one\ntwo\n"}
+
     def test_no_trash_keeps_nothing(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run --no-trash gzip ::: a")

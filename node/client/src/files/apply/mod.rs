@@ -48,6 +48,7 @@ pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
+pub(super) use self::overwrite::is_open_for_writing;
 use self::policy::PolicyContext;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;

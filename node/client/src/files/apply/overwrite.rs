@@ -161,7 +161,7 @@ pub(super) fn is_shared(tree: &mut FileTree, path: &WorkspacePath) -> bool {
 }
 
 /// Whether some process is known to have a regular file open for writing.
-pub(super) fn is_open_for_writing(tree: &mut FileTree, path: &WorkspacePath) -> bool {
+pub(in crate::files) fn is_open_for_writing(tree: &mut FileTree, path: &WorkspacePath) -> bool {
     let is_file = |status: FileStatus| status.kind == LocalFileKind::Regular;
     tree.status(path).is_ok_and(|it| it.is_some_and(is_file))
         && tree

@@ -13,7 +13,7 @@ use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 use walkdir::WalkDir;
 
 use super::{UndoAction, UndoReport};
-use crate::files::apply::interruption_point;
+use crate::files::apply::{interruption_point, is_open_for_writing};
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
@@ -74,6 +74,7 @@ enum SkipReason {
     /// The user has moved or removed the file or its directory.
     Missing,
     NotEmpty,
+    OpenForWriting,
     /// It is an ignore file that the user has come to rely on.
     ExcludesNewerFile,
     /// The ignore file of a directory around it could not be restored.
@@ -337,6 +338,10 @@ impl<'a> RunReverter<'a> {
                 current.inode != new.inode && self.moved_inodes.contains(&(change.task, new.inode));
             if is_copy || !has_same_stamp(&current, new) || current.mode != new.mode {
                 return Err(SkipReason::Changed);
+            }
+            // The program's next writes would end up in the trash.
+            if current.links == 1 && is_open_for_writing(&mut self.tree, change.path) {
+                return Err(SkipReason::OpenForWriting);
             }
         }
         let source = old.map(|old| self.find_original(change, old)).transpose()?;
@@ -853,6 +858,9 @@ impl<'a> RunReverter<'a> {
                 format!("cannot undo the change to `{path}`, because it or its directory is no longer there{original}")
             }
             SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
+            SkipReason::OpenForWriting => {
+                format!("kept `{path}`, which a program has open for writing{original}")
+            }
             SkipReason::ExcludesNewerFile => format!("kept `{path}`, which excludes newer files"),
             SkipReason::MissingIgnoreFile => {
                 format!("cannot restore `{path}` without the ignore file of its directory{original}")
