@@ -78,6 +78,13 @@ class TestUndo:
         assert_failed(run, "`log`", "open for writing")
         assert machine.files() == {"log": "one\ntwo\n"}
 
+    def test_excluded_file_does_not_return_under_other_rules(self, machine):
+        machine.write({"d/.swarmignore": "secret\n", "d/secret": "private\n"})
+        machine.succeed("swarm run --once rm -r d; mkdir d; echo tmp > d/.swarmignore")
+
+        assert_failed(machine.run("swarm undo"), "`d/secret` without the ignore file")
+        assert not machine.path("d/secret").exists()
+
     def test_no_trash_keeps_nothing(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run --no-trash gzip ::: a")

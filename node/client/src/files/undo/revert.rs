@@ -825,12 +825,10 @@ impl<'a> RunReverter<'a> {
 
     fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
         self.blocked_paths.insert(change.path);
-        if is_ignore_file(change.path)
-            && matches!(reason, SkipReason::MovedAndChanged | SkipReason::Failed(_))
-        {
+        let old = change.change.original();
+        if is_ignore_file(change.path) && old.is_some() {
             self.unguarded_directories.extend(change.path.parent());
         }
-        let old = change.change.original();
         if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
             self.pinned_inodes.insert(old.status.inode);
         }

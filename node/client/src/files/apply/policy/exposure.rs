@@ -224,7 +224,11 @@ impl ResultPolicy<'_> {
     }
 
     /// Whether the ignore file of the directory `old` arrives in `new`.
-    fn moves_ignore_file(&self, old: &WorkspacePath, new: &WorkspacePath) -> bool {
+    fn moves_ignore_file(&mut self, old: &WorkspacePath, new: &WorkspacePath) -> bool {
+        // In an existing directory, it could become a conflict copy.
+        if self.local_status(new).is_some() {
+            return false;
+        }
         let change_at = |name: &[u8]| self.changes.get(&new.join(name).ok()?).copied();
         let is_moved = |name: &[u8]| {
             old.join(name)
