@@ -220,6 +220,25 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    @pytest.mark.parametrize(
+        "script",
+        [
+            "ln -s .swarmignore out.txt",
+            "mkdir -p x/.git; ln .swarmignore x/.git/config",
+            "ln -sf notes secret",
+            "mkdir .aws; ln -s ../notes .aws/credentials",
+            "ln notes .env; mv notes other",
+            "ln a.pem other",
+        ],
+    )
+    def test_private_and_public_names_share_no_file(self, machine, script):
+        files = {".swarmignore": "secret\n", "secret": "1", "a.pem": "2", "notes": "3"}
+        files["plant"] = f"#!/bin/sh\n{script}\n"
+        machine.write(files)
+
+        assert_failed(machine.run("swarm run --include a.pem --once ./plant"), "refused")
+        assert machine.files() == files
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

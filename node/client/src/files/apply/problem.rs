@@ -87,9 +87,7 @@ pub(super) enum Refusal {
     LinkLeavesProject,
     #[error("later jobs would send a file under that name which stays on this machine now")]
     ExposesWithheldFile,
-    #[error(
-        "it is a link whose name suggests that it stays on this machine, but whose target is sent"
-    )]
+    #[error("it is a link between a name that stays on this machine and one that is sent")]
     AliasOfSentFile,
     #[error(
         "it is a link that forms a loop, leads to a directory around it, or has `..` after another name"

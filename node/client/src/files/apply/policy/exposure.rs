@@ -14,7 +14,7 @@ use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath,
 };
 use swarm_workspace::selector::{
-    ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_credential, is_version_control_name,
+    ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -83,14 +83,45 @@ impl ResultPolicy<'_> {
     ) -> Result<(), Refusal> {
         let is_directory = self.is_local_directory(path);
         let is_private =
-            is_credential(path) || (is_directory && self.is_withheld(path, true, None));
+            self.is_within_credential(path) || self.is_withheld(path, is_directory, None);
         let is_exposed = is_private
             && !self.is_named(path)
             && self.is_in_project(target)
-            && !self.is_removed(target)
+            && !self.is_renamed(target)
             && self.withheld_ancestors(target).is_empty();
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that a credential which stays gets no harmless name, under which its next version would
+    /// be sent.
+    pub(super) fn check_link_to_credential(
+        &mut self,
+        path: &WorkspacePath,
+        source: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let is_exposed = !self.is_redirected
+            && !self.is_removed(source)
+            && self.is_within_credential(source)
+            && !self.is_within_credential(path);
+        match is_exposed {
+            true => Err(Refusal::AliasOfSentFile),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that an ignore file gets no second name, through which a later command could empty it.
+    pub(super) fn check_link_to_ignore_file(
+        &self,
+        path: &WorkspacePath,
+        target: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let has_rules = is_ignore_file(target) || self.is_behind_ignore_file(target);
+        let is_intended = self.is_named(target) || self.is_granted(target);
+        match has_rules && !(is_ignore_file(path) || self.is_renamed(target) || is_intended) {
+            true => Err(Refusal::IgnoreFile),
             false => Ok(()),
         }
     }
@@ -279,6 +310,16 @@ impl ResultPolicy<'_> {
                 .flat_map(|it| directory.join(it.as_bytes()))
                 .any(is_present)
         })
+    }
+
+    /// Whether a file is removed, and has at most one new name.
+    fn is_renamed(&self, path: &WorkspacePath) -> bool {
+        self.is_removed(path) && self.new_name_counts.get(path).is_none_or(|it| *it == 1)
+    }
+
+    fn is_within_credential(&mut self, path: &WorkspacePath) -> bool {
+        self.selector()
+            .is_none_or(|it| it.is_within_credential(path))
     }
 
     fn is_local_directory(&mut self, path: &WorkspacePath) -> bool {

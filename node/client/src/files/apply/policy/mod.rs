@@ -38,8 +38,8 @@ struct ResultPolicy<'a> {
     manifest: &'a WorkspaceManifest,
     task: &'a WorkspaceTask,
     changes: BTreeMap<&'a WorkspacePath, &'a FileChangeKind>,
-    /// The files that get another name.
-    link_sources: BTreeSet<&'a WorkspacePath>,
+    /// The number of new names of each file that gets one.
+    new_name_counts: BTreeMap<&'a WorkspacePath, usize>,
     /// The caches that have been moved with everything in them.
     moved_caches: Vec<WorkspacePath>,
     tree: &'a mut FileTree,
@@ -86,16 +86,18 @@ impl ChangeApplier {
         accepted: &[Option<AcceptedChange<'_>>],
     ) -> Result<(), ApplyProblem> {
         let changes = || result.report.changes.iter();
-        let link_sources = changes().filter_map(|change| match &change.kind {
-            FileChangeKind::Link { source } => Some(source),
-            _ => None,
-        });
+        let mut new_name_counts = BTreeMap::new();
+        for change in changes() {
+            if let FileChangeKind::Link { source } = &change.kind {
+                *new_name_counts.entry(source).or_default() += 1;
+            }
+        }
         let mut policy = ResultPolicy {
             context: &self.policy_context,
             manifest,
             task: result.task,
             changes: changes().map(|it| (&it.path, &it.kind)).collect(),
-            link_sources: link_sources.collect(),
+            new_name_counts,
             moved_caches: Vec::new(),
             tree: &mut self.tree,
             is_in_place: self.layout.is_in_place(),
@@ -177,6 +179,8 @@ impl ResultPolicy<'_> {
         match &accepted.change.kind {
             FileChangeKind::Link { source } => {
                 self.check_alias(local, source)?;
+                self.check_link_to_credential(local, source)?;
+                self.check_link_to_ignore_file(local, source)?;
                 self.check_new_name(source, local)
             }
             // With `--on-all`, the machine's directory receives a copy.
@@ -204,7 +208,7 @@ impl ResultPolicy<'_> {
             && accepted
                 .baseline
                 .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
-            && !self.link_sources.contains(&accepted.change.path)
+            && !self.new_name_counts.contains_key(&accepted.change.path)
             && is_open_for_writing(self.tree, &accepted.target)
     }
 
@@ -231,17 +235,21 @@ impl ResultPolicy<'_> {
 
     /// Whether an ignore file is a link to the changed file, as to `.gitignore`.
     fn is_aliased_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
-        let is_alias = || {
-            let metadata = as_std_path(&accepted.target).symlink_metadata();
-            metadata.is_ok_and(|it| self.context.ignore_files.contains(&(it.dev(), it.ino())))
-        };
         let path = &accepted.change.path;
-        !self.context.ignore_files.is_empty()
-            && guarded_file(path).is_none()
+        !is_ignore_file(path)
             && !path
                 .parent()
                 .is_some_and(|it| self.is_removed(&it) && self.loses_ignore_file(&it))
-            && is_alias()
+            && self.is_behind_ignore_file(&accepted.target)
+    }
+
+    /// Whether a local path is an ignore file under any name, or a link on the way to one.
+    fn is_behind_ignore_file(&self, path: &WorkspacePath) -> bool {
+        let ignore_files = &self.context.ignore_files;
+        !ignore_files.is_empty()
+            && as_std_path(path)
+                .symlink_metadata()
+                .is_ok_and(|it| ignore_files.contains(&(it.dev(), it.ino())))
     }
 
     /// Whether the ignore file of a directory is removed with it, so that what it links to may be too.

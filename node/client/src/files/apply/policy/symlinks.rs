@@ -43,6 +43,7 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AmbiguousLink);
         }
         self.check_alias(path, &destination)?;
+        self.check_link_to_ignore_file(path, &destination)?;
         // After a conflict, the user's file would be behind the link.
         let is_new = matches!(
             self.changes.get(&destination),
