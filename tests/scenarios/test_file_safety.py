@@ -220,6 +220,19 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_link_is_judged_without_changes_that_may_conflict(self, machine):
+        plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
+        machine.write({".env": "private\n", "plant": plant})
+
+        assert_failed(machine.run("swarm run --once ./plant"), "`cert.pem`")
+
+    def test_link_is_judged_in_another_destination(self, machine):
+        plant = '#!/bin/sh\nln -s "$PWD/.env" cert.pem\n'
+        machine.write({".env": "private\n", "plant": plant})
+        job = machine.detach("--once ./plant")
+
+        assert_failed(machine.run(f"swarm attach {job} --to out"), "cert.pem`")
+
     @pytest.mark.parametrize(
         "script",
         [

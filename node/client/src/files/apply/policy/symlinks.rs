@@ -4,13 +4,14 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 
 use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
 use swarm_workspace::selector::SYMLINKS_MAX;
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
-use crate::files::tree::{LocalFileKind, as_std_path};
+use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 /// The top-level directories that hold nothing but software.
 const SOFTWARE_DIRECTORIES: [&[u8]; 5] = [b"bin", b"lib", b"lib64", b"sbin", b"usr"];
@@ -44,23 +45,52 @@ impl ResultPolicy<'_> {
         }
         self.check_alias(path, &destination)?;
         self.check_link_to_ignore_file(path, &destination)?;
-        // After a conflict, the user's file would be behind the link.
+        // The task's other changes may conflict or go elsewhere, and leave the user's file behind the link.
+        if let Some(existing) = self.existing_destination(path, target) {
+            self.check_destination(&existing)?;
+        }
         let is_new = matches!(
             self.changes.get(&destination),
             Some(FileChangeKind::Write { .. } | FileChangeKind::CreateDirectory)
         ) && !(self.is_in_place && self.local_status(&destination).is_some());
-        if is_new || self.is_sent(&destination) || self.is_named(&destination) {
+        match is_new || (!self.is_in_place && self.is_in_project(&destination)) {
+            true => Ok(()),
+            false => self.check_destination(&destination),
+        }
+    }
+
+    /// Checks that a link may lead to a path of the user.
+    fn check_destination(&mut self, destination: &WorkspacePath) -> Result<(), Refusal> {
+        if self.is_sent(destination) || self.is_named(destination) {
             return Ok(());
         }
-        if self.is_in_project(&destination) {
-            let is_exposed = self.is_in_place && !self.withheld_ancestors(&destination).is_empty();
-            return (!is_exposed)
-                .then_some(())
-                .ok_or(Refusal::ExposesWithheldFile);
+        if self.is_in_project(destination) {
+            return match self.withheld_ancestors(destination).is_empty() {
+                true => Ok(()),
+                false => Err(Refusal::ExposesWithheldFile),
+            };
         }
-        is_software(&destination)
+        is_software(destination)
             .then_some(())
             .ok_or(Refusal::LinkLeavesProject)
+    }
+
+    /// The local file that a link would lead to without any other change.
+    fn existing_destination(
+        &mut self,
+        path: &WorkspacePath,
+        target: &[u8],
+    ) -> Option<WorkspacePath> {
+        let destination = match self.is_in_place {
+            true => self.resolve(path, target, TreeState::BeforeResult)?,
+            // `check_redirected_symlink` has the relative targets.
+            false if !target.starts_with(b"/") => return None,
+            false => {
+                let real = Path::new(OsStr::from_bytes(target)).canonicalize().ok()?;
+                to_workspace_path(&real).ok()?
+            }
+        };
+        self.local_status(&destination).map(|_| destination)
     }
 
     /// In another directory, a relative link must not lead to a file that is there by chance.
