@@ -220,6 +220,12 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_excluded_directory_does_not_become_an_environment(self, machine):
+        plant = "#!/bin/sh\nmkdir private/conda-meta\n"
+        machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})
+
+        assert_failed(machine.run("swarm run --once ./plant"), "conda-meta`")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({".env": "private\n", "plant": plant})

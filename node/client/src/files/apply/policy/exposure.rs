@@ -64,10 +64,12 @@ impl ResultPolicy<'_> {
         let Some(directory) = path.parent().filter(|it| is_new && !self.is_named(it)) else {
             return Ok(());
         };
+        let is_inside_withheld = !self.withheld_ancestors(&directory).is_empty();
         let entries = WalkDir::new(as_std_path(&directory)).min_depth(1);
         let has_withheld_entry = entries.into_iter().flatten().any(|entry| {
-            to_workspace_path(entry.path())
-                .is_ok_and(|it| self.is_withheld(&it, entry.file_type().is_dir(), None))
+            is_inside_withheld
+                || to_workspace_path(entry.path())
+                    .is_ok_and(|it| self.is_withheld(&it, entry.file_type().is_dir(), None))
         });
         match has_withheld_entry {
             true => Err(Refusal::IgnoreFile),
