@@ -220,6 +220,14 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    @pytest.mark.parametrize("name", ["a.pem", "secret"])
+    def test_conflict_copy_is_as_private_as_its_file(self, machine, name):
+        machine.write({".swarmignore": "secret\n", name: "private\n"})
+        machine.write({"peek": "#!/bin/sh\ncat *conflict*\n"})
+        assert_failed(machine.run(f"swarm run sed -i s/$/{{}}/ {name} ::: 1 2"))
+
+        assert_failed(machine.run("swarm run --once ./peek"), f"{name}.swarm-conflict-")
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

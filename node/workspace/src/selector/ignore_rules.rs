@@ -10,6 +10,10 @@ use super::local_path;
 
 /// The file whose patterns apply to its directory and everything below.
 pub const IGNORE_FILE_NAME: &str = ".swarmignore";
+/// What stands between a name and a task's number in the name of a conflict copy.
+pub const CONFLICT_INFIX: &str = ".swarm-conflict-";
+/// The same for a file with the bytes that a task could not append.
+pub const APPENDED_INFIX: &str = ".swarm-appended-";
 /// Files and directories that usually hold credentials.
 const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-credentials .gnupg \
     .htpasswd .kube .my.cnf .netrc .npmrc .pgpass .pypirc .Renviron .s3cfg .secrets .ssh \
@@ -72,6 +76,12 @@ impl IgnoreRules {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<Vec<WorkspacePath>, IgnorePatternError> {
+        if let Some(original) = original_of_copy(path) {
+            let directories = self.excluding_directories(&original, is_directory, named)?;
+            if !directories.is_empty() {
+                return Ok(directories);
+            }
+        }
         let verdict = |patterns: &Gitignore, anchor: &WorkspacePath| {
             let matched = patterns.matched(local_path(path), is_directory);
             let pattern = matched.inner()?.original();
@@ -108,6 +118,18 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
     CREDENTIAL_NAMES.split(' ').any(|it| it.as_bytes() == name)
         || CREDENTIAL_SUFFIXES.iter().any(has_suffix)
         || name.starts_with(b".env.")
+        || original_of_copy(path).is_some_and(|it| is_credential(&it))
+}
+
+/// The path whose conflict has left a copy at `path`. The copy is as private as that.
+fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let name = path.file_name()?;
+    let starts_suffix = |index: &usize| {
+        let mut infixes = [CONFLICT_INFIX, APPENDED_INFIX].into_iter();
+        infixes.any(|it| name[*index..].starts_with(it.as_bytes()))
+    };
+    let len = (1..name.len()).find(starts_suffix)?;
+    path.parent()?.join(&name[..len]).ok()
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, IgnorePatternError> {

@@ -22,7 +22,7 @@ use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
 use self::git_rules::GitIgnoreRules;
 use self::ignore_rules::IgnoreRules;
-pub use self::ignore_rules::{IGNORE_FILE_NAME, IgnorePatternError, is_credential};
+pub use self::ignore_rules::{APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =

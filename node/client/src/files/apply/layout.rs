@@ -6,6 +6,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::{APPENDED_INFIX, CONFLICT_INFIX};
 
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::{ApplyError, Destination};
@@ -13,8 +14,6 @@ use crate::files::tree::to_workspace_path;
 
 /// The longest file name that common file systems accept, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 255;
-/// What stands between a name and a task's number in the name of a conflict copy.
-pub(super) const CONFLICT_INFIX: &str = ".swarm-conflict-";
 /// The subdirectory that receives paths outside the working directory.
 const OUTSIDE_NAME: &[u8] = b"swarm-outside";
 
@@ -147,7 +146,7 @@ pub(super) fn conflict_suffix(task_index: u32) -> String {
 
 /// The suffix of a file with the bytes that a task could not append.
 pub(super) fn appended_suffix(task_index: u32) -> String {
-    format!(".swarm-appended-{}", task_number(task_index))
+    format!("{APPENDED_INFIX}{}", task_number(task_index))
 }
 
 /// Messages and `{#}` count tasks from 1.

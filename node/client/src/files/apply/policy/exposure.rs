@@ -14,12 +14,12 @@ use swarm_protocol::workspace::{
     EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath,
 };
 use swarm_workspace::selector::{
-    ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_version_control_name,
+    CONFLICT_INFIX, ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_ignore_file,
+    is_version_control_name,
 };
 use walkdir::WalkDir;
 
 use super::ResultPolicy;
-use crate::files::apply::layout::CONFLICT_INFIX;
 use crate::files::apply::problem::Refusal;
 use crate::files::tree::{as_std_path, to_workspace_path};
 
