@@ -220,6 +220,14 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    @pytest.mark.parametrize("link", ["ln -s", "ln"])
+    def test_job_log_does_not_overwrite_a_linked_file(self, machine, link):
+        machine.write({"thesis": "years of work\n"})
+        machine.succeed(f"swarm run --once {link} thesis log")
+
+        assert_failed(machine.run("swarm run --joblog log true ::: 1"), "is a link")
+        assert machine.read("thesis") == "years of work\n"
+
     @pytest.mark.parametrize("name", ["a.pem", "secret"])
     def test_conflict_copy_is_as_private_as_its_file(self, machine, name):
         machine.write({".swarmignore": "secret\n", name: "private\n"})

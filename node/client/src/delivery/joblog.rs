@@ -1,7 +1,8 @@
 //! `--joblog`: one line of tab-separated values for each command, in GNU parallel's format.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read as _, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_api::{ApiError, ErrorCode};
@@ -31,12 +32,14 @@ impl JobLogWriter {
         sink: &mut dyn OutputSink,
     ) -> Result<Self, ApiError> {
         let file = (target.path != Path::new(STDOUT_PATH)).then(|| {
+            let path = working_directory.join(&target.path);
+            check_is_no_alias(&path)?;
             OpenOptions::new()
                 .create(true)
                 .write(true)
                 .append(target.append)
                 .truncate(!target.append)
-                .open(working_directory.join(&target.path))
+                .open(path)
         });
         let file = file
             .transpose()
@@ -100,6 +103,27 @@ impl JobLogWriter {
     }
 }
 
+/// Fails if `path` is another name for a file that is no job log. A task may have planted the link, and
+/// no undo covers the log.
+fn check_is_no_alias(path: &Path) -> io::Result<()> {
+    let Some(metadata) = path.metadata().ok().filter(|it| it.is_file()) else {
+        return Ok(());
+    };
+    let is_link = (path.is_symlink() || metadata.nlink() > 1) && !path.starts_with("/dev");
+    if !is_link {
+        return Ok(());
+    }
+    let mut start = Vec::new();
+    let file = File::open(path)?;
+    file.take(HEADER.len() as u64).read_to_end(&mut start)?;
+    match HEADER.as_bytes().starts_with(&start) {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            "it is a link to a file with other content",
+        )),
+    }
+}
+
 fn format_line(
     command: &WorkspaceCommand,
     report: &CommandReport,
@@ -134,7 +158,7 @@ fn format_line(
 
 fn write_error(path: &Path, error: &io::Error) -> ApiError {
     let context = format!("cannot write the job log `{}`", path.display());
-    ApiError::with_cause(ErrorCode::Failed, &context, error)
+    ApiError::with_cause(ErrorCode::Failed, &context, error).hint("choose another `--joblog`")
 }
 
 #[cfg(test)]
