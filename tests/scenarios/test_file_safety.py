@@ -49,6 +49,8 @@ class TestUndo:
             machine.succeed("cd /srv && swarm run grep -r p ::: .").stdout
             == "./b:public\n"
         )
+        listed = machine.run("cd /srv && find . -type f | swarm run cat")
+        assert_failed(listed, "is in swarm's trash")
         assert "/srv/.swarm-trash-" in machine.succeed("swarm df").stderr
         machine.succeed("swarm prune --trash --yes")
         assert machine.files("/srv") == {"b": "public\n"}
