@@ -17,7 +17,7 @@ use swarm_protocol::{AttemptStatus, COMMAND_STAGE_NAME, JobId, PauseReason};
 const ITEM_CHARS_MAX: usize = 80;
 /// The number of hex digits in a short job ID. Among a million jobs with the same name, the
 /// probability of a collision is 0.2%.
-const SHORT_ID_DIGITS: usize = 12;
+pub(crate) const SHORT_ID_DIGITS: usize = 12;
 /// The minimum length of an ID prefix. Anything shorter could be a number or part of a name.
 pub const ID_DIGITS_MIN: usize = 6;
 /// The maximum number of names that a message lists.

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::de::{Error as _, Unexpected};
+use serde::{Deserialize, Deserializer, Serialize};
 use swarm_protocol::{JobState, NodeId};
 
 use super::{ExcludedNodesReport, OutdatedResults, StageReuse};
+use crate::display::SHORT_ID_DIGITS;
 
 /// The serialized names of the [`JobState`] variants.
 pub(super) const JOB_STATE_NAMES: [&str; 5] =
@@ -19,6 +21,7 @@ pub const JOBS_SCHEMA: &str = "swarm.jobs/1";
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JobListEntry {
     /// The job's short id, as `NAME-xxxxxxxxxxxx`.
+    #[serde(deserialize_with = "deserialize_short_id")]
     pub id: String,
     /// The job's full id (64 hex digits).
     pub job: String,
@@ -113,6 +116,7 @@ pub struct JobDetail {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JobStageSummary {
     /// The stage's name.
+    #[serde(deserialize_with = "deserialize_directory_name")]
     pub name: String,
     /// Whether the stage is an array, whose tasks are named `NAME[INDEX]`.
     pub array: bool,
@@ -185,6 +189,7 @@ pub(super) const fn is_zero(number: &u32) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SubmitResponse {
     /// The job's short id, as `NAME-xxxxxxxxxxxx`.
+    #[serde(deserialize_with = "deserialize_short_id")]
     pub id: String,
     /// The job's full id (64 hex digits).
     pub job: String,
@@ -226,4 +231,47 @@ pub enum JobRetryScope {
     ProducedBy(NodeId),
     /// Like [`Self::FailedOrChanged`], plus the tasks whose results no reachable node has.
     Missing,
+}
+
+/// Clients name directories after stages and jobs, so a node must not be able to make them paths.
+fn deserialize_directory_name<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let name = String::deserialize(input)?;
+    match name.is_empty() || name.starts_with('.') || name.contains('/') {
+        true => Err(D::Error::invalid_value(Unexpected::Str(&name), &"a name")),
+        false => Ok(name),
+    }
+}
+
+/// The digits keep the id from being the name of a directory that the user has.
+fn deserialize_short_id<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let id = deserialize_directory_name(input)?;
+    let digits = id.rsplit_once('-').map_or("", |(_, digits)| digits);
+    match digits.len() == SHORT_ID_DIGITS && digits.bytes().all(|it| it.is_ascii_hexdigit()) {
+        true => Ok(id),
+        false => Err(D::Error::invalid_value(Unexpected::Str(&id), &"a job id")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn node_cannot_choose_a_directory_with_a_job_id() {
+        let parse = |id| serde_json::from_value::<SubmitResponse>(json!({ "id": id, "job": "" }));
+        assert!(parse("render-0123456789ab").is_ok());
+        for id in ["/home/anna", "../a-0123456789ab", "bin", ""] {
+            assert!(parse(id).is_err(), "{id}");
+        }
+    }
+
+    #[test]
+    fn stage_name_is_no_path_and_not_hidden() {
+        assert!(deserialize_directory_name(json!("render")).is_ok());
+        for name in [".ssh", "..", "a/b"] {
+            assert!(deserialize_directory_name(json!(name)).is_err(), "{name}");
+        }
+    }
 }

@@ -85,7 +85,8 @@ mod tests {
             format!(r#"{{"task":"{task}","status":"{status}","attempts":1}}"#)
         };
         let outcomes: Vec<String> = outcomes.iter().map(outcome).collect();
-        let identity = r#""id":"t-ab","job":"ab","name":"t","submitted":"","submitter":"""#;
+        let identity =
+            r#""id":"t-abababababab","job":"ab","name":"t","submitted":"","submitter":"""#;
         let json = format!(
             r#"{{"schema":"swarm.job/1",{identity},{fields},"cancelled":0,"outcomes":[{}]}}"#,
             outcomes.join(",")
