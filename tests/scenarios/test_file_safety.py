@@ -87,6 +87,18 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "`d/secret` without the ignore file")
         assert not machine.path("d/secret").exists()
 
+    @pytest.mark.parametrize("mode", ["700", "777"])
+    def test_planted_trash_does_no_harm(self, machine, mode):
+        planted = f"/srv/.swarm-trash-{machine.succeed('id -u').stdout.strip()}"
+        machine.write({"thesis": "years of work\n", "/srv/own/a": "private\n"})
+        machine.write({f"{planted}/swarm-trash-a/sent/x": "x\n"})
+        machine.succeed(f"ln -s $PWD/thesis {planted}/swarm-trash-a/size")
+        machine.succeed(f"chmod {mode} {planted}")
+
+        machine.succeed("cd /srv/own && swarm run gzip ::: a")
+        assert machine.read("thesis") == "years of work\n"
+        assert ("private\n" in machine.files(planted).values()) == (mode == "700")
+
     def test_no_trash_keeps_nothing(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run --no-trash gzip ::: a")

@@ -8,12 +8,13 @@
 //! Invariant: only directories with a [trash name](is_trash_name) are ever deleted.
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use rustix::fs::{Mode, OFlags};
 use rustix::process::geteuid;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, is_trash_name};
@@ -33,6 +34,7 @@ const LAST_USE_NAME: &str = "last-use";
 /// The directory of the main root with the links to the others.
 const LINKS_DIRECTORY: &str = "other-mounts";
 const GIT_IGNORE_NAME: &str = ".gitignore";
+const OVERWRITE: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::TRUNC);
 
 /// How much one of the user's trash directories holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +184,12 @@ pub(super) fn root_for(main_root: &Path, directory: &Path) -> io::Result<PathBuf
         return Ok(main_root);
     }
     let is_on_mount = |path: &&Path| MountId::of(path).is_ok_and(|it| it == mount);
-    let candidates: Vec<_> = directory.ancestors().take_while(is_on_mount).collect();
+    let mut candidates: Vec<_> = directory.ancestors().take_while(is_on_mount).collect();
+    // The owner of a directory can replace what is in it, so other users' directories are tried last.
+    let trusted_owners = [0, geteuid().as_raw()];
+    candidates.sort_by_cached_key(|path| {
+        fs::metadata(path).is_ok_and(|it| trusted_owners.contains(&it.uid()))
+    });
     let mut result = Err(io::ErrorKind::NotFound.into());
     for parent in candidates.into_iter().rev() {
         result = result.or_else(|_| create_root_in(parent));
@@ -201,7 +208,14 @@ pub(super) fn begin_use(run_directory: &Path) -> io::Result<()> {
     for section in TrashSection::IN_EVICTION_ORDER {
         let _usually_absent = fs::remove_file(run_directory.join(section.size_file_name()));
     }
-    File::create(run_directory.join(LAST_USE_NAME))?.set_modified(SystemTime::now())
+    let marker = open_without_following(&run_directory.join(LAST_USE_NAME), OVERWRITE)?;
+    marker.set_modified(SystemTime::now())
+}
+
+/// A root may have come with a cloned repository, and have links to the user's files.
+fn open_without_following(path: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?.into())
 }
 
 pub(super) fn create_private(directory: &Path) -> io::Result<()> {
@@ -228,13 +242,15 @@ impl RunDirectory {
 
     pub(super) fn section_size(&self, section: TrashSection) -> u64 {
         let cache = self.path.join(section.size_file_name());
-        let cached = fs::read_to_string(&cache).ok();
+        let cached = open_without_following(&cache, OFlags::RDONLY).and_then(io::read_to_string);
+        let cached = cached.ok();
         cached.and_then(|it| it.parse().ok()).unwrap_or_else(|| {
             let directories = section.subdirectories().iter();
             let size: u64 = directories.map(|it| disk_usage(&self.path.join(it))).sum();
             // An empty section needs no scan, and its cache would take up a block.
             if size > 0 {
-                let _scanned_again_next_time = fs::write(&cache, size.to_string());
+                let file = open_without_following(&cache, OVERWRITE);
+                let _scanned_again_next_time = file.and_then(|mut it| write!(it, "{size}"));
             }
             size
         })
@@ -359,13 +375,20 @@ fn create_root_in(parent: &Path) -> io::Result<PathBuf> {
     Ok(root)
 }
 
-/// Refuses a root that another user has planted in a shared directory such as `/tmp`. File systems
-/// without owners, and some network file systems, give everything to one user.
+/// Refuses a root that another user has planted in a shared directory, or can write to.
 fn check_root(root: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(root)?;
-    let parent = fs::metadata(root.parent().unwrap_or(root))?;
-    let is_owned = metadata.uid() == geteuid().as_raw() || metadata.uid() == parent.uid();
-    match metadata.is_dir() && is_owned {
+    let is_writable_by_others = |metadata: &fs::Metadata| metadata.mode() & 0o022 != 0;
+    let is_private = metadata.uid() == geteuid().as_raw() && !is_writable_by_others(&metadata);
+    // Some file systems give all files the same owner or mode, which a new private file then has too.
+    let is_like_own_file = || {
+        let own = tempfile::tempfile_in(root).and_then(|it| it.metadata());
+        own.is_ok_and(|own| {
+            own.uid() == metadata.uid()
+                && (is_writable_by_others(&own) || !is_writable_by_others(&metadata))
+        })
+    };
+    match metadata.is_dir() && (is_private || is_like_own_file()) {
         true => Ok(()),
         false => Err(io::Error::other(
             "another user controls the trash directory",
@@ -380,8 +403,12 @@ fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let entries = walkdir::WalkDir::new(path).into_iter().flatten();
-            for directory in entries.filter(|it| it.file_type().is_dir()) {
+            let entries = walkdir::WalkDir::new(path).follow_root_links(false);
+            for directory in entries
+                .into_iter()
+                .flatten()
+                .filter(|it| it.file_type().is_dir())
+            {
                 fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o700))?;
             }
             fs::remove_dir_all(path)
