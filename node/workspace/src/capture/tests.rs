@@ -389,6 +389,20 @@ fn named_link_does_not_make_a_hidden_target_writable() {
 }
 
 #[test]
+fn link_that_a_task_may_have_planted_opens_no_other_file() {
+    let submitter = TestSubmitter::with_files(&["../opt/lib/a", "../opt/bin/a", "../data/x"]);
+    submitter.file("../.bashrc", 1);
+    fs::write(submitter.local("../opt/bin/a"), b"\x7fELF").unwrap();
+    for (link, target) in [("a", "../opt/bin/a"), ("b", "../data/x"), (".c", "../.bashrc")] {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    let captured = submitter.run("tool a b .c", &["1"]);
+    for path in ["../opt/bin/a", "../opt/bin/ls", "../data/y", "../.bashrc"] {
+        assert_eq!(captured.scope(path), WriteScope::Forbidden, "{path}");
+    }
+}
+
+#[test]
 fn linked_sidecar_is_sent_only_from_beside_the_named_file() {
     let submitter = TestSubmitter::with_files(&["a", "../private", "../data/b", "../data/index"]);
     for (link, target) in [

@@ -8,7 +8,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::file_system::{DirectoryKind, ResolvedPath};
 use super::named::split_extension;
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
-use crate::selector::{guarded_file, is_temporary_directory};
+use crate::selector::{guarded_file, is_installed_program, is_temporary_directory};
 
 /// What tools append to the name of a file that they compress, back up or index.
 const DERIVED_SUFFIXES: [&str; 12] = [
@@ -24,9 +24,11 @@ impl WorkspacePlanner<'_> {
         let missing = missing.take_while(|it| self.file_system.file(it).is_none());
         let first_missing = missing.last();
         let links = self.file_system.links_of(resolved);
+        let is_linked_program = resolved.link.is_some() && is_installed_program(path);
         match first_missing {
-            // A link in a cloned repository must not let a task change `~/.bashrc`.
-            _ if self.selector.is_hidden_behind(&links) => {
+            // A link in a cloned repository must not let a task change `~/.bashrc`, nor one that
+            // an earlier task has left in a virtual environment its interpreter.
+            _ if self.selector.is_hidden_behind(&links) || is_linked_program => {
                 if !self.is_writable_anyway(path) {
                     uses.insert((PathUse::ReadOnly, path.clone()));
                 }
@@ -34,7 +36,10 @@ impl WorkspacePlanner<'_> {
             // A word such as sed's `/pattern/d`. No task can create a mount point.
             Some(first) if first.mount_point().is_none_or(|it| it == first) => {}
             Some(first) if first != *path => self.grant(first, uses),
-            _ if resolved.is_directory() => self.grant(path.clone(), uses),
+            // The user has named a link, and may not know what is beside its target.
+            _ if resolved.is_directory() || resolved.link.is_some() => {
+                self.grant(path.clone(), uses);
+            }
             _ => self.grant_neighbors(path, uses),
         }
         match &resolved.link {

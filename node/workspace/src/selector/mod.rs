@@ -15,6 +15,8 @@ mod ignore_rules;
 
 use std::ffi::OsStr;
 use std::fmt;
+use std::fs::File;
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
@@ -33,6 +35,8 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+/// How ELF and Mach-O programs start.
+const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
 
@@ -206,12 +210,14 @@ impl FileSelector {
         }
     }
 
-    /// Whether one of the `links` is visible, but leads to something hidden.
+    /// Whether one of the `links` leads to something hidden, and is visible or in the project, where a
+    /// task may have created it.
     pub fn is_hidden_behind(&self, links: &[(WorkspacePath, WorkspacePath)]) -> bool {
-        disguising_link(links, |path| {
-            self.own_ancestors(path).any(|it| is_hidden(&it))
-        })
-        .is_some()
+        let is_within_hidden = |path: &_| self.own_ancestors(path).any(|it| is_hidden(&it));
+        let leaves_project = |(link, target): &(WorkspacePath, WorkspacePath)| {
+            self.is_in_project(link) && !self.is_in_project(target) && is_within_hidden(target)
+        };
+        links.iter().any(leaves_project) || disguising_link(links, is_within_hidden).is_some()
     }
 
     /// Judges one entry on its own, during a walk of the project or of the directory that is `named`.
@@ -380,6 +386,18 @@ pub fn is_reserved_name(name: &[u8]) -> bool {
 /// Whether a directory with this name holds a repository, whose files are sent only if it is named.
 pub fn is_version_control_name(name: &[u8]) -> bool {
     VERSION_CONTROL_NAMES.contains(&name)
+}
+
+/// Whether a file is a native program in a `bin` directory that has a `lib` beside it.
+pub fn is_installed_program(path: &WorkspacePath) -> bool {
+    let local = local_path(path);
+    let has_signature = || {
+        let mut signature = [0; 4];
+        let read = File::open(local).and_then(|mut it| it.read_exact(&mut signature));
+        read.is_ok() && PROGRAM_SIGNATURES.contains(&signature)
+    };
+    let is_bin = |it: &Path| it.ends_with("bin") && it.with_file_name("lib").is_dir();
+    local.parent().is_some_and(is_bin) && local.is_file() && has_signature()
 }
 
 /// The symbolic links that an absolute path leads through, each with what it leads to.

@@ -1,13 +1,11 @@
 //! Checks where a task's symbolic links lead, since a later run that names one sends its target.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
-use swarm_workspace::selector::SYMLINKS_MAX;
+use swarm_workspace::selector::{SYMLINKS_MAX, is_installed_program};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
@@ -15,8 +13,6 @@ use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 /// The top-level directories that hold nothing but software.
 const SOFTWARE_DIRECTORIES: [&[u8]; 5] = [b"bin", b"lib", b"lib64", b"sbin", b"usr"];
-/// How ELF and Mach-O programs start.
-const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TreeState {
@@ -214,22 +210,10 @@ fn components(target: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 /// Whether a path is `/dev/null`, belongs to the system's software, or is an installed program such as
 /// the interpreter of a new virtual environment.
 fn is_software(path: &WorkspacePath) -> bool {
-    let local = as_std_path(path);
-    let is_program = || {
-        let mut signature = [0; 4];
-        let read = File::open(local).and_then(|mut it| it.read_exact(&mut signature));
-        read.is_ok() && PROGRAM_SIGNATURES.contains(&signature)
-    };
     let is_in_system = path.mount_point().is_none()
         && path
             .components()
             .next()
             .is_some_and(|it| SOFTWARE_DIRECTORIES.contains(&it));
-    path.as_bytes() == b"/dev/null"
-        || is_in_system
-        || (local
-            .parent()
-            .is_some_and(|it| it.ends_with("bin") && it.with_file_name("lib").is_dir())
-            && local.is_file()
-            && is_program())
+    path.as_bytes() == b"/dev/null" || is_in_system || is_installed_program(path)
 }
