@@ -82,6 +82,16 @@ impl WorkspacePlanner<'_> {
                 self.add_path(&base, &path, role, uses)?;
             }
         }
+        // A cloned repository may have a link with the name of an option.
+        let is_linked_option = text.starts_with(b"-")
+            && role == WordRole::Argument
+            && self
+                .file_system
+                .resolve(&base, &text)
+                .is_some_and(|it| it.link.is_some());
+        if is_linked_option {
+            return Ok(());
+        }
         self.add_path(&base, &text, role, uses)?;
         if base != start {
             self.add_path(&start, &text, WordRole::Text, uses)?;

@@ -403,6 +403,15 @@ fn link_that_a_task_may_have_planted_opens_no_other_file() {
 }
 
 #[test]
+fn link_with_the_name_of_an_option_is_not_followed() {
+    let submitter = TestSubmitter::with_files(&["a", "../private/x"]);
+    symlink("../private", submitter.local("-l")).unwrap();
+    let captured = submitter.run("wc -l {}", &["a"]);
+    captured.assert_sees(0, "absent", "../private/x");
+    assert_eq!(captured.scope("../private/x"), WriteScope::Forbidden);
+}
+
+#[test]
 fn linked_sidecar_is_sent_only_from_beside_the_named_file() {
     let submitter = TestSubmitter::with_files(&["a", "../private", "../data/b", "../data/index"]);
     for (link, target) in [
