@@ -7,7 +7,7 @@ import pytest
 from tests.harness.fixture import CACHE_SIGNATURE, HOME
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
-from tests.harness.prerequisites import require_installed
+from tests.harness.prerequisites import require_installed, skip_missing
 
 CRATE = {
     "p/main.rs": "fn main() {}\n",
@@ -234,6 +234,17 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_link_of_another_user_in_a_sticky_directory_is_not_followed(self, machine):
+        if os.geteuid() != 0:
+            skip_missing("a link of another user", "needs root")
+        machine.write({"notes": "mine\n"})
+        machine.succeed("mkdir -m 1777 /srv/public; ln -s $PWD/notes /srv/public/out")
+        os.lchown(machine.path("/srv/public/out"), 4321, 4321)
+
+        run = machine.run("swarm run --once 'echo new > /srv/public/out'")
+        assert_failed(run, "another user")
+        assert machine.read("notes") == "mine\n"
+
     @pytest.mark.parametrize("link", ["ln -s", "ln"])
     def test_job_log_does_not_overwrite_a_linked_file(self, machine, link):
         machine.write({"thesis": "years of work\n"})
@@ -285,7 +296,9 @@ class TestLaterRuns:
         files["plant"] = f"#!/bin/sh\n{script}\n"
         machine.write(files)
 
-        assert_failed(machine.run("swarm run --include a.pem --once ./plant"), "refused")
+        assert_failed(
+            machine.run("swarm run --include a.pem --once ./plant"), "refused"
+        )
         assert machine.files() == files
 
     def test_hook_is_installed_only_if_it_is_named(self, machine):

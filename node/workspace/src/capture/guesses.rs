@@ -27,12 +27,15 @@ impl WorkspacePlanner<'_> {
         })
     }
 
-    /// Whether a path leads to a credential, or through a link to an excluded file.
+    /// Whether a path leads to a credential, through an untrusted link, or through any link to an
+    /// excluded file.
     pub(super) fn needs_own_name(&mut self, resolved: &ResolvedPath) -> Result<bool, CaptureError> {
         let is_credential = resolved
             .route()
             .any(|path| self.selector.is_within_credential(&path));
-        Ok(is_credential || self.classify(resolved)? != NamedPath::Ordinary)
+        Ok(is_credential
+            || self.untrusted_link(resolved).is_some()
+            || self.classify(resolved)? != NamedPath::Ordinary)
     }
 
     /// The items that are existing paths, but also look like lists of paths.

@@ -9,7 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
 use super::CaptureError;
-use super::file_system::{DirectoryKind, ResolvedPath, is_kernel_path, names_with_prefix};
+use super::file_system::{
+    DirectoryKind, ResolvedPath, is_foreign_link, is_kernel_path, names_with_prefix,
+};
 use super::guesses::{option_value, path_tokens};
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::scripts::ScriptKind;
@@ -273,6 +275,15 @@ impl WorkspacePlanner<'_> {
     /// Warns about a credential that `is_sent`. Rejects a withheld file that the user has reached
     /// through a link with a harmless name, unless `--include` names the file itself.
     fn check_named(&mut self, resolved: &ResolvedPath, is_sent: bool) -> Result<(), CaptureError> {
+        // Such a link may also lead to a file that is yet to be written.
+        if let Some((link, reason)) = self.untrusted_link(resolved) {
+            let target = resolved.path.clone();
+            return Err(CaptureError::LinkToWithheldFile {
+                reason,
+                link,
+                target,
+            });
+        }
         if resolved.file.is_none() {
             return Ok(());
         }
@@ -299,6 +310,32 @@ impl WorkspacePlanner<'_> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// The first link on the way that someone other than the user may have created unchecked, unless
+    /// `--include` names where the path leads.
+    pub(super) fn untrusted_link(
+        &mut self,
+        resolved: &ResolvedPath,
+    ) -> Option<(WorkspacePath, WithheldFileReason)> {
+        let path = &resolved.path;
+        let is_private = path.mount_point().is_some()
+            && self.offered_share_of(path).is_none()
+            && !self.selector.is_in_project(path);
+        let mut links = self.file_system.links_of(resolved).into_iter();
+        let untrusted = links.find_map(|(link, _)| {
+            if is_private && self.offered_share_of(&link).is_some_and(|it| *it != link) {
+                return Some((link, WithheldFileReason::BehindSharedLink));
+            }
+            is_foreign_link(&link).then_some((link, WithheldFileReason::BehindForeignLink))
+        })?;
+        let is_included = self.request.includes.iter().any(|include| {
+            let text = include.as_os_str().as_bytes();
+            let included = self.file_system.resolve(&self.working_directory, text);
+            included
+                .is_some_and(|it| path.starts_with(&it.path) && !it.detours.contains(&untrusted.0))
+        });
+        (!is_included).then_some(untrusted)
     }
 
     /// Whether `--include` names a withheld path directly, or a directory around an excluded one.

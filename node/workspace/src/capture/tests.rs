@@ -393,7 +393,11 @@ fn link_that_a_task_may_have_planted_opens_no_other_file() {
     let submitter = TestSubmitter::with_files(&["../opt/lib/a", "../opt/bin/a", "../data/x"]);
     submitter.file("../.bashrc", 1);
     fs::write(submitter.local("../opt/bin/a"), b"\x7fELF").unwrap();
-    for (link, target) in [("a", "../opt/bin/a"), ("b", "../data/x"), (".c", "../.bashrc")] {
+    for (link, target) in [
+        ("a", "../opt/bin/a"),
+        ("b", "../data/x"),
+        (".c", "../.bashrc"),
+    ] {
         symlink(target, submitter.local(link)).unwrap();
     }
     let captured = submitter.run("tool a b .c", &["1"]);
@@ -409,6 +413,22 @@ fn link_with_the_name_of_an_option_is_not_followed() {
     let captured = submitter.run("wc -l {}", &["a"]);
     captured.assert_sees(0, "absent", "../private/x");
     assert_eq!(captured.scope("../private/x"), WriteScope::Forbidden);
+}
+
+#[test]
+fn link_out_of_a_shared_directory_needs_its_target_included() {
+    let mut submitter = TestSubmitter::with_files(&["../nas/in/a", "../private/x"]);
+    let share = submitter.home.join("nas");
+    submitter.shared_directories.push(share);
+    symlink("../private/x", submitter.local("../nas/old")).unwrap();
+    symlink("../private/y", submitter.local("../nas/new")).unwrap();
+    for line in ["cat ../nas/old", "echo > ../nas/new"] {
+        let error = submitter.capture(line, &["1"]).err().unwrap();
+        assert!(matches!(error, CaptureError::LinkToWithheldFile { .. }));
+    }
+    submitter.includes.push("../private".into());
+    let captured = submitter.run("cat ../nas/old", &["1"]);
+    captured.assert_sees(0, "sent", "../private/x");
 }
 
 #[test]

@@ -24,7 +24,9 @@ use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
 use self::git_rules::GitIgnoreRules;
 use self::ignore_rules::IgnoreRules;
-pub use self::ignore_rules::{APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential};
+pub use self::ignore_rules::{
+    APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
+};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
@@ -59,6 +61,10 @@ pub enum WithheldFileReason {
     /// It is one of the home directory's hidden files, where programs keep their state and secrets.
     HiddenInHome,
     LinkLeavesProject,
+    /// A link that any task can have created in a shared directory leads to it.
+    BehindSharedLink,
+    /// Another user's link in a directory such as `/tmp` leads to it.
+    BehindForeignLink,
 }
 
 /// What naming a path means.
@@ -364,6 +370,8 @@ impl fmt::Display for WithheldFileReason {
             Self::Trash => "is swarm's trash or one of its temporary files",
             Self::HiddenInHome => "is a hidden file of the home directory",
             Self::LinkLeavesProject => "is a link that leaves the project",
+            Self::BehindSharedLink => "is outside the shared directory",
+            Self::BehindForeignLink => "another user has chosen",
         })
     }
 }
