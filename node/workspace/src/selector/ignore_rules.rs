@@ -142,6 +142,9 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, Igno
         origin: format!("`{}`", path.display()),
         source,
     };
+    if !path.is_file() {
+        return Err(failed("it does not lead to a regular file".into()));
+    }
     // `Gitignore::new` would take an unreadable file for an empty one.
     let mut builder = GitignoreBuilder::new(local_path(directory));
     let patterns = builder.add(&path).map_or_else(|| builder.build(), Err);
@@ -154,10 +157,12 @@ mod tests {
 
     #[test]
     fn ignore_file_that_cannot_be_read_is_an_error() {
-        let directory = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("missing", directory.path().join(IGNORE_FILE_NAME)).unwrap();
-        let path = WorkspacePath::new(directory.path().to_str().unwrap()).unwrap();
-        assert!(read_ignore_file(&path).is_err());
+        for target in ["missing", "/dev/zero"] {
+            let directory = tempfile::tempdir().unwrap();
+            std::os::unix::fs::symlink(target, directory.path().join(IGNORE_FILE_NAME)).unwrap();
+            let path = WorkspacePath::new(directory.path().to_str().unwrap()).unwrap();
+            assert!(read_ignore_file(&path).is_err());
+        }
     }
 
     #[test]
