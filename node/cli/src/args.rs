@@ -291,7 +291,8 @@ pub(super) struct PlanArgs {
     /// Set a job parameter, such as size=8192 (repeatable)
     #[arg(long, value_name = "K=V", value_parser = parse_parameter)]
     pub(super) set: Vec<(String, String)>,
-    /// Show which results would be taken from recent jobs, and why the other tasks would run
+    /// Show which results would be taken from recent jobs, and why the other tasks would run.
+    /// Like a submission, this creates the job's environments, and uploads its small inputs
     #[arg(long, conflicts_with = "offline")]
     pub(super) reuse: bool,
     /// Do not contact a node; omits task placement
