@@ -125,7 +125,7 @@ fn flags_override_environment_which_overrides_config_file() {
         dir.swarm(&["version", "--config", "other.toml"])
             .finish()
             .stdout,
-        "0.1.0\n"
+        concat!(env!("CARGO_PKG_VERSION"), "\n")
     );
     dir.write("other.toml", "solts = 3\n");
     let rejected = dir.swarm(&["ls", "--config", "other.toml"]).finish();
