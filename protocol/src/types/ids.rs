@@ -66,11 +66,10 @@ macro_rules! bytes32 {
 /// the bytes would call `memcmp` for every key.
 #[inline]
 const fn big_endian_words(bytes: [u8; 32]) -> (u128, u128) {
-    let (halves, _) = bytes.as_chunks();
-    (
-        u128::from_be_bytes(halves[0]),
-        u128::from_be_bytes(halves[1]),
-    )
+    // Methods such as `as_chunks` would be calls with checks in a development build.
+    let [high @ .., _, _, _, _, _, _, _, _, _, _, _, _, _, _, _, _] = bytes;
+    let [_, _, _, _, _, _, _, _, _, _, _, _, _, _, _, _, low @ ..] = bytes;
+    (u128::from_be_bytes(high), u128::from_be_bytes(low))
 }
 
 /// The text is not 64 hexadecimal digits (for a [`struct@Hash`]: after `blake3:`).
