@@ -63,6 +63,18 @@ fn attached_job_is_detached_when_its_submitter_returns_without_its_disk() {
 }
 
 #[test]
+fn submitter_that_loses_contact_during_a_copy_does_not_acknowledge_alone() {
+    let (mut cluster, job) = cluster_copying_an_input();
+    cluster.handle(id(0), Event::Detach { token: 2, job });
+    cluster.disconnect(0);
+    cluster.advance(Duration::from_secs(120));
+    assert!(matches!(
+        answer(&cluster, 0, 2),
+        Some(Err(UserRequestRejection::TooFewReplicas { .. }))
+    ));
+}
+
+#[test]
 fn copy_of_an_input_stops_when_its_job_is_cancelled() {
     let (mut cluster, job) = cluster_copying_an_input();
     cluster.handle(id(0), Event::Cancel { token: 2, job });

@@ -43,6 +43,19 @@ fn local_edit_keeps_both_versions_and_prevents_removals() {
 }
 
 #[test]
+fn local_append_survives_a_replacement_and_a_removal() {
+    let run = TestRun::new().sent("a", "old").sent("b", "old");
+    for name in ["a", "b"] {
+        fs::write(run.local(name), "old+own").unwrap();
+    }
+    run.apply(&[&run.result(0).write("a", "new"), &run.result(1).remove("b")]);
+    assert_eq!(
+        run.files(),
+        ["a=old+own", "a.swarm-conflict-1=new", "b=old+own"]
+    );
+}
+
+#[test]
 fn tasks_conflict_only_if_they_disagree() {
     let run = TestRun::new().sent("gone", "x");
     let result = |index, text| {

@@ -99,6 +99,21 @@ fn later_edit_of_any_file_survives() {
 }
 
 #[test]
+fn later_edit_of_the_same_size_survives() {
+    let run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).write("a", "2").write("b", "2")]);
+    for name in ["a", "b"] {
+        let mut file = File::create(run.local(name)).unwrap();
+        file.write_all(b"3").unwrap();
+        let later = SystemTime::now() + Duration::from_secs(1);
+        file.set_modified(later).unwrap();
+    }
+
+    assert_eq!(undo_latest(&run).skipped.len(), 2);
+    assert_eq!(run.files(), ["a=3", "b=3"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);
