@@ -234,6 +234,16 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    @pytest.mark.parametrize(
+        "words",
+        ["echo :::: list", "--pipe-part -a list cat", "--stdin list --once cat"],
+    )
+    def test_input_is_not_read_through_a_link_to_a_credential(self, machine, words):
+        machine.write({"../.ssh/id_rsa": "private\n"})
+        machine.succeed("ln -s ~/.ssh/id_rsa list")
+
+        assert_failed(machine.run(f"swarm run {words}"), "may hold credentials")
+
     def test_link_of_another_user_in_a_sticky_directory_is_not_followed(self, machine):
         if os.geteuid() != 0:
             skip_missing("a link of another user", "needs root")

@@ -3,12 +3,12 @@
 //! A row has one line of each source, split into columns. Rows are computed from their index, so a
 //! product of sources takes no more memory than the sources.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::Read;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use regex_automata::meta::Regex;
 use regex_automata::util::syntax;
@@ -45,6 +45,20 @@ pub(crate) struct ItemTable {
 struct LinkedSources {
     sources: Vec<Vec<Vec<u8>>>,
     len: usize,
+}
+
+/// The files from which [`expand`](crate::expand()) would read items or blocks.
+///
+/// # Errors
+/// If the input sources are invalid.
+pub fn input_files(args: &ParallelArgs, words: &[OsString]) -> Result<Vec<PathBuf>, ExpandError> {
+    let words: Vec<_> = words.iter().map(|word| word.as_bytes()).collect();
+    let (_, sources) = split_sources(args, &words)?;
+    let files = sources.iter().filter_map(|source| match source.origin {
+        InputOrigin::File(path) if path != "-" => Some(path.to_owned()),
+        InputOrigin::File(_) | InputOrigin::Words(_) => None,
+    });
+    Ok(files.collect())
 }
 
 /// Separates the words of the command from the input sources, of which those of `-a` come first.
