@@ -234,6 +234,14 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_job_file_does_not_read_the_client_through_a_link(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["cat"]\nstdin = { file = "data" }\n'
+        machine.write({"job.toml": job})
+        machine.succeed("ln -s /proc/self/environ data")
+
+        run = machine.run("swarm submit job.toml")
+        assert run.exit_code != 0 and "may hold credentials" in run.stderr, str(run)
+
     @pytest.mark.parametrize(
         "words",
         ["echo :::: list", "--pipe-part -a list cat", "--stdin list --once cat"],

@@ -180,7 +180,10 @@ impl FileSelector {
             link: link.clone(),
             target: target.clone(),
         };
-        let is_credential = |path: &WorkspacePath| self.is_within_credential(path);
+        // `/proc/self/environ` has the variables that are withheld.
+        let is_credential = |path: &WorkspacePath| {
+            self.is_within_credential(path) || path.components().next() == Some(b"proc")
+        };
         if let Some(link) = disguising_link(links, is_credential).filter(|_| is_credential(target))
         {
             return Ok(disguised(link, WithheldFileReason::Credential));
