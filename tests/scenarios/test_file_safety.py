@@ -234,6 +234,12 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_job_log_is_not_created_through_a_link(self, machine):
+        machine.succeed("ln -s ~/.bash_aliases log")
+
+        assert_failed(machine.run("swarm run --joblog log true ::: 1"), "is a link")
+        assert not machine.path("../.bash_aliases").exists()
+
     def test_job_file_does_not_read_the_client_through_a_link(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["cat"]\nstdin = { file = "data" }\n'
         machine.write({"job.toml": job})

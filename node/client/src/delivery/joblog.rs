@@ -106,20 +106,20 @@ impl JobLogWriter {
 /// Fails if `path` is another name for a file that is no job log. A task may have planted the link, and
 /// no undo covers the log.
 fn check_is_no_alias(path: &Path) -> io::Result<()> {
-    let Some(metadata) = path.metadata().ok().filter(|it| it.is_file()) else {
+    let Ok(entry) = path.symlink_metadata() else {
         return Ok(());
     };
-    let is_link = (path.is_symlink() || metadata.nlink() > 1) && !path.starts_with("/dev");
-    if !is_link {
-        return Ok(());
-    }
-    let mut start = Vec::new();
-    let file = File::open(path)?;
-    file.take(HEADER.len() as u64).read_to_end(&mut start)?;
-    match HEADER.as_bytes().starts_with(&start) {
+    let is_link = entry.is_symlink() || (entry.is_file() && entry.nlink() > 1);
+    let is_stream = path.starts_with("/dev") || path.metadata().is_ok_and(|it| !it.is_file());
+    let is_job_log = || {
+        let mut start = [0; HEADER.len()];
+        let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
+        read.is_ok() && start == HEADER.as_bytes()
+    };
+    match !is_link || is_stream || is_job_log() {
         true => Ok(()),
         false => Err(io::Error::other(
-            "it is a link to a file with other content",
+            "it is a link, and does not lead to a job log",
         )),
     }
 }
