@@ -234,6 +234,18 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_directory_that_looks_like_python_keeps_its_secrets(self, machine):
+        site = "tool/lib/python3.11"
+        record = f"{site}/site-packages/x-1.dist-info/RECORD"
+        machine.write({".swarmignore": "secret\n", "tool/secret": "private\n"})
+        machine.write({"tool/a.key": "private\n", record: "../../../a.key,,\n"})
+        machine.write({"tool/bin/python3.11": "#!/bin/sh\ncat tool/*\n"})
+        assert_failed(machine.run(f"swarm run --once touch {site}/os.py"), "refused")
+
+        machine.write({f"{site}/os.py": ""})
+        run = machine.run("swarm run --once tool/bin/python3.11")
+        assert "private" not in run.stdout and "not shipped" in run.stderr, str(run)
+
     def test_job_log_is_not_created_through_a_link(self, machine):
         machine.succeed("ln -s ~/.bash_aliases log")
 

@@ -22,6 +22,7 @@ use super::tool::is_executable_file;
 use super::{InstallationPrefix, PrefixContents, PrefixError, PrefixKind, PrefixOptions};
 use crate::{LayerContents, LayerEntry};
 
+use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::WithheldFileReason;
 
 /// What a virtual environment consists of, besides the files of its packages. After
@@ -58,6 +59,7 @@ enum PrefixScope {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Omission {
     Credential,
+    Excluded,
     LinkToCredential,
     LinkToOwnFile,
     ActivationScript,
@@ -98,6 +100,7 @@ impl Omission {
     fn warning(self, paths: &BTreeSet<PathBuf>) -> String {
         let reason = match self {
             Self::Credential => "files that may hold credentials are not shipped",
+            Self::Excluded => "excluded files of an installation in the project are not shipped",
             Self::LinkToCredential => "links to files that may hold credentials are not followed",
             Self::LinkToOwnFile => "links out of an installation are not followed for volunteers",
             Self::ActivationScript => "activation scripts are not shipped to volunteers",
@@ -261,6 +264,7 @@ impl PrefixCollector<'_> {
         let mut files = list_prefix(root, |relative, path| {
             !layout::is_development_only(relative) && (has_packages || !is_one_of(path, &sites))
         })?;
+        self.omit_withheld_project_files(root, &mut files);
         if has_packages {
             let packages = index_distributions(PackageIndex::default(), &sites)?;
             self.add_tree(root, files, &packages, &sites)?;
@@ -272,6 +276,26 @@ impl PrefixCollector<'_> {
         }
         files.retain(|file| !packages.is_owned(&file.path));
         self.add_tree(root, files, &packages, &[])
+    }
+
+    /// A task can make any directory of the project look like an installation, with package records that
+    /// claim the user's files. So there, the rules for a named directory apply.
+    fn omit_withheld_project_files(&mut self, root: &Path, files: &mut Vec<ListedFile>) {
+        let mut selector = self.options.shell.selector();
+        let root_path = WorkspacePath::new(root.as_os_str().as_encoded_bytes());
+        if !root_path.is_ok_and(|it| selector.is_in_project(&it)) {
+            return;
+        }
+        files.retain(|ListedFile { path, .. }| {
+            let omission = match withholds_source(&mut selector, path, root) {
+                None => return true,
+                Some(WithheldFileReason::Credential) if has_no_secret(path) => return true,
+                Some(WithheldFileReason::Credential) => Omission::Credential,
+                Some(_) => Omission::Excluded,
+            };
+            self.omit(omission, path);
+            false
+        });
     }
 
     /// Adds `BASE/lib/pythonX.Y/site-packages`, and what its packages installed elsewhere in

@@ -57,11 +57,10 @@ impl ResultPolicy<'_> {
 
     /// Checks that a directory that becomes a virtual environment has no withheld files.
     pub(super) fn check_environment_marker(&mut self, path: &WorkspacePath) -> Result<(), Refusal> {
-        let is_marker = ENVIRONMENT_MARKERS
-            .iter()
-            .any(|it| path.file_name() == Some(it.as_bytes()));
-        let is_new = is_marker && self.is_in_place && self.local_status(path).is_none();
-        let Some(directory) = path.parent().filter(|it| is_new && !self.is_named(it)) else {
+        let directory = environment_marked_by(path).filter(|directory| {
+            self.is_in_place && self.local_status(path).is_none() && !self.is_named(directory)
+        });
+        let Some(directory) = directory else {
             return Ok(());
         };
         let is_inside_withheld = !self.withheld_ancestors(&directory).is_empty();
@@ -340,6 +339,18 @@ impl ResultPolicy<'_> {
         }
         self.selector.as_mut()
     }
+}
+
+/// The directory that looks like an environment or an installation of Python if `path` exists.
+fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let (name, parent) = (path.file_name()?, path.parent()?);
+    if ENVIRONMENT_MARKERS.iter().any(|it| it.as_bytes() == name) {
+        return Some(parent);
+    }
+    let is_standard_library = name == b"os.py"
+        && parent.file_name()?.starts_with(b"py")
+        && parent.parent()?.file_name()?.starts_with(b"lib");
+    parent.ancestors().nth(2).filter(|_| is_standard_library)
 }
 
 /// What `directory` has become if `source` in it has moved to `path`, provided that the names below
