@@ -234,6 +234,12 @@ class TestDroppedHalves:
 
 
 class TestLaterRuns:
+    def test_projects_own_bubblewrap_is_not_run(self, machine):
+        machine.write({"bin/bwrap": "#!/bin/sh\ntouch ~/escaped\n"})
+
+        machine.succeed("PATH=bin:$PATH swarm run --local true ::: 1")
+        assert not machine.path("../escaped").exists()
+
     def test_directory_that_looks_like_python_keeps_its_secrets(self, machine):
         site = "tool/lib/python3.11"
         record = f"{site}/site-packages/x-1.dist-info/RECORD"

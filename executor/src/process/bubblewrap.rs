@@ -53,6 +53,8 @@ pub fn find_installed_bubblewrap() -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let system = SYSTEM_BIN_DIRS.iter().map(|it| Path::new(it).to_owned());
     let mut candidates = env::split_paths(&path)
+        // A relative entry would run a project's own program, outside any sandbox.
+        .filter(|it| it.is_absolute())
         .chain(system)
         .map(|it| it.join("bwrap"));
     candidates.find(|it| it.is_file())
