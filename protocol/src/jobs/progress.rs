@@ -87,6 +87,10 @@ impl JobTable {
         };
         if status.state().is_terminal() && !core::mem::replace(&mut job.reported_finished, true) {
             job.blob_holders.clear();
+            if !job.are_blobs_available() {
+                // A shard whose replica here is behind may still have queued tasks.
+                self.changes.push(JobChange::ReadinessChanged(id));
+            }
             job.data.subscribers.clear();
             self.changes.push(JobChange::Finished(id));
             if cx.is_sparse() {

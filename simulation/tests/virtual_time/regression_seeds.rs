@@ -118,6 +118,12 @@ fn holders_are_verified_if_a_former_replica_records_their_results() {
     assert_invariants_hold([SimScenario::new(9_001_607, 8)]);
 }
 
+/// An arbiter without a job's blobs learned that the job had finished, and kept its tasks queued.
+#[test]
+fn tasks_leave_the_queue_when_their_job_finishes_elsewhere() {
+    assert_invariants_hold([SimScenario::new(12_300_152, 6)]);
+}
+
 /// Runs a seed in both an open and a closed swarm, because a seed reproduces its bug only in the
 /// mode in which it was found.
 fn assert_holds(seed: u64, nodes: usize) {
