@@ -314,3 +314,15 @@ def test_next_map_starts_in_the_callers_directory_and_environment(change: str) -
     list(swarm.map(lambda _: exec(f"import os; {change}"), range(8)))
     states = swarm.map(lambda _: (os.getcwd(), os.getenv("STAGE")), range(8))
     assert set(states) == {(os.getcwd(), None)}
+
+
+def test_temporary_file_late_in_nested_lists_is_reported() -> None:
+    def draw() -> list[list[object]]:
+        import tempfile
+
+        rows: list[list[object]] = [list(range(60)) for _ in range(10)]
+        rows[-1][0] = tempfile.mkstemp()[1]
+        return rows
+
+    with swarm.Executor() as pool, pytest.raises(swarm.WorkspaceError, match="stay"):
+        pool.submit(draw).result()

@@ -68,7 +68,9 @@ class WorkspaceObserver:
 
     def take_usage(self, value: object) -> _wire.FileUsage | None:
         """Describe the call that has just returned `value`, or raised."""
-        strings = _paths.in_result(value)
+        argument_paths = _paths.in_arguments([value])
+        # The limit of `in_result` can end its search early in nested lists.
+        strings = sorted({*_paths.in_result(value), *argument_paths.arguments})
         temporary = [it for it in strings if it.startswith(TEMPORARY_DIRECTORIES)]
         existing = tuple(filter(os.path.exists, temporary))
         return _wire.FileUsage(existing) if existing else None
