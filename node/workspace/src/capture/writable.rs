@@ -26,8 +26,8 @@ impl WorkspacePlanner<'_> {
         let links = self.file_system.links_of(resolved);
         let is_linked_program = resolved.link.is_some() && is_installed_program(path);
         match first_missing {
-            // A link in a cloned repository must not let a task change `~/.bashrc`, nor one that
-            // an earlier task has left in a virtual environment its interpreter.
+            // The link may come from a cloned repository or an earlier task, and must not let a task
+            // change `~/.bashrc` or an installed interpreter.
             _ if self.selector.is_hidden_behind(&links) || is_linked_program => {
                 if !self.is_writable_anyway(path) {
                     uses.insert((PathUse::ReadOnly, path.clone()));

@@ -181,7 +181,8 @@ def has_open_file() -> bool:
 def has_busy_thread(earlier: Set[threading.Thread]) -> bool:
     """Return whether the interpreter would wait for a thread that may still write a result.
 
-    Of the `earlier` threads, only those of a `ThreadPoolExecutor` can have been given work.
+    The `earlier` threads count only if they belong to a `ThreadPoolExecutor`. Whether
+    another one has been given work is unknown, and it may never end.
     """
     for thread in threading.enumerate():
         if thread.daemon or thread is threading.main_thread():

@@ -419,8 +419,8 @@ impl TaskPlanner<'_> {
         Ok(())
     }
 
-    /// The time to give an existing file after writing into it. `None` keeps the time of that write,
-    /// unless the file would then be newer than what the task has derived from it.
+    /// The time to give an existing file after writing into it. `None` keeps the time of the delivery,
+    /// which would make the file newer than the task's other results, if it has any.
     fn time_after_writing_into(&self, place: &FilePlace, modified: FileTime) -> Option<FileTime> {
         if !self.is_during_task(modified) {
             return Some(modified);
