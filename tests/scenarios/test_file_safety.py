@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from tests.harness.cluster import NodeOptions
 from tests.harness.fixture import CACHE_SIGNATURE, HOME
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
@@ -370,3 +371,40 @@ class TestLaterRuns:
         assert (
             "sending" in machine.succeed("swarm run --progress wc -c ::: large").stderr
         )
+
+
+class TestPlantedLinks:
+    # The user's machine mounts the directory, but its own node does not share it.
+    nodes = (
+        NodeOptions("node1"),
+        NodeOptions("nas", slots=0, flags=("--allow-folder", "/srv:rw")),
+    )
+
+    @pytest.fixture(params=["task", "another user"])
+    def link(self, request, machine):
+        """A link to a file in the home directory that is neither hidden nor excluded."""
+        machine.write({"../diary": "private\n"})
+        if request.param == "task":
+            machine.succeed("ln -s ~/diary /srv/link")
+            return "/srv/link"
+        if os.geteuid() != 0:
+            skip_missing("a link of another user", "needs root")
+        machine.succeed("mkdir -m 1777 ../public; ln -s ~/diary ../public/link")
+        os.lchown(machine.path("../public/link"), 4321, 4321)
+        return "../public/link"
+
+    def test_no_way_of_naming_a_file_follows_it(self, machine, link):
+        job = "name = 'j'\n[task.t]\ncommand = ['cat']\n"
+        machine.write({"stdin.toml": f"{job}stdin = {{ file = '{link}' }}\n"})
+        machine.write({"lines.toml": f"{job}each.lines = '{link}'\n"})
+        for words in [
+            f"run cat ::: {link}",
+            f"run echo :::: {link}",
+            f"run --stdin {link} --once cat",
+            "submit --follow stdin.toml",
+            "submit --follow lines.toml",
+        ]:
+            run = machine.run(f"swarm {words}")
+            assert run.exit_code != 0 and "/diary`, which" in run.stderr, str(run)
+
+        assert machine.succeed("swarm run echo :::: ~/diary").stdout == "private\n"

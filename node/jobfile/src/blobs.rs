@@ -13,7 +13,9 @@ use std::time::UNIX_EPOCH;
 
 use serde::Serialize;
 use swarm_protocol::{Hash, InputTreeFile, SharedFileFingerprint, codec};
-use swarm_workspace::selector::{FileSelector, NamedPath, named_credential_warning};
+use swarm_workspace::selector::{
+    FileSelector, NamedPath, links_on_the_way, named_credential_warning,
+};
 
 use super::error::{JobFileDiagnosticCode, JobFileDiagnosticSubject, JobFileErrorWithSpan};
 use super::syntax::LocatedString;
@@ -78,6 +80,8 @@ pub(super) struct JobBlobLoader<'a> {
     files: BTreeMap<String, u64>,
     /// Absent for files that were uploaded together with the job file.
     selector: Option<FileSelector>,
+    /// Whether the selector has been told the directories that nodes share.
+    knows_shares: bool,
     /// Check files without hashing them. Set after the first error, because an invalid job is not
     /// submitted and hashing is slow.
     skip_hashing: bool,
@@ -153,6 +157,7 @@ impl<'a> JobBlobLoader<'a> {
         let base = std::path::absolute(base).unwrap_or_else(|_| base.to_owned());
         Self {
             selector: (!options.confined).then(|| selector_for(&base)),
+            knows_shares: false,
             warnings: BTreeSet::new(),
             files: BTreeMap::new(),
             base,
@@ -313,20 +318,28 @@ impl<'a> JobBlobLoader<'a> {
         path: &Path,
         task_path: PathWithTaskName<'_>,
     ) -> Result<(), JobFileErrorWithSpan> {
-        let named = self
-            .selector
-            .as_mut()
-            .map(|it| it.classify_named_path(path))
-            .transpose();
+        let Some(selector) = &mut self.selector else {
+            return Ok(());
+        };
+        // Most jobs name no link, and so need no request to the node.
+        if let Some(submitter) = self.submitter
+            && !self.knows_shares
+            && !links_on_the_way(path).is_empty()
+        {
+            let shares = submitter.shared_directories();
+            selector.add_shared_directories(&shares.map_err(|error| task_path.error(error))?);
+            self.knows_shares = true;
+        }
+        let named = selector.classify_named_path(path);
         match named.map_err(|error| task_path.error(DirectoryWalkError::from(error).to_string()))? {
-            Some(NamedPath::Disguised { target, reason, .. }) => Err(task_path.error(format!(
+            NamedPath::Disguised { target, reason, .. } => Err(task_path.error(format!(
                 "leads through a symbolic link to `{target}`, which {reason}; name that path to send it"
             ))),
-            Some(NamedPath::Credential) => {
+            NamedPath::Credential => {
                 self.warnings.insert(named_credential_warning(task_path.path()?));
                 Ok(())
             }
-            Some(NamedPath::Ordinary) | None => Ok(()),
+            NamedPath::Ordinary => Ok(()),
         }
     }
 

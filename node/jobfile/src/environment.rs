@@ -6,7 +6,7 @@
 //! - The resolver is called only if the rest of the job file is valid, because it may take minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use swarm_protocol::{
     ANY_COMMAND, Environment, EnvironmentTarget, EnvironmentVariant, Hash, InputSource, InputSpec,
@@ -38,6 +38,9 @@ const URL_SCHEMES: [&str; 3] = ["https://", "http://", "s3://"];
 /// Resolves the keys that need the submitter's machine: its programs, its credentials and its
 /// network. Errors are messages, which the reader attaches to the key.
 pub trait SubmitterResolver {
+    /// Lists the directories that nodes share with tasks, which may have planted links there.
+    fn shared_directories(&self) -> Result<Vec<PathBuf>, String>;
+
     /// Builds the environment of a stage of native commands. An empty one means that the command
     /// is installed on the nodes.
     fn environment(

@@ -65,7 +65,7 @@ impl CommandList {
         let words = with_interpreter(args, shell)?;
         let input_files = swarm_parallel::input_files(&args.parallel, &words);
         let input_files = input_files.map_err(expand_error)?;
-        reject_disguised_inputs(input_files.iter().chain(&args.stdin), shell)?;
+        reject_disguised_inputs(input_files.iter().chain(&args.stdin), shell, target)?;
         let once = args.once || args.on_all;
         let is_stdin_forwarded = args.stdin.as_deref() == Some(Path::new(stdin::ARGUMENT));
         let mut items_input: Box<dyn Read> = if is_stdin_forwarded {
@@ -195,6 +195,7 @@ impl CapturedCommands {
             includes: &includes,
             excludes: &excludes,
             shared_directories: &target.shared_directories(),
+            shared_on_any_node: &target.shared_on_any_node,
             software: match args.image {
                 Some(_) => SoftwareSource::Image,
                 None => SoftwareSource::Submitter {

@@ -13,6 +13,7 @@ use swarm_parallel::ExpandedCommand;
 use swarm_workspace::selector::{FileSelector, NamedPath};
 
 use super::software::SubmitterShell;
+use super::target::RunTarget;
 use super::url_items::UrlItems;
 
 /// Fails if an input source has both a private path and a URL. If commands have groups of items, positions do not tell the sources apart, so all
@@ -59,9 +60,12 @@ pub(super) fn reject_private_items(
 pub(super) fn reject_disguised_inputs<'a>(
     paths: impl Iterator<Item = &'a PathBuf>,
     shell: &SubmitterShell,
+    target: &RunTarget,
 ) -> Result<(), ApiError> {
     for path in paths {
-        let mut selector = FileSelector::in_directory(&shell.working_directory, None);
+        let home = std::env::home_dir();
+        let mut selector = FileSelector::in_directory(&shell.working_directory, home.as_deref());
+        selector.add_shared_directories(&target.shared_on_any_node);
         let named = selector.classify_named_path(&shell.working_directory.join(path));
         if let NamedPath::Disguised { reason, target, .. } =
             named.map_err(|error| capture_error(&error.into()))?

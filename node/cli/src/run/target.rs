@@ -10,10 +10,10 @@ use swarm_api::view::{
     NodeCommandLimitation, NodeListEntry, NodeState, NodeStatus, RunnableCommands,
 };
 use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, remote_node_of};
-use swarm_client::environment::{node_platforms, was_built_for};
+use swarm_client::environment::{node_platforms, shared_directories, was_built_for};
 use swarm_environment::NodePlatform;
 use swarm_jobfile::JobReadyToSign;
-use swarm_protocol::{DIRECTORY_LABEL_PREFIX, JobSpec};
+use swarm_protocol::JobSpec;
 
 use crate::args::{GlobalArgs, RunArgs};
 use crate::node::{CliNodeConnection, NO_NODE_NOTICE, is_node_running, node_dir};
@@ -27,6 +27,8 @@ pub(super) struct RunTarget {
     pub(super) nodes: Vec<NodeListEntry>,
     /// The nodes for which the environment is built.
     pub(super) platforms: Vec<NodePlatform>,
+    /// The directories that any node shares, even one that is down.
+    pub(super) shared_on_any_node: Vec<PathBuf>,
 }
 
 enum RunTargetKind {
@@ -58,12 +60,14 @@ impl RunTarget {
             (RunTargetKind::NoNode, Vec::new())
         };
         let platforms = node_platforms(&nodes, false);
+        let shared_on_any_node = shared_directories(&nodes);
         nodes.retain(|node| node.state == NodeState::Alive && !node.is_volunteer());
         Ok(Self {
             kind,
             node_dir,
             nodes,
             platforms,
+            shared_on_any_node,
         })
     }
 
@@ -84,15 +88,7 @@ impl RunTarget {
     /// The directories that the local node shares with commands. For one that only other nodes
     /// share, nothing says that the path means the same on this machine.
     pub(super) fn shared_directories(&self) -> Vec<PathBuf> {
-        let local = self.nodes.iter().filter(|node| self.is_local(node));
-        let directory = |label: &String| {
-            let (path, _mode) = label
-                .strip_prefix(DIRECTORY_LABEL_PREFIX)?
-                .rsplit_once('=')?;
-            Some(PathBuf::from(path))
-        };
-        let labels = local.flat_map(|node| &node.labels);
-        labels.filter_map(directory).collect()
+        shared_directories(self.nodes.iter().filter(|node| self.is_local(node)))
     }
 
     /// Connects to the local node, or starts an embedded one that can run `job`.

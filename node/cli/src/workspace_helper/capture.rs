@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
 use swarm_client::delivery::{ProjectRecord, resolve_without};
 use swarm_client::environment::blob_reference;
+use swarm_client::environment::shared_directories;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, Frontend};
 use swarm_client::library_error;
 use swarm_client::submit::blob_to_upload;
@@ -25,6 +27,9 @@ use crate::run::node_dir_pattern;
 
 /// How often a workspace is captured if its files change before they have been uploaded.
 const CAPTURE_ATTEMPTS_MAX: u32 = 3;
+/// How long the list of shared directories is kept, so that a chain of calls need not request it
+/// each time.
+const SHARES_TTL: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -79,6 +84,8 @@ struct WorkspaceKeyValue {
 pub(super) struct WorkspaceUploader<'a> {
     node: &'a BlockingNodeClient,
     session: CaptureSession,
+    /// The directories that nodes share, and when they were listed.
+    shares: Option<(Vec<PathBuf>, Instant)>,
 }
 
 impl<'a> WorkspaceUploader<'a> {
@@ -86,6 +93,7 @@ impl<'a> WorkspaceUploader<'a> {
         Self {
             node,
             session: CaptureSession::new(std::os::unix::process::parent_id()),
+            shares: None,
         }
     }
 
@@ -96,7 +104,7 @@ impl<'a> WorkspaceUploader<'a> {
         let tasks = std::mem::take(&mut request.tasks).into_iter();
         let tasks = Vec::from_iter(tasks.map(CallStrings::into_values));
         let in_place = request.in_place;
-        let mut context = request.into_context()?;
+        let mut context = request.into_context(self.shared_on_any_node()?)?;
         let node_dir = self.node.client.data_dir();
         let node_files = node_dir_pattern(node_dir, &context.working_directory);
         context.excludes.extend(node_files);
@@ -112,6 +120,18 @@ impl<'a> WorkspaceUploader<'a> {
                 result => return result,
             }
         }
+    }
+
+    fn shared_on_any_node(&mut self) -> Result<Vec<PathBuf>, ApiError> {
+        if let Some((shares, listed_at)) = &self.shares
+            && listed_at.elapsed() < SHARES_TTL
+        {
+            return Ok(shares.clone());
+        }
+        let nodes = self.node.runtime.block_on(self.node.client.nodes())?;
+        let shares = shared_directories(&nodes.items);
+        self.shares = Some((shares.clone(), Instant::now()));
+        Ok(shares)
     }
 
     fn capture_once(
@@ -181,7 +201,7 @@ impl<'a> WorkspaceUploader<'a> {
 }
 
 impl CaptureCallsRequest {
-    fn into_context(self) -> Result<CallerContext, ApiError> {
+    fn into_context(self, shared_on_any_node: Vec<PathBuf>) -> Result<CallerContext, ApiError> {
         let variables = self.variables.into_iter();
         let working_directory = PathBuf::from(self.working_directory.0);
         let without = Vec::from_iter(self.without.into_iter().map(|it| it.0.into()));
@@ -195,6 +215,7 @@ impl CaptureCallsRequest {
             includes: self.include.into_iter().map(|it| it.0.into()).collect(),
             excludes: self.exclude,
             shared_directories: self.shared_directories,
+            shared_on_any_node,
             reuse: self.reuse,
             is_new_pool: self.is_new_pool,
         })

@@ -10,7 +10,7 @@ use std::env::consts::ARCH;
 use std::env::{self};
 use std::fs::File;
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use swarm_api::view::NodeListEntry;
@@ -25,7 +25,7 @@ use swarm_workspace::capture::InvokedPrograms;
 
 use super::{
     BuiltEnvironment, ImageRequest, LocalSoftwareRequest, activate_conda, find_on_search_path,
-    node_platforms,
+    node_platforms, shared_directories,
 };
 use crate::blocking::block_on_thread;
 use crate::error::library_error;
@@ -151,15 +151,18 @@ impl JobFileSubmitter {
         &self,
         request: &StageEnvironmentRequest<'_>,
     ) -> Result<Vec<NodePlatform>, ApiError> {
-        let nodes = match (self.nodes.get(), &self.client) {
-            (Some(nodes), _) => nodes,
-            (None, None) => return Ok(Vec::new()),
+        Ok(node_platforms(self.nodes()?, request.allows_volunteers))
+    }
+
+    fn nodes(&self) -> Result<&[NodeListEntry], ApiError> {
+        match (self.nodes.get(), &self.client) {
+            (Some(nodes), _) => Ok(nodes),
+            (None, None) => Ok(&[]),
             (None, Some(client)) => {
                 let nodes = block_on_thread(async || client.nodes().await)?;
-                self.nodes.get_or_init(|| nodes.items)
+                Ok(self.nodes.get_or_init(|| nodes.items))
             }
-        };
-        Ok(node_platforms(nodes, request.allows_volunteers))
+        }
     }
 
     fn fail(&self, failure: ApiError) -> String {
@@ -170,6 +173,11 @@ impl JobFileSubmitter {
 }
 
 impl SubmitterResolver for JobFileSubmitter {
+    fn shared_directories(&self) -> Result<Vec<PathBuf>, String> {
+        let nodes = self.nodes().map_err(|it| self.fail(it))?;
+        Ok(shared_directories(nodes))
+    }
+
     fn environment(
         &self,
         request: &StageEnvironmentRequest<'_>,

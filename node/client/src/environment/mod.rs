@@ -14,6 +14,7 @@ mod pack;
 mod shipping;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use swarm_api::view::{NodeListEntry, NodeState};
 use swarm_environment::{NodePlatform, PackedEnvironment};
@@ -21,8 +22,8 @@ use swarm_jobfile::{BlobContentSource, JobFileTable, JobFileValue, LocalBlobToUp
 use swarm_protocol::limits::DESCRIPTION_BYTES_MAX;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{
-    ANY_COMMAND, COMMAND_LABEL_PREFIX, ENVIRONMENT_MANIFEST_BYTES_MAX, EnvironmentManifest,
-    EnvironmentTarget, EnvironmentVariant, Hash, JobSpec, SYSTEM_LABEL, codec,
+    ANY_COMMAND, COMMAND_LABEL_PREFIX, DIRECTORY_LABEL_PREFIX, ENVIRONMENT_MANIFEST_BYTES_MAX,
+    EnvironmentManifest, EnvironmentTarget, EnvironmentVariant, Hash, JobSpec, SYSTEM_LABEL, codec,
 };
 
 pub use self::image::{ImageRequest, ImageShell};
@@ -94,6 +95,19 @@ pub fn node_platforms(nodes: &[NodeListEntry], with_volunteers: bool) -> Vec<Nod
     };
     let nodes = nodes.iter().filter(|it| runs_commands(it, with_volunteers));
     nodes.map(platform).collect()
+}
+
+/// The directories that these nodes share with commands, apart from those of volunteers.
+pub fn shared_directories<'a>(nodes: impl IntoIterator<Item = &'a NodeListEntry>) -> Vec<PathBuf> {
+    let trusted = nodes.into_iter().filter(|node| !node.is_volunteer());
+    let labels = trusted.flat_map(|node| &node.labels);
+    let directories = labels.filter_map(|label| {
+        let (path, _mode) = label
+            .strip_prefix(DIRECTORY_LABEL_PREFIX)?
+            .rsplit_once('=')?;
+        Some(PathBuf::from(path))
+    });
+    Vec::from_iter(BTreeSet::from_iter(directories))
 }
 
 /// Whether a node gets the files that were built for `target`, instead of using its own programs.

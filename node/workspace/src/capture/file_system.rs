@@ -272,21 +272,6 @@ pub(super) fn is_gone(path: &WorkspacePath) -> bool {
     fs::symlink_metadata(local_path(path)).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
 }
 
-/// Whether Linux would refuse to follow a link with `fs.protected_symlinks`, which does not protect
-/// a program that resolves links by itself.
-pub(super) fn is_foreign_link(link: &WorkspacePath) -> bool {
-    const STICKY_AND_WORLD_WRITABLE: u32 = 0o1002;
-
-    let path = local_path(link);
-    let directory = path.parent().and_then(|it| it.metadata().ok());
-    let Some((link, directory)) = path.symlink_metadata().ok().zip(directory) else {
-        return false;
-    };
-    directory.mode() & STICKY_AND_WORLD_WRITABLE == STICKY_AND_WORLD_WRITABLE
-        && link.uid() != directory.uid()
-        && link.uid() != rustix::process::geteuid().as_raw()
-}
-
 /// Whether the path is in `/dev`, `/proc` or `/sys`.
 pub(super) fn is_kernel_path(path: &WorkspacePath) -> bool {
     let first = path.components().next();

@@ -85,8 +85,11 @@ pub struct CaptureRequest<'a> {
     pub includes: &'a [PathBuf],
     /// Patterns with the syntax of `.gitignore`, for files whose content is not sent unless named.
     pub excludes: &'a [String],
-    /// The shared directories that the swarm offers.
+    /// The shared directories that tasks may use in place.
     pub shared_directories: &'a [PathBuf],
+    /// The directories that any node shares. This machine may mount them too, so their links are not
+    /// trusted either.
+    pub shared_on_any_node: &'a [PathBuf],
     pub software: SoftwareSource<'a>,
     /// What earlier runs have shown the tasks to need, and what the user has decided.
     pub adjustments: &'a WorkspaceAdjustments,

@@ -9,9 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
 use super::CaptureError;
-use super::file_system::{
-    DirectoryKind, ResolvedPath, is_foreign_link, is_kernel_path, names_with_prefix,
-};
+use super::file_system::{DirectoryKind, ResolvedPath, is_kernel_path, names_with_prefix};
 use super::guesses::{option_value, path_tokens};
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::scripts::ScriptKind;
@@ -319,16 +317,8 @@ impl WorkspacePlanner<'_> {
         resolved: &ResolvedPath,
     ) -> Option<(WorkspacePath, WithheldFileReason)> {
         let path = &resolved.path;
-        let is_private = path.mount_point().is_some()
-            && self.offered_share_of(path).is_none()
-            && !self.selector.is_in_project(path);
-        let mut links = self.file_system.links_of(resolved).into_iter();
-        let untrusted = links.find_map(|(link, _)| {
-            if is_private && self.offered_share_of(&link).is_some_and(|it| *it != link) {
-                return Some((link, WithheldFileReason::BehindSharedLink));
-            }
-            is_foreign_link(&link).then_some((link, WithheldFileReason::BehindForeignLink))
-        })?;
+        let links = self.file_system.links_of(resolved);
+        let untrusted = self.selector.untrusted_link(&links, path)?;
         let is_included = self.request.includes.iter().any(|include| {
             let text = include.as_os_str().as_bytes();
             let included = self.file_system.resolve(&self.working_directory, text);

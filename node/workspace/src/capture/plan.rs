@@ -124,6 +124,9 @@ impl<'a> WorkspacePlanner<'a> {
             programs: InvokedPrograms::default(),
             warnings: BTreeSet::new(),
         };
+        for directories in [request.shared_directories, request.shared_on_any_node] {
+            planner.selector.add_shared_directories(directories);
+        }
         planner.use_share(&start.path);
         for directory in [Some(start), home, logical].into_iter().flatten() {
             let route = directory.route().map(|path| (PathUse::Visible, path));

@@ -422,7 +422,10 @@ fn link_out_of_a_shared_directory_needs_its_target_included() {
     submitter.shared_directories.push(share);
     symlink("../private/x", submitter.local("../nas/old")).unwrap();
     symlink("../private/y", submitter.local("../nas/new")).unwrap();
-    for line in ["cat ../nas/old", "echo > ../nas/new"] {
+    symlink("/etc/passwd", submitter.local("../nas/users")).unwrap();
+    symlink("/bin/sh", submitter.local("../nas/sh")).unwrap();
+    submitter.run("../nas/sh", &["1"]);
+    for line in ["cat ../nas/old", "echo > ../nas/new", "cat ../nas/users"] {
         let error = submitter.capture(line, &["1"]).err().unwrap();
         assert!(matches!(error, CaptureError::LinkToWithheldFile { .. }));
     }
@@ -611,6 +614,7 @@ impl TestSubmitter {
             includes: &self.includes,
             excludes: &self.excludes,
             shared_directories: &self.shared_directories,
+            shared_on_any_node: &[],
             software: match self.uses_image {
                 true => SoftwareSource::Image,
                 false => SoftwareSource::Submitter {

@@ -9,6 +9,7 @@
 //! | inside a named directory | unless it is excluded or a credential |
 //! | in the project | likewise, within a budget that `capture` keeps; if hidden or git-ignored, once a task needs it |
 //! | behind a link that leaves the project | only if the link or its target is named |
+//! | behind a link that leaves a shared directory, or another user's link | only if its target is named |
 
 mod git_rules;
 mod ignore_rules;
@@ -18,6 +19,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
@@ -48,6 +50,8 @@ pub struct FileSelector {
     home: Option<WorkspacePath>,
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
+    /// No delivery checks the links that tasks create in these.
+    shared_directories: Vec<WorkspacePath>,
 }
 
 /// Why a file that the user has not named stays on this machine. Displayed as a predicate, such as
@@ -74,7 +78,7 @@ pub enum NamedPath {
     /// It is sent with a warning.
     Credential,
     /// A link with a harmless name, such as one in a cloned repository, leads to a credential or
-    /// an excluded file.
+    /// an excluded file. For [`FileSelector::classify_named_path`], also an untrusted link.
     Disguised {
         reason: WithheldFileReason,
         link: WorkspacePath,
@@ -108,6 +112,7 @@ impl FileSelector {
             git_rules: GitIgnoreRules::new(working_directory),
             working_directory: working_directory.clone(),
             home: home.cloned(),
+            shared_directories: Vec::new(),
         })
     }
 
@@ -117,6 +122,12 @@ impl FileSelector {
         let working_directory = real_path(working_directory).unwrap_or_else(WorkspacePath::root);
         Self::new(&working_directory, home.and_then(real_path).as_ref(), &[])
             .expect("there are no patterns")
+    }
+
+    /// Adds directories that nodes share with tasks. Those that this machine lacks are ignored.
+    pub fn add_shared_directories(&mut self, directories: &[PathBuf]) {
+        let real_paths = directories.iter().filter_map(|it| real_path(it));
+        self.shared_directories.extend(real_paths);
     }
 
     /// The working directory, unless that is the home directory, above it, or for temporary files.
@@ -211,12 +222,41 @@ impl FileSelector {
         })
     }
 
-    /// Like [`Self::classify_named`], for an absolute path whose links are examined now.
+    /// Like [`Self::untrusted_link`] and then [`Self::classify_named`], for an absolute path whose
+    /// links are examined now.
     pub fn classify_named_path(&mut self, path: &Path) -> Result<NamedPath, IgnorePatternError> {
-        match real_path(path) {
-            Some(target) => self.classify_named(&links_on_the_way(path), &target),
-            None => Ok(NamedPath::Ordinary),
+        let Some(target) = real_path(path) else {
+            return Ok(NamedPath::Ordinary);
+        };
+        let links = links_on_the_way(path);
+        match self.untrusted_link(&links, &target) {
+            Some((link, reason)) => Ok(NamedPath::Disguised {
+                reason,
+                link,
+                target,
+            }),
+            None => self.classify_named(&links, &target),
         }
+    }
+
+    /// The first of the `links` on the way to `target` that someone other than the user may have
+    /// created unchecked.
+    pub fn untrusted_link(
+        &self,
+        links: &[(WorkspacePath, WorkspacePath)],
+        target: &WorkspacePath,
+    ) -> Option<(WorkspacePath, WithheldFileReason)> {
+        let is_private = !self.is_in_project(target) && !is_public_system_path(target);
+        let leaves_share = |link: &WorkspacePath| {
+            let mut shares = self.shared_directories.iter();
+            shares.any(|share| link.starts_with(share) && !target.starts_with(share))
+        };
+        links.iter().find_map(|(link, _)| {
+            if is_private && leaves_share(link) {
+                return Some((link.clone(), WithheldFileReason::BehindSharedLink));
+            }
+            is_foreign_link(link).then(|| (link.clone(), WithheldFileReason::BehindForeignLink))
+        })
     }
 
     /// Whether one of the `links` leads to something hidden, and is visible or in the project, where a
@@ -471,6 +511,31 @@ fn disguising_link(
         .filter(|(link, _)| link.mount_point().is_some());
     own_links
         .find_map(|(link, target)| (!has_property(link) && has_property(target)).then_some(link))
+}
+
+/// Whether Linux would refuse to follow a link with `fs.protected_symlinks`, which does not protect
+/// a program that resolves links by itself.
+fn is_foreign_link(link: &WorkspacePath) -> bool {
+    const STICKY_AND_WORLD_WRITABLE: u32 = 0o1002;
+
+    let path = local_path(link);
+    let directory = path.parent().and_then(|it| it.metadata().ok());
+    let Some((link, directory)) = path.symlink_metadata().ok().zip(directory) else {
+        return false;
+    };
+    directory.mode() & STICKY_AND_WORLD_WRITABLE == STICKY_AND_WORLD_WRITABLE
+        && link.uid() != directory.uid()
+        && link.uid() != rustix::process::geteuid().as_raw()
+}
+
+/// Whether a path is installed software, which virtual environments link to, or `/dev/null`. The
+/// other system directories may hold passwords.
+fn is_public_system_path(path: &WorkspacePath) -> bool {
+    let is_software =
+        |top: &[u8]| matches!(top, b"bin" | b"sbin" | b"usr") || top.starts_with(b"lib");
+    let is_installed =
+        path.mount_point().is_none() && path.components().next().is_some_and(is_software);
+    is_installed || path.as_bytes() == b"/dev/null"
 }
 
 pub(crate) fn is_temporary_directory(directory: &WorkspacePath) -> bool {

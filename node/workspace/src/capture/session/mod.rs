@@ -38,6 +38,8 @@ pub struct CallerContext {
     pub excludes: Vec<String>,
     /// The shared directories that the job uses.
     pub shared_directories: Vec<PathBuf>,
+    /// See [`CaptureRequest::shared_on_any_node`].
+    pub shared_on_any_node: Vec<PathBuf>,
     /// Whether later jobs may reuse the results.
     pub reuse: bool,
     /// Whether the calls stand for a new process pool.
@@ -184,6 +186,7 @@ impl CaptureSession {
             includes: &context.includes,
             excludes: &context.excludes,
             shared_directories: &context.shared_directories,
+            shared_on_any_node: &context.shared_on_any_node,
             software: SoftwareSource::Submitter {
                 is_in_installation: &|_| false,
             },
