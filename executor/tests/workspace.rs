@@ -639,6 +639,7 @@ impl TestSlot {
         let cache = LayerCache::open(LayerCacheOptions {
             directory: self.dir.path().join("layers"),
             bytes_max: u64::MAX,
+            memory_bytes_max: u64::MAX,
             new_quota: Box::new(|| Box::new(UnlimitedQuota)),
         })
         .unwrap();

@@ -1,14 +1,17 @@
 """What a run costs a node follows the tasks that it runs, and not the size of the job."""
 
+import io
 import pathlib
 import re
 import subprocess
+import tarfile
 
 import pytest
 
 from tests.harness.cluster import NodeOptions
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
+from tests.harness.oci_layout import OciLayout, program_layer
 from tests.harness.prerequisites import require_installed, skip_missing
 from tests.harness.syncs import SYNC_TRACER, count_syncs
 
@@ -32,6 +35,17 @@ def memory_bytes(cluster, node, field):
 
 def anonymous_bytes(cluster, node):
     return memory_bytes(cluster, node, "RssAnon")
+
+
+def write_image(machine, directory_count, files_per_directory):
+    """Create `/srv/image`, with a shell and this many empty files."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for directory in range(directory_count):
+            for file in range(files_per_directory):
+                archive.addfile(tarfile.TarInfo(f"opt/{directory}/{file:060}"))
+    shell = program_layer("bash", "sh", "cat", "sleep", "env", "find")
+    OciLayout(machine.path("/srv/image")).add([shell, buffer.getvalue()])
 
 
 class TestManyItems:
@@ -62,6 +76,13 @@ class TestLittleMemory:
 
         assert_failed(run, "commands or results needs about 77MiB", "--memory")
         assert_succeeded(machine.run("head -n 10 items | swarm run -j1 true"))
+
+    def test_image_with_too_many_files_fails_with_the_limit(self, machine):
+        machine.timeout_seconds = 300
+        write_image(machine, directory_count=56_000, files_per_directory=1)
+        run = machine.run("swarm run --image oci:/srv/image true ::: 1")
+
+        assert_failed(run, "list of files exceeds 64MiB", "swarm start --memory")
 
 
 class TestMachineWith512Megabytes:
@@ -116,6 +137,11 @@ class TestMachineWith512Megabytes:
     @pytest.mark.trial
     def test_longest_list_of_a_job_file(self, machine):
         assert '"acknowledged":true' in self.post_job_file(machine, 1_290_000)
+
+    @pytest.mark.trial
+    def test_largest_image(self, machine):
+        write_image(machine, directory_count=30_000, files_per_directory=32)
+        machine.succeed("swarm run --image oci:/srv/image true ::: 1")
 
     @pytest.mark.trial
     def test_million_commands(self, machine):

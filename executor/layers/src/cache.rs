@@ -30,7 +30,7 @@ use crate::tree::MountPointKind;
 use crate::unpack::LayerUnpacker;
 
 /// Has a directory for each layer, named by its hash. The suffix is the version of their format.
-const LAYERS_DIRECTORY: &str = "unpacked-v1";
+const LAYERS_DIRECTORY: &str = "unpacked-v2";
 const SCRATCH_DIRECTORY: &str = "scratch";
 /// Maximum number of merged roots, unless more are in use. Each costs a link to every file.
 const MERGED_ROOTS_MAX: usize = 16;
@@ -43,6 +43,8 @@ pub struct LayerCacheOptions {
     pub directory: PathBuf,
     /// Beyond this size, unused layers and roots are evicted, least recently used first.
     pub bytes_max: u64,
+    /// The memory that the list of files may take while layers are merged.
+    pub memory_bytes_max: u64,
     /// Creates the empty reservation for one layer or merged root.
     pub new_quota: Box<dyn Fn() -> Box<dyn DiskQuota> + Send + Sync>,
 }
@@ -189,8 +191,8 @@ impl LayerCache {
     ///
     /// # Errors
     ///
-    /// Fails if a layer does not fit on those below it, or if the quota is exhausted even after
-    /// evicting everything unused. No partial root remains.
+    /// Fails if a layer does not fit on those below it, if the list of files does not fit in memory,
+    /// or if the quota is exhausted even after evicting everything unused. No partial root remains.
     pub fn merge(
         &self,
         layers: &[Arc<UnpackedLayer>],
@@ -208,7 +210,13 @@ impl LayerCache {
         let mut reservation = self.new_reservation();
         let directory = self.new_scratch_directory()?;
         let merging = self.merging.lock();
-        let merged = merge_into(directory.path(), layers, mount_points, &mut reservation);
+        let merged = merge_into(
+            directory.path(),
+            layers,
+            mount_points,
+            &mut reservation,
+            self.options.memory_bytes_max,
+        );
         drop(merging);
         if let Err(LayerMergeError::Damaged { layer, .. }) = &merged {
             self.discard_damaged(*layer, layers);

@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::io;
 
-use swarm_protocol::Hash;
 use swarm_protocol::workspace::{WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
+use swarm_protocol::{Hash, format_size};
 
 use crate::limits::{
     DIRECTORIES_MAX, ENTRIES_MAX, EXTENSION_BYTES_MAX, LAYER_BYTES_MAX, MERGE_STEPS_MAX,
@@ -46,6 +46,12 @@ pub enum LayerMergeError {
     /// The layer has been removed from the cache, and can be unpacked again.
     #[error("the unpacked copy of layer {layer} is damaged")]
     Damaged { layer: Hash, source: io::Error },
+    /// A node with more memory may be able to merge the layers.
+    #[error(
+        "the environment's list of files exceeds {}, which is the limit for this node's memory (swarm start --memory)",
+        format_size(*memory_bytes_max)
+    )]
+    Memory { memory_bytes_max: u64 },
     #[error("not enough disk space to merge the environment's layers")]
     Quota(#[source] Box<dyn Error + Send + Sync>),
     #[error("cannot merge the environment's layers")]
@@ -122,7 +128,7 @@ impl LayerMergeError {
         match self {
             Self::Invalid { source, .. } | Self::MountPoint { source, .. } => source.hint(),
             Self::Quota(_) => Some(DISK_SPACE_HINT.to_owned()),
-            Self::Damaged { .. } | Self::Io(_) => None,
+            Self::Damaged { .. } | Self::Memory { .. } | Self::Io(_) => None,
         }
     }
 }

@@ -19,7 +19,7 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use crate::cache::UnpackedLayer;
 use crate::error::{InvalidLayer, LayerMergeError};
-use crate::index::{ModificationTime, read_index};
+use crate::index::{IndexReader, ModificationTime};
 use crate::limits::LAYER_BYTES_MAX;
 use crate::quota::{BLOCK_BYTES, DiskReservation};
 use crate::tree::{DirectoryId, MergedTree, MountPointKind, TreeNode};
@@ -40,10 +40,11 @@ pub(crate) fn merge_into(
     layers: &[Arc<UnpackedLayer>],
     mount_points: &BTreeMap<WorkspacePath, MountPointKind>,
     reservation: &mut DiskReservation<'_>,
+    memory_bytes_max: u64,
 ) -> Result<(), LayerMergeError> {
     let mut tree = MergedTree::new();
     for (position, layer) in layers.iter().enumerate() {
-        apply_layer(&mut tree, position, layer)?;
+        apply_layer(&mut tree, position, layer, memory_bytes_max)?;
     }
     add_mount_points(&mut tree, mount_points)?;
     let mut writer = RootWriter {
@@ -59,15 +60,22 @@ fn apply_layer(
     tree: &mut MergedTree,
     layer_position: usize,
     layer: &UnpackedLayer,
+    memory_bytes_max: u64,
 ) -> Result<(), LayerMergeError> {
-    let index = read_index(layer.directory()).map_err(|error| read_error(layer.hash(), error))?;
-    for (position, entry) in index.into_iter().enumerate() {
+    let unreadable = |error| read_error(layer.hash(), error);
+    let mut index = IndexReader::open(layer.directory()).map_err(unreadable)?;
+    let mut position = 0;
+    while let Some(entry) = index.next_entry().map_err(unreadable)? {
         let applied = tree.apply(layer_position, position, &entry);
         applied.map_err(|source| LayerMergeError::Invalid {
             layer: layer.hash(),
             path: entry.0,
             source,
         })?;
+        if tree.memory_bytes() > memory_bytes_max {
+            return Err(LayerMergeError::Memory { memory_bytes_max });
+        }
+        position += 1;
     }
     Ok(())
 }
@@ -192,7 +200,7 @@ fn create_symlink(
 /// Distinguishes a layer whose files were deleted or overwritten from a transient failure.
 fn read_error(layer: Hash, source: io::Error) -> LayerMergeError {
     match source.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::InvalidData => {
+        io::ErrorKind::NotFound | io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
             LayerMergeError::Damaged { layer, source }
         }
         _ => LayerMergeError::Io(source),

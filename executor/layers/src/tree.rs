@@ -99,6 +99,13 @@ impl MergedTree {
         &self.directories[id.0]
     }
 
+    /// An upper bound for the memory that the tree takes, in bytes.
+    pub(crate) const fn memory_bytes(&self) -> u64 {
+        // Even one child takes a whole B-tree node.
+        const DIRECTORY_BYTES: u64 = 850;
+        self.budget.memory_bytes() + self.directories.len() as u64 * DIRECTORY_BYTES
+    }
+
     /// Applies the entry at `position` in the index of `layer`.
     pub(crate) fn apply(
         &mut self,

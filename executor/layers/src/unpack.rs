@@ -5,7 +5,7 @@
 //! - No stored file is setuid or setgid, and the node can read each of them.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use tar::EntryType;
 
 use crate::archive::{ArchiveEntry, ArchiveReadError, ArchiveReader};
 use crate::error::{InvalidLayer, LayerUnpackError};
-use crate::index::{INDEX_FILE, IndexEntry, IndexEntryKind, USAGE_FILE};
+use crate::index::{IndexEntry, IndexEntryKind, IndexWriter, USAGE_FILE};
 use crate::limits::{ENTRIES_MAX, NAME_BYTES_MAX, PATH_BYTES_TOTAL_MAX, PATH_DEPTH_MAX};
 use crate::quota::{BLOCK_BYTES, DiskReservation};
 
@@ -48,22 +48,29 @@ impl LayerUnpacker<'_, '_> {
         let mut reader = ArchiveReader::new(File::open(archive)?).map_err(unreadable)?;
         let mut buffer = vec![0; CHUNK_BYTES];
         let mut budget = EntryBudget::default();
-        let mut index = Vec::new();
+        let mut index = IndexWriter::create(self.directory)?;
+        let mut special_count = 0;
         while let Some(entry) = reader.next_entry().map_err(unreadable)? {
             let index_entry = validate(&entry).map_err(invalid)?;
             budget.add(index_entry.path_bytes()).map_err(invalid)?;
-            self.reserve(BLOCK_BYTES)?;
+            let encoded = codec::encode(&index_entry);
+            self.reserve(BLOCK_BYTES + (size_of::<u16>() + encoded.len()) as u64)?;
             if let IndexEntry(_, IndexEntryKind::File) = index_entry {
-                let mut file = File::create_new(self.directory.join(index.len().to_string()))?;
+                let mut file =
+                    File::create_new(self.directory.join(index.entry_count.to_string()))?;
                 self.copy_content(&mut reader, &mut buffer, &mut file)?;
                 set_metadata(&file, &entry)?;
             } else {
                 // A whiteout is a regular file, and may have content.
                 self.copy_content(&mut reader, &mut buffer, &mut io::sink())?;
             }
-            index.push(index_entry);
+            index.append(&encoded)?;
+            special_count += usize::from(matches!(index_entry.1, IndexEntryKind::Special));
         }
-        self.finish(&index)
+        if special_count > 0 {
+            tracing::info!(%layer, count = special_count, "skipped the devices and FIFOs of a layer");
+        }
+        self.finish(index)
     }
 
     fn copy_content(
@@ -91,16 +98,10 @@ impl LayerUnpacker<'_, '_> {
         }
     }
 
-    fn finish(mut self, index: &[IndexEntry]) -> Result<(), LayerUnpackError> {
-        let is_special = |entry: &&IndexEntry| matches!(entry.1, IndexEntryKind::Special);
-        let count = index.iter().filter(is_special).count();
-        if count > 0 {
-            tracing::info!(layer = %self.layer, count, "skipped the devices and FIFOs of a layer");
-        }
-        let encoded = codec::encode(&index);
-        // The directory and the usage file take a block each.
-        self.reserve((encoded.len() as u64).next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES)?;
-        File::create_new(self.directory.join(INDEX_FILE))?.write_all(&encoded)?;
+    fn finish(mut self, index: IndexWriter) -> Result<(), LayerUnpackError> {
+        // The directory, the usage file and the end of the index take a block each.
+        self.reserve(3 * BLOCK_BYTES)?;
+        index.finish()?;
         let usage = self.reservation.bytes.to_string();
         Ok(fs::write(self.directory.join(USAGE_FILE), usage)?)
     }
@@ -121,6 +122,13 @@ impl EntryBudget {
             return Err(InvalidLayer::TooManyEntries);
         }
         self.add_bytes(path_bytes)
+    }
+
+    /// An upper bound for the memory that a tree needs for these entries, without their directories.
+    pub(crate) const fn memory_bytes(&self) -> u64 {
+        // An entry takes 64 bytes in a B-tree node that may be half empty, and an allocation.
+        const ENTRY_BYTES: usize = 160;
+        (self.entries * ENTRY_BYTES + self.path_bytes) as u64
     }
 
     /// Counts more bytes for an entry that has been added.

@@ -49,6 +49,7 @@ pub fn unpack_and_merge(input: &[u8]) {
     let cache = LayerCache::open(LayerCacheOptions {
         directory: directory.path().join("cache"),
         bytes_max: u64::MAX,
+        memory_bytes_max: u64::MAX,
         new_quota: Box::new(|| Box::new(FixedQuota)),
     });
     let cache = cache.unwrap();

@@ -1,6 +1,7 @@
 //! Eviction, restarts and concurrent calls.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Barrier};
@@ -104,11 +105,13 @@ fn restart_with_less_space_keeps_the_most_recently_used_layers() {
 
 #[test]
 fn damaged_layer_is_reported_and_can_be_unpacked_again() {
-    for lost_file in ["0", "index"] {
+    let remove: fn(&Path) = |path| fs::remove_file(path).unwrap();
+    let truncate: fn(&Path) = |path| fs::write(path, "").unwrap();
+    for (file, damage) in [("0", remove), ("index", remove), ("index", truncate)] {
         let cache = TestCache::new();
         let hash = cache.unpack(&package("a").tar()).unwrap().hash();
-        let lost_file = format!("cache/unpacked-v1/{}/{lost_file}", hash.to_hex());
-        fs::remove_file(cache.directory.path().join(lost_file)).unwrap();
+        let file = format!("cache/unpacked-v2/{}/{file}", hash.to_hex());
+        damage(&cache.directory.path().join(file));
         let result = cache.merge(&[package("a")]);
         assert!(matches!(result, Err(LayerMergeError::Damaged { .. })));
         cache.assert_empty();

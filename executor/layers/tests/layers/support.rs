@@ -141,6 +141,7 @@ impl TestCache {
         let cache = LayerCache::open(LayerCacheOptions {
             directory: directory.path().join("cache"),
             bytes_max,
+            memory_bytes_max: u64::MAX,
             new_quota: Box::new(move || {
                 let disk = Arc::clone(&quota_disk);
                 disk.reservations.fetch_add(1, SeqCst);

@@ -61,7 +61,7 @@ use swarm_protocol::{
 };
 use swarm_store::BlobStore;
 
-use crate::blobs::{BlobFetcher, BlobSources, BlobUnavailable};
+use crate::blobs::{BlobFetcher, BlobSources, BlobUnavailable, ListMemoryLimit};
 use crate::core::commands::{ProtocolCoreCommandError, ProtocolCoreHandle};
 use crate::worker_pools::WorkerPoolRenewals;
 
@@ -311,6 +311,7 @@ impl TaskRunner {
         let layers = LayerCache::open(LayerCacheOptions {
             directory: options.layer_cache.clone(),
             bytes_max: options.layer_cache_bytes,
+            memory_bytes_max: ListMemoryLimit::for_stages(memory_bytes).memory_bytes(),
             new_quota: Box::new(move || Box::new(LayerDiskQuota::new(quota_blobs.clone()))),
         });
         let layers = layers.map_err(|source| TaskRunnerStartError::Cache {
