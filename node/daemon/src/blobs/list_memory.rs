@@ -9,8 +9,8 @@ const MEMORY_PER_ENCODED_BYTE: u64 = 8;
 /// How many lists of about one size a user's request holds at once. Reuse and retry have the items,
 /// the commands and the results of two jobs.
 const LISTS_PER_REQUEST: u64 = 4;
-/// How many tasks may have lists of files of the largest size at once.
-const CONCURRENT_FILE_LISTS: u64 = 4;
+/// The memory is divided among the lists of files of at least this many tasks.
+const CONCURRENT_FILE_LISTS_MIN: u64 = 4;
 /// A node decodes this much however little memory it offers to tasks.
 const ALWAYS_DECODED_BYTES_MAX: u64 = 8 << 20;
 
@@ -57,10 +57,11 @@ impl ListMemoryLimit {
         self.offered_bytes.max(always_allowed)
     }
 
-    /// The limit for the files that one task uses or writes.
-    pub(crate) fn file_list_limit(self) -> FileListLimit {
-        let bytes_max = self.offered_bytes / (MEMORY_PER_ENCODED_BYTE * CONCURRENT_FILE_LISTS);
-        FileListLimit::new(bytes_max.max(ALWAYS_DECODED_BYTES_MAX))
+    /// The limit for the files that one task uses or writes, on a node with this many slots.
+    pub(crate) fn file_list_limit(self, slots: usize) -> FileListLimit {
+        let bytes_min = ALWAYS_DECODED_BYTES_MAX * CONCURRENT_FILE_LISTS_MIN;
+        let total_bytes = (self.offered_bytes / MEMORY_PER_ENCODED_BYTE).max(bytes_min);
+        FileListLimit::new(total_bytes / CONCURRENT_FILE_LISTS_MIN.max(slots as u64))
     }
 
     /// Checks a list of paths, hashes or commands.
@@ -84,6 +85,15 @@ impl ListMemoryLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slots_share_the_memory_for_lists_of_files() {
+        let limit = |bytes, slots| ListMemoryLimit::for_stages(bytes).file_list_limit(slots);
+        assert_eq!(limit(1 << 30, 1), FileListLimit::new(32 << 20));
+        assert_eq!(limit(1 << 30, 16), FileListLimit::new(8 << 20));
+        assert_eq!(limit(0, 4), FileListLimit::new(8 << 20));
+        assert_eq!(limit(0, 16), FileListLimit::new(2 << 20));
+    }
 
     #[test]
     fn limit_grows_with_the_memory_and_has_a_minimum() {

@@ -162,7 +162,10 @@ impl StagePreparer {
             Some(program) => Ok(program
                 .with_shared_dirs(shared_dirs)
                 .with_tracing(process.trace)
-                .with_file_list_limit(self.list_memory_limit().file_list_limit())
+                .with_file_list_limit(
+                    self.list_memory_limit()
+                        .file_list_limit(self.capacity.slots),
+                )
                 .with_offline(process.offline)
                 .with_priority(self.priority)),
             None => Err(self.report_missing_program(name).await),

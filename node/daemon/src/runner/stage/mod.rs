@@ -411,7 +411,9 @@ impl StagePreparer {
             blobs: self.blobs.clone(),
             guard: guard.clone(),
             in_dir: self.in_dir.clone(),
-            file_list_limit: self.list_memory_limit().file_list_limit(),
+            file_list_limit: self
+                .list_memory_limit()
+                .file_list_limit(self.capacity.slots),
             node_name: Arc::clone(&self.node_name),
         }))
     }
