@@ -80,7 +80,7 @@ class TestLittleMemory:
     def test_image_with_too_many_files_fails_with_the_limit(self, machine):
         machine.timeout_seconds = 300
         write_image(machine, directory_count=56_000, files_per_directory=1)
-        run = machine.run("swarm run --image oci:/srv/image true ::: 1")
+        run = machine.run("swarm run --image /srv/image true ::: 1")
 
         assert_failed(run, "list of files exceeds 64MiB", "swarm start --memory")
 
@@ -141,7 +141,7 @@ class TestMachineWith512Megabytes:
     @pytest.mark.trial
     def test_largest_image(self, machine):
         write_image(machine, directory_count=30_000, files_per_directory=32)
-        machine.succeed("swarm run --image oci:/srv/image true ::: 1")
+        machine.succeed("swarm run --image /srv/image true ::: 1")
 
     @pytest.mark.trial
     def test_million_commands(self, machine):

@@ -93,6 +93,13 @@ impl ScriptedFaultSimulation {
         self
     }
 
+    /// Makes every one-way trip between nodes, and every sync, take exactly this long from now on.
+    pub fn fix_latencies(&mut self, trip: Duration, sync: Duration) {
+        let trip_us = trip.as_micros() as u64;
+        self.world.network.latency_us = (trip_us, trip_us);
+        self.world.fixed_sync_latency = Some(sync);
+    }
+
     /// Submits a single-stage job to a node and waits until it is acknowledged.
     ///
     /// # Panics

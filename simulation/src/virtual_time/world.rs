@@ -228,6 +228,8 @@ pub(crate) struct SimWorld {
     pub(crate) gaps: Option<NodeOutageSchedule>,
     /// How long the nodes count the copies of a silent node.
     pub(crate) repair_delay: Duration,
+    /// Set by a scripted scenario in which every sync takes the same time.
+    pub(crate) fixed_sync_latency: Option<Duration>,
     pub(crate) steps: u64,
     pub(crate) timing_rng: Rng,
     pub(crate) faults: EnabledFaults,
@@ -346,6 +348,7 @@ impl SimWorld {
             pending_crash: None,
             gaps: None,
             repair_delay: repair_delay(seed),
+            fixed_sync_latency: None,
             steps: 0,
             timing_rng: random::fork(seed, "timing"),
             faults,

@@ -321,3 +321,32 @@ fn short_job_usually_waits_for_at_most_one_task_of_long_job() {
         "{elapsed:?}"
     );
 }
+
+/// In virtual time, the duration of a job tells how many trips or syncs it has waited for in series.
+/// The daemon adds the syncs of blobs, which `test_chained_calls.py` counts.
+#[test]
+fn small_job_waits_for_few_trips_and_syncs() {
+    const STEP: Duration = Duration::from_millis(100);
+    const NEGLIGIBLE: Duration = Duration::from_micros(10);
+    const TRIPS_MAX: u128 = 8;
+    const SYNCS_MAX: u128 = 4;
+
+    let median_steps = |trip, sync| {
+        let mut swarm = ScriptedFaultSimulation::from_seed(1)
+            .with_nodes(3)
+            .started();
+        swarm.fix_latencies(trip, sync);
+        let mut steps = Vec::new();
+        for _ in 0..15 {
+            let elapsed = swarm.measure_job_time(0, 1, SimTaskScript::running_for(NEGLIGIBLE));
+            steps.push(elapsed.as_millis() / STEP.as_millis());
+            swarm.advance(secs(1));
+        }
+        steps.sort_unstable();
+        steps[steps.len() / 2]
+    };
+    let trips = median_steps(STEP, NEGLIGIBLE);
+    let syncs = median_steps(NEGLIGIBLE, STEP);
+    assert!((2..=TRIPS_MAX).contains(&trips), "{trips} trips");
+    assert!((1..=SYNCS_MAX).contains(&syncs), "{syncs} syncs");
+}

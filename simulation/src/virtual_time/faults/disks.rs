@@ -45,6 +45,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 impl SimWorld {
     /// Draws the latency of a disk sync that starts now.
     pub(crate) fn draw_sync_latency(&mut self) -> Duration {
+        if let Some(latency) = self.fixed_sync_latency {
+            return latency;
+        }
         if !self.faults.is_enabled(FaultKind::SlowSync)
             || !random::chance(self.fault_rng(FaultKind::SlowSync), SLOW_SYNCS_PER_MILLE)
         {
