@@ -7,6 +7,7 @@ from tests.harness.prerequisites import require_installed, run_check
 
 
 @pytest.mark.usefixtures("account")
+@pytest.mark.full
 def test_demo(swarm_binary, tmp_path):
     require_installed("demo", ["cc"])
     run_check(REPOSITORY / "examples/demo.sh", swarm_binary, cwd=tmp_path)

@@ -53,6 +53,7 @@ def test_recursion_needs_only_one_slot(cluster, example, n):
 
 
 @pytest.mark.parametrize("node_count", [5])
+@pytest.mark.full
 def test_job_survives_its_caller_and_two_nodes(cluster, example, n):
     with start_caller(cluster, [*example, str(n)]) as caller:
         job = caller.stdout.readline().removeprefix("job ").strip()

@@ -22,6 +22,7 @@ read -r colour < "/usr/share/${kind}s/default" && echo "$1 is $colour"
 
 
 class TestNodesLeftOut:
+    @pytest.mark.full
     def test_run_and_explain_name_them(self, machine, machines):
         gate = Gate()
         run = machine.start(
@@ -68,11 +69,13 @@ class TestIncompleteEnvironment:
 
         assert_failed(run, "--with shout")
 
+    @pytest.mark.full
     def test_with_adds_the_missing_program(self, machine, machines):
         machine.write({"announce": ANNOUNCE})
 
         assert_prints_everywhere(machines, "--with shout ./announce a", "A\n")
 
+    @pytest.mark.full
     def test_task_that_misses_a_program_is_retried_where_it_is_installed(
         self, machine, machines
     ):

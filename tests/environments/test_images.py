@@ -6,6 +6,8 @@ import pathlib
 import subprocess
 import tarfile
 
+import pytest
+
 from tests.environments.support import assert_prints_everywhere, require_programs
 from tests.harness.fixture import HOME
 from tests.harness.machine import assert_failed
@@ -23,6 +25,7 @@ VARIABLES = ("PATH=/opt/sim:/bin", "MODEL=ocean")
 
 
 class TestImages:
+    @pytest.mark.full
     def test_index_in_a_registry_needs_a_login_and_runs_everywhere(
         self, machine, machines, request
     ):

@@ -15,6 +15,7 @@ JOB_BYTES_MAX = 64 << 10
 
 
 class TestShippedPrograms:
+    @pytest.mark.full
     def test_program_that_one_machine_has_keeps_all_busy(self, machine, machines):
         gate = Gate()
         run = machine.start(f"swarm run -k '{gate}; render {{}}' ::: a b c")
@@ -149,6 +150,7 @@ class TestStoredLayers:
 
         assert machine.succeed(line).stdout == before
 
+    @pytest.mark.full
     def test_detached_job_finishes_without_the_submitter(
         self, machine, machines, cluster, request
     ):

@@ -14,6 +14,18 @@ from tests.hosts.network import EQUAL_SPEED, PASSWORD, wait_until
 INSTALLED = f"{HOME}/.local/lib/swarm"
 
 
+def test_host_is_added_and_removed(network, laptop):
+    host = network.add("a")
+
+    added = laptop.succeed(f"swarm add a -- {EQUAL_SPEED}")
+    assert outcomes(added) == {"a": "added"}
+    assert run_on(laptop, "a") == "1\n"
+
+    laptop.succeed("swarm remove a --uninstall")
+    assert_has_no_swarm(host)
+
+
+@pytest.mark.full
 def test_hosts_with_only_sshd_run_commands(network, laptop, subtests):
     a, b = network.add("a"), network.add("b")
     c = network.add("c", accepts_only_ssh_from=b)

@@ -101,7 +101,11 @@ def assert_raised(command, *phrases):
 
 
 @pytest.mark.parametrize(
-    "calls", ["swarm.map(total, range(5))", "swarm.Executor().map(total, range(5))"]
+    "calls",
+    [
+        "swarm.map(total, range(5))",
+        pytest.param("swarm.Executor().map(total, range(5))", marks=pytest.mark.full),
+    ],
 )
 def test_ignored_directory_is_sent_when_a_helper_module_lists_it(calls, workstations):
     main = f"import swarm\nfrom helper import total\nprint(*{calls})\n"
@@ -124,8 +128,11 @@ def test_ignored_directory_of_200_megabytes_needs_no_option(workstations):
 
 @pytest.mark.parametrize(
     "main",
-    [CACHED_IN_MEMORY, CACHED_LISTING, CACHED_IN_A_FILE],
-    ids=["memory", "listing", "file"],
+    [
+        pytest.param(CACHED_IN_MEMORY, id="memory"),
+        pytest.param(CACHED_LISTING, id="listing", marks=pytest.mark.full),
+        pytest.param(CACHED_IN_A_FILE, id="file", marks=pytest.mark.full),
+    ],
 )
 def test_next_map_does_not_get_a_cached_file_that_has_changed(main, workstations):
     with workstations.create() as workstation:

@@ -45,6 +45,7 @@ def test_output_arrives_before_the_result(capsys: pytest.CaptureFixture[str]) ->
         assert capsys.readouterr() == ("long " * 1000 + "\n", "from native code\n")
 
 
+@pytest.mark.full
 def test_warnings_follow_the_callers_filters() -> None:
     def fit(_: int) -> None:
         warnings.warn("did not converge", numpy.exceptions.RankWarning, stacklevel=1)

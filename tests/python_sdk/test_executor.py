@@ -123,6 +123,7 @@ def test_long_iterator_is_read_lazily_but_completely(
     assert list(results) == list(range(20))
 
 
+@pytest.mark.full
 def test_joblib_backend_runs_calls() -> None:
     with joblib.parallel_config("swarm", n_jobs=-1):
         assert joblib.effective_n_jobs(-1) >= 2

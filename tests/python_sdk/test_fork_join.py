@@ -10,6 +10,7 @@ import pytest
 import swarm
 
 
+@pytest.mark.full
 def test_recursion_deeper_than_the_slots_keeps_the_order() -> None:
     def numbers(start: int, stop: int) -> list[int]:
         if stop - start < 2:
@@ -60,6 +61,7 @@ def test_replay_that_differs_fails_even_if_the_parent_catches_the_error() -> Non
         swarm.gather(swarm.call(parent))
 
 
+@pytest.mark.full
 def test_sets_closures_and_local_classes_replay_on_any_worker() -> None:
     def parent(text: str) -> list[int]:
         @dataclasses.dataclass
@@ -77,6 +79,7 @@ def test_sets_closures_and_local_classes_replay_on_any_worker() -> None:
     assert list(swarm.map(parent, texts, dynamic=True)) == [[0, 1, 2, 3, 4]] * 6
 
 
+@pytest.mark.full
 def test_large_arguments_survive_the_replay_and_are_not_copied_for_children() -> None:
     def parent(array: Any, parts: int) -> int:
         def total(values: Any, part: int) -> int:

@@ -41,6 +41,7 @@ def run(script: str, directory: Path, explanation: str) -> Any:
     return json.loads(finished.stdout)
 
 
+@pytest.mark.full
 def test_only_calls_with_changed_code_or_files_run_again(tmp_path: Path) -> None:
     (tmp_path / "in").mkdir()
     (tmp_path / "header").write_text("> ")

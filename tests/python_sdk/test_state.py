@@ -94,6 +94,7 @@ def test_returned_instance_does_not_modify_the_local_class(
     assert script_result(script, tmp_path) == [[1, 1, True], [5, 5, True], [1, 1, True]]
 
 
+@pytest.mark.full
 def test_script_runs_and_executors_do_not_share_worker_state(tmp_path: Path) -> None:
     (tmp_path / "reader.py").write_text(
         "import functools\n@functools.cache\ndef remember(_): return []"

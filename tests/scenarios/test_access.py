@@ -391,6 +391,7 @@ class TestReuse:
         run = machine.succeed(line)
         assert (run.stdout, "(flag)" in run.stderr) == ("flag\n1\n", True)
 
+    @pytest.mark.full
     def test_results_are_found_behind_many_other_jobs(self, machine):
         for number in range(10):
             machine.succeed(f"swarm run --reuse --name many echo ::: {number}")

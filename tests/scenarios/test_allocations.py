@@ -77,6 +77,7 @@ class TestLostPermanentNodes:
 class TestSignalToEveryProcess:
     nodes = (NodeOptions("node1", slots=0), NodeOptions("worker", is_temporary=True))
 
+    @pytest.mark.full
     def test_task_that_traps_it_runs_again(self, machine, cluster):
         gate = Gate()
         script = (

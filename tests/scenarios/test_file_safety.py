@@ -365,6 +365,7 @@ class TestLaterRuns:
         machine.succeed(f"{line} --env BACKUP_PASSWORD ./seal ::: a")
         assert machine.read("a") == "x\n"
 
+    @pytest.mark.full
     def test_progress_reaches_only_a_terminal(self, machine):
         machine.succeed("truncate -s 101MB large")
         assert machine.succeed("swarm run wc -c ::: large").stderr == ""

@@ -14,6 +14,7 @@ IDLE_WORKSPACES = max(SLOTS_PER_NODE, 8)
 
 
 class TestPlacement:
+    @pytest.mark.full
     def test_line_that_no_node_can_run_leaves_no_job_waiting(
         self, machine, cluster, subtests
     ):

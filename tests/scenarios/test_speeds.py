@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.harness.cluster import NodeOptions
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_succeeded
@@ -47,6 +49,7 @@ class TestLittleMemory:
         run.wait_until("all tasks start", lambda: len(gate.waiting()) == 4)
         assert_succeeded(gate.open_for(run))
 
+    @pytest.mark.full
     def test_task_may_use_more_than_its_share(self, machine):
         allocate = "head -c 200M /dev/zero | tail -c 200M | wc -c; sleep 1; : {}"
         run = machine.succeed(f"swarm run '{allocate}' ::: a b c d")

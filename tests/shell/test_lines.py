@@ -107,6 +107,7 @@ def test_line(case, oracle, request):
         assert judgement.verdict is case.expected
 
 
+@pytest.mark.full
 def test_line_is_undone(case, oracle):
     assert_undone(oracle, case)
 
