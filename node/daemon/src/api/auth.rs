@@ -11,7 +11,7 @@
 //! open.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
@@ -21,7 +21,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use swarm_api::{ApiError, ErrorCode};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use super::assets::serve_asset;
 use super::listener::{HTTP_LIMITS, HttpConnection, serve};
@@ -75,9 +75,16 @@ pub struct HttpBindError {
 #[derive(Clone)]
 pub(super) struct AuthenticatedHttpListener {
     /// Shared so that the port stays bound if the serving task fails.
-    listener: Arc<std::net::TcpListener>,
-    address: SocketAddr,
+    port: Arc<BoundHttpPort>,
     auth: HttpAuthMiddlewareState,
+}
+
+/// A listener, with the sockets that keep other users from posing as it.
+struct BoundHttpPort {
+    listener: std::net::TcpListener,
+    address: SocketAddr,
+    /// See [`reserve_other_loopback`].
+    _other_loopback: Option<TcpSocket>,
 }
 
 impl AuthenticatedHttpListener {
@@ -88,10 +95,11 @@ impl AuthenticatedHttpListener {
         previous_port: Option<u16>,
         tokens: TokenStore,
     ) -> Result<Self, HttpBindError> {
-        let (listener, address) = match options.listen {
+        let port = match options.listen {
             Some(address) => bind(address).await?,
             None => bind_first_free(previous_port).await?,
         };
+        let address = port.address;
         if let Some(previous_port) = previous_port
             .filter(|previous_port| options.listen.is_none() && *previous_port != address.port())
         {
@@ -104,8 +112,7 @@ impl AuthenticatedHttpListener {
             );
         }
         Ok(Self {
-            listener: Arc::new(listener),
-            address,
+            port: Arc::new(port),
             auth: HttpAuthMiddlewareState {
                 tokens,
                 hosts: options.hosts,
@@ -114,12 +121,12 @@ impl AuthenticatedHttpListener {
     }
 
     pub(super) fn port(&self) -> u16 {
-        self.address.port()
+        self.port.address.port()
     }
 
     /// Returns the dashboard's URL for a browser on this machine.
     pub(super) fn dashboard_url(&self) -> String {
-        let ip = self.address.ip();
+        let ip = self.port.address.ip();
         let ip = if ip.is_unspecified() {
             Ipv4Addr::LOCALHOST.into()
         } else {
@@ -135,7 +142,7 @@ impl AuthenticatedHttpListener {
         api: Router,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
-        let listener = TcpListener::from_std(self.listener.try_clone()?)?;
+        let listener = TcpListener::from_std(self.port.listener.try_clone()?)?;
         let auth = middleware::from_fn_with_state(self.auth.clone(), auth_middleware);
         serve(
             listener,
@@ -148,9 +155,7 @@ impl AuthenticatedHttpListener {
     }
 }
 
-async fn bind_first_free(
-    previous_port: Option<u16>,
-) -> Result<(std::net::TcpListener, SocketAddr), HttpBindError> {
+async fn bind_first_free(previous_port: Option<u16>) -> Result<BoundHttpPort, HttpBindError> {
     let loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     for port in previous_port
         .into_iter()
@@ -178,15 +183,53 @@ async fn warn_previous_port_in_use(previous_port: u16, port: u16) {
     );
 }
 
-async fn bind(address: SocketAddr) -> Result<(std::net::TcpListener, SocketAddr), HttpBindError> {
-    let listening = async {
-        let listener = TcpListener::bind(address).await?;
-        let bound = listener.local_addr()?;
-        Ok((listener.into_std()?, bound))
+async fn bind(address: SocketAddr) -> Result<BoundHttpPort, HttpBindError> {
+    let bind_once = async || {
+        let listener = TcpListener::bind(address)
+            .await
+            .and_then(TcpListener::into_std);
+        let failed = |source| HttpBindError { address, source };
+        let listener = listener.map_err(failed)?;
+        let address = listener.local_addr().map_err(failed)?;
+        Ok(BoundHttpPort {
+            listener,
+            address,
+            _other_loopback: reserve_other_loopback(address)?,
+        })
     };
-    listening
-        .await
-        .map_err(|source| HttpBindError { address, source })
+    // The kernel chooses a port that is free for one address family only.
+    if address.port() == 0 {
+        for _ in 0..PORT_ATTEMPTS_MAX {
+            if let Ok(port) = bind_once().await {
+                return Ok(port);
+            }
+        }
+    }
+    bind_once().await
+}
+
+/// Binds the same port on the loopback address of the other address family, without listening.
+///
+/// `localhost` stands for both addresses, and `ssh -L` and browsers try them in turn. Another user
+/// who listened on the first would receive the tokens.
+fn reserve_other_loopback(bound: SocketAddr) -> Result<Option<TcpSocket>, HttpBindError> {
+    let (socket, other): (_, IpAddr) = match bound.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() || ip == Ipv4Addr::LOCALHOST => {
+            (TcpSocket::new_v6(), Ipv6Addr::LOCALHOST.into())
+        }
+        IpAddr::V6(ip) if ip.is_loopback() => (TcpSocket::new_v4(), Ipv4Addr::LOCALHOST.into()),
+        _ => return Ok(None),
+    };
+    let address = SocketAddr::new(other, bound.port());
+    // Without `SO_REUSEADDR`, which would let another socket bind the address too.
+    match socket.and_then(|socket| socket.bind(address).map(|()| socket)) {
+        Ok(socket) => Ok(Some(socket)),
+        Err(source) if source.kind() == io::ErrorKind::AddrInUse => {
+            Err(HttpBindError { address, source })
+        }
+        // The machine lacks that address family.
+        Err(_) => Ok(None),
+    }
 }
 
 /// Marks a request that was addressed to another loopback port, as through an SSH tunnel.
@@ -438,6 +481,21 @@ mod tests {
         HttpAuthMiddlewareState {
             tokens: TokenStore::open(data.path()).unwrap(),
             hosts: vec!["swarm.example".into()],
+        }
+    }
+
+    #[tokio::test]
+    async fn port_belongs_to_the_node_under_both_addresses_of_localhost() {
+        let Ok(squatter) = std::net::TcpListener::bind("[::1]:0") else {
+            return swarm_test_support::skip("this machine has no IPv6");
+        };
+        let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let taken = squatter.local_addr().unwrap().port();
+        assert!(bind(loopback(taken)).await.is_err());
+
+        let bound = bind(loopback(0)).await.unwrap();
+        for address in [Ipv6Addr::LOCALHOST, Ipv6Addr::UNSPECIFIED] {
+            assert!(std::net::TcpListener::bind((address, bound.address.port())).is_err());
         }
     }
 
