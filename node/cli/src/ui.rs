@@ -36,6 +36,8 @@ pub(super) async fn ui(client: &SwarmClient, args: &args::UiArgs) -> Result<(), 
         ttl_ms,
         once: true,
         user: Some(browser_uid()),
+        // A printed URL is in no process list, and may be meant for another machine.
+        local_only: !args.print,
         read_only: false,
     };
     let token = client.new_token(&request).await?.token;

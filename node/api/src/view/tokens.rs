@@ -52,7 +52,11 @@ pub struct CreateApiTokenRequest {
     #[serde(default)]
     pub once: bool,
     /// The uid of the only user on the node's machine who may exchange the token. By default, any
-    /// user may. Ignored behind a proxy (`--http-host`) and for clients on other machines.
+    /// user may. Unless `local_only` is set, this is ignored behind a proxy (`--http-host`) and for
+    /// clients on other machines.
     #[serde(default)]
     pub user: Option<u32>,
+    /// Whether only `user` may exchange the token, and only on the node's machine.
+    #[serde(default)]
+    pub local_only: bool,
 }

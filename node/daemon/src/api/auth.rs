@@ -314,8 +314,8 @@ impl HttpAuthMiddlewareState {
     }
 
     /// Returns whether the local Unix user behind the connection may use `token`. A one-time token
-    /// is bound to one user, because it is part of a URL that all local users can see. The check is
-    /// skipped behind a proxy, where all clients appear as one user.
+    /// is bound to one user, because it is part of a URL that all local users can see. Unless it is
+    /// for this machine only, the check is skipped behind a proxy, where all clients appear as one user.
     async fn user_may_use_token(
         &self,
         token: &ApiTokenRecord,
@@ -324,14 +324,16 @@ impl HttpAuthMiddlewareState {
         let (Some(allowed_uid), Some(local), true) = (
             token.user,
             connection.local_addr,
-            token.once && self.hosts.is_empty(),
+            token.once && (token.local_only || self.hosts.is_empty()),
         ) else {
             return true;
         };
         let peer = connection.peer_addr;
-        blocking(move || socket_owner::peer_uid(local, peer))
-            .await
-            .is_none_or(|user| user == allowed_uid)
+        match blocking(move || socket_owner::peer_uid(local, peer)).await {
+            Some(user) => user == allowed_uid,
+            // The peer is on another machine, or this system does not reveal its user.
+            None => !token.local_only || peer.ip().to_canonical() == local.ip().to_canonical(),
+        }
     }
 
     /// Handles the routes that need no token. Returns `None` for all others.
@@ -487,7 +489,7 @@ mod tests {
     #[tokio::test]
     async fn port_belongs_to_the_node_under_both_addresses_of_localhost() {
         let Ok(squatter) = std::net::TcpListener::bind("[::1]:0") else {
-            return swarm_test_support::skip("this machine has no IPv6");
+            return swarm_test_support::skip_unsupported("this machine has no IPv6");
         };
         let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let taken = squatter.local_addr().unwrap().port();
@@ -496,6 +498,30 @@ mod tests {
         let bound = bind(loopback(0)).await.unwrap();
         for address in [Ipv6Addr::LOCALHOST, Ipv6Addr::UNSPECIFIED] {
             assert!(std::net::TcpListener::bind((address, bound.address.port())).is_err());
+        }
+    }
+
+    #[tokio::test]
+    async fn link_for_the_local_browser_is_refused_from_another_machine() {
+        let data = tempfile::tempdir().unwrap();
+        let auth = HttpAuthMiddlewareState {
+            tokens: TokenStore::open(data.path()).unwrap(),
+            hosts: Vec::new(),
+        };
+        let remote = HttpConnection::new(
+            "192.0.2.1:7920".parse().ok(),
+            "192.0.2.2:40000".parse().unwrap(),
+        );
+        for local_only in [false, true] {
+            let request = swarm_api::view::CreateApiTokenRequest {
+                once: true,
+                user: Some(1000),
+                local_only,
+                ..Default::default()
+            };
+            let link = auth.tokens.create(request, None).unwrap();
+            let token = auth.tokens.find(&link.token).unwrap();
+            assert_eq!(auth.user_may_use_token(&token, &remote).await, !local_only);
         }
     }
 

@@ -63,6 +63,15 @@ pub(super) struct HttpConnection {
 }
 
 impl HttpConnection {
+    /// Describes a connection that has not presented a token yet.
+    pub(super) fn new(local_addr: Option<SocketAddr>, peer_addr: SocketAddr) -> Self {
+        Self {
+            local_addr,
+            peer_addr,
+            is_authenticated: Arc::default(),
+        }
+    }
+
     /// Marks the connection as authenticated, which exempts it from eviction.
     pub(super) fn mark_authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);
@@ -90,7 +99,7 @@ pub(super) async fn serve(
                     let Some((oldest, _)) = unauthenticated.pop_front() else { continue };
                     oldest.abort();
                 }
-                let info = HttpConnection { local_addr: stream.local_addr().ok(), peer_addr, is_authenticated: Arc::default() };
+                let info = HttpConnection::new(stream.local_addr().ok(), peer_addr);
                 let is_authenticated = Arc::clone(&info.is_authenticated);
                 let serving = serve_connection(stream, api.clone(), info, limits, stopping.subscribe());
                 unauthenticated.push_back((connections.spawn(serving), is_authenticated));

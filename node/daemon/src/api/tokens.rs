@@ -91,6 +91,9 @@ pub(super) struct ApiTokenRecord {
     /// The uid of the only local user who may exchange the token.
     #[serde(default)]
     pub(super) user: Option<u32>,
+    /// Whether that also rules out proxies and other machines.
+    #[serde(default)]
+    pub(super) local_only: bool,
     /// Whether the token was exchanged through a forwarded port.
     #[serde(default)]
     is_forwarded: bool,
@@ -187,7 +190,7 @@ impl TokenStore {
     }
 
     /// Creates a token and returns the only plaintext copy of its secret. Performs blocking I/O.
-    fn create(
+    pub(super) fn create(
         &self,
         request: CreateApiTokenRequest,
         expires_unix_ms: Option<u64>,
@@ -206,6 +209,7 @@ impl TokenStore {
             expires_unix_ms,
             once: request.once,
             user: request.user,
+            local_only: request.local_only,
             is_forwarded: false,
         };
         let item = token.to_item();
