@@ -180,6 +180,11 @@ impl<'a> JobBlobLoader<'a> {
         &self.base
     }
 
+    /// Whether the job came through the API, and is not a file of the user's.
+    pub(super) const fn is_confined(&self) -> bool {
+        self.confined
+    }
+
     pub(super) fn submitter(&self) -> Option<&'a dyn SubmitterResolver> {
         self.submitter
     }

@@ -256,6 +256,12 @@ fn resolve_program(
                 .parse::<ExecutableName>()
                 .map_err(|error| name.error(error.to_string()))?;
             let parse_proof = |path: &Located<String>| {
+                // A job file, which may come from a cloned repository, must stay in its sandbox.
+                if !blobs.is_confined() {
+                    return Err(
+                        path.error("a job file cannot run in place; use `swarm run --in-place`")
+                    );
+                }
                 InPlaceProof::try_from(path.value.clone()).map_err(|it| path.error(it.to_string()))
             };
             let in_place = task.in_place.as_ref().map(parse_proof).transpose()?;

@@ -464,3 +464,10 @@ fn files_in_shared_directories_are_not_uploaded() {
         [format!("{nas}/a.mov"), format!("{nas}/b.mov")]
     );
 }
+
+#[test]
+fn job_file_cannot_leave_its_sandbox() {
+    let job = "name = 'a'\n[task.a]\ncommand = ['true']\nin_place = '/home/a/.swarm-in-place-1'\n";
+    let error = parse_job(job, Path::new("."), "job.toml").unwrap_err();
+    assert!(error.to_string().contains("cannot run in place"), "{error}");
+}
