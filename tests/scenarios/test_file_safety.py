@@ -253,6 +253,15 @@ class TestLaterRuns:
         run = machine.run("swarm run --once tool/bin/python3.11")
         assert "private" not in run.stdout and "not shipped" in run.stderr, str(run)
 
+    @pytest.mark.parametrize("name", ["::::", "::::+"])
+    def test_cloned_file_name_does_not_redirect_a_wildcard(self, machine, name):
+        machine.write(
+            {"../diary": "private\n", "1": "", name: "", "list": "../diary\n"}
+        )
+
+        run = machine.run("LC_ALL=C; swarm run cat ::: *")
+        assert_failed(run, "also the name of a file")
+
     def test_job_log_is_not_created_through_a_link(self, machine):
         machine.succeed("ln -s ~/.bash_aliases log")
 

@@ -61,13 +61,17 @@ pub fn input_files(args: &ParallelArgs, words: &[OsString]) -> Result<Vec<PathBu
     Ok(files.collect())
 }
 
+/// Whether a word starts an input source.
+pub fn is_separator(word: &[u8]) -> bool {
+    matches!(word, b":::" | b":::+" | b"::::" | b"::::+")
+}
+
 /// Separates the words of the command from the input sources, of which those of `-a` come first.
 pub(crate) fn split_sources<'a>(
     args: &'a ParallelArgs,
     words: &'a [&'a [u8]],
 ) -> Result<(&'a [&'a [u8]], Vec<InputSource<'a>>), ExpandError> {
-    let is_separator = |word: &&[u8]| matches!(*word, b":::" | b":::+" | b"::::" | b"::::+");
-    let mut lists = words.split(is_separator);
+    let mut lists = words.split(|word| is_separator(word));
     let command = lists.next().unwrap_or_default();
     let mut sources: Vec<_> = args
         .item_files

@@ -27,7 +27,7 @@ pub use defaults::{DefaultOptionError, reject_default_options};
 pub use error::ExpandError;
 pub use expand::{ExpandContext, ExpandedCommand, ItemReplacer, expand};
 pub use halt::{HaltPolicy, InvalidHaltPolicy};
-pub use items::input_files;
+pub use items::{input_files, is_separator};
 pub use limits::{
     COMMAND_BYTES_MAX, COMMANDS_MAX, EXPANDED_BYTES_MAX, INPUT_BYTES_MAX, PACKED_BYTES_DEFAULT,
 };

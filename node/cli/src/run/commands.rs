@@ -24,7 +24,7 @@ use swarm_workspace::capture::{
 };
 use tempfile::TempDir;
 
-use super::private_items::{reject_disguised_inputs, reject_private_items};
+use super::private_items::{reject_disguised_inputs, reject_private_items, reject_separator_files};
 use super::program::{ITEMS_SEPARATOR, with_interpreter};
 use super::software::SubmitterShell;
 use super::target::RunTarget;
@@ -63,6 +63,7 @@ impl CommandList {
         swarm_parallel::reject_default_options(&args.parallel, &args.inherited_variables)
             .map_err(|error| library_error(ErrorCode::Usage, &error, error.hint()))?;
         let words = with_interpreter(args, shell)?;
+        reject_separator_files(&words, shell)?;
         let input_files = swarm_parallel::input_files(&args.parallel, &words);
         let input_files = input_files.map_err(expand_error)?;
         reject_disguised_inputs(input_files.iter().chain(&args.stdin), shell, target)?;

@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_client::capture_error;
-use swarm_parallel::ExpandedCommand;
+use swarm_parallel::{ExpandedCommand, is_separator};
 use swarm_workspace::selector::{FileSelector, NamedPath};
 
 use super::software::SubmitterShell;
@@ -78,6 +78,33 @@ pub(super) fn reject_disguised_inputs<'a>(
         }
     }
     Ok(())
+}
+
+/// Fails if a word such as `::::` may have come from a wildcard. That one would turn the next file,
+/// and so any path in it, into items.
+pub(super) fn reject_separator_files(
+    words: &[OsString],
+    shell: &SubmitterShell,
+) -> Result<(), ApiError> {
+    let is_file = |word: &OsString| {
+        shell
+            .working_directory
+            .join(word)
+            .symlink_metadata()
+            .is_ok()
+    };
+    let mut separators = words
+        .iter()
+        .filter(|it| is_separator(it.as_encoded_bytes()));
+    match separators.find(|it| is_file(it)) {
+        None => Ok(()),
+        Some(word) => {
+            let word = word.display();
+            let message =
+                format!("`{word}` separates lists of items, but is also the name of a file");
+            Err(ApiError::new(ErrorCode::Usage, message).hint("rename or remove that file"))
+        }
+    }
 }
 
 /// Whether a path exists, and is hidden or not strictly inside the working directory.
