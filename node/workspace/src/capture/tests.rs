@@ -407,6 +407,34 @@ fn link_that_a_task_may_have_planted_opens_no_other_file() {
 }
 
 #[test]
+fn cloned_link_opens_no_directory_of_programs() {
+    let files = [
+        "../.local/bin/a",
+        "../bin/a",
+        "../tools/README",
+        "../data/x",
+    ];
+    let mut submitter = TestSubmitter::with_files(&files);
+    let search_path = "../bin:../tools/bin".parse().unwrap();
+    submitter.environment.variables = vec![("PATH".parse().unwrap(), search_path)];
+    for (link, target) in [
+        ("hidden", "../.local/bin"),
+        ("hidden/link", "a"),
+        ("visible", "../bin"),
+        ("visible/link", "a"),
+        ("above", "../tools"),
+        ("data", "../data"),
+    ] {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    let captured = submitter.run("tool hidden/* visible/* above/README data/x", &["1"]);
+    for path in ["../.local/bin/ls", "../bin/ls", "../tools/bin/ls"] {
+        assert_ne!(captured.scope(path), WriteScope::Result, "{path}");
+    }
+    assert_eq!(captured.scope("../data/y"), WriteScope::Result);
+}
+
+#[test]
 fn link_with_the_name_of_an_option_is_not_followed() {
     let submitter = TestSubmitter::with_files(&["a", "../private/x"]);
     symlink("../private", submitter.local("-l")).unwrap();

@@ -28,7 +28,7 @@ impl WorkspacePlanner<'_> {
         match first_missing {
             // The link may come from a cloned repository or an earlier task, and must not let a task
             // change `~/.bashrc` or an installed interpreter.
-            _ if self.selector.is_hidden_behind(&links) || is_linked_program => {
+            _ if self.is_guarded_behind(&links, path) || is_linked_program => {
                 if !self.is_writable_anyway(path) {
                     uses.insert((PathUse::ReadOnly, path.clone()));
                 }
@@ -42,11 +42,52 @@ impl WorkspacePlanner<'_> {
             }
             _ => self.grant_neighbors(path, uses),
         }
-        match &resolved.link {
-            Some(link) if resolved.is_directory() => self.grant(link.clone(), uses),
-            Some(link) => self.grant_neighbors(link, uses),
-            None => {}
+        let Some(link) = &resolved.link else {
+            return;
+        };
+        // The named link may itself be reached through one that a cloned repository has.
+        let position = links.iter().position(|(it, _)| it == link);
+        if self.is_guarded_behind(&links[..position.unwrap_or(links.len())], link) {
+            return;
         }
+        match resolved.is_directory() {
+            true => self.grant(link.clone(), uses),
+            false => self.grant_neighbors(link, uses),
+        }
+    }
+
+    /// Whether the `links` on the way to `path` would let a task change hidden files, or the
+    /// programs that the user runs.
+    fn is_guarded_behind(
+        &mut self,
+        links: &[(WorkspacePath, WorkspacePath)],
+        path: &WorkspacePath,
+    ) -> bool {
+        self.selector.is_hidden_behind(links)
+            || (links.iter().any(|it| self.selector.leaves_project(it))
+                && self.is_near_search_path(path))
+    }
+
+    /// Whether naming `path` would open a directory of `PATH` that is outside the project.
+    fn is_near_search_path(&mut self, path: &WorkspacePath) -> bool {
+        let is_directory = self
+            .file_system
+            .file(path)
+            .is_some_and(|it| it.file_type.is_dir());
+        let parent = path
+            .parent()
+            .filter(|it| !is_directory && !self.is_protected(it));
+        let opened = parent.as_ref().unwrap_or(path);
+        let search_path = self.request.variable("PATH").unwrap_or_default();
+        search_path.split(':').any(|entry| {
+            let entry = self
+                .file_system
+                .resolve(&self.working_directory, entry.as_bytes());
+            entry.is_some_and(|entry| {
+                !self.selector.is_in_project(&entry.path)
+                    && (path.starts_with(&entry.path) || entry.path.starts_with(opened))
+            })
+        })
     }
 
     /// Makes it an error to write to a place in `/tmp` that only a variable names. A script that does

@@ -263,10 +263,19 @@ impl FileSelector {
     /// task may have created it.
     pub fn is_hidden_behind(&self, links: &[(WorkspacePath, WorkspacePath)]) -> bool {
         let is_within_hidden = |path: &_| self.own_ancestors(path).any(|it| is_hidden(&it));
-        let leaves_project = |(link, target): &(WorkspacePath, WorkspacePath)| {
-            self.is_in_project(link) && !self.is_in_project(target) && is_within_hidden(target)
+        // The project may itself be in `~/.local`, beside the target.
+        let is_hidden_in_home = |path: &WorkspacePath| {
+            path.ancestors()
+                .any(|it| is_hidden(&it) && it.parent() == self.home)
         };
-        links.iter().any(leaves_project) || disguising_link(links, is_within_hidden).is_some()
+        let mut outside = links.iter().filter(|it| self.leaves_project(it));
+        outside.any(|(_, target)| is_within_hidden(target) || is_hidden_in_home(target))
+            || disguising_link(links, is_within_hidden).is_some()
+    }
+
+    /// Whether a link is in the project, and its target is not.
+    pub fn leaves_project(&self, (link, target): &(WorkspacePath, WorkspacePath)) -> bool {
+        self.is_in_project(link) && !self.is_in_project(target)
     }
 
     /// Judges one entry on its own, during a walk of the project or of the directory that is `named`.
