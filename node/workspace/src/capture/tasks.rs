@@ -217,7 +217,7 @@ impl WorkspacePlanner<'_> {
     }
 }
 
-/// The guesses in a word that occur within one of the `items`.
+/// The guesses in a word that one of the `items` has caused, by its own text or by a delimiter.
 fn parts_of_items(word: &ShellWord, items: &[&[u8]]) -> Vec<Vec<u8>> {
     if items.is_empty() {
         return Vec::new();
@@ -226,8 +226,22 @@ fn parts_of_items(word: &ShellWord, items: &[&[u8]]) -> Vec<Vec<u8>> {
         part != item && !part.is_empty() && item.windows(part.len()).any(|it| it == part)
     };
     let text = word.pattern.literal();
-    let parts = guesses_in(&text).filter(|part| items.iter().any(|item| is_within(part, item)));
-    parts.map(<[u8]>::to_vec).collect()
+    // A line such as `{.}.out` changes the end of the item, so only the start of the part tells.
+    let starts_within = |part: &[u8], item: &[u8]| {
+        let mut delimited = text.windows(part.len() + 1).filter(|it| it[1..] == *part);
+        !part.is_empty()
+            && delimited
+                .any(|it| item.ends_with(&it[..1]) || item.windows(2).any(|pair| *pair == it[..2]))
+    };
+    let is_from_item = |part: &&[u8]| {
+        items
+            .iter()
+            .any(|item| is_within(part, item) || starts_within(part, item))
+    };
+    guesses_in(&text)
+        .filter(is_from_item)
+        .map(<[u8]>::to_vec)
+        .collect()
 }
 
 /// Sends the sidecars, except for the old output of a line such as `gzip -c x > x.gz`.

@@ -435,6 +435,23 @@ fn cloned_link_opens_no_directory_of_programs() {
 }
 
 #[test]
+fn file_name_that_looks_like_an_option_opens_nothing() {
+    let names = ["a=../other/x.txt", "-o../other/x.txt", "b=../.profile.txt"];
+    let submitter = TestSubmitter::with_files(&names);
+    submitter.file("../other/old", 1);
+    submitter.file("../results/old", 1);
+    for name in names {
+        let stem = name.trim_end_matches(".txt");
+        let line = format!("tool {{}}.out {stem}.out -l../results/log");
+        let captured = submitter.run(&line, &[name]);
+        for path in ["../other/new", "../.profile"] {
+            assert_ne!(captured.scope(path), WriteScope::Result, "{name}: {path}");
+        }
+        assert_eq!(captured.scope("../results/log"), WriteScope::Result);
+    }
+}
+
+#[test]
 fn link_with_the_name_of_an_option_is_not_followed() {
     let submitter = TestSubmitter::with_files(&["a", "../private/x"]);
     symlink("../private", submitter.local("-l")).unwrap();
