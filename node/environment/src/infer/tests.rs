@@ -268,6 +268,19 @@ fn without_a_workspace_programs_are_found_by_name_and_the_first_one_wins() {
 }
 
 #[test]
+fn script_that_is_a_link_to_a_credential_is_refused() {
+    let mut user = TestUser::new();
+    user.has_workspace = false;
+    user.tree.touch("home", ".ssh/id_rsa");
+    user.tree.link("home/run.sh", ".ssh/id_rsa");
+    let planned = user.try_plan("../run.sh", ExtraFiles::default(), true);
+    assert!(
+        matches!(planned, Err(InferenceError::Credential(_))),
+        "{planned:?}"
+    );
+}
+
+#[test]
 fn named_directory_is_shipped_without_credentials() {
     let mut user = TestUser::new();
     user.tree.touch("home", "models/a models/.env .ssh/config");

@@ -247,6 +247,14 @@ impl ProgramSelection<'_> {
             self.warnings.insert(warning);
             return Ok(());
         }
+        // A link with a harmless name may come from a cloned repository.
+        let is_disguised = route.links.iter().any(|link| !is_within_credential(link))
+            && is_within_credential(file)
+            && format != ProgramFormat::Elf
+            && !self.is_in_workspace(file);
+        if is_disguised && !is_system {
+            return Err(InferenceError::Credential(file.clone()));
+        }
         self.add_route(route, &format, program_use.source);
         if format == ProgramFormat::Elf && self.is_linux {
             self.is_machine_specific |= !is_system;
