@@ -314,12 +314,14 @@ fn link_with_the_name_of_a_credential_does_not_hide_an_exclusion() {
 }
 
 #[test]
-fn link_with_a_harmless_name_does_not_send_a_credential() {
+fn link_in_the_project_does_not_send_a_credential() {
     let mut submitter = TestSubmitter::with_files(&["../.ssh/id_rsa", "../dotfiles/.env"]);
     for (link, target) in [
         ("notes.txt", "../.ssh/id_rsa"),
         ("data", "../.ssh"),
         (".env", "../dotfiles/.env"),
+        ("a.key.swarm-conflict-1.csv", "../.ssh/id_rsa"),
+        ("../.pgpass", "dotfiles/.env"),
     ] {
         symlink(target, submitter.local(link)).unwrap();
     }
@@ -328,6 +330,8 @@ fn link_with_a_harmless_name_does_not_send_a_credential() {
         ("cat *.txt", "1"),
         ("ls {}", "data"),
         ("cat data/*", "1"),
+        ("cat *.csv", "1"),
+        ("cat .env", "1"),
     ] {
         let error = submitter.capture(line, &[item]).err();
         assert!(
@@ -336,7 +340,7 @@ fn link_with_a_harmless_name_does_not_send_a_credential() {
         );
     }
     submitter
-        .run("cat .env", &["1"])
+        .run("cat ~/.pgpass", &["1"])
         .assert_sees(0, "sent", "../dotfiles/.env");
 
     submitter.includes.push("../.ssh/id_rsa".into());

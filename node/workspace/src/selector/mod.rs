@@ -5,7 +5,7 @@
 //!
 //! | A path that is | Is sent |
 //! |---|---|
-//! | named | yes, but a credential or an excluded file not through a link with a harmless name |
+//! | named | yes, but a credential or an excluded file not through a link that may be planted |
 //! | inside a named directory | unless it is excluded or a credential |
 //! | in the project | likewise, within a budget that `capture` keeps; if hidden or git-ignored, once a task needs it |
 //! | behind a link that leaves the project | only if the link or its target is named |
@@ -195,8 +195,19 @@ impl FileSelector {
         let is_credential = |path: &WorkspacePath| {
             self.is_within_credential(path) || path.components().next() == Some(b"proc")
         };
-        if let Some(link) = disguising_link(links, is_credential).filter(|_| is_credential(target))
-        {
+        // A link's own name proves nothing, since wildcards match it too. But `~/.ssh` may be a link.
+        let is_users_own = |link: &WorkspacePath| {
+            link.mount_point().is_none()
+                || (is_credential(link)
+                    && self.is_hidden_in_home(link)
+                    && !self.is_in_project(link))
+        };
+        let planted = links.iter().find(|(link, destination)| {
+            is_credential(destination)
+                && !is_users_own(link)
+                && !self.share_a_credential_directory(link, destination)
+        });
+        if let Some((link, _)) = planted.filter(|_| is_credential(target)) {
             return Ok(disguised(link, WithheldFileReason::Credential));
         }
         let (credential_links, other_links): (Vec<_>, Vec<_>) =
@@ -263,14 +274,16 @@ impl FileSelector {
     /// task may have created it.
     pub fn is_hidden_behind(&self, links: &[(WorkspacePath, WorkspacePath)]) -> bool {
         let is_within_hidden = |path: &_| self.own_ancestors(path).any(|it| is_hidden(&it));
-        // The project may itself be in `~/.local`, beside the target.
-        let is_hidden_in_home = |path: &WorkspacePath| {
-            path.ancestors()
-                .any(|it| is_hidden(&it) && it.parent() == self.home)
-        };
         let mut outside = links.iter().filter(|it| self.leaves_project(it));
-        outside.any(|(_, target)| is_within_hidden(target) || is_hidden_in_home(target))
+        outside.any(|(_, target)| is_within_hidden(target) || self.is_hidden_in_home(target))
             || disguising_link(links, is_within_hidden).is_some()
+    }
+
+    /// Whether a path is or lies in a hidden entry of the home directory, even one that also contains
+    /// the project.
+    pub fn is_hidden_in_home(&self, path: &WorkspacePath) -> bool {
+        path.ancestors()
+            .any(|it| is_hidden(&it) && it.parent() == self.home)
     }
 
     /// Whether a link is in the project, and its target is not.
@@ -368,6 +381,12 @@ impl FileSelector {
     /// The ignore files that have been looked for, whether or not they exist.
     pub(crate) fn examined_files(&self) -> impl Iterator<Item = WorkspacePath> {
         self.ignore_rules.examined_files()
+    }
+
+    /// Whether a link stays inside a directory such as `.env`, which may be a virtual environment.
+    fn share_a_credential_directory(&self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
+        let mut directories = self.own_ancestors(link).skip(1);
+        directories.any(|it| is_credential(&it) && target.starts_with(&it))
     }
 
     /// The innermost of a path and the directories around it that a pattern matches.
