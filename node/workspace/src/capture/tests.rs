@@ -381,11 +381,12 @@ fn named_link_does_not_make_a_hidden_target_writable() {
         ("b", "../.config/gh/hosts"),
         ("c", "../.config/gh"),
         ("d", "../data/x"),
+        ("e", ".."),
     ];
     for (link, target) in links {
         symlink(target, submitter.local(link)).unwrap();
     }
-    let captured = submitter.run("tool a b c/new d", &["1"]);
+    let captured = submitter.run("tool a b c/new d e/.bashrc", &["1"]);
     for path in ["../.bashrc", "../.config/gh/hosts", "../.config/gh/new"] {
         assert_eq!(captured.scope(path), WriteScope::Forbidden, "{path}");
     }

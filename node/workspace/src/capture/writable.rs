@@ -65,7 +65,7 @@ impl WorkspacePlanner<'_> {
     ) -> bool {
         self.selector.is_hidden_behind(links)
             || (links.iter().any(|it| self.selector.leaves_project(it))
-                && self.is_near_search_path(path))
+                && (self.selector.is_hidden_in_home(path) || self.is_near_search_path(path)))
     }
 
     /// Whether naming `path` would open a directory of `PATH` that is outside the project.
