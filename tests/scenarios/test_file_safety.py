@@ -262,6 +262,12 @@ class TestLaterRuns:
         run = machine.run("LC_ALL=C; swarm run cat ::: *")
         assert_failed(run, "also the name of a file")
 
+    def test_link_through_proc_is_refused(self, machine):
+        machine.write({"plant": "#!/bin/sh\nln -s /proc/self/cwd/plant link\n"})
+
+        assert_failed(machine.run("swarm run --once ./plant"), "link`")
+        assert not machine.path("link").is_symlink()
+
     def test_job_log_is_not_created_through_a_link(self, machine):
         machine.succeed("ln -s ~/.bash_aliases log")
 

@@ -147,7 +147,8 @@ impl ResultPolicy<'_> {
         })
     }
 
-    /// Where a link at `path` leads. `None` for a loop or too long a path.
+    /// Where a link at `path` leads. `None` for a loop, for too long a path, and for a route through
+    /// `/proc`, which leads elsewhere for each process.
     fn resolve(
         &mut self,
         path: &WorkspacePath,
@@ -173,6 +174,9 @@ impl ResultPolicy<'_> {
                     continue;
                 }
                 let child = position.join(&name).ok()?;
+                if child.as_bytes() == b"/proc" {
+                    return None;
+                }
                 next_target = self.link_target(&child, state);
                 if next_target.is_none() {
                     position = child;
