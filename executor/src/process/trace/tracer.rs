@@ -196,6 +196,7 @@ fn stopped_call(thread: pid_t) -> io::Result<StoppedCall> {
     reason = "the standard library hides the kernel's thread id"
 )]
 fn own_thread_id() -> pid_t {
+    // The packages are linked against glibc 2.28, which has no wrapper for this call.
     // SAFETY: the call has no arguments and cannot fail.
-    unsafe { libc::gettid() }
+    unsafe { libc::syscall(libc::SYS_gettid) as pid_t }
 }
