@@ -14,7 +14,7 @@ use crate::args::Cli;
 type CommandGroups = &'static [(&'static str, &'static [&'static str])];
 
 const COMMON_COMMANDS: CommandGroups = &[
-    ("Run work", &["run", "undo", "submit", "retry", "cancel"]),
+    ("Run work", &["run", "undo", "submit", "cancel"]),
     ("Follow jobs", &["ls", "explain", "attach", "logs", "get"]),
     (
         "Set up machines",
@@ -169,6 +169,12 @@ mod tests {
         expected.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, expected);
+    }
+
+    #[test]
+    fn short_help_lists_at_most_15_commands() {
+        let count: usize = COMMON_COMMANDS.iter().map(|(_, names)| names.len()).sum();
+        assert!(count <= 15, "{count}");
     }
 
     #[test]
