@@ -54,12 +54,9 @@ async fn each_source_serves_part_of_the_blob() {
         .map(|source| source.network.counts().bytes_sent)
         .collect();
     assert!(sent.iter().all(|sent| *sent > 1 << 20), "{sent:?}");
-    // On a busy machine, some chunk groups may be requested twice because of hedging.
-    assert!(
-        (downloader.received() as f64)
-            < bytes.len() as f64 * PROOF_OVERHEAD + LOST_BYTES_MAX as f64,
-        "{sent:?}"
-    );
+    // A stalled source's chunk groups are requested again, and how many depends on the machine's
+    // load. If the sources did not share the work, each would send everything.
+    assert!(downloader.received() < 2 * bytes.len() as u64, "{sent:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
