@@ -49,6 +49,8 @@ class TestMissesInTheProject:
     @pytest.mark.full
     def test_git_log_works_in_a_large_repository(self, machine):
         require_installed("git scenario", ["git"])
+        # Creating the repository alone takes a minute on a busy machine.
+        machine.timeout_seconds = 300
         machine.write({f"src/{it % 50}/{it}.c": f"{it}\n" for it in range(5000)})
         machine.succeed(
             "git init -q && git config user.name A && git config user.email a@b"
