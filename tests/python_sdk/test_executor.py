@@ -151,7 +151,8 @@ def test_joblib_reads_an_endless_input_lazily() -> None:
         for number in taken:
             yield joblib.delayed(time.sleep)(FOREVER_SECONDS if number else 0)
 
-    parallel = joblib.Parallel(2, "swarm", return_as="generator", pre_dispatch=4)
+    # Calls may start in any order, so the first one needs a slot that no other can take.
+    parallel = joblib.Parallel(2, "swarm", return_as="generator", pre_dispatch=SLOTS)
     results = parallel(calls())
     next(results)
     results.close()
