@@ -259,7 +259,12 @@ class RemoteJob:
             return failure
         part = inline_content(inline_result) if inline_result else _wire.RESULTS_FILE
         report: _wire.TaskReport = pickle.loads(outputs.read(part))
-        missed = {name for it in report.outcomes for name in missed_modules(it)}
+        # The calls of one worker mostly have the same events.
+        distinct_events = {outcome.events for outcome in report.outcomes}
+        missed_by_events = {it: missed_modules(it) for it in distinct_events}
+        missed = set().union(*missed_by_events.values())
+        if missed:
+            _workspace.replace_workers()
         if may_repeat and not missed <= self.modules:
             self.later_modules.update(missed)
             output.discard()
@@ -281,7 +286,9 @@ class RemoteJob:
             CallResult(
                 problem
                 or _workspace.lost_file_error(it)
-                or interpret(it, outputs, self.script_path),
+                or interpret(
+                    it, outputs, self.script_path, missed_by_events[it.events]
+                ),
                 it.seconds,
                 it.kind == "suspended" and not problem,
                 it.origin,

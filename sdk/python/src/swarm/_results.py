@@ -142,11 +142,22 @@ class ResultUnpickler(_wire.PayloadUnpickler):
 
 
 def interpret(
-    outcome: _wire.CallOutcome, outputs: TaskOutputs, script_path: str | None
+    outcome: _wire.CallOutcome,
+    outputs: TaskOutputs,
+    script_path: str | None,
+    missed: Sequence[str],
 ) -> RemoteValue | BaseException:
-    """Return the value or the exception of a call, whose worker may have imported a script."""
+    """Return the value or the exception of a call.
+
+    Args:
+        outcome: What the worker has reported.
+        outputs: The blobs of the call's task.
+        script_path: The script that the worker has imported, if any.
+        missed: The call's `missed_modules`.
+    """
+    missing = missing_module_error(missed[0], outcome) if missed else None
     if outcome.kind == "not imported" and outcome.payload:
-        cause = unshipped_module_error(outcome) or restore_exception(
+        cause = missing or restore_exception(
             RemoteValue(outcome.payload, outputs), outcome.details
         )
         lines = [
@@ -164,7 +175,7 @@ def interpret(
             "the job ended while the call was waiting in `swarm.gather`\n"
             "hint: upgrade the nodes whose version of swarm is older than this package"
         )
-    if missing := unshipped_module_error(outcome):
+    if missing:
         return missing
     if outcome.payload is None:
         is_timeout = outcome.kind == "timed out"
@@ -186,16 +197,10 @@ def interpret(
     return broken
 
 
-def unshipped_module_error(outcome: _wire.CallOutcome) -> Error | None:
-    """Return an error if a call has looked for a module that only this machine has."""
-    modules = missed_modules(outcome)
-    return missing_module_error(modules[0], outcome) if modules else None
-
-
-def missed_modules(outcome: _wire.CallOutcome) -> list[str]:
-    """Return the modules that a call has looked for, and that only this machine has."""
-    events = (it for it in outcome.events if isinstance(it, _wire.MissedImport))
-    return [event.module for event in events if is_importable(event.module)]
+def missed_modules(events: Iterable[_wire.Event]) -> list[str]:
+    """Return the modules that a worker has looked for, and that only this machine has."""
+    modules = [it.module for it in events if isinstance(it, _wire.MissedImport)]
+    return list(filter(is_importable, modules))
 
 
 def missing_module_error(module: str, outcome: _wire.CallOutcome) -> Error:

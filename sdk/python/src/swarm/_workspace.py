@@ -191,7 +191,6 @@ def deliver(
         record: The API's description of the task.
         attached_in: If another process submitted the job, where its files go.
     """
-    global worker_generation
     if "changes" not in record:
         return DeliveryResult()
     request = {
@@ -217,8 +216,7 @@ def deliver(
     kinds = {it["kind"] for it in problems}
     has_miss = not kinds.isdisjoint(MISS_KINDS)
     if has_miss:
-        # A worker may remember what it has missed, and its log would fail later calls.
-        worker_generation += 1
+        replace_workers()
     lines = list(map(describe_problem, problems[:DESCRIBED_PROBLEMS_MAX]))
     if omitted := problems[DESCRIBED_PROBLEMS_MAX:]:
         lines.append(f"and {len(omitted)} more")
@@ -237,6 +235,12 @@ def is_cache_conflict(problem: Mapping[str, Any]) -> bool:
     """Return whether two calls have cached the same result, so that either version will do."""
     is_conflict = problem["kind"] == "conflict"
     return is_conflict and bool(JOBLIB_CACHE_ENTRY.search(problem["path"] or ""))
+
+
+def replace_workers() -> None:
+    """Give later jobs new workers. One that has missed something would fail their calls too."""
+    global worker_generation
+    worker_generation += 1
 
 
 def lost_file_error(outcome: _wire.CallOutcome) -> WorkspaceError | None:

@@ -260,16 +260,13 @@ class CallRunner:
             return CallFinished(self.import_failure)
         if task.settings.initializer and not self.initializer_outcome:
             with self.loader.initializing(), self.modules.initializing():
-                self.initializer_outcome = self.prepare(task, task.settings.initializer)
+                finished = self.run(
+                    task, task.settings.initializer, is_initializer=True
+                )
+            self.initializer_outcome = finished.outcome
         if self.initializer_outcome and self.initializer_outcome.kind != "returned":
             return CallFinished(self.initializer_outcome._replace(kind="broken"))
         return None
-
-    def prepare(self, task: TaskDirectory, call: _wire.WireCall) -> _wire.CallOutcome:
-        outcome = self.run(task, call, is_initializer=True).outcome
-        # The first call reports the events.
-        self.context.events += outcome.events
-        return outcome
 
     def run_at(self, task: TaskDirectory, index: int) -> CallFinished:
         """Run one of a task's calls, unless the node has found that it fails its task."""

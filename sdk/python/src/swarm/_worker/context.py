@@ -20,24 +20,23 @@ from .. import _wire
 from .._wire import Event
 
 LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
+# A worker repeats its first lookups in each call's outcome. It reports later ones once.
+REPEATED_LOOKUPS_MAX = 64
 PLAIN_TYPES = (str, int, float, bool, types.NoneType)
 
 
 class InheritedContext:
-    """Applies a `_wire.CallerContext` to this process.
-
-    Attributes:
-        events: What has not been reported yet.
-    """
+    """Applies a `_wire.CallerContext` to this process."""
 
     def __init__(self, on_import: Callable[[types.ModuleType], None]) -> None:
         """`on_import` gets each of the user's modules after it has been executed."""
-        self.events: list[Event] = []
+        self.new_lookups: list[Event] = []
+        self.earlier_lookups: tuple[Event, ...] = ()
         self.current: _wire.CallerContext | None = None
         self.base_path = list(sys.path)
         self.finder = OwnModuleFinder(on_import)
         sys.meta_path.insert(0, self.finder)
-        sys.meta_path.append(MissedImportFinder(self.events))
+        sys.meta_path.append(MissedImportFinder(self.new_lookups))
         warnings.showwarning = self.record_warning
         self.writer = LiveEventWriter()
         self.forwarder = LogForwarder(self.writer)
@@ -82,8 +81,14 @@ class InheritedContext:
                 logging.getLogger(name).setLevel(level)
 
     def take_events(self) -> tuple[Event, ...]:
-        events = tuple(self.events)
-        del self.events[: len(events)]
+        """Return the lookups of modules on which the latest call may depend.
+
+        They include those of earlier calls, whose answers the process may remember.
+        """
+        new = tuple(self.new_lookups)
+        del self.new_lookups[: len(new)]
+        events = tuple(dict.fromkeys(self.earlier_lookups + new))
+        self.earlier_lookups = events[:REPEATED_LOOKUPS_MAX]
         return events
 
     def set_module_files(self, module_files: dict[str, str]) -> None:
