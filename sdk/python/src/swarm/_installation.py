@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import _managers
+from ._entry_points import entry_point_modules
 from ._errors import print_message
 from ._wire import CALLER_VARIABLE
 
@@ -115,6 +116,7 @@ class Installation:
         self.requirements = functools.cache(self._requirements)
         self.extras = functools.cache(self._extras)
         self.enabled_requirements = functools.cache(self._enabled_requirements)
+        self.entry_points = functools.cache(self._entry_points)
         self.site = functools.cache(self._site)
         self.source_directory = functools.cache(self._source_directory)
         self.owners_of_distribution = functools.cache(self._owners_of_distribution)
@@ -136,6 +138,9 @@ class Installation:
         for entry in filter(lambda it: is_metadata_of(name, it), os.listdir(site)):
             files |= tree_files(os.path.join(site, entry))
         return files
+
+    def _entry_points(self, group: str | None) -> dict[tuple[str, str], str]:
+        return entry_point_modules(self.distributions.values(), group)
 
     def _site(self, name: str) -> str:
         return os.path.realpath(str(self.distributions[name].locate_file("")))

@@ -30,6 +30,7 @@ from ._errors import (
     import_hint,
     print_message,
 )
+from ._installation import current_installation
 from ._receipts import Receipt
 
 FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
@@ -199,8 +200,14 @@ def interpret(
 
 def missed_modules(events: Iterable[_wire.Event]) -> list[str]:
     """Return the modules that a worker has looked for, and that only this machine has."""
-    modules = [it.module for it in events if isinstance(it, _wire.MissedImport)]
-    return list(filter(is_importable, modules))
+    modules = []
+    for event in events:
+        if isinstance(event, _wire.MissedImport):
+            modules.append(event.module)
+        elif isinstance(event, _wire.EntryPointLookup):
+            installed = current_installation().entry_points(event.group)
+            modules += [installed[it] for it in sorted(installed.keys() - event.found)]
+    return [it for it in modules if it.isidentifier() and is_importable(it)]
 
 
 def missing_module_error(module: str, outcome: _wire.CallOutcome) -> Error:

@@ -264,6 +264,18 @@ class MissedImport(NamedTuple):
     module: str
 
 
+class EntryPointLookup(NamedTuple):
+    """The user's code has asked for the entry points of a group, or of all groups.
+
+    Attributes:
+        group: The group's name, or `None` for all but those of scripts.
+        found: The group and the name of each such entry point that the worker has.
+    """
+
+    group: str | None
+    found: frozenset[tuple[str, str]]
+
+
 class StateDifference(NamedTuple):
     """An attribute of one of the user's modules has another value than in the caller."""
 
@@ -293,7 +305,7 @@ LIVE_EVENT_TYPES: dict[str, type[LiveEvent]] = {
     "log": LogRecord,
 }
 # What it reports with its outcome.
-Event = MissedImport | StateDifference
+Event = MissedImport | EntryPointLookup | StateDifference
 
 
 class FileUsage(NamedTuple):

@@ -17,11 +17,13 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
 from .. import _wire
+from .._entry_points import entry_point_modules
 from .._wire import Event
 
 LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
 # A worker repeats its first lookups in each call's outcome. It reports later ones once.
 REPEATED_LOOKUPS_MAX = 64
+METADATA_MODULES = ("importlib.metadata", "importlib_metadata")
 PLAIN_TYPES = (str, int, float, bool, types.NoneType)
 
 
@@ -193,7 +195,10 @@ class MissedImportFinder:
     def find_distributions(self, context: Any = None) -> Iterator[Any]:
         """Report a lookup by `importlib.metadata` that no other finder could answer."""
         name = getattr(context, "name", None)
-        module = (name or "").lower().replace("-", "_")
+        if not name:
+            self.report_entry_points(sys._getframe().f_back)
+            return iter(())
+        module = name.lower().replace("-", "_")
         others = [finder for finder in sys.meta_path if finder is not self]
         lookups = filter(
             None, (getattr(it, "find_distributions", None) for it in others)
@@ -204,10 +209,31 @@ class MissedImportFinder:
 
     def report(self, module: str, frame: types.FrameType | None) -> None:
         """Record a missing module, unless a library has asked for it."""
-        while frame and is_standard_frame(frame):
-            frame = frame.f_back
-        if frame and not LIBRARY_FILE.match(frame.f_code.co_filename):
+        if is_called_by_user(frame):
             self.events.append(_wire.MissedImport(module))
+
+    def report_entry_points(self, frame: types.FrameType | None) -> None:
+        """Record a call of `entry_points` by the user's code, if `frame` is part of one."""
+        while frame and frame.f_globals.get("__name__", "").startswith(
+            METADATA_MODULES
+        ):
+            if frame.f_code.co_name == "entry_points":
+                break
+            frame = frame.f_back
+        else:
+            return
+        if is_called_by_user(frame.f_back):
+            group = frame.f_locals.get("params", {}).get("group")
+            installed = frame.f_globals["distributions"]()
+            found = frozenset(entry_point_modules(installed, group))
+            self.events.append(_wire.EntryPointLookup(group, found))
+
+
+def is_called_by_user(frame: types.FrameType | None) -> bool:
+    """Return whether the first frame outside the standard library is the user's."""
+    while frame and is_standard_frame(frame):
+        frame = frame.f_back
+    return bool(frame and not LIBRARY_FILE.match(frame.f_code.co_filename))
 
 
 def is_standard_frame(frame: types.FrameType) -> bool:
