@@ -81,6 +81,13 @@ def test_large_arrays_of_one_value_keep_their_order() -> None:
     assert [array[0] for array in negated] == [0, -1, -2]
 
 
+def test_large_arrays_that_differ_in_one_byte_are_not_confused() -> None:
+    arrays = numpy.zeros((3, _wire.BLOB_BYTES_MIN), numpy.uint8)
+    for number, array in enumerate(arrays):
+        array[12_345] = number
+    assert list(swarm.map(numpy.sum, list(arrays))) == [0, 1, 2]
+
+
 def test_shared_array_is_mapped_instead_of_read() -> None:
     def look(array: Any, index: int) -> tuple[float, int]:
         bytes_read = int(Path("/proc/self/io").read_text().split()[1])

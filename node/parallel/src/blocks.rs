@@ -338,3 +338,31 @@ fn write_block(mut input: &File, parts: [&Range<u64>; 2], path: &Path) -> io::Re
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn separator_is_found_across_the_edge_of_the_window() {
+        let layout = BlockLayout {
+            separator: b"END".to_vec(),
+            record_end_len: 3,
+            separators_per_record: 1,
+            skipped_lines: 0,
+            header_lines: 0,
+        };
+        for position in WINDOW_BYTES as u64 - 3..WINDOW_BYTES as u64 + 6 {
+            let file = tempfile::tempfile().unwrap();
+            file.write_all_at(b"ENDrest", position).unwrap();
+            let mut scanner = BlockScanner {
+                file: &file,
+                len: position + 7,
+                layout: &layout,
+                window: Vec::new(),
+                window_start: 0,
+            };
+            assert_eq!(scanner.next_boundary(0).unwrap(), Some(position + 3));
+        }
+    }
+}

@@ -989,6 +989,18 @@ fn a_removed_node_gets_no_new_key_admitted_by_a_relay_that_missed_the_removal() 
 }
 
 #[test]
+fn removing_a_trusted_node_revokes_open_invitations() {
+    let mut first = closed(1);
+    let code = invite(&mut first, Role::Trusted, 50);
+    enter(&mut first, closed(2), code).unwrap();
+    first.remove(node(2), false);
+    assert_eq!(
+        enter(&mut first, closed(3), code).unwrap_err(),
+        NodeAdmissionError::UnknownInvitation
+    );
+}
+
+#[test]
 fn removing_a_volunteer_revokes_no_invitation() {
     let mut first = closed(1);
     let code = invite(&mut first, Role::Volunteer, 50);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_protocol::{
-    BlobBundle, BundleUsage, ClientNotification, DiskUsage, Event, Hash, JobId, JobSpec, Table,
-    UserRequestRejection,
+    BlobBundle, BundleUsage, ClientNotification, DiskUsage, Event, Hash, HeldContent, JobId,
+    JobSpec, Message, Table, UserRequestRejection,
 };
 
 use crate::harness::{TestCluster, finish, id, record_count, run, submit_with};
@@ -72,6 +72,24 @@ fn submitter_that_loses_contact_during_a_copy_does_not_acknowledge_alone() {
         answer(&cluster, 0, 2),
         Some(Err(UserRequestRejection::TooFewReplicas { .. }))
     ));
+}
+
+#[test]
+fn acknowledgement_waits_for_the_copies_of_every_bundle() {
+    let mut cluster = cluster_with_disks(3, 40 * MIB);
+    cluster.drop_filter = |message| matches!(message, Message::Hold { content, .. } if *content == HeldContent::Bundle(1));
+    submit_with(&mut cluster, 0, |spec| {
+        add_input(spec, 5 * MIB);
+        let mut second = spec.options.bundles[0].clone();
+        second.list = Hash::of(b"second input list");
+        spec.options.bundles.push(second);
+    });
+    cluster.advance(Duration::from_secs(3));
+    assert_eq!(answer(&cluster, 0, 1), None);
+
+    cluster.drop_filter = |_| false;
+    cluster.advance(Duration::from_secs(10));
+    assert_eq!(answer(&cluster, 0, 1), Some(Ok(())));
 }
 
 #[test]

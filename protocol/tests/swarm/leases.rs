@@ -1,5 +1,6 @@
 //! Leases: granting, expiry, and querying from any node which workers run a task.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use swarm_protocol::message::{Grant, JobStopCause};
 use swarm_protocol::placement::{MembershipRing, PlacementKey};
 use swarm_protocol::{
     AttemptStatus, ClientNotification, Epoch, Event, JobId, JobSpec, LeaseId, Message, NodeId,
-    Outcome, Query, QueryResponse, ShardId, SignedJob, TaskIndexRange,
+    Outcome, Query, QueryResponse, RetryableFailureKind, ShardId, SignedJob, TaskIndexRange,
 };
 
 #[test]
@@ -159,6 +160,25 @@ fn self_reported_unreachable_status_counts_against_retries() {
         Outcome::without_output(AttemptStatus::Unreachable)
     });
     assert!(is_finished(&mut cluster, 0, job));
+}
+
+#[test]
+fn only_the_listed_kinds_of_failure_are_retried() {
+    for (code, expected_attempts) in [(75, 3), (1, 1)] {
+        let mut cluster = TestCluster::new(2);
+        let job = submit_with(&mut cluster, 0, |spec| {
+            spec.stages[0].count = 1;
+            spec.stages[0].retry.max = 2;
+            spec.stages[0].retry.on = vec![RetryableFailureKind::Exit(75)];
+        });
+        let attempts = Cell::new(0);
+        finish_all(&mut cluster, |_| {
+            attempts.set(attempts.get() + 1);
+            Outcome::without_output(AttemptStatus::Exited(code))
+        });
+        assert!(is_finished(&mut cluster, 0, job));
+        assert_eq!(attempts.get(), expected_attempts, "exit code {code}");
+    }
 }
 
 #[test]

@@ -13,8 +13,9 @@ use std::sync::Arc;
 use serde_bytes::ByteBuf;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent, FileTime, WorkspaceEntry,
-    WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask, WorkspaceUser, is_trash_name,
+    AccessKinds, AccessLog, DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent,
+    FileTime, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
+    WorkspaceUser, is_trash_name,
 };
 use tempfile::TempDir;
 
@@ -272,6 +273,22 @@ impl TestResult<'_> {
     pub(super) fn with_mode(mut self, mode: u32) -> Self {
         self.entries.last_mut().unwrap().0.mode = mode;
         self
+    }
+
+    /// Logs that the task has read a file. No change can be added afterwards.
+    pub(super) fn having_read(self, name: &str) -> Self {
+        let accesses = AccessLog {
+            paths: [(self.run.path(name), AccessKinds::READ)].into(),
+            ..AccessLog::default()
+        };
+        let report = WorkspaceReport {
+            accesses: Some(accesses),
+            ..self.report().clone()
+        };
+        Self {
+            report: report.into(),
+            ..self
+        }
     }
 
     fn ordered(&self) -> Vec<&(FileChange, String)> {

@@ -408,6 +408,16 @@ mod tests {
     }
 
     #[test]
+    fn revocation_of_the_last_token_survives_restart() {
+        let data = tempfile::tempdir().unwrap();
+        let tokens = TokenStore::open(data.path()).unwrap();
+        let only = tokens.create(request("a"), None).unwrap();
+        tokens.revoke(&only.item.id).unwrap();
+        let reopened = TokenStore::open(data.path()).unwrap();
+        assert!(reopened.find(&only.token).is_none());
+    }
+
+    #[test]
     fn one_time_token_can_be_exchanged_only_once() {
         let data = tempfile::tempdir().unwrap();
         let tokens = TokenStore::open(data.path()).unwrap();

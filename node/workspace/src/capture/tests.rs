@@ -94,6 +94,15 @@ fn directory_item_is_sent_in_full_except_for_what_is_ignored() {
 }
 
 #[test]
+fn naming_an_ignored_directory_lifts_only_the_pattern_that_matches_it() {
+    let submitter = TestSubmitter::with_files(&["data/rows", "data/key.secret"]);
+    fs::write(submitter.local(".swarmignore"), "data/\n*.secret").unwrap();
+    let captured = submitter.run("true", &["data"]);
+    captured.assert_sees(0, "sent", "data/rows");
+    captured.assert_sees(0, "placeholder", "data/key.secret");
+}
+
+#[test]
 fn credentials_repositories_environments_and_caches_have_no_content() {
     let files = ".env .ssh/config .git/HEAD venv/pyvenv.cfg target/CACHEDIR.TAG ../.bashrc";
     let submitter = TestSubmitter::with_files(&Vec::from_iter(files.split(' ')));

@@ -76,6 +76,14 @@ fn tasks_conflict_only_if_they_disagree() {
 }
 
 #[test]
+fn tasks_that_increment_one_counter_conflict_although_they_agree() {
+    let run = TestRun::new().sent("n", "0");
+    let increment = |index| run.result(index).write("n", "1").having_read("n");
+    assert_eq!(run.apply(&[&increment(0), &increment(1)]).len(), 1);
+    assert_eq!(run.files(), ["n=1", "n.swarm-conflict-2=1"]);
+}
+
+#[test]
 fn conflict_name_fits_and_overwrites_nothing() {
     let name = "n".repeat(255);
     let run = TestRun::new();

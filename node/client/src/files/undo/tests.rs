@@ -99,6 +99,17 @@ fn later_edit_of_any_file_survives() {
 }
 
 #[test]
+fn later_append_to_an_appended_file_survives() {
+    let run = TestRun::new().sent("log", "0");
+    run.apply(&[&run.result(0).append("log", "1")]);
+    let file = File::options().append(true).open(run.local("log"));
+    file.unwrap().write_all(b"2").unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["log=012"]);
+}
+
+#[test]
 fn later_edit_of_the_same_size_survives() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).write("a", "2").write("b", "2")]);
@@ -280,6 +291,23 @@ fn what_an_undo_removes_is_in_the_trash() {
     run.apply(&[&result.append("log", "z")]);
     undo_latest(&run);
     assert_eq!(run.trashed_files(), ["a=x", "log=z", "new=y"]);
+}
+
+#[test]
+fn run_in_another_directory_is_only_named() {
+    let run = TestRun::new();
+    run.apply(&[&run.result(0).write("a", "1")]);
+    let result = undo(&UndoRequest {
+        trash: &run.trash(),
+        job: None,
+        directory: &run.root,
+        is_dry_run: false,
+    });
+    assert!(matches!(
+        result,
+        Err(UndoError::NoRunHere { latest: Some(_) })
+    ));
+    assert_eq!(run.files(), ["a=1"]);
 }
 
 #[test]

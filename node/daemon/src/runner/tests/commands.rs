@@ -1737,6 +1737,25 @@ async fn command_cannot_create_setuid_or_setgid_files_in_shared_directory() {
 }
 
 #[tokio::test]
+async fn read_only_share_does_not_permit_setuid_files_in_a_writable_one() {
+    if node().is_none() {
+        return;
+    }
+    let shares = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [read_only, writable] = shares.each_ref().map(|it| it.path().to_str().unwrap());
+    let allowed = [read_only.to_owned(), format!("{writable}:rw")].map(|it| it.parse().unwrap());
+    let mut offered = OfferedCommands::discover(AllowCommandsFlag::Any, false);
+    share_directories(&mut offered, &allowed, "/nowhere".as_ref());
+    let mut node = TestNode::with_commands(offered);
+    let mut stage = shell(&format!("cd {writable}; touch tool; chmod u+s tool"));
+    process_of(&mut stage).shared_directories = vec![read_only.to_owned(), writable.to_owned()];
+
+    run(&mut node, stage).await;
+    let metadata = shares[1].path().join("tool").metadata().unwrap();
+    assert_eq!(metadata.permissions().mode() & 0o6000, 0);
+}
+
+#[tokio::test]
 async fn task_that_spawns_too_many_tasks_fails() {
     let Some(mut node) = node() else { return };
     let too_large = |limit: &str| AttemptStatus::OutputTooLarge(limit.to_owned());
