@@ -1,5 +1,6 @@
 import concurrent.futures
 import dataclasses
+import importlib.util
 import os
 import random
 from typing import Any
@@ -48,6 +49,19 @@ def test_exceptions_and_crashes_reach_the_parent_and_then_the_caller() -> None:
         swarm.gather(swarm.call(parent))
     assert "`check(-2)`" in str(raised.value.__cause__)
     assert "`parent()`" in str(raised.value.__cause__)
+
+
+@pytest.mark.full
+def test_child_that_does_without_an_unshipped_module_fails_the_job() -> None:
+    def is_installed(name: str) -> bool:
+        return importlib.util.find_spec(name) is not None
+
+    def parent() -> object:
+        names = ["sortedcontainers", *["os"] * 20]
+        return swarm.gather(*(swarm.call(is_installed, it) for it in names))
+
+    with pytest.raises(ModuleNotFoundError, match="`sortedcontainers`"):
+        swarm.gather(swarm.call(parent))
 
 
 def test_replay_that_differs_fails_even_if_the_parent_catches_the_error() -> None:

@@ -346,7 +346,7 @@ class ResultCollector:
 
     def _add_resumed(self, task: TaskResult) -> None:
         # The children among its calls have no result in which to report a conflict.
-        if error := task.error or task.file_error:
+        if error := task.error or task.problem:
             raise error
         results = []
         for call in task.calls:

@@ -36,6 +36,7 @@ from ._results import (
     TaskOutputs,
     interpret,
     missed_modules,
+    missing_module_error,
     report_differences,
 )
 from ._worker_pool import WorkerPool
@@ -76,13 +77,14 @@ class TaskResult(NamedTuple):
     Attributes:
         calls: The results of its calls, without those that the worker handed back.
         error: What kept the task from reporting on any of its calls.
-        file_error: Why not all of its files have arrived. Each of `calls` has it too.
+        problem: Why not all of its files have arrived, or which module a child among its
+            calls has missed. Each of `calls` has it too.
         has_missed_files: Whether it is to run again, with files or modules that it did not have.
     """
 
     calls: Sequence[CallResult] = ()
     error: Error | None = None
-    file_error: Error | None = None
+    problem: Error | None = None
     has_missed_files: bool = False
 
     def needs_isolation(self, call_count: int) -> bool:
@@ -270,7 +272,11 @@ class RemoteJob:
             output.discard()
             return TaskResult(has_missed_files=True)
         delivery = self._deliver_files(index, record)
-        problem = delivery.error
+        problem: Error | None = delivery.error
+        # The results of these calls go to their parents, which cannot judge them.
+        if not problem and (missed_by_children := missed_modules(report.other_events)):
+            _workspace.replace_workers()
+            problem = missing_module_error(missed_by_children[0])
         if may_repeat and delivery.is_resolved:
             output.discard()
             return TaskResult(has_missed_files=True)
@@ -295,7 +301,7 @@ class RemoteJob:
             )
             for it in report.outcomes
         ]
-        return TaskResult(results, file_error=problem)
+        return TaskResult(results, problem=problem)
 
     def _deliver_files(
         self, index: int, record: TaskRecord

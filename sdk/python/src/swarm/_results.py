@@ -156,7 +156,7 @@ def interpret(
         script_path: The script that the worker has imported, if any.
         missed: The call's `missed_modules`.
     """
-    missing = missing_module_error(missed[0], outcome) if missed else None
+    missing = missing_module_error(missed[0], outcome.details) if missed else None
     if outcome.kind == "not imported" and outcome.payload:
         cause = missing or restore_exception(
             RemoteValue(outcome.payload, outputs), outcome.details
@@ -187,7 +187,7 @@ def interpret(
     error = restore_exception(value, outcome.details)
     if outcome.kind == "raised":
         if type(error) is ModuleNotFoundError and is_unshipped(error.name, outputs):
-            return missing_module_error(str(error.name), outcome)
+            return missing_module_error(str(error.name), outcome.details)
         return error
     lines = [
         f"the executor's initializer raised {error!r}",
@@ -210,13 +210,14 @@ def missed_modules(events: Iterable[_wire.Event]) -> list[str]:
     return [it for it in modules if it.isidentifier() and is_importable(it)]
 
 
-def missing_module_error(module: str, outcome: _wire.CallOutcome) -> Error:
+def missing_module_error(module: str, details: str = "") -> Error:
+    """Return the error for a module that was not shipped, with a remote traceback."""
     error = MissingModuleError(
         f"a call looked for the module `{module}`, which was not shipped\n"
         f'hint: pass `packages=["{module}"]`',
         name=module,
     )
-    error.__cause__ = RemoteError(outcome.details) if outcome.details else None
+    error.__cause__ = RemoteError(details) if details else None
     return error
 
 
