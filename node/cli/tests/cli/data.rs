@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Read;
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -174,6 +175,25 @@ fn only_a_complete_delivery_lets_a_full_node_release_results() {
         fs::metadata(dir.path("partial/main/a")).unwrap().len(),
         LARGE_BYTES
     );
+}
+
+#[test]
+fn run_above_the_data_directory_does_not_list_earlier_sandboxes() {
+    let swarm = TestSwarm::start(&[&[]]);
+    let dir = &swarm.dirs[0];
+    if !dir.has_command_sandbox() {
+        return;
+    }
+    for _ in 0..2 {
+        run(dir, &["run", "--once", "--ship", "never", "true"]);
+    }
+    // The sandbox of the second run is kept for more tasks.
+    let nested = Command::new("find")
+        .arg(dir.data_dir().join("scratch"))
+        .args(["-mindepth", "2", "-name", "persistent-*"])
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&nested.stdout), "");
 }
 
 #[test]

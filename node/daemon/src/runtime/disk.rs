@@ -5,7 +5,7 @@
 //! no node is running) and `scratch/`
 //! (files of running tasks).
 
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::path::Path;
 
 use swarm_store::{BlobStore, DiskBudget};
@@ -26,6 +26,9 @@ pub(crate) const CACHE_DIR: &str = "cache";
 pub(crate) const LAYERS_DIR: &str = "layers";
 /// The subdirectory of the data directory that holds blobs.
 pub(crate) const BLOBS_DIR: &str = "blobs";
+/// The content of a `CACHEDIR.TAG`, from <https://bford.info/cachedir/>.
+const CACHE_TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n";
+
 /// A locked data directory, with its identity and stores opened.
 pub(super) struct OpenedDataDir {
     pub(super) lock: File,
@@ -63,6 +66,18 @@ impl OpenedDataDir {
             storage,
             blobs,
         })
+    }
+}
+
+/// Marks the directory of running tasks as a cache, so that backups and workspaces leave it out.
+///
+/// Otherwise a run in a directory that contains `data_dir` would list the sandboxes of earlier runs,
+/// which contain the same listing, and so double in size each time.
+pub(super) fn tag_scratch_as_cache(data_dir: &Path) {
+    let tag = data_dir.join(SCRATCH_DIR).join("CACHEDIR.TAG");
+    // A node must start on a full disk too.
+    if let Err(error) = fs::write(&tag, CACHE_TAG) {
+        tracing::warn!(%error, path = %tag.display(), "cannot mark the directory as a cache");
     }
 }
 

@@ -268,7 +268,12 @@ impl NodeComponents {
         );
         let work_fetcher = fetcher.clone();
         let work_client = core_client.clone();
-        let work = blocking(move || TaskRunner::start(work, work_fetcher, work_client)).await?;
+        let data_dir = options.data.clone();
+        let work = blocking(move || {
+            TaskRunner::start(work, work_fetcher, work_client)
+                .inspect(|_| disk::tag_scratch_as_cache(&data_dir))
+        })
+        .await?;
         let times = BlobGcConfig {
             grace: options.gc_grace,
             scrub_interval: options.scrub_interval,
