@@ -24,7 +24,10 @@ def entry_point_modules(
     modules = {}
     for distribution in distributions:
         for entry in distribution.entry_points:
-            if entry.group == group if group else entry.group not in SCRIPT_GROUPS:
+            is_listed = (
+                entry.group == group if group else entry.group not in SCRIPT_GROUPS
+            )
+            if is_listed:
                 module = entry.value.partition(":")[0].partition("[")[0].strip()
                 modules[entry.group, entry.name] = module.partition(".")[0]
     return modules
