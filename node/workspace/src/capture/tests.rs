@@ -449,6 +449,67 @@ fn cloned_link_opens_no_directory_of_programs() {
 }
 
 #[test]
+fn cloned_link_outside_the_working_directory_is_guarded_too() {
+    let files = [
+        "../clone/.old/x",
+        "../bin/a",
+        "../.bashrc",
+        "../other/.ci/run",
+        "../data/x",
+    ];
+    let mut submitter = TestSubmitter::with_files(&files);
+    submitter.environment.variables = vec![("PATH".parse().unwrap(), "../bin".parse().unwrap())];
+    for (link, target) in [
+        ("../clone/a", "../bin"),
+        ("../clone/.old/b", "../../.bashrc"),
+        ("../clone/.old/c", "../../other/.ci"),
+        ("../clone/data", "../data"),
+    ] {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    let line = "tool ../clone/a ../clone/.old/b ../clone/.old/c ../clone/data";
+    let captured = submitter.run(line, &["1"]);
+    for path in ["../bin/ls", "../.bashrc", "../other/.ci/run"] {
+        assert_ne!(captured.scope(path), WriteScope::Result, "{path}");
+    }
+    assert_eq!(captured.scope("../data/y"), WriteScope::Result);
+}
+
+#[test]
+fn dangling_link_cannot_create_a_directory_of_programs() {
+    let mut submitter = TestSubmitter::with_files(&["x"]);
+    submitter.environment.variables = vec![("PATH".parse().unwrap(), "../go/bin".parse().unwrap())];
+    symlink("../go/a/b", submitter.local("a")).unwrap();
+    symlink("../out/a/b", submitter.local("b")).unwrap();
+    let captured = submitter.run("tool a b", &["1"]);
+    assert_ne!(captured.scope("../go/bin/ls"), WriteScope::Result);
+    assert_eq!(captured.scope("../out/a/b"), WriteScope::Result);
+}
+
+#[test]
+fn linked_dotfile_is_guarded_like_a_regular_one() {
+    let submitter = TestSubmitter::with_files(&["../dotfiles/profile", "../dotfiles/netrc"]);
+    for (link, target) in [
+        ("../.profile", "dotfiles/profile"),
+        ("../.netrc", "dotfiles/netrc"),
+        ("a", "../.profile"),
+        ("b", "../.netrc"),
+    ] {
+        symlink(target, submitter.local(link)).unwrap();
+    }
+    let scope = |line| submitter.run(line, &["1"]).scope("../dotfiles/profile");
+    assert_ne!(scope("tool a"), WriteScope::Result);
+    assert_eq!(scope("tool ~/.profile"), WriteScope::Result);
+    assert!(matches!(
+        submitter.capture("cat b", &["1"]).err(),
+        Some(CaptureError::LinkToWithheldFile { .. })
+    ));
+    submitter
+        .run("cat ~/.netrc", &["1"])
+        .assert_sees(0, "sent", "../dotfiles/netrc");
+}
+
+#[test]
 fn file_name_that_looks_like_an_option_opens_nothing() {
     let names = ["a=../other/x.txt", "-o../other/x.txt", "b=../.profile.txt"];
     let submitter = TestSubmitter::with_files(&names);

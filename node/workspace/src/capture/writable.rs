@@ -20,9 +20,7 @@ const SCRATCH_VARIABLE_WORDS: [&str; 4] = ["CACHE", "SCRATCH", "TEMP", "TMP"];
 impl WorkspacePlanner<'_> {
     pub(super) fn make_writable(&mut self, resolved: &ResolvedPath, uses: &mut PathUses) {
         let path = &resolved.path;
-        let missing = path.ancestors();
-        let missing = missing.take_while(|it| self.file_system.file(it).is_none());
-        let first_missing = missing.last();
+        let first_missing = self.first_missing(path);
         let links = self.file_system.links_of(resolved);
         let is_linked_program = resolved.link.is_some() && is_installed_program(path);
         match first_missing {
@@ -63,9 +61,25 @@ impl WorkspacePlanner<'_> {
         links: &[(WorkspacePath, WorkspacePath)],
         path: &WorkspacePath,
     ) -> bool {
-        self.selector.is_hidden_behind(links)
-            || (links.iter().any(|it| self.selector.leaves_project(it))
-                && (self.selector.is_hidden_in_home(path) || self.is_near_search_path(path)))
+        if self.selector.is_hidden_behind(links) {
+            return true;
+        }
+        let Some(planted) = links.iter().position(|it| self.selector.may_be_planted(it)) else {
+            return false;
+        };
+        // `~/.profile` may itself be a link, to a file that is not hidden.
+        let later_links = links[planted + 1..].iter().map(|(link, _)| link);
+        later_links
+            .chain([path])
+            .any(|it| self.selector.is_hidden_in_home(it))
+            || self.is_near_search_path(path)
+    }
+
+    /// The outermost of a path and the directories around it that does not exist.
+    fn first_missing(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
+        path.ancestors()
+            .take_while(|it| self.file_system.file(it).is_none())
+            .last()
     }
 
     /// Whether naming `path` would open a directory of `PATH` that is outside the project.
@@ -77,7 +91,9 @@ impl WorkspacePlanner<'_> {
         let parent = path
             .parent()
             .filter(|it| !is_directory && !self.is_protected(it));
-        let opened = parent.as_ref().unwrap_or(path);
+        let missing_directory = self.first_missing(path).filter(|it| it != path);
+        let opened = missing_directory.or(parent);
+        let opened = opened.as_ref().unwrap_or(path);
         let search_path = self.request.variable("PATH").unwrap_or_default();
         search_path.split(':').any(|entry| {
             let entry = self

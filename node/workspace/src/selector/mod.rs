@@ -210,6 +210,17 @@ impl FileSelector {
         if let Some((link, _)) = planted.filter(|_| is_credential(target)) {
             return Ok(disguised(link, WithheldFileReason::Credential));
         }
+        // `~/.netrc` may be a link to a file with an ordinary name.
+        let own_credential = links
+            .iter()
+            .find(|(link, _)| self.is_hidden_in_home(link) && is_users_own(link));
+        if let Some((_, real_credential)) = own_credential
+            && let Some((link, _)) = links
+                .iter()
+                .find(|it| self.may_be_planted(it) && !it.0.starts_with(real_credential))
+        {
+            return Ok(disguised(link, WithheldFileReason::Credential));
+        }
         let (credential_links, other_links): (Vec<_>, Vec<_>) =
             links.iter().partition(|(link, _)| is_credential(link));
         if is_credential(target) {
@@ -270,12 +281,11 @@ impl FileSelector {
         })
     }
 
-    /// Whether one of the `links` leads to something hidden, and is visible or in the project, where a
-    /// task may have created it.
+    /// Whether one of the `links` leads to something hidden, and is visible or may be planted.
     pub fn is_hidden_behind(&self, links: &[(WorkspacePath, WorkspacePath)]) -> bool {
         let is_within_hidden = |path: &_| self.own_ancestors(path).any(|it| is_hidden(&it));
-        let mut outside = links.iter().filter(|it| self.leaves_project(it));
-        outside.any(|(_, target)| is_within_hidden(target) || self.is_hidden_in_home(target))
+        let mut planted = links.iter().filter(|it| self.may_be_planted(it));
+        planted.any(|(_, target)| is_within_hidden(target) || self.is_hidden_in_home(target))
             || disguising_link(links, is_within_hidden).is_some()
     }
 
@@ -286,9 +296,13 @@ impl FileSelector {
             .any(|it| is_hidden(&it) && it.parent() == self.home)
     }
 
-    /// Whether a link is in the project, and its target is not.
-    pub fn leaves_project(&self, (link, target): &(WorkspacePath, WorkspacePath)) -> bool {
-        self.is_in_project(link) && !self.is_in_project(target)
+    /// Whether a link to something outside the project may come from a cloned repository, an archive
+    /// or a task. These can extend beyond the working directory, so only a few places are exempt.
+    pub fn may_be_planted(&self, (link, target): &(WorkspacePath, WorkspacePath)) -> bool {
+        let is_users_own = link.parent() == self.home
+            || (self.is_hidden_in_home(link) && !self.is_hidden_in_home(&self.working_directory));
+        !self.is_in_project(target)
+            && (self.is_in_project(link) || !(is_users_own || is_administrators_link(link)))
     }
 
     /// Judges one entry on its own, during a walk of the project or of the directory that is `named`.
@@ -539,6 +553,17 @@ fn disguising_link(
         .filter(|(link, _)| link.mount_point().is_some());
     own_links
         .find_map(|(link, target)| (!has_property(link) && has_property(target)).then_some(link))
+}
+
+/// Whether a link is in `/` or a system directory, or belongs to root while the user is not root.
+fn is_administrators_link(link: &WorkspacePath) -> bool {
+    let belongs_to_root = || {
+        let metadata = local_path(link).symlink_metadata();
+        metadata.is_ok_and(|it| it.uid() == 0)
+    };
+    link.mount_point().is_none()
+        || link.parent().is_some_and(|it| it.is_root())
+        || (!rustix::process::geteuid().is_root() && belongs_to_root())
 }
 
 /// Whether Linux would refuse to follow a link with `fs.protected_symlinks`, which does not protect
