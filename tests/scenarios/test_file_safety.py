@@ -262,6 +262,14 @@ class TestLaterRuns:
         run = machine.run("LC_ALL=C; swarm run cat ::: *")
         assert_failed(run, "also the name of a file")
 
+    @pytest.mark.parametrize("name", ["hooks/pre-commit", "config"])
+    def test_git_file_gets_no_second_name(self, machine, name):
+        script = f"#!/bin/sh\nfile=$(echo .git)/{name}; cat $file; ln $file notes\n"
+        machine.write({f".git/{name}": "true\n", "plant": script})
+
+        assert_failed(machine.run("swarm run --once ./plant"), "is a hard link to")
+        assert not machine.path("notes").exists()
+
     def test_link_through_proc_is_refused(self, machine):
         machine.write({"plant": "#!/bin/sh\nln -s /proc/self/cwd/plant link\n"})
 

@@ -81,6 +81,8 @@ pub(super) enum Refusal {
     ReplacesDestination,
     #[error("it is a git hook that the command does not name")]
     GitHook,
+    #[error("it is a hard link to a git hook or configuration that the command does not name")]
+    AliasOfGitFile,
     #[error("it decides which files are sent, and the command does not name it")]
     IgnoreFile,
     #[error("it is a link to a path outside the working directory that the command does not name")]
@@ -125,9 +127,9 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::GitHook | Refusal::IgnoreFile) => {
                 "if the change is intended, pass the path to the task as an argument"
             }
-            ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::ExposesWithheldFile) => {
-                "if that is intended, pass the original's path to the task as an argument"
-            }
+            ProblemKind::Refused(
+                Refusal::LinkLeavesProject | Refusal::ExposesWithheldFile | Refusal::AliasOfGitFile,
+            ) => "if that is intended, pass the original's path to the task as an argument",
             ProblemKind::Refused(Refusal::AliasOfSentFile) => "have the task make a copy",
             ProblemKind::Refused(Refusal::AmbiguousLink) => {
                 "give the link a direct target, for example with `ln -sr`"

@@ -181,6 +181,7 @@ impl ResultPolicy<'_> {
                 self.check_alias(local, source)?;
                 self.check_link_to_credential(local, source)?;
                 self.check_link_to_ignore_file(local, source)?;
+                self.check_link_to_git_file(local, source)?;
                 self.check_new_name(source, local)
             }
             // With `--on-all`, the machine's directory receives a copy.
@@ -199,6 +200,28 @@ impl ResultPolicy<'_> {
                 self.check_redirected_symlink(path, local, target)
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Checks that a hook or git's configuration gets no unguarded name, under which a later task
+    /// could change it.
+    fn check_link_to_git_file(
+        &self,
+        path: &WorkspacePath,
+        source: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let is_git_file = |path| {
+            matches!(
+                guarded_file(path),
+                Some((GuardedFile::GitHook | GuardedFile::GitConfiguration, _))
+            )
+        };
+        let is_exposed = is_git_file(source)
+            && !is_git_file(path)
+            && !(self.is_redirected || self.is_removed(source) || self.is_named(source));
+        match is_exposed {
+            true => Err(Refusal::AliasOfGitFile),
+            false => Ok(()),
         }
     }
 
