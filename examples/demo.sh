@@ -15,8 +15,11 @@ export XDG_CACHE_HOME=$work/cache XDG_STATE_HOME=$work/state
 heading() { printf '\n== %s\n' "$*"; }
 
 cleanup() {
-    for pid in "${pids[@]}"; do kill -KILL "$pid" 2>/dev/null || true; done
-    wait 2>/dev/null || true
+    # The shell reports each killed child, also between two of these commands.
+    {
+        for pid in "${pids[@]}"; do kill -KILL "$pid" || true; done
+        wait || true
+    } 2>/dev/null
     rm -rf "$work"
 }
 trap cleanup EXIT
