@@ -145,6 +145,16 @@ def test_hosts_that_share_a_home_have_their_own_data(network, laptop):
 
 
 @pytest.mark.full
+def test_open_invitation_of_a_failed_host_is_mentioned(network, laptop):
+    network.add("a")
+
+    added = laptop.run("swarm add a -- --listen /ip4/192.0.2.1/tcp/1")
+
+    assert outcomes(added) == {"a": "failed"}
+    assert "swarm invite --revoke" in added.stderr
+
+
+@pytest.mark.full
 def test_upgrade_replaces_the_version_and_bad_flags_keep_it(network, laptop):
     host = network.add("a")
     laptop.succeed("swarm add a -- --slots 1")

@@ -295,12 +295,22 @@ impl HostInstaller<'_> {
             flags: self.args.start.clone(),
             no_sandbox: (self.args.no_sandbox || self.args.sudo).then_some(self.args.no_sandbox),
         });
+        // The host has received the invitation, whatever it reports.
+        let mention_invitation = || {
+            if !is_member {
+                stderr_line!(
+                    "{host}: it can still join with its invitation, unless you run `swarm invite --revoke`"
+                );
+            }
+        };
         let running: RunningHostNode = session
             .request(HostProgram::Verified(files), &request)
-            .await?;
+            .await
+            .inspect_err(|_| mention_invitation())?;
         let node = match self.link(host, &running).await {
             Ok(node) => node,
             Err(error) => {
+                mention_invitation();
                 let is_new = state.node.is_none() && state.added_by.is_none();
                 if is_new && self.entry(&running.id).await?.is_none() {
                     let request = HostRequest::Uninstall(UninstallRequest {
