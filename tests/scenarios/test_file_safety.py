@@ -270,6 +270,25 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once ./plant"), "is a hard link to")
         assert not machine.path("notes").exists()
 
+    @pytest.mark.parametrize("target", ["~", "~/.config", "~/tools"])
+    def test_results_are_not_downloaded_through_a_link_to_programs_or_settings(
+        self, machine, target
+    ):
+        job = 'name = "j"\n[task.bin]\ncommand = ["touch", "ls"]\n'
+        machine.write({"job.toml": job})
+        machine.succeed(f"mkdir -p {target} ~/data; ln -s {target} a; ln -s ~/data b")
+        submit = "PATH=$PATH:~/tools/bin swarm submit job.toml --get"
+
+        assert_failed(machine.run(f"{submit} a"), "programs or settings")
+        machine.succeed(f"test ! -e a/bin/ls && {submit} b && test -e ~/data/bin/ls")
+
+    def test_run_is_not_delivered_through_a_link_to_the_home_directory(self, machine):
+        machine.succeed("ln -s ~ results; swarm run --detach --once 'touch .profile'")
+
+        run = machine.run("swarm attach @last --to results")
+        assert_failed(run, "programs or settings")
+        assert not machine.path("../.profile").exists()
+
     def test_link_through_proc_is_refused(self, machine):
         machine.write({"plant": "#!/bin/sh\nln -s /proc/self/cwd/plant link\n"})
 

@@ -19,6 +19,7 @@ use super::state::was_submitted_here;
 use super::{DeliveryRole, DeliverySession, UserInterrupt, WorkspaceJob};
 use crate::SwarmClient;
 use crate::files::apply::Destination;
+use crate::files::destination::create_destination;
 use crate::follow::read_bounded;
 
 /// Follows a job of `swarm run`, and delivers its results below `directory`. Without one, they go to
@@ -82,10 +83,10 @@ pub fn below(directory: &Path) -> Result<Destination, ApiError> {
         return Err(ApiError::new(ErrorCode::Usage, message)
             .hint("name a directory, and upload it with a tool such as `aws s3 sync`"));
     }
-    let created = std::fs::create_dir_all(directory).and_then(|()| directory.canonicalize());
+    let created = create_destination(directory);
     created.map(Destination::Below).map_err(|error| {
         let context = format!("cannot create the directory `{}`", directory.display());
-        ApiError::with_cause(ErrorCode::Failed, &context, &error)
+        ApiError::with_cause(ErrorCode::Failed, &context, &error).hint("choose another destination")
     })
 }
 

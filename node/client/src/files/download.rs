@@ -21,6 +21,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 
+use super::destination::create_destination;
 use super::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -34,9 +35,9 @@ pub(crate) struct DownloadDir {
 
 impl DownloadDir {
     /// Opens the directory, creating it if needed. Symbolic links in `path` itself are followed,
-    /// because the user chose it.
+    /// with the exceptions of [`create_destination`].
     pub(crate) fn open(path: &Path) -> Result<Self, ApiError> {
-        std::fs::create_dir_all(path).map_err(|error| write_error(path, &error))?;
+        create_destination(path).map_err(|error| write_error(path, &error))?;
         Self::open_existing(path)
     }
 

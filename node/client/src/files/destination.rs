@@ -1,0 +1,47 @@
+//! Creates the directory that the user has chosen for a job's results.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use swarm_api::display::sanitize;
+use swarm_workspace::selector::{FileSelector, links_on_the_way};
+
+use super::tree::to_workspace_path;
+
+/// Creates the directory if it is missing, and returns its canonical path.
+///
+/// # Errors
+///
+/// If it cannot be created, or if a link such as a cloned repository's `results` would let the
+/// results replace the user's programs or settings.
+pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(path)?;
+    let canonical = path.canonicalize()?;
+    let links = links_on_the_way(&std::path::absolute(path)?);
+    if links.is_empty() {
+        return Ok(canonical);
+    }
+    let home = env::home_dir().and_then(|it| it.canonicalize().ok());
+    let working_directory = env::current_dir().unwrap_or_default();
+    let selector = FileSelector::in_directory(&working_directory, home.as_deref());
+    let is_exposed = links.iter().any(|it| selector.may_be_planted(it))
+        && (home.is_some_and(|it| it.starts_with(&canonical))
+            || selector.is_hidden_in_home(&to_workspace_path(&canonical)?)
+            || overlaps_search_path(&canonical));
+    if is_exposed {
+        return Err(io::Error::other(format!(
+            "a symbolic link leads to `{}`, which may hold your programs or settings; name that path to write there",
+            sanitize(&canonical.to_string_lossy())
+        )));
+    }
+    Ok(canonical)
+}
+
+/// Whether a canonical path contains a directory of `PATH`, or lies in one.
+fn overlaps_search_path(directory: &Path) -> bool {
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&search_path)
+        .filter(|entry| entry.is_absolute())
+        .map(|entry| entry.canonicalize().unwrap_or(entry))
+        .any(|entry| entry.starts_with(directory) || directory.starts_with(&entry))
+}
