@@ -102,15 +102,14 @@ fn a_job_is_submitted_watched_and_fetched() {
 fn misbehaving_guests_fail_in_isolation_with_a_reason() {
     let dir = TestDir::new();
     let _node = TestNode::start_with(&dir, &["--slots", "2", "--memory", "512MiB"]);
-    // Build a module that is expensive to compile: the compiler tracks the origin of every local in
-    // every nested loop.
+    // Build a module whose compilation needs gigabytes, but little time: for each local, the
+    // compiler has a table with an entry for every block before its last assignment.
     let values: String = (0..20_000)
-        .map(|index| format!("(local.set {index} (i32.load (local.get {index})))"))
+        .map(|index| format!("(local.set {index} (i32.const 0))"))
         .collect();
-    let begin = "loop ".repeat(100);
-    let end = "(br_if 0 (i32.load (i32.const 0))) end ".repeat(100);
+    let blocks = "block end ".repeat(20_000);
     let locals = "i32 ".repeat(20_000);
-    let code = format!("(local {locals}) {begin} {values} {end}");
+    let code = format!("(local {locals}) {blocks} {values}");
     let maze = format!(r#"(module (memory (export "memory") 1) (func (export "_start") {code}))"#);
     fs::write(dir.path("maze.wasm"), wat::parse_str(maze).unwrap()).unwrap();
     let steady = dir
