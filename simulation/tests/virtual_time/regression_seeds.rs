@@ -124,6 +124,13 @@ fn tasks_leave_the_queue_when_their_job_finishes_elsewhere() {
     assert_invariants_hold([SimScenario::new(12_300_152, 6)]);
 }
 
+/// A slow arbiter's grant to itself expired before it started, and a checker took the lost attempt for
+/// one without a grant.
+#[test]
+fn own_grant_may_expire_before_it_starts() {
+    assert_invariants_hold([SimScenario::new(14_140_010, 7)]);
+}
+
 /// Runs a seed in both an open and a closed swarm, because a seed reproduces its bug only in the
 /// mode in which it was found.
 fn assert_holds(seed: u64, nodes: usize) {

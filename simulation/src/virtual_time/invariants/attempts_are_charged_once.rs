@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_protocol::lattice::{RetryBudgetKind, Span};
-use swarm_protocol::{LeaseId, Message, NodeId, Query, QueryResponse, ShardId, TaskIndexRange};
+use swarm_protocol::lattice::{AttemptId, RetryBudgetKind, Span, TaskState};
+use swarm_protocol::{
+    AttemptStatus, Epoch, LeaseId, Message, NodeId, Query, QueryResponse, ShardId, TaskIndexRange,
+};
 
 use super::Invariant;
 use crate::virtual_time::history::{SimObservation, SimObservationHistory, task_indexes};
@@ -18,14 +20,14 @@ const CHARGED_BUDGETS: [RetryBudgetKind; 3] = [
 #[derive(Default)]
 pub(super) struct AttemptsChargedOnceInvariant {
     /// The leases that began an attempt, for each shard, task and worker.
-    granted: BTreeMap<(ShardId, u32, NodeId), BTreeSet<LeaseId>>,
+    granted: BTreeMap<(ShardId, u32, NodeId), BTreeSet<AttemptId>>,
 }
 
 impl AttemptsChargedOnceInvariant {
     fn on_grant(&mut self, worker: NodeId, lease: LeaseId, tasks: &[(TaskIndexRange, u16)]) {
         for task in tasks.iter().flat_map(|(range, _)| task_indexes(*range)) {
             let leases = self.granted.entry((lease.shard, task, worker));
-            leases.or_default().insert(lease);
+            leases.or_default().insert(lease.into());
         }
     }
 
@@ -40,8 +42,10 @@ impl AttemptsChargedOnceInvariant {
                 .map(|budget| state.attempts_charged(budget))
                 .sum();
             for task in task_indexes(span.range) {
-                let leases = self.granted.get(&(shard, task, worker));
-                if charged > leases.map_or(0, BTreeSet::len) {
+                let observed = self.granted.get(&(shard, task, worker));
+                let mut leases: BTreeSet<_> = observed.into_iter().flatten().copied().collect();
+                leases.extend(own_lost_grants(&state, worker));
+                if charged > leases.len() {
                     return Err(format!(
                         "task {task} of {shard:?} is charged {:?}, but {worker:?} was granted only {leases:?}",
                         state.failures
@@ -51,6 +55,21 @@ impl AttemptsChargedOnceInvariant {
         }
         Ok(())
     }
+}
+
+/// The lost attempts that `worker` granted to itself, and that continued no other. The simulator
+/// sees such a grant only when it starts, but it can expire first, while its job is read from disk.
+fn own_lost_grants(state: &TaskState, worker: NodeId) -> impl Iterator<Item = AttemptId> {
+    let own_tiebreaker = Epoch::NONE.next(worker).tiebreaker;
+    state
+        .failures
+        .iter()
+        .filter(move |(attempt, failure)| {
+            attempt.epoch.tiebreaker == own_tiebreaker
+                && failure.status == AttemptStatus::Lost
+                && failure.started_as.is_none()
+        })
+        .map(|(attempt, _)| *attempt)
 }
 
 impl Invariant for AttemptsChargedOnceInvariant {
