@@ -212,7 +212,7 @@ impl TestDir {
     }
 }
 
-/// A running child process, which is killed on drop.
+/// A running child process, which is killed on drop. If its test fails, its standard error is printed.
 pub(crate) struct RunningCliProcess {
     pub(crate) child: Child,
     pub(crate) stdout: Option<mpsc::Receiver<String>>,
@@ -282,10 +282,17 @@ impl RunningCliProcess {
 }
 
 impl Drop for RunningCliProcess {
+    #[expect(clippy::print_stderr, reason = "the test harness captures it")]
     fn drop(&mut self) {
         // Ignore errors: in a passing test, the process has usually exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
+
+        if let Some(lines) = self.stderr.as_ref().filter(|_| std::thread::panicking()) {
+            let unread: String = lines.try_iter().collect();
+            let (pid, consumed) = (self.child.id(), &self.consumed_stderr);
+            eprintln!("standard error of process {pid}:\n{consumed}{unread}");
+        }
     }
 }
 
