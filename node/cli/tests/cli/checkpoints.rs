@@ -8,7 +8,8 @@ use rustix::process::Signal;
 
 use crate::support::{TestDir, TestNode, eventually, machine_has_sandbox};
 
-/// Saves its state and then hangs, so it only ends if it is restarted from a checkpoint.
+/// Saves its state and then hangs, so it only ends if it is restarted from a checkpoint. The state
+/// appears at once: on a stalled machine, a checkpoint could otherwise hold its empty directory.
 const TWO_HALVES: &str = r#"
     if [ -e state/half ]; then
         echo second; echo second >&2; echo second >> out.txt
@@ -18,7 +19,7 @@ const TWO_HALVES: &str = r#"
         echo first; echo first >&2; echo first >> out.txt
         echo scratch > /tmp/scratch
         rm -f deleted
-        mkdir state; echo saved > state/half
+        mkdir new; echo saved > new/half; mv new state
         sleep 600
     fi
 "#;
