@@ -270,7 +270,7 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once ./plant"), "is a hard link to")
         assert not machine.path("notes").exists()
 
-    @pytest.mark.parametrize("target", ["~", "~/.config", "~/tools"])
+    @pytest.mark.parametrize("target", ["~", "~/.config", "~/tools", ".venv"])
     def test_results_are_not_downloaded_through_a_link_to_programs_or_settings(
         self, machine, target
     ):
@@ -281,6 +281,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"{submit} a"), "programs or settings")
         machine.succeed(f"test ! -e a/bin/ls && {submit} b && test -e ~/data/bin/ls")
+
+    def test_blob_is_not_downloaded_through_a_hidden_link_to_git_hooks(self, machine):
+        machine.succeed("mkdir -p .git/hooks; ln -s .git/hooks .out; echo exit > hook")
+
+        run = machine.run("swarm blob get $(swarm blob put hook -o id) .out/pre-commit")
+        assert_failed(run, "programs or settings")
+        assert not machine.path(".git/hooks/pre-commit").exists()
 
     def test_run_is_not_delivered_through_a_link_to_the_home_directory(self, machine):
         machine.succeed("ln -s ~ results; swarm run --detach --once 'touch .profile'")

@@ -1,4 +1,4 @@
-//! Creates the directory that the user has chosen for a job's results.
+//! Creates and checks the directory that the user has chosen for a job's results.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -12,10 +12,19 @@ use super::tree::to_workspace_path;
 ///
 /// # Errors
 ///
-/// If it cannot be created, or if a link such as a cloned repository's `results` would let the
-/// results replace the user's programs or settings.
+/// If it cannot be created, or [`resolve_destination`] refuses it.
 pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(path)?;
+    resolve_destination(path)
+}
+
+/// Returns the canonical path of an existing directory.
+///
+/// # Errors
+///
+/// If it does not exist, or if a link such as a cloned repository's `results` would let the
+/// results replace the user's programs, git hooks or settings.
+pub(super) fn resolve_destination(path: &Path) -> io::Result<PathBuf> {
     let canonical = path.canonicalize()?;
     let links = links_on_the_way(&std::path::absolute(path)?);
     if links.is_empty() {
@@ -28,7 +37,8 @@ pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
         && (home.is_some_and(|it| it.starts_with(&canonical))
             || selector.is_hidden_in_home(&to_workspace_path(&canonical)?)
             || overlaps_search_path(&canonical));
-    if is_exposed {
+    let is_in_repository = canonical.iter().any(|it| it.eq_ignore_ascii_case(".git"));
+    if is_exposed || is_in_repository || selector.is_hidden_behind(&links) {
         return Err(io::Error::other(format!(
             "a symbolic link leads to `{}`, which may hold your programs or settings; name that path to write there",
             sanitize(&canonical.to_string_lossy())

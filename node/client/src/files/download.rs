@@ -10,7 +10,7 @@
 //!
 //! The caller verifies the file contents.
 
-use std::fs::{File, Permissions, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::PermissionsExt;
@@ -21,7 +21,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::destination::create_destination;
+use super::destination::resolve_destination;
 use super::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -35,16 +35,16 @@ pub(crate) struct DownloadDir {
 
 impl DownloadDir {
     /// Opens the directory, creating it if needed. Symbolic links in `path` itself are followed,
-    /// with the exceptions of [`create_destination`].
+    /// with the exceptions of [`resolve_destination`].
     pub(crate) fn open(path: &Path) -> Result<Self, ApiError> {
-        create_destination(path).map_err(|error| write_error(path, &error))?;
+        fs::create_dir_all(path).map_err(|error| write_error(path, &error))?;
         Self::open_existing(path)
     }
 
     /// Like [`Self::open`], but fails if the directory does not exist.
     pub(crate) fn open_existing(path: &Path) -> Result<Self, ApiError> {
         let open = || {
-            let canonical = path.canonicalize()?.into_os_string().into_vec();
+            let canonical = resolve_destination(path)?.into_os_string().into_vec();
             let root = WorkspacePath::new(canonical).map_err(io::Error::other)?;
             let mut tree = FileTree::default();
             tree.directory(&root)?;
@@ -279,7 +279,6 @@ fn write_error(path: &Path, error: &io::Error) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::io::Write;
     use std::os::unix::fs::symlink;
 
