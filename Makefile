@@ -42,9 +42,9 @@ fix: ## Format the code
 	@.ci/setup-python
 	.ci/lint-python --fix
 
-build: ## Build optimised binaries in target/release
+build: ## Build optimised swarm and swarm-sim in target/release
 	@.ci/setup
-	$(CARGO) build --release --locked --workspace --bins
+	$(CARGO) build --release --locked --workspace --bin swarm --bin swarm-sim
 
 bench: build ## Measure throughput and latency; bench/README.md has the comparisons with other tools
 	$(TARGET_DIR)/release/swarm-sim bench --at-least $(OF_BARE)
