@@ -81,9 +81,12 @@ impl LocalJobEntry {
             let is_on_others = nodes.iter().any(|it| *it != worker && *it != submitter);
             let bytes_per_task = bundle.bytes / u64::from(all.count.max(1));
             let lacks_room = disk.is_some_and(|disk| disk.available_bytes < bytes_per_task);
-            let mut holders = self.holders_of(index).into_iter();
-            let is_withheld = (is_known && nodes.is_empty())
-                || (lacks_room && !is_local && holders.any(|it| cx.is_live(it) && can_run(&it)));
+            // A worker counts as a cache from its first grant on, even if the input did not fit.
+            let holders = self.holders_of(index);
+            let is_left_to_holders = lacks_room
+                && !holders.contains(&worker)
+                && holders.iter().any(|it| cx.is_live(*it) && can_run(it));
+            let is_withheld = (is_known && nodes.is_empty()) || is_left_to_holders;
             if is_withheld {
                 locality.withheld.insert(tasks);
             } else if !is_local && is_on_others {

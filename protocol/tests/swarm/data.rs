@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use swarm_protocol::{
-    BlobBundle, BundleUsage, ClientNotification, DiskUsage, Event, Hash, HeldContent, JobId,
-    JobSpec, Message, Table, UserRequestRejection,
+    BLOB_REPLICAS, BlobBundle, BundleUsage, ClientNotification, DiskUsage, Event, Hash,
+    HeldContent, JobId, JobSpec, Message, Table, TaskIndexRange, UserRequestRejection,
 };
 
 use crate::harness::{TestCluster, finish, id, record_count, run, submit_with};
@@ -90,6 +90,45 @@ fn acknowledgement_waits_for_the_copies_of_every_bundle() {
     cluster.drop_filter = |_| false;
     cluster.advance(Duration::from_secs(10));
     assert_eq!(answer(&cluster, 0, 1), Some(Ok(())));
+}
+
+#[test]
+fn task_is_not_granted_again_to_a_node_that_had_no_room_for_its_input() {
+    const NODES: u8 = 7;
+    let mut cluster = cluster_with_disks(NODES, 20 * MIB);
+    submit_with(&mut cluster, 0, |spec| {
+        add_input(spec, 5 * MIB);
+        let tasks = TaskIndexRange {
+            first: 0,
+            count: spec.stages[0].count,
+        };
+        spec.options.bundles[0].usage = BundleUsage::Tasks { stage: 0, tasks };
+    });
+    cluster.advance(Duration::from_secs(3));
+    let full = DiskUsage {
+        capacity_bytes: 20 * MIB,
+        unmanaged_bytes: 20 * MIB,
+        ..DiskUsage::default()
+    };
+    (1..NODES).for_each(|node| cluster.handle(id(node), Event::DiskMeasured(full)));
+    cluster.advance(Duration::from_secs(10));
+
+    let count_workers = |cluster: &TestCluster| {
+        let has_tasks = |node: &u8| !cluster.cores[&id(*node)].batches.is_empty();
+        (1..NODES).filter(has_tasks).count()
+    };
+    assert_eq!(count_workers(&cluster), usize::from(NODES - 1));
+    for node in (1..NODES).map(id) {
+        for batch in std::mem::take(&mut cluster.cores.get_mut(&node).unwrap().batches) {
+            let lease = batch.lease;
+            let tasks = batch.tasks.iter().map(|(range, _)| *range).collect();
+            cluster.handle(node, Event::Released { lease, tasks });
+        }
+    }
+    cluster.advance(Duration::from_secs(10));
+
+    // Only the holders of the input can run its tasks now.
+    assert_eq!(count_workers(&cluster), BLOB_REPLICAS);
 }
 
 #[test]
