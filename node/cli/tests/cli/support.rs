@@ -193,6 +193,14 @@ impl TestDir {
         ] {
             command.env_remove(other);
         }
+        // Cargo lists its build directories there. Tasks would look for them at a time that depends on
+        // the load, and then run again from the start.
+        if !command
+            .get_envs()
+            .any(|(name, _)| name == "LD_LIBRARY_PATH")
+        {
+            command.env_remove("LD_LIBRARY_PATH");
+        }
         // Keep per-user data inside the test directory.
         if !command.get_envs().any(|(name, _)| name == "XDG_DATA_HOME") {
             command.env("XDG_DATA_HOME", self.path("home"));
