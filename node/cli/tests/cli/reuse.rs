@@ -224,12 +224,26 @@ fn retry_accepts_any_number_of_scattered_changes() {
         dir.write("lines", &String::from_iter((0..LINES).map(line)));
     };
     write_lines("");
-    dir.succeed(&["submit", "job.toml", "--wait"]);
+    dir.succeed(&["submit", "job.toml"]);
+    wait_for_large_job(&dir);
     write_lines("x");
-    let retried = dir.succeed(&[
-        "retry", "@last", "--failed", "job.toml", "--wait", "-o", "json",
-    ]);
+    let retried = dir.succeed(&["retry", "@last", "--failed", "job.toml", "-o", "json"]);
     assert_eq!(retried.json()["reused_tasks"], LINES / 2);
+    wait_for_large_job(&dir);
+}
+
+/// Waits until the last job has succeeded. The deadline applies to its progress, because a busy
+/// machine may take several times as long for all of it.
+fn wait_for_large_job(dir: &TestDir) {
+    let show = || dir.succeed(&["show", "@last", "-o", "json"]).json();
+    let mut job = show();
+    while job["state"] != "done" {
+        let previous = job.clone();
+        eventually("the job makes progress", || {
+            job = show();
+            job["state"] == "done" || job["done"] != previous["done"]
+        });
+    }
 }
 
 /// The lines that a stage of the last job has printed, in task order.
