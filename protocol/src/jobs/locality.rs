@@ -2,7 +2,7 @@
 //! the others.
 //!
 //! Invariant: a task is withheld only while every node known to have one of its inputs is down, or
-//! while the worker has no room for the input and a node that has it can run the task instead.
+//! while the worker neither holds the input nor has room for it, and a holder can run the task instead.
 //!
 //! See also: `shards::arbiter::grants` selects the tasks.
 
