@@ -202,6 +202,8 @@ struct TransferLoad {
     /// The number of background requests, by job, node, and whether they are checks.
     background: BTreeMap<(JobId, NodeId, bool), usize>,
     first_copies: BTreeMap<JobId, usize>,
+    /// See [`BlobCopier::backoff_until`].
+    backoff_until: BTreeMap<NodeId, Time>,
 }
 
 impl TransferLoad {
@@ -265,6 +267,9 @@ pub(super) struct BlobCopier {
     last_number: u64,
     /// The measured rate at which each node receives blobs, in bytes per second.
     rates: BTreeMap<NodeId, u64>,
+    /// When a node that became unreachable during a request may be asked again. Without this, each
+    /// flap of a link would repeat the requests of all copies.
+    backoff_until: BTreeMap<NodeId, Time>,
     has_changed: bool,
 }
 
@@ -351,12 +356,20 @@ impl BlobCopier {
             return Vec::new();
         }
         let mut load = TransferLoad::default();
+        self.backoff_until.retain(|_, until| cx.now < *until);
         for copy in self.copies.values_mut() {
+            for node in copy.pending.keys() {
+                if cx.holder_state(*node) != HolderState::Reachable {
+                    let until = cx.now + RETRY_INTERVAL;
+                    self.backoff_until.entry(*node).or_insert(until);
+                }
+            }
             copy.drop_unanswered(cx);
             for (node, pending) in &copy.pending {
                 load.add(copy, *node, pending.kind);
             }
         }
+        load.backoff_until.clone_from(&self.backoff_until);
         let mut order: Vec<_> = self.copies.keys().copied().collect();
         order.sort_by_cached_key(|number| self.copies[number].is_postponed(jobs));
         let mut blocked: BTreeMap<JobId, usize> = BTreeMap::new();
@@ -699,11 +712,12 @@ impl ActiveCopy {
         kind: HoldKind,
     ) {
         load.add(self, node, kind);
+        let send_at = load.backoff_until.get(&node).copied().unwrap_or(cx.now);
         let pending = PendingHold {
             kind,
-            started_at: cx.now,
+            started_at: send_at,
             answered_at: cx.now,
-            retry_at: cx.now,
+            retry_at: send_at,
         };
         self.pending.insert(node, pending);
     }

@@ -8,7 +8,7 @@ use swarm_protocol::{
     HeldContent, JobId, JobSpec, Message, Table, TaskIndexRange, UserRequestRejection,
 };
 
-use crate::harness::{TestCluster, finish, id, record_count, run, submit_with};
+use crate::harness::{TestCluster, finish, finish_with_blobs, id, record_count, run, submit_with};
 
 const MIB: u64 = 1 << 20;
 
@@ -72,6 +72,36 @@ fn submitter_that_loses_contact_during_a_copy_does_not_acknowledge_alone() {
         answer(&cluster, 0, 2),
         Some(Err(UserRequestRejection::TooFewReplicas { .. }))
     ));
+}
+
+#[test]
+fn flapping_links_do_not_multiply_the_requests_for_outputs() {
+    let mut cluster = cluster_with_disks(3, 20 * MIB);
+    let job = submit_with(&mut cluster, 0, |spec| {
+        (spec.stages[0].count, spec.stages[0].run_ms_max) = (4, 600_000);
+    });
+    cluster.drop_filter = |message| matches!(message, Message::Held { .. });
+    finish_with_blobs(&mut cluster);
+
+    // A node whose core was blocked finds such events in its queue all at once.
+    let flap_and_count_requests = |cluster: &mut TestCluster| {
+        cluster.delivered = Some(Vec::new());
+        for (node, first, second) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
+            cluster.unlink(node, first);
+            cluster.unlink(node, second);
+            cluster.link(node, second);
+            cluster.link(node, first);
+        }
+        let messages = cluster.delivered.iter().flatten();
+        messages
+            .filter(|message| matches!(message, Message::Hold { .. }))
+            .count()
+    };
+    flap_and_count_requests(&mut cluster);
+    assert_eq!(flap_and_count_requests(&mut cluster), 0);
+
+    cluster.drop_filter = |_| false;
+    finish(&mut cluster, 0, job);
 }
 
 #[test]

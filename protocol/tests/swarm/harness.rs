@@ -400,6 +400,12 @@ pub(crate) fn run(cluster: &mut TestCluster, number: u8) -> JobId {
 
 /// Finishes a job's tasks as they start, each with a blob as its stdout.
 pub(crate) fn finish(cluster: &mut TestCluster, number: u8, job: JobId) {
+    finish_with_blobs(cluster);
+    assert!(is_finished(cluster, number, job));
+}
+
+/// For ten seconds, finishes every task as it starts, with a blob as its stdout.
+pub(crate) fn finish_with_blobs(cluster: &mut TestCluster) {
     let stdout = CapturedOutputContent::Blob {
         hash: Hash::of(b"printed"),
         len: 7,
@@ -408,7 +414,6 @@ pub(crate) fn finish(cluster: &mut TestCluster, number: u8, job: JobId) {
         stdout: stdout.clone(),
         ..Outcome::without_output(AttemptStatus::Exited(0))
     });
-    assert!(is_finished(cluster, number, job));
 }
 
 /// For ten seconds, finishes every task as it starts, with the outcome that `outcome` returns for
