@@ -8,12 +8,13 @@
 //! - After the first error, nothing more is written.
 //! - A full disk is not an error: the batch is retried until there is space, and later batches
 //!   wait.
+//! - Batches that need no sync never take the queue's room from those that do.
 //!
 //! See also: [`Store`] describes how the caller must handle a failed commit.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -23,8 +24,8 @@ use swarm_protocol::StoreWrite;
 
 use crate::{Store, StoreError};
 
-/// The capacity of the queue of write batches. A sync takes up to 10 ms, so a full queue means that
-/// the disk has stalled.
+/// How many batches that need no sync may be queued. The queue has room for as many others. A sync
+/// takes up to 10 ms, so a full queue means that the disk has stalled.
 pub const WRITER_QUEUE_MAX: usize = 256;
 /// Once a group commit reaches this many bytes, no more queued batches are merged into it. This
 /// keeps the write-ahead log record and its in-memory copy small.
@@ -47,6 +48,8 @@ pub type CommitCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 pub struct StoreWriter {
     store: Arc<Mutex<dyn Store>>,
     queue: Option<SyncSender<QueuedStoreWriteBatch>>,
+    /// The number of batches in the queue that need no sync.
+    unsynced_batches: Arc<AtomicUsize>,
     /// Set on shutdown, so that the writer thread stops waiting for disk space.
     closing: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -55,7 +58,7 @@ pub struct StoreWriter {
 /// The batch was not queued, and its callback will not be called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreWriteEnqueueError {
-    /// The queue already holds [`WRITER_QUEUE_MAX`] batches.
+    /// The queue already holds at least [`WRITER_QUEUE_MAX`] batches.
     #[error("the write queue is full ({WRITER_QUEUE_MAX} batches)")]
     Full,
     /// The writer thread has exited because a callback panicked.
@@ -72,7 +75,7 @@ struct QueuedStoreWriteBatch {
 impl StoreWriter {
     /// Spawns the writer thread for `store`.
     pub fn start(store: impl Store + 'static, on_disk_full: DiskFullCallback) -> io::Result<Self> {
-        let (queue, receiver) = mpsc::sync_channel(WRITER_QUEUE_MAX);
+        let (queue, receiver) = mpsc::sync_channel(2 * WRITER_QUEUE_MAX);
         let store = Arc::new(Mutex::new(store));
         let closing = Arc::new(AtomicBool::new(false));
         let mut writer_thread = StoreWriterThreadState {
@@ -87,6 +90,7 @@ impl StoreWriter {
         Ok(Self {
             store,
             queue: Some(queue),
+            unsynced_batches: Arc::default(),
             closing,
             thread: Some(thread),
         })
@@ -113,7 +117,21 @@ impl StoreWriter {
         batch: Vec<StoreWrite>,
         done: CommitCallback,
     ) -> Result<(), StoreWriteEnqueueError> {
-        self.enqueue(batch, false, done)
+        let earlier_batches = self.unsynced_batches.fetch_add(1, Ordering::Relaxed);
+        let unsynced_batches = Arc::clone(&self.unsynced_batches);
+        let done = Box::new(move |result| {
+            unsynced_batches.fetch_sub(1, Ordering::Relaxed);
+            done(result);
+        });
+        let queued = if earlier_batches < WRITER_QUEUE_MAX {
+            self.enqueue(batch, false, done)
+        } else {
+            Err(StoreWriteEnqueueError::Full)
+        };
+        if queued.is_err() {
+            self.unsynced_batches.fetch_sub(1, Ordering::Relaxed);
+        }
+        queued
     }
 
     fn enqueue(

@@ -6,7 +6,8 @@ use std::sync::mpsc;
 
 use swarm_protocol::{StoreWrite, Table};
 use swarm_store::{
-    FORMAT_VERSION, MemoryStore, RocksStore, Store, StoreError, StoreOpenError, StoreWriter,
+    FORMAT_VERSION, MemoryStore, RocksStore, Store, StoreError, StoreOpenError,
+    StoreWriteEnqueueError, StoreWriter,
 };
 
 /// The name of the commit marker file, which records the last acknowledged write.
@@ -395,6 +396,25 @@ fn writer_completes_all_batches_in_order_before_closing() {
         scan(&RocksStore::open(dir.path()).unwrap(), Table::Jobs, b"").len(),
         100
     );
+}
+
+#[test]
+fn unsynced_batches_leave_room_for_a_commit_while_the_disk_stalls() {
+    let writer = StoreWriter::start(MemoryStore::new(), Box::new(|_| {})).unwrap();
+    let write_unsynced = || writer.write_unsynced(vec![put("hint", "1")], Box::new(|_| {}));
+    let store = writer.store();
+    let stalled = store.lock();
+    // The writer thread may take some batches out of the queue before it stalls.
+    let results: Vec<_> = (0..100_000).map(|_| write_unsynced()).collect();
+    assert_eq!(results.last(), Some(&Err(StoreWriteEnqueueError::Full)));
+
+    let (result_tx, result_rx) = mpsc::channel();
+    let done = Box::new(move |result| result_tx.send(result).unwrap());
+    let queued = writer.write(vec![put("job", "1")], done);
+    drop(stalled);
+    assert_eq!(queued, Ok(()));
+    result_rx.recv().unwrap().unwrap();
+    assert_eq!(write_unsynced(), Ok(()));
 }
 
 #[test]
