@@ -73,13 +73,15 @@ async fn status(State(api): State<ApiState>) -> ApiResult<Json<NodeStatus>> {
         .iter()
         .filter(|member| member.state == MemberLivenessState::Alive)
         .count();
-    let disk_full_reason = node.commands.disk_full_reason();
-    let jobs = match node.jobs().await {
-        // The core is blocked on a full disk. The rest of the status is still available.
-        Err(UserRequestError::Core(
-            ProtocolCoreCommandError::DiskFull(_) | ProtocolCoreCommandError::DiskFullWhilePending,
-        )) => Vec::new(),
-        jobs => jobs.map_err(to_api_error)?,
+    // If the core is blocked on a full disk, the rest of the status is still available.
+    let (jobs, disk_full_reason) = match node.jobs().await {
+        Err(UserRequestError::Core(ProtocolCoreCommandError::DiskFull(reason))) => {
+            (Vec::new(), Some(reason))
+        }
+        Err(UserRequestError::Core(ProtocolCoreCommandError::DiskFullWhilePending)) => {
+            (Vec::new(), node.commands.disk_full_reason())
+        }
+        jobs => (jobs.map_err(to_api_error)?, None),
     };
     let BlobScrubStats {
         rounds,
