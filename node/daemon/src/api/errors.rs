@@ -92,7 +92,11 @@ pub(super) fn core_api_error(error: &ProtocolCoreCommandError) -> ApiError {
             ErrorCode::Failed,
             "wait for jobs in `swarm ls` to finish, or submit to another node with `--node DIR`",
         ),
-        ProtocolCoreCommandError::DiskFull(_) => (ErrorCode::Failed, DISK_FULL_HINT),
+        // `swarm df` and `swarm prune` need the core too.
+        ProtocolCoreCommandError::DiskFull(_) => (
+            ErrorCode::Failed,
+            "delete other files from the disk of the data directory, which `swarm status` shows; the node then resumes",
+        ),
         ProtocolCoreCommandError::DiskFullWhilePending => (
             ErrorCode::Failed,
             "check `df -h` and `swarm ls` before you try again",
