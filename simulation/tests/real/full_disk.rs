@@ -147,24 +147,31 @@ fn full_disk_pauses_writes_without_losing_acknowledged_data() {
     let Some(mut fixture) = FullDiskFixture::start(1) else {
         return;
     };
-    let jobs = vec![fixture.submit(BLOB_OUTPUTS, 0)];
+    let mut jobs = vec![
+        fixture.submit(BLOB_OUTPUTS, 0),
+        fixture.submit(INLINE_OUTPUTS, 0),
+    ];
     fixture.assert_jobs_succeed(&jobs);
-    let filler_job = fixture
-        .node()
-        .submit(&write_disk_filling_job(fixture.files.path()))
-        .unwrap();
-
-    // Its module cannot be compiled once the disk is full.
-    wait_until("the filler job to run", DEADLINE, || {
-        Ok((fixture.node().show(&filler_job)?.done > 0).then_some(()))
-    })
-    .unwrap();
+    // The filler job's module cannot be stored once the disk is full.
+    let filler_file = write_disk_filling_job(fixture.files.path());
+    let filler_job = fixture.node().submit(&filler_file).unwrap();
+    fixture.wait_for_first_result(&filler_job);
+    fixture.cancel(&filler_job);
 
     for is_killed in [false, true] {
-        fixture.disk.fill(0);
-        // The filler job needs a lot of CPU time to use up the space that the database has left.
-        wait_until("writes to pause", DEADLINE * 10, || {
-            // Fill the disk again, because closing a write-ahead log frees space.
+        // RocksDB preallocates 4 MiB for a new write-ahead log if it can, and the filler job would
+        // need minutes to use that up.
+        fixture.cluster.node_mut(0).kill();
+        fixture.disk.fill(NEARLY_FULL_FREE_BYTES);
+        fixture.cluster.node_mut(0).start().unwrap();
+        // This job's records are only in the log that runs out of space.
+        let logged = fixture.submit(INLINE_OUTPUTS, 0);
+        fixture.wait_for_correct_output(&logged);
+        jobs.push(logged);
+
+        let filler_job = fixture.node().submit(&filler_file).unwrap();
+        wait_until("writes to pause", DEADLINE, || {
+            // Fill the disk each time, because a compaction frees space.
             fixture.disk.fill(0);
             Ok(fixture.node().status()?.disk_full_reason.map(drop))
         })
@@ -199,19 +206,18 @@ fn full_disk_pauses_writes_without_losing_acknowledged_data() {
                 .then_some(()))
         })
         .unwrap();
-        fixture.wait_for_correct_output(&jobs[0]);
+        fixture.assert_jobs_succeed(&jobs);
+        fixture.wait_for_first_result(&filler_job);
+        let shown = fixture.node().show(&filler_job).unwrap();
+        assert!(
+            shown.failed == 0 && shown.state == JobState::Running,
+            "{shown:?}"
+        );
+        fixture.cancel(&filler_job);
     }
-    let shown = fixture.node().show(&filler_job).unwrap();
-    assert!(
-        shown.done > 0 && shown.failed == 0 && shown.state == JobState::Running,
-        "{shown:?}"
-    );
-    fixture
-        .cli(&["cancel", &filler_job])
-        .ensure_success()
-        .unwrap();
     let last = fixture.submit(BLOB_OUTPUTS, 6);
-    fixture.assert_jobs_succeed(&[jobs[0].clone(), last]);
+    jobs.push(last);
+    fixture.assert_jobs_succeed(&jobs);
 }
 
 #[test]
@@ -333,6 +339,17 @@ impl FullDiskFixture {
         })
         .unwrap();
         (job, work)
+    }
+
+    fn cancel(&self, job: &str) {
+        self.cli(&["cancel", job]).ensure_success().unwrap();
+    }
+
+    fn wait_for_first_result(&self, job: &str) {
+        wait_until(&format!("a result of job {job}"), DEADLINE, || {
+            Ok((self.node().show(job)?.done > 0).then_some(()))
+        })
+        .unwrap();
     }
 
     /// Waits until the node has the finished job, with correct outputs.
