@@ -1,7 +1,8 @@
 //! Admission control: which nodes may join the swarm, and with which role.
 //!
 //! Invariants:
-//! - In a closed swarm, a node has a role only if the roster lists it.
+//! - In a closed swarm, a node has a role only if the roster lists it. The exceptions are the node
+//!   that admitted the local one, and the issuer of its invitation while it is in no swarm with others.
 //! - A node signs its statements about others, and they are effective only while the signer has a
 //!   role.
 //! - Rosters of different swarms are never merged.
@@ -265,7 +266,12 @@ impl NodeAdmissionState {
     fn role_once_upgraded(&self, node: NodeId) -> Option<Role> {
         match self.roster.get(node) {
             Some(entry) => entry.role,
-            None if !self.roster.is_closed() || self.is_inviter(node) => Some(Role::Trusted),
+            None if !self.roster.is_closed()
+                || self.is_awaited_inviter(node)
+                || self.was_admitted_by(node) =>
+            {
+                Some(Role::Trusted)
+            }
             // The local node has just joined and has not received the roster yet.
             None if node == self.me => self
                 .pass
@@ -290,8 +296,24 @@ impl NodeAdmissionState {
     /// Whether the local node was started with an invitation from `node`, or was admitted by
     /// `node`.
     pub fn is_inviter(&self, node: NodeId) -> bool {
+        self.has_code_from(node) || self.was_admitted_by(node)
+    }
+
+    /// Whether the local node was started with an invitation from `node`.
+    pub fn has_code_from(&self, node: NodeId) -> bool {
         self.code.is_some_and(|code| code.is_issued_by(node))
-            || self.pass.as_ref().is_some_and(|pass| pass.inviter == node)
+    }
+
+    /// Whether the local node is about to join the swarm of `node`. Anyone can issue an invitation,
+    /// so it gives no rights in a swarm that has other members.
+    fn is_awaited_inviter(&self, node: NodeId) -> bool {
+        self.has_code_from(node) && !self.is_established()
+    }
+
+    /// Whether `node` admitted the local node to its current swarm.
+    fn was_admitted_by(&self, node: NodeId) -> bool {
+        let pass = self.pass.as_ref();
+        pass.is_some_and(|pass| pass.inviter == node && self.is_same_swarm(pass.swarm))
     }
 
     /// The handshake to send to `peer`. The invitation secret is revealed only to its issuer.
@@ -362,8 +384,7 @@ impl NodeAdmissionState {
     ) -> Result<AdmittedPeer, NodeAdmissionError> {
         let has_lost_records = matches!(&handshake.credential, HandshakeCredential::Pass(pass) if self.has_lost_records(peer, pass));
         // An inviter that dials this node is checked before it has sent a pass with its swarm's id.
-        let is_awaited_inviter =
-            !self.is_established() && self.code.is_some_and(|code| code.is_issued_by(peer));
+        let is_awaited_inviter = self.is_awaited_inviter(peer);
         let is_own_swarm = |swarm: SwarmId| {
             !self.roster.is_closed()
                 || self.is_same_swarm(swarm)
@@ -394,6 +415,10 @@ impl NodeAdmissionState {
                 is_new: needs_pass || self.outdated.contains(&peer),
                 pass,
             });
+        }
+        if self.has_code_from(peer) && handshake.swarm.is_none() {
+            // A member that the roster does not list yet would have named this swarm.
+            return Err(NodeAdmissionError::OtherSwarm);
         }
         let (role, inviter) = match &handshake.credential {
             HandshakeCredential::KnownMember | HandshakeCredential::OpenSwarm => {

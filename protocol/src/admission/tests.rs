@@ -405,6 +405,51 @@ fn member_of_another_swarm_is_refused() {
 }
 
 #[test]
+fn invitation_gives_a_stranger_no_role_in_the_invitees_swarm() {
+    let mut founder = closed(1);
+    let [member] = admit_new(&mut founder, [2]);
+    let mut stranger = closed(5);
+    let code = invite(&mut stranger, Role::Volunteer, 1);
+    for mut invited in [founder, member] {
+        invited.code = Some(code);
+        let (roster, swarm) = (invited.roster().clone(), invited.roster().swarm());
+        let statement =
+            SignedRosterChange::admits(Role::Trusted).sign(swarm, invited.me, &stranger.key);
+        let pass = SignedAdmissionProof {
+            inviter: stranger.me,
+            founder: stranger.me,
+            swarm,
+            statement,
+        };
+        invited.join(stranger.me, pass);
+        assert_eq!(invited.roster(), &roster);
+        assert_eq!(invited.role(stranger.me), None);
+
+        for (claimed_swarm, refusal) in [
+            (None, NodeAdmissionError::OtherSwarm),
+            (Some(swarm), NodeAdmissionError::Uninvited),
+        ] {
+            let handshake = HandshakeMessage {
+                swarm: claimed_swarm,
+                ..handshake_with(HandshakeCredential::KnownMember)
+            };
+            assert_eq!(invited.admit(stranger.me, &handshake, NOW), Err(refusal));
+        }
+    }
+}
+
+#[test]
+fn member_accepts_an_inviter_that_joined_in_its_absence() {
+    let mut founder = closed(1);
+    let [mut absent] = admit_new(&mut founder, [2]);
+    let [mut inviter] = admit_new(&mut founder, [3]);
+    absent.code = Some(invite(&mut inviter, Role::Trusted, 1));
+    assert_eq!(absent.role(inviter.me), None);
+    let admitted = absent.admit(inviter.me, &inviter.handshake(absent.me), NOW);
+    assert_eq!(admitted.map(|peer| peer.role), Ok(Role::Trusted));
+}
+
+#[test]
 fn node_with_lost_records_recovers_through_its_invitees() {
     let mut first = closed(1);
     let [mut second] = admit_new(&mut first, [2]);

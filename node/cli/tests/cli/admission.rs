@@ -252,6 +252,33 @@ fn switching_swarms_requires_leave_and_archives_old_state() {
 }
 
 #[test]
+fn inviter_that_accepts_anyone_does_not_enter_the_invitees_swarm() {
+    let [anna, ben, inviter, impostor] = [(); 4].map(|()| TestDir::closed());
+    let _anna = start(&anna, &["--name", "anna"]);
+    let member = start(&ben, &["--bootstrap", &invite(&anna, &[])]);
+    eventually("ben has joined", || alive_count(&ben) == 2);
+    member.stop_gracefully();
+
+    // With the issuer's key and no records, an open node does not refuse a member of another swarm.
+    let issuer = start(&inviter, &[]);
+    let line = invite(&inviter, &["--volunteer"]);
+    issuer.stop_gracefully();
+    start(&impostor, &["--open"]).stop_gracefully();
+    let key_of = |dir: &TestDir| dir.data_dir().join("identity.key");
+    std::fs::remove_dir_all(impostor.data_dir().join("db")).unwrap();
+    std::fs::copy(key_of(&inviter), key_of(&impostor)).unwrap();
+    let open = start(&impostor, &["--open"]);
+
+    let (code, _) = line.split_once('@').unwrap();
+    let message = expect_join_rejected(&ben, &format!("{code}@{}", open.listen[0]));
+    assert!(
+        message.contains("this machine is in a swarm with anna"),
+        "{message}"
+    );
+    assert_eq!(alive_count(&impostor), 1);
+}
+
+#[test]
 fn open_swarm_stays_open_until_explicitly_closed() {
     let dirs = [TestDir::closed(), TestDir::closed()];
     let stranger = TestDir::closed();

@@ -172,12 +172,14 @@ impl PeerAdmissionGate {
             true => send(stream, &[&reply]).await?,
             false => send(stream, &[&reply, &hello]).await?,
         }
-        verdict.map_err(|reason| match is_open {
-            true => io::Error::other(RefusedByPeer {
-                by: peer,
-                reason: NodeAdmissionError::PeerIsOpen,
-            }),
-            false => io::Error::other(format!("this node refused to admit the peer: {reason:?}")),
+        // Some of this node's own refusals tell its user why it cannot join the peer.
+        let cannot_join = |reason| io::Error::other(RefusedByPeer { by: peer, reason });
+        verdict.map_err(|reason| match reason {
+            NodeAdmissionError::OtherSwarm if self.admission().has_code_from(peer) => {
+                cannot_join(reason)
+            }
+            _ if is_open => cannot_join(NodeAdmissionError::PeerIsOpen),
+            _ => io::Error::other(format!("this node refused to admit the peer: {reason:?}")),
         })?;
         if is_dialer {
             Ok(())

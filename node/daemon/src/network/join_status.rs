@@ -49,8 +49,11 @@ impl JoinRefusalCredibility {
                 Self::Member
             }
             Some(Role::Trusted) => Self::Trusted,
-            None if is_bootstrap && admission.roster().get(peer).is_none() => Self::Bootstrap,
-            _ => Self::Untrusted,
+            None if !is_bootstrap || admission.roster().get(peer).is_some() => Self::Untrusted,
+            // It has no role in this swarm, but the user has asked to join it.
+            None if admission.has_code_from(peer) => Self::Trusted,
+            None => Self::Bootstrap,
+            Some(_) => Self::Untrusted,
         }
     }
 }
