@@ -348,7 +348,8 @@ fn task_can_reserve_all_slots_or_share_a_gpu() {
             &format!("{shared}:rw"),
         ],
     );
-    // Each task of `share` waits until the other has started too.
+    // Each task of `share` waits until the other has started too, so `all` must not get its turn
+    // between them.
     dir.write("job.toml", &format!(r#"
         name = "resources"
         [task.all]
@@ -357,6 +358,7 @@ fn task_can_reserve_all_slots_or_share_a_gpu() {
         [task.share]
         command = ["sh", "-c", "cd {shared}; touch $SWARM_INDEX; until test -e 0 -a -e 1; do sleep 0.1; done"]
         array = "0..2"
+        needs = ["all"]
         folders = ["{shared}"]
         resources.gpu = 0.5
         "#));
