@@ -160,8 +160,9 @@ fn full_disk_pauses_writes_without_losing_acknowledged_data() {
 
     for is_killed in [false, true] {
         // RocksDB preallocates 4 MiB for a new write-ahead log if it can, and the filler job would
-        // need minutes to use that up.
-        fixture.cluster.node_mut(0).kill();
+        // need minutes to use that up. Unlike a kill, a stop frees the old log's space before the
+        // disk is filled.
+        fixture.cluster.node_mut(0).stop().unwrap();
         fixture.disk.fill(NEARLY_FULL_FREE_BYTES);
         fixture.cluster.node_mut(0).start().unwrap();
         // This job's records are only in the log that runs out of space.
