@@ -522,6 +522,10 @@ pub fn guarded_file(path: &WorkspacePath) -> Option<(GuardedFile, WorkspacePath)
     if is_named(path, CACHE_TAG_NAME) {
         return Some((GuardedFile::CacheTag, path.parent()?));
     }
+    // In a worktree or a submodule, this file says where the repository is.
+    if is_named(path, ".git") && local_path(path).is_file() {
+        return Some((GuardedFile::GitConfiguration, path.clone()));
+    }
     let repository = path.ancestors().skip(1).find(|it| is_named(it, ".git"))?;
     // A submodule's repository is below `.git/modules`.
     let is_at_top = |it: &WorkspacePath| {

@@ -605,6 +605,15 @@ fn hooks_and_ignore_files_change_only_if_they_are_named() {
 }
 
 #[test]
+fn redirecting_a_worktree_to_another_repository_is_reported() {
+    let run = TestRun::new().sent(".git", "gitdir: ../main");
+    let mut applier = run.open();
+    let result = run.result(0).write(".git", "gitdir: planted");
+    assert_eq!(problems(applier.apply(vec![result.changes()])), NO_PROBLEMS);
+    assert!(applier.take_warnings()[0].contains("`.git`"));
+}
+
+#[test]
 fn result_cannot_make_a_later_run_send_a_private_file() {
     let run = TestRun::new()
         .sent(".swarmignore", "diary*\n/e/anchored")
