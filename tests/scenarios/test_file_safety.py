@@ -305,7 +305,7 @@ class TestLaterRuns:
     def test_job_log_is_not_created_through_a_link(self, machine):
         machine.succeed("ln -s ~/.bash_aliases log")
 
-        assert_failed(machine.run("swarm run --joblog log true ::: 1"), "is a link")
+        assert_failed(machine.run("swarm run --joblog log true ::: 1"), "not a job log")
         assert not machine.path("../.bash_aliases").exists()
 
     def test_job_file_does_not_read_the_client_through_a_link(self, machine):
@@ -342,7 +342,7 @@ class TestLaterRuns:
         machine.write({"thesis": "years of work\n"})
         machine.succeed(f"swarm run --once {link} thesis log")
 
-        assert_failed(machine.run("swarm run --joblog log true ::: 1"), "is a link")
+        assert_failed(machine.run("swarm run --joblog log true ::: 1"), "not a job log")
         assert machine.read("thesis") == "years of work\n"
 
     @pytest.mark.parametrize("name", ["a.pem", "secret"])

@@ -109,7 +109,8 @@ fn check_is_no_alias(path: &Path) -> io::Result<()> {
     let Ok(entry) = path.symlink_metadata() else {
         return Ok(());
     };
-    let is_link = entry.is_symlink() || (entry.is_file() && entry.nlink() > 1);
+    let is_behind_link = entry.len() > 0 && path.ancestors().any(Path::is_symlink);
+    let is_link = is_behind_link || (entry.is_file() && entry.nlink() > 1);
     let is_stream = path.starts_with("/dev") || path.metadata().is_ok_and(|it| !it.is_file());
     let is_job_log = || {
         let mut start = [0; HEADER.len()];
@@ -119,7 +120,7 @@ fn check_is_no_alias(path: &Path) -> io::Result<()> {
     match !is_link || is_stream || is_job_log() {
         true => Ok(()),
         false => Err(io::Error::other(
-            "it is a link, and does not lead to a job log",
+            "it leads through a link to a file that is not a job log",
         )),
     }
 }
@@ -187,6 +188,21 @@ mod tests {
             started,
         ))
         .unwrap()
+    }
+
+    #[test]
+    fn log_does_not_replace_another_file_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        std::fs::create_dir(path("documents")).unwrap();
+        std::fs::write(path("documents/tax"), "return").unwrap();
+        std::fs::write(path("documents/log"), HEADER).unwrap();
+        std::os::unix::fs::symlink("documents", path("logs")).unwrap();
+        std::os::unix::fs::symlink("documents/tax", path("alias")).unwrap();
+
+        let is_accepted = |name| check_is_no_alias(&path(name)).is_ok();
+        assert_eq!(["alias", "logs/tax"].map(is_accepted), [false; 2]);
+        assert_eq!(["logs/log", "logs/new"].map(is_accepted), [true; 2]);
     }
 
     #[test]
