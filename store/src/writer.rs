@@ -48,7 +48,7 @@ pub type CommitCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 pub struct StoreWriter {
     store: Arc<Mutex<dyn Store>>,
     queue: Option<SyncSender<QueuedStoreWriteBatch>>,
-    /// The number of batches in the queue that need no sync.
+    /// The number of batches that need no sync, and are queued or being written.
     unsynced_batches: Arc<AtomicUsize>,
     /// Set on shutdown, so that the writer thread stops waiting for disk space.
     closing: Arc<AtomicBool>,
