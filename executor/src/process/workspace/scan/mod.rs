@@ -104,8 +104,8 @@ pub(super) fn scan_for_checkpoint(
     tree: &mut WorkspaceTree,
     events: &TaskEvents,
 ) -> Result<ScanResult, WorkspaceError> {
-    // Restoring its entries gives a directory a new time, as creating them did. So a time that the
-    // task has set on an original directory cannot be told apart, and is not kept.
+    // Restoring its entries gives a directory a new time, as creating them did. So only an event
+    // tells that the task has set the time of an original directory.
     let any_time = FileTime {
         seconds: i64::MIN,
         nanoseconds: 0,
@@ -267,7 +267,7 @@ impl<'a> WorkspaceScanner<'a> {
             if !before.is_some_and(|it| it.is_dir()) && self.record_moved_cache(path, now)? {
                 return Ok(false);
             }
-            return Ok(self.compare_directory(path, before, now));
+            return Ok(self.compare_directory(path, before, now, modification));
         }
         self.record_removal(path, false);
         if self.write_scope(path, false) == WriteScope::Scratch {
@@ -294,6 +294,7 @@ impl<'a> WorkspaceScanner<'a> {
         path: &WorkspacePath,
         before: Option<CreatedEntry>,
         now: EntryStatus,
+        modification: ModificationKind,
     ) -> bool {
         let scope = self.write_scope(path, true);
         let Some(before) = before.filter(CreatedEntry::is_dir) else {
@@ -312,8 +313,10 @@ impl<'a> WorkspaceScanner<'a> {
             self.report_unsent(path.clone());
         }
         // Creating a file updates its directory's time, here as well as on the submitter's machine.
-        let is_time_set =
-            now.modified != before.status.modified && !self.run_time.contains(&now.modified);
+        // Unlike `touch`, that raises no event for the directory itself.
+        let is_touched = modification == ModificationKind::Updated && scope == WriteScope::Result;
+        let is_time_set = now.modified != before.status.modified
+            && (is_touched || !self.run_time.contains(&now.modified));
         if scope != WriteScope::Scratch && (now.mode != before.status.mode || is_time_set) {
             self.record(path, FileChangeKind::Metadata, now.mode, now.modified);
         }

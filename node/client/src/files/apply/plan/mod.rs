@@ -294,9 +294,7 @@ impl TaskPlanner<'_> {
         if effect.is_none_or(|effect| effect == ClaimedEffect::Touched { mode: None }) {
             self.claim(path, ClaimedEffect::Touched { mode });
         }
-        // Delivering a directory's entries updates its time.
-        let is_side_effect = entry.is_directory() && self.is_during_task(change.modified);
-        let has_new_time = change.modified != entry.modified && !is_side_effect;
+        let has_new_time = change.modified != entry.modified;
         self.plan.metadata.push(MetadataStep {
             path: path.clone(),
             inode: status.map(|status| status.inode),
