@@ -267,6 +267,35 @@ class TestMissesElsewhere:
         assert "--no-trace" in run.stderr
 
 
+class TestStateOfTheMachine:
+    BIND = """python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind("db")'"""
+    CONNECT = BIND.replace("bind", "connect")
+
+    @pytest.mark.parametrize(
+        ("create", "test"),
+        [(BIND, "[ -S db ]"), (BIND, CONNECT), ("mkfifo db", "[ -p db ]")],
+        ids=["socket", "connection", "pipe"],
+    )
+    def test_special_file_is_not_mistaken_for_a_regular_one(
+        self, machine, create, test
+    ):
+        machine.write({"data": "rows\n", "clean.sh": script(f"{test} || rm data")})
+        machine.succeed(create)
+
+        run = machine.run("swarm run --once ./clean.sh")
+        assert_failed(run, "used `db`, a socket, pipe or device", "--without db")
+        assert machine.read("data") == "rows\n"
+
+        machine.succeed("swarm run --once --without db ./clean.sh && ! [ -e data ]")
+
+    def test_unused_special_file_and_empty_placeholder_are_no_misses(self, machine):
+        machine.write({".empty": "", "look.sh": script("[ -f .emp'ty' ] && ls")})
+        machine.succeed("mkfifo pipe")
+
+        run = machine.succeed("swarm run --once ./look.sh")
+        assert (run.stdout, run.stderr) == ("look.sh\npipe\n", "")
+
+
 class TestWithheldVariables:
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])
     def test_script_beside_the_running_one_is_checked(self, machine, load):

@@ -15,6 +15,8 @@ pub enum Remedy {
     Include(String),
     /// Send all of these paths, or have the tasks run without them.
     IncludeOrOmit(Vec<String>),
+    /// Have the tasks run without these paths, which cannot be sent.
+    Omit(Vec<String>),
     /// Allow the network, or accept that tasks carry on without it.
     AllowNetwork,
     /// Run the tasks without recording the paths that they use.

@@ -54,6 +54,13 @@ fn as_option(remedy: &Remedy) -> String {
                 options("--include").join(" ")
             )
         }
+        Remedy::Omit(paths) => {
+            let options = paths
+                .iter()
+                .map(|it| format!("--without {}", shell_word(it)));
+            let options = Vec::from_iter(options).join(" ");
+            format!("add `{options}` if the tasks can do without")
+        }
         Remedy::AllowNetwork => {
             "add `--network`, or `--offline` if the attempts are harmless".to_owned()
         }
@@ -78,6 +85,10 @@ fn as_job_file_key(remedy: &Remedy) -> String {
         Remedy::IncludeOrOmit(paths) => {
             let paths = Vec::from_iter(paths.iter().map(|it| shell_word(it)));
             format!("add {} to `inputs`", paths.join(", "))
+        }
+        Remedy::Omit(paths) => {
+            let paths = Vec::from_iter(paths.iter().map(|it| shell_word(it)));
+            format!("remove {} from `inputs`", paths.join(", "))
         }
         Remedy::AllowNetwork => {
             "set `network = true`, or `offline = true` if the attempts are harmless".to_owned()

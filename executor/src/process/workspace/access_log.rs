@@ -197,7 +197,9 @@ impl WorkspaceDefinition {
         path: &WorkspacePath,
         kinds: AccessKinds,
     ) -> bool {
-        self.manifest.is_unsent(task, path, kinds) || self.is_unverified(task, path, kinds)
+        self.manifest.is_unsent(task, path, kinds)
+            || self.manifest.may_be_special_file(task, path, kinds)
+            || self.is_unverified(task, path, kinds)
     }
 }
 

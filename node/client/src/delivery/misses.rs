@@ -314,13 +314,18 @@ pub(super) fn violation_of(miss: &MissedPath) -> WorkspaceViolation {
 /// Describes a miss without its subject, as in "read `a`, which was not sent (3B); it is excluded".
 pub(super) fn describe_miss(miss: &MissedPath, working_directory: &WorkspacePath) -> String {
     let description = violation_of(miss).describe(working_directory);
+    let path = miss.path.display_from(working_directory);
     match miss.handling {
         MissHandling::Withheld(reason) => format!("{description}; it {reason}"),
+        MissHandling::SpecialFile => {
+            format!("used `{path}`, a socket, pipe or device, which cannot be sent")
+        }
         _ => description,
     }
 }
 
-/// The one change of options that resolves all of these misses, unless none needs one.
+/// The one change of options that resolves these misses, unless none needs one. Special files come
+/// last, since a task may have used one only for want of another file.
 pub(super) fn remedy_for<'a>(
     checker: &mut MissChecker,
     misses: impl Iterator<Item = &'a MissedPath> + Clone,
@@ -330,13 +335,20 @@ pub(super) fn remedy_for<'a>(
         .paths_to_ask_for(misses.clone())
         .into_iter()
         .map(|it| it.location);
-    let refused = misses.filter(|it| {
+    let refused = misses.clone().filter(|it| {
         matches!(
             it.handling,
             MissHandling::Withheld(_) | MissHandling::Unavailable
         )
     });
     let paths = BTreeSet::from_iter(asked.chain(refused.map(|it| it.location.clone())));
-    let shown = paths.iter().map(|it| it.display_from(working_directory));
-    (!paths.is_empty()).then(|| Remedy::IncludeOrOmit(shown.collect()))
+    let show = |paths: BTreeSet<WorkspacePath>| {
+        Vec::from_iter(paths.iter().map(|it| it.display_from(working_directory)))
+    };
+    if !paths.is_empty() {
+        return Some(Remedy::IncludeOrOmit(show(paths)));
+    }
+    let special_files = misses.filter(|it| it.handling == MissHandling::SpecialFile);
+    let paths = BTreeSet::from_iter(special_files.map(|it| it.location.clone()));
+    (!paths.is_empty()).then(|| Remedy::Omit(show(paths)))
 }

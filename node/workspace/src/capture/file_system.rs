@@ -257,6 +257,11 @@ impl ResolvedPath {
         self.file.as_ref().is_some_and(|it| it.file_type.is_dir())
     }
 
+    /// Whether this is a socket, FIFO or device.
+    pub(super) fn is_special_file(&self) -> bool {
+        self.file.is_some() && !self.is_file() && !self.is_directory()
+    }
+
     pub(super) fn is_fifo(&self) -> bool {
         self.file.as_ref().is_some_and(|it| it.file_type.is_fifo())
     }

@@ -24,8 +24,8 @@ pub const ACCESS_LOG_BYTES_MAX: usize = 64 << 20;
 #[serde(default)]
 pub struct AccessLog {
     /// The paths of the workspace. Unless results may be reused, only those that are
-    /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent), or that
-    /// the task has changed.
+    /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent),
+    /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
     /// For a task that has failed, some of the paths that it did not find in system directories and
@@ -124,6 +124,24 @@ impl WorkspaceManifest {
             }
             _ => false,
         }
+    }
+
+    /// Whether the task has examined an empty placeholder. Only the submitter knows whether that stands
+    /// for a socket, FIFO or device.
+    pub fn may_be_special_file(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        let is_empty_placeholder = matches!(
+            self.entry(task, path).map(|entry| &entry.kind),
+            Some(EntryKind::File {
+                len: 0,
+                content: FileContent::Placeholder,
+            })
+        );
+        is_empty_placeholder && kinds.intersects(AccessKinds::OBSERVED | AccessKinds::WRITTEN)
     }
 
     /// Whether the workspace has an entry at a path, or says that there is none.

@@ -19,6 +19,7 @@ CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 REMEDIES = {
     "include": "pass the path as an argument, or add `include=[{value}]`",
     "include_or_omit": "add `include={value}`, or `without={value}` if the calls can do without",
+    "omit": "add `without={value}` if the calls can do without",
     "allow_network": "pass `network=True`, or `offline=True` if the attempts are harmless",
     "disable_tracing": "pass `trace=False`",
     "name_path": "pass the path, or its directory, as an argument of the call",

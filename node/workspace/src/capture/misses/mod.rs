@@ -96,7 +96,9 @@ pub enum MissHandling {
     NeedsConsent,
     /// It is sent only if the user names it.
     Withheld(WithheldFileReason),
-    /// It is no regular file, is unreadable, has too many entries, or is gone.
+    /// It is a socket, FIFO or device.
+    SpecialFile,
+    /// It is unreadable, has too many entries, or is gone.
     Unavailable,
 }
 
@@ -206,15 +208,25 @@ impl MissChecker {
         .missed
     }
 
-    fn check_paths(
+    fn check_paths<'a>(
         &mut self,
         manifest: &WorkspaceManifest,
         task: &WorkspaceTask,
-        log: &AccessLog,
-        unsent: BTreeMap<&WorkspacePath, AccessKinds>,
+        log: &'a AccessLog,
+        mut unsent: BTreeMap<&'a WorkspacePath, AccessKinds>,
     ) -> TaskMisses {
         let mut file_system = LocalFileSystem::default();
         let mut misses = TaskMisses::default();
+        for (path, kinds) in &log.paths {
+            // A placeholder is a regular file, so even a test of its type has had the wrong answer.
+            if manifest.may_be_special_file(task, path, *kinds)
+                && file_system
+                    .follow(path)
+                    .is_some_and(|it| it.is_special_file())
+            {
+                unsent.insert(path, *kinds);
+            }
+        }
         for (path, kinds) in unsent {
             misses
                 .missed
@@ -350,6 +362,9 @@ impl MissChecker {
         resolved: &ResolvedPath,
         need: Addition,
     ) -> MissHandling {
+        if resolved.is_special_file() && need == Addition::Content {
+            return MissHandling::SpecialFile;
+        }
         let location = &resolved.path;
         let is_near = self.is_near(location);
         let is_credential = resolved
