@@ -295,6 +295,16 @@ class TestStateOfTheMachine:
         run = machine.succeed("swarm run --once ./look.sh")
         assert (run.stdout, run.stderr) == ("look.sh\npipe\n", "")
 
+    @pytest.mark.parametrize("lock", ["job.lock", "/tmp/job.lock", "."])
+    def test_task_cannot_take_a_lock_that_is_held_here(self, machine, lock):
+        machine.write({"once.sh": script(f"flock -n {lock} touch ran")})
+
+        run = machine.run(f"flock {lock} swarm run --once ./once.sh")
+        assert_failed(run, "a process on this machine holds that lock")
+        assert "ran" not in machine.files()
+
+        machine.succeed("flock other.lock swarm run --once ./once.sh && [ -e ran ]")
+
 
 class TestWithheldVariables:
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])

@@ -60,6 +60,7 @@ impl WorkspaceTree {
         let mut log = self.recorder.as_ref()?.log(|path, kinds| {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
             definition.may_be_missed(&self.task, path, kinds)
+                || kinds.contains(AccessKinds::LOCKED)
                 || (is_used && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))
         });

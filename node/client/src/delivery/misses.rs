@@ -320,6 +320,9 @@ pub(super) fn describe_miss(miss: &MissedPath, working_directory: &WorkspacePath
         MissHandling::SpecialFile => {
             format!("used `{path}`, a socket, pipe or device, which cannot be sent")
         }
+        MissHandling::Locked => {
+            format!("locked `{path}`, but a process on this machine holds that lock")
+        }
         _ => description,
     }
 }

@@ -714,7 +714,10 @@ impl DeliveryWorker {
         if missed.len() > 1 {
             cause += &format!(", and {}", pluralize(missed.len() as u64 - 1, "other path"));
         }
-        self.report_problem(position, &cause, None)
+        let advice = (first.handling == MissHandling::Locked).then(|| {
+            Advice::Hint("run the command again when that process has released the lock".to_owned())
+        });
+        self.report_problem(position, &cause, advice)
     }
 
     fn add_to_joblog(

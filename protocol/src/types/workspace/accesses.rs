@@ -25,7 +25,7 @@ pub const ACCESS_LOG_BYTES_MAX: usize = 64 << 20;
 pub struct AccessLog {
     /// The paths of the workspace. Unless results may be reused, only those that are
     /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent),
-    /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed.
+    /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed or locked.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
     /// For a task that has failed, some of the paths that it did not find in system directories and

@@ -27,7 +27,7 @@ use swarm_protocol::workspace::{
 
 pub use self::extension::AddedFiles;
 pub use self::planning::PathToAskFor;
-use super::file_system::{LocalFileSystem, ResolvedPath, local_path};
+use super::file_system::{LocalFileSystem, ResolvedPath, is_locked_exclusively, local_path};
 use crate::selector::{
     FileSelector, IgnorePatternError, WithheldFileReason, is_temporary_directory,
 };
@@ -98,6 +98,8 @@ pub enum MissHandling {
     Withheld(WithheldFileReason),
     /// It is a socket, FIFO or device.
     SpecialFile,
+    /// The task has locked its copy, while a process on this machine holds the lock of the original.
+    Locked,
     /// It is unreadable, has too many entries, or is gone.
     Unavailable,
 }
@@ -189,7 +191,9 @@ impl MissChecker {
         if !unsent.is_empty() {
             unsent.extend(unsent_entries(manifest, task, log));
         }
-        self.check_paths(manifest, task, log, unsent)
+        let mut misses = self.check_paths(manifest, task, log, unsent);
+        misses.missed.extend(contended_locks(manifest, log));
+        misses
     }
 
     /// Checks the log of a task that is still running.
@@ -462,6 +466,27 @@ fn is_machine_file(resolved: &ResolvedPath) -> bool {
         || (MACHINE_STATE_DIRECTORIES.iter().any(is_in)
             && !is_in(&"/run/media")
             && is_owned_by_root())
+}
+
+/// The locks that a task has taken, and could not have taken here. One that was released in the
+/// meantime does not count: the task might as well have run after that.
+fn contended_locks(
+    manifest: &WorkspaceManifest,
+    log: &AccessLog,
+) -> impl Iterator<Item = MissedPath> {
+    let contended = log.paths.iter().filter(|(path, kinds)| {
+        kinds.contains(AccessKinds::LOCKED)
+            && !manifest.is_rebuilt(path)
+            && is_locked_exclusively(path)
+    });
+    contended.map(|(path, _)| MissedPath {
+        path: path.clone(),
+        location: path.clone(),
+        need: Addition::Metadata,
+        len: 0,
+        is_entry: false,
+        handling: MissHandling::Locked,
+    })
 }
 
 fn unsent_entries<'a>(
