@@ -58,8 +58,10 @@ pub struct StoreWriter {
 /// The batch was not queued, and its callback will not be called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreWriteEnqueueError {
-    /// The queue already holds at least [`WRITER_QUEUE_MAX`] batches.
-    #[error("the write queue is full ({WRITER_QUEUE_MAX} batches)")]
+    /// The queue already holds [`WRITER_QUEUE_MAX`] unsynced batches, or twice as many in total.
+    #[error(
+        "the write queue is full ({WRITER_QUEUE_MAX} unsynced batches, or twice as many in total)"
+    )]
     Full,
     /// The writer thread has exited because a callback panicked.
     #[error("the store's writer thread has stopped")]
