@@ -150,7 +150,7 @@ pub fn activate_conda(
 
 /// Whether a program is part of an installation prefix, or a shim for a program in one.
 pub fn is_in_installation(program: &Path, shell: &UserShell) -> bool {
-    InstallationPrefix::of_program(program).is_some() || is_shim(program, shell)
+    InstallationPrefix::of_program(program, shell).is_some() || is_shim(program, shell)
 }
 
 fn variable<'a>(variables: &'a [(OsString, OsString)], name: &str) -> Option<&'a OsStr> {

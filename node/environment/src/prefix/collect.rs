@@ -184,7 +184,7 @@ impl PrefixCollector<'_> {
             self.resolve(&home)?;
         }
         let executable = self.resolve(&interpreter)?;
-        let base = InstallationPrefix::of_program(&executable);
+        let base = InstallationPrefix::of_program(&executable, self.options.shell);
         match base.filter(|it| matches!(it.kind, PrefixKind::Conda | PrefixKind::Standalone)) {
             Some(base) if config.has_system_site_packages => {
                 self.add_prefix(&base, PrefixScope::Everything)
@@ -264,7 +264,7 @@ impl PrefixCollector<'_> {
         let mut files = list_prefix(root, |relative, path| {
             !layout::is_development_only(relative) && (has_packages || !is_one_of(path, &sites))
         })?;
-        self.omit_withheld_project_files(root, &mut files);
+        self.omit_withheld_project_files(root, &mut files, |_| false);
         if has_packages {
             let packages = index_distributions(PackageIndex::default(), &sites)?;
             self.add_tree(root, files, &packages, &sites)?;
@@ -279,14 +279,22 @@ impl PrefixCollector<'_> {
     }
 
     /// A task can make any directory of the project look like an installation, with package records that
-    /// claim the user's files. So there, the rules for a named directory apply.
-    fn omit_withheld_project_files(&mut self, root: &Path, files: &mut Vec<ListedFile>) {
+    /// claim the user's files. So there, the rules for a named directory apply to all that are not exempt.
+    fn omit_withheld_project_files(
+        &mut self,
+        root: &Path,
+        files: &mut Vec<ListedFile>,
+        is_exempt: impl Fn(&Path) -> bool,
+    ) {
         let mut selector = self.options.shell.selector();
         let root_path = WorkspacePath::new(root.as_os_str().as_encoded_bytes());
         if !root_path.is_ok_and(|it| selector.is_in_project(&it)) {
             return;
         }
         files.retain(|ListedFile { path, .. }| {
+            if is_exempt(path) {
+                return true;
+            }
             let omission = match withholds_source(&mut selector, path, root) {
                 None => return true,
                 Some(WithheldFileReason::Credential) if has_no_secret(path) => return true,
@@ -306,7 +314,7 @@ impl PrefixCollector<'_> {
             self.contents.variables.push(variable);
         }
         let packages = index_distributions(PackageIndex::default(), &[site.to_owned()])?;
-        let mut files = list_site(site)?;
+        let mut files = Vec::new();
         let mut mounts = BTreeSet::from([site.to_owned()]);
         let base = site.ancestors().nth(3).unwrap_or(site);
         for path in packages.files().filter(|it| !it.starts_with(site)) {
@@ -325,6 +333,8 @@ impl PrefixCollector<'_> {
                 file_type: metadata.file_type(),
             });
         }
+        self.omit_withheld_project_files(base, &mut files, |_| false);
+        files.extend(list_site(site)?);
         let sites = [site.to_owned()];
         self.roots.push(site.to_owned());
         self.add_files(files, &packages, &sites, &Vec::from_iter(mounts))?;

@@ -126,7 +126,7 @@ impl InstallationPrefix {
     /// The prefix of a program as found on `PATH`. If the program is a symbolic link outside any
     /// prefix, as with pipx, this is the first prefix that the link leads into; the link itself is
     /// not part of it.
-    pub fn of_program(program: &Path) -> Option<Self> {
+    pub fn of_program(program: &Path, shell: &UserShell) -> Option<Self> {
         let mut program = path::absolute(program).ok()?;
         for _ in 0..paths::SYMLINKS_MAX {
             let directory = program.parent()?.canonicalize().ok()?;
@@ -135,7 +135,7 @@ impl InstallationPrefix {
             let prefix = as_written
                 .and_then(|it| Self::containing(it))
                 .or_else(|| Self::containing(&physical))
-                .or_else(|| Self::of_user_script(&physical));
+                .or_else(|| Self::of_user_script(&physical, shell));
             if prefix.is_some() {
                 return prefix;
             }
@@ -234,10 +234,10 @@ impl InstallationPrefix {
     }
 
     /// The user site whose packages installed `script`.
-    fn of_user_script(script: &Path) -> Option<Self> {
+    fn of_user_script(script: &Path, shell: &UserShell) -> Option<Self> {
         let base = script.parent().filter(|it| it.ends_with("bin"))?.parent()?;
-        let custom_base = env::var_os("PYTHONUSERBASE");
-        if !base.ends_with(".local") && custom_base.is_none_or(|it| base != it) {
+        // Python uses no other base, and any project can have a directory named `.local`.
+        if shell.python_user_base.as_deref() != Some(base) {
             return None;
         }
         let mut sites = layout::site_directories(base).into_iter();

@@ -15,9 +15,11 @@ const ACTIVATION_VARIABLES: [&str; 2] = ["CONDA_PREFIX", "VIRTUAL_ENV"];
 /// The working directory, `PATH` and active environments of the user's shell.
 #[derive(Clone, Debug)]
 pub struct UserShell {
-    /// Without symbolic links, like `home` and `active_prefixes`.
+    /// Without symbolic links, like `home`, `python_user_base` and `active_prefixes`.
     pub(crate) working_directory: PathBuf,
     pub(crate) home: Option<PathBuf>,
+    /// Where `pip install --user` installs, if that directory exists.
+    pub(crate) python_user_base: Option<PathBuf>,
     active_prefixes: Vec<PathBuf>,
     /// The absolute entries of `PATH`.
     search_path: Vec<PathBuf>,
@@ -36,6 +38,8 @@ impl UserShell {
         Self {
             working_directory: physical.unwrap_or_else(|_| working_directory.to_owned()),
             home: directory("HOME"),
+            python_user_base: directory("PYTHONUSERBASE")
+                .or_else(|| variable("HOME")?.join(".local").canonicalize().ok()),
             active_prefixes: ACTIVATION_VARIABLES
                 .into_iter()
                 .filter_map(directory)

@@ -95,10 +95,7 @@ fn environment_without_its_base_is_an_error() {
 fn project_that_is_its_own_environment_is_neither_shipped_nor_hidden() {
     let tree = tree_with_venv();
     tree.touch("venv", "data/secret.csv run.sh");
-    assert_eq!(
-        InstallationPrefix::of_program(&tree.path("venv/run.sh")),
-        None
-    );
+    assert_eq!(prefix_of(&tree, "venv/run.sh"), None);
     let contents = contents_of(&tree, "venv/bin/python", Some("venv"));
     assert_eq!(
         mounts(&tree, &contents),
@@ -206,17 +203,16 @@ fn conda_base_of_a_virtual_environment_is_only_python_and_its_dependencies() {
 #[test]
 fn user_site_is_shipped_without_the_rest_of_its_base() {
     let tree = tree_with_venv();
-    let site = ".local/lib/python3.12/site-packages";
+    let site = "home/.local/lib/python3.12/site-packages";
     install(&tree, site, "a", "a.py ../../../bin/a ../../../share/a/x/y");
-    tree.touch(".local", "bin/unrelated share/keyrings/login");
-    let contents = contents_of(&tree, ".local/bin/a", None);
-    let expected = format!(".local/bin/a {site} .local/share/a");
+    tree.touch("home/.local", "bin/unrelated share/keyrings/login");
+    let contents = contents_of(&tree, "home/.local/bin/a", None);
+    let expected = format!("home/.local/bin/a {site} home/.local/share/a");
     assert_eq!(mounts(&tree, &contents), expected);
     assert_eq!(names_in(&contents, ""), "a RECORD a.py y");
-    let unrelated = tree.path(".local/bin/unrelated");
-    assert_eq!(InstallationPrefix::of_program(&unrelated), None);
+    assert_eq!(prefix_of(&tree, "home/.local/bin/unrelated"), None);
 
-    let mut variables = vec![("HOME".into(), tree.root.clone().into())];
+    let mut variables = vec![("HOME".into(), tree.path("home").into())];
     let site_of = |python, variables: &[_]| {
         InstallationPrefix::user_site(&tree.path(python), variables).map(|it| it.path)
     };
@@ -228,6 +224,43 @@ fn user_site_is_shipped_without_the_rest_of_its_base() {
 }
 
 #[test]
+fn only_the_users_own_base_is_a_user_site() {
+    let tree = TestTree::new();
+    let site = "project/.local/lib/python3.12/site-packages";
+    install(&tree, site, "a", "../../../bin/a");
+    assert_eq!(prefix_of(&tree, "project/.local/bin/a"), None);
+}
+
+#[test]
+fn records_of_a_user_site_in_the_project_claim_no_private_file() {
+    let tree = TestTree::new();
+    let site = "project/base/lib/python3.12/site-packages";
+    tree.link("project/base/ssh", "@/home/.ssh");
+    tree.link("project/base/documents", "@/home/documents");
+    tree.touch("home", ".ssh/config documents/tax.txt");
+    let claimed = ["bin/a", ".env", "ssh/config", "documents/tax.txt"];
+    let record = claimed.map(|it| format!("../../../{it}")).join(" ");
+    install(&tree, site, "a", &record);
+    for file in claimed {
+        tree.write(format!("project/base/{file}"), "content");
+    }
+    let variables = [
+        ("HOME".into(), tree.path("home").into()),
+        ("PYTHONUSERBASE".into(), tree.path("project/base").into()),
+    ];
+    let shell = UserShell::new(&tree.path("project"), &variables);
+
+    let prefix = InstallationPrefix::of_program(&tree.path("project/base/bin/a"), &shell).unwrap();
+    let contents = prefix.contents(options(&shell)).unwrap();
+    let mounted = mounts(&tree, &contents);
+    assert!(!mounted.contains("home"), "{mounted}");
+    assert_eq!(names_in(&contents, "a-1"), "a RECORD");
+    for name in [".env", "config", "tax.txt"] {
+        assert!(!names_in(&contents, "").contains(name), "{name}");
+    }
+}
+
+#[test]
 fn prefix_is_found_through_links_and_version_managers() {
     let tree = tree_with_venv();
     tree.touch(
@@ -236,7 +269,7 @@ fn prefix_is_found_through_links_and_version_managers() {
     );
     tree.link(".local/bin/black", "../../venv/bin/black");
     tree.link("loop", "loop");
-    let prefix_of = |it| InstallationPrefix::of_program(&tree.path(it)).map(|it| it.path);
+    let prefix_of = |it| prefix_of(&tree, it).map(|it| it.path);
     assert_eq!(prefix_of(".local/bin/black"), Some(tree.path("venv")));
     let node = tree.path(".nvm/versions/node/v22");
     assert_eq!(prefix_of(".nvm/versions/node/v22/bin/node"), Some(node));
@@ -308,12 +341,12 @@ fn no_file_of_a_project_is_run_as_a_shim_or_a_manager() {
 #[test]
 fn plain_files_do_not_make_a_prefix() {
     let tree = TestTree::new();
-    let tool = tree.executable("project/bin/tool", "");
+    tree.executable("project/bin/tool", "");
     tree.touch(
         "project",
         "conda-meta/x pyvenv.cfg bin/python bin/python3.12 lib/python3.12/os.py",
     );
-    assert_eq!(InstallationPrefix::of_program(&tool), None);
+    assert_eq!(prefix_of(&tree, "project/bin/tool"), None);
 }
 
 #[test]
@@ -418,8 +451,12 @@ fn install(tree: &TestTree, site: &str, name: &str, files: &str) {
     tree.touch(site, &files.replace('"', ""));
 }
 
+fn prefix_of(tree: &TestTree, program: &str) -> Option<InstallationPrefix> {
+    InstallationPrefix::of_program(&tree.path(program), &shell_in(tree, "elsewhere"))
+}
+
 fn contents_of(tree: &TestTree, program: &str, workspace: Option<&str>) -> PrefixContents {
-    let prefix = InstallationPrefix::of_program(&tree.path(program)).unwrap();
+    let prefix = prefix_of(tree, program).unwrap();
     let shell = shell_in(tree, workspace.unwrap_or("elsewhere"));
     let has_workspace = workspace.is_some();
     prefix
@@ -431,7 +468,7 @@ fn contents_of(tree: &TestTree, program: &str, workspace: Option<&str>) -> Prefi
 }
 
 fn contents_for_volunteers(tree: &TestTree, program: &str) -> PrefixContents {
-    let prefix = InstallationPrefix::of_program(&tree.path(program)).unwrap();
+    let prefix = prefix_of(tree, program).unwrap();
     let shell = shell_in(tree, "elsewhere");
     prefix
         .contents(PrefixOptions {

@@ -117,7 +117,7 @@ impl ProgramSelection<'_> {
             // It fails on this machine as well, and gets a stub.
             Err(_) => return Ok(()),
         }
-        if let Some(prefix) = InstallationPrefix::of_program(path) {
+        if let Some(prefix) = InstallationPrefix::of_program(path, self.request.shell) {
             match prefix.check_inferred(self.prefix_options()) {
                 Err(PrefixError::Unconfirmed { path }) if self.is_named(&path) => {
                     self.add_prefix(&prefix)?
@@ -179,8 +179,8 @@ impl ProgramSelection<'_> {
         program_use: ProgramUse,
     ) -> Result<(), InferenceError> {
         let name = file_name(path);
-        let is_managed =
-            InstallationPrefix::of_program(path).is_some() || is_shim(path, self.request.shell);
+        let is_managed = InstallationPrefix::of_program(path, self.request.shell).is_some()
+            || is_shim(path, self.request.shell);
         if is_managed {
             self.warnings.insert(format!(
                 "`{name}` and its packages cannot be shipped from macOS, so nodes use their own"
