@@ -393,6 +393,25 @@ fn credentials_in_a_prefix_and_behind_its_links_stay_here() {
 }
 
 #[test]
+fn environment_that_is_planted_around_private_files_does_not_ship_them() {
+    for marker in ["pyvenv.cfg", "conda-meta/history"] {
+        let tree = tree_with_venv();
+        tree.write(format!("project/config/{marker}"), "home = @/python/bin");
+        tree.link("project/config/bin/python", "@/python/bin/python3.12");
+        let site = "project/config/lib/python3.12/site-packages";
+        let claimed = ["prod.key", "etc/tls.key", "private.yaml"];
+        let record = claimed.map(|it| format!("../../../{it}")).join(" ");
+        install(&tree, site, "a", &format!("{record} a/table.yaml"));
+        tree.write("project/.swarmignore", "*.yaml");
+        let private = claimed.map(|it| tree.write(format!("project/config/{it}"), "secret"));
+
+        let contents = contents_of(&tree, "project/config/bin/python", Some("project"));
+        assert!(private.iter().all(|it| source_of(&contents, it).is_none()));
+        assert_eq!(names_in(&contents, "a-1"), "table.yaml RECORD");
+    }
+}
+
+#[test]
 fn volunteers_get_no_activation_script_or_linked_document() {
     let tree = tree_with_conda();
     let record = r#"{"name": "a", "files": ["etc/conda/activate.d/a.sh"]}"#;
