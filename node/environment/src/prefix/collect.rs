@@ -3,11 +3,11 @@
 //! Invariants:
 //! - no listed path has a symbolic link among its parents; the links are listed themselves;
 //! - no mount hides the workspace;
-//! - neither a link nor a `.pth` file causes a credential to be listed.
+//! - a link or a `.pth` file causes only software to be listed, and no credential.
 //!
 //! This runs for every submission, so it opens only package records and likely executables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -79,6 +79,8 @@ struct PrefixCollector<'a> {
     roots: Vec<PathBuf>,
     /// The symbolic links that lead to them.
     links: BTreeSet<PathBuf>,
+    /// Whether each directory that has been examined is the root of an unpacked package.
+    unpacked_packages: HashMap<PathBuf, bool>,
     contents: PrefixContents,
 }
 
@@ -94,6 +96,7 @@ pub(super) fn collect(
             .then(|| options.shell.working_directory.clone()),
         roots: Vec::new(),
         links: BTreeSet::new(),
+        unpacked_packages: HashMap::new(),
         contents: PrefixContents::default(),
     };
     collector.add_prefix(prefix, PrefixScope::Everything)?;
@@ -106,7 +109,7 @@ impl Omission {
             Self::Credential => "files that may hold credentials are not shipped",
             Self::Excluded => "excluded files of an installation in the project are not shipped",
             Self::LinkToCredential => "links to files that may hold credentials are not followed",
-            Self::LinkToOwnFile => "links out of an installation are not followed for volunteers",
+            Self::LinkToOwnFile => "links from an installation to your own files are not followed",
             Self::ActivationScript => "activation scripts are not shipped to volunteers",
             Self::NotSource => {
                 "paths that Python is told to import from are not shipped, because they may be \
@@ -408,7 +411,7 @@ impl PrefixCollector<'_> {
             return Ok(());
         }
         let metadata = fs::metadata(&path).map_err(PrefixError::reading(&path))?;
-        if self.options.for_volunteers && metadata.is_dir() && !editable::is_package(&path) {
+        if metadata.is_dir() && !editable::is_package(&path, self.options.shell) {
             self.omit(Omission::NotSource, &path);
             return Ok(());
         }
@@ -569,8 +572,11 @@ impl PrefixCollector<'_> {
             self.links.extend(links);
         } else if is_within_credential(&target) && !has_no_secret(&target) {
             self.omit(Omission::LinkToCredential, link);
-        } else if self.options.for_volunteers && target.is_file() && !is_installed_file(&target) {
-            self.omit(Omission::LinkToOwnFile, link);
+        } else if target.is_file() && !self.may_ship_link_target(&target) {
+            // A task that needs the file misses it, and the rules for the user's files decide.
+            if !self.is_in_workspace(&target) {
+                self.omit(Omission::LinkToOwnFile, link);
+            }
         } else if is_system_path(&target) && is_executable_file(&target) {
             self.links.extend(links);
             self.contents.system_programs.push(target);
@@ -587,6 +593,31 @@ impl PrefixCollector<'_> {
             ));
         }
         Ok(link.to_owned())
+    }
+
+    /// Whether a file that an installation links to is software. A task or a cloned repository may
+    /// have supplied the link.
+    fn may_ship_link_target(&mut self, target: &Path) -> bool {
+        let shell = self.options.shell;
+        let is_module_or_package_file = !self.options.for_volunteers
+            && (editable::is_importable_file(target) || self.is_in_unpacked_package(target));
+        let is_software = is_module_or_package_file || is_installed_file(target);
+        let project = &shell.working_directory;
+        is_software
+            && (shell.is_outside_project(target)
+                || withholds_source(&mut shell.selector(), target, project).is_none())
+    }
+
+    /// Whether a file is in a package of the cache to which uv, pdm or conda link what they install.
+    fn is_in_unpacked_package(&mut self, file: &Path) -> bool {
+        let shell = self.options.shell;
+        let directories = file.ancestors().skip(1);
+        directories
+            .take_while(|it| !shell.contains_home(it))
+            .any(|directory| {
+                let known = self.unpacked_packages.entry(directory.to_owned());
+                *known.or_insert_with(|| is_unpacked_package(directory))
+            })
     }
 
     /// Removes the symbolic links from a path, and ships them.
@@ -658,6 +689,13 @@ fn is_installed_file(path: &Path) -> bool {
     is_system_path(path)
         || is_elf(path)
         || (is_in_prefix() && !credentials::is_activation_script(path, || false))
+}
+
+/// Whether a directory has the metadata of a wheel or a conda package.
+fn is_unpacked_package(directory: &Path) -> bool {
+    let children = || paths::list(directory).unwrap_or_default().into_iter();
+    directory.join("info/index.json").is_file()
+        || children().any(|it| name_of(&it.path).ends_with(".dist-info"))
 }
 
 fn is_in_software_directory(root: &Path, path: &Path) -> bool {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use super::paths::{self, ListedFile, name_of};
-use super::{PrefixError, layout};
+use super::{PrefixError, UserShell, layout};
 
 /// Files that mark the root of a project, where most directories are not packages.
 const PROJECT_FILES: [&str; 3] = ["pyproject.toml", "setup.cfg", "setup.py"];
@@ -94,10 +94,14 @@ pub(super) fn is_importable_file(path: &Path) -> bool {
 }
 
 /// Whether a directory is a package, or the metadata of one.
-pub(super) fn is_package(directory: &Path) -> bool {
+pub(super) fn is_package(directory: &Path, shell: &UserShell) -> bool {
+    // A script somewhere below `~/Documents` does not make that directory a namespace package.
+    let may_be_namespace = directory
+        .parent()
+        .is_some_and(|it| !shell.contains_home(it));
     is_metadata(name_of(directory))
         || directory.join("__init__.py").exists()
-        || has_code(directory, &is_module, NAMESPACE_DEPTH_MAX)
+        || (may_be_namespace && has_code(directory, &is_module, NAMESPACE_DEPTH_MAX))
 }
 
 fn is_metadata(name: &str) -> bool {

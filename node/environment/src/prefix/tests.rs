@@ -412,6 +412,50 @@ fn environment_that_is_planted_around_private_files_does_not_ship_them() {
 }
 
 #[test]
+fn links_lead_only_to_software() {
+    let tree = tree_with_venv();
+    tree.touch("cache", "wheel/a-1.dist-info/RECORD conda/info/index.json");
+    tree.write("project/.swarmignore", "settings.py");
+    let link_to = |target: &str| {
+        let name = target.replace('/', "-");
+        let link = tree.link(&format!("venv/lib/{name}"), &format!("@/{target}"));
+        (link, tree.write(target, "content"))
+    };
+    let software = [
+        "cache/wheel/a/table.csv",
+        "cache/conda/share/model",
+        "code/module.py",
+    ]
+    .map(link_to);
+    let private = ["home/dotfiles/netrc", "home/tax.txt", "project/settings.py"].map(link_to);
+
+    let contents = contents_of(&tree, "venv/bin/python", Some("project"));
+    for (link, target) in software {
+        assert_eq!(source_of(&contents, &link), Some(target));
+    }
+    for (link, _) in private {
+        assert_eq!(source_of(&contents, &link), Some(link));
+    }
+    assert!(contents.warnings[0].contains("home-tax.txt"));
+}
+
+#[test]
+fn import_hook_maps_only_packages() {
+    let tree = tree_with_venv();
+    let files = ".config/gh/hosts.yml .config/vim/plugin.py Documents/plot.py code/space/a.py";
+    tree.touch("home", files);
+    let targets = [".config", ".config/gh", "Documents", "code/space"];
+    let mapping = targets.map(|it| format!("'a': '@/home/{it}'")).join(", ");
+    tree.write(
+        format!("{SITE}/__editable___a.py"),
+        &format!("MAPPING = {{{mapping}}}"),
+    );
+
+    let contents = contents_of(&tree, "venv/bin/python", None);
+    assert_eq!(mounts(&tree, &contents), "home/code/space python venv");
+}
+
+#[test]
 fn volunteers_get_no_activation_script_or_linked_document() {
     let tree = tree_with_conda();
     let record = r#"{"name": "a", "files": ["etc/conda/activate.d/a.sh"]}"#;
