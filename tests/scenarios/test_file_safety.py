@@ -282,6 +282,16 @@ class TestLaterRuns:
         assert_failed(machine.run(f"{submit} a"), "programs or settings")
         machine.succeed(f"test ! -e a/bin/ls && {submit} b && test -e ~/data/bin/ls")
 
+    @pytest.mark.parametrize("volunteers", ["false", "true"])
+    def test_refused_destination_is_not_created(self, machine, volunteers):
+        job = f'name = "j"\nvolunteers = {volunteers}\n[task.t]\ncommand = ["true"]\n'
+        machine.write({"job.toml": job})
+        machine.succeed("mkdir ~/.config; ln -s ~/.config out")
+
+        run = machine.run("swarm submit job.toml --get out/new/results")
+        assert_failed(run, "programs or settings")
+        assert not machine.path("../.config/new").exists()
+
     def test_blob_is_not_downloaded_through_a_hidden_link_to_git_hooks(self, machine):
         machine.succeed("mkdir -p .git/hooks; ln -s .git/hooks .out; echo exit > hook")
 
@@ -336,6 +346,13 @@ class TestLaterRuns:
         run = machine.run("swarm run --once 'echo new > /srv/public/out'")
         assert_failed(run, "another user")
         assert machine.read("notes") == "mine\n"
+
+        machine.succeed("mkdir documents; ln -s $PWD/documents /srv/public/results")
+        os.lchown(machine.path("/srv/public/results"), 4321, 4321)
+        job = machine.detach("--once touch planted")
+        run = machine.run(f"swarm attach {job} --to /srv/public/results")
+        assert_failed(run)
+        assert machine.files("documents") == {}
 
     @pytest.mark.parametrize("link", ["ln -s", "ln"])
     def test_job_log_does_not_overwrite_a_linked_file(self, machine, link):

@@ -14,6 +14,14 @@ use super::tree::to_workspace_path;
 ///
 /// If it cannot be created, or [`resolve_destination`] refuses it.
 pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
+    let absolute = std::path::absolute(path)?;
+    if let Some(existing) = absolute.ancestors().find(|it| it.exists()) {
+        let missing = absolute.strip_prefix(existing).map_err(io::Error::other)?;
+        check_links(
+            &absolute,
+            &join_lexically(existing.canonicalize()?, missing),
+        )?;
+    }
     fs::create_dir_all(path)?;
     resolve_destination(path)
 }
@@ -26,17 +34,30 @@ pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
 /// results replace the user's programs, git hooks or settings.
 pub(super) fn resolve_destination(path: &Path) -> io::Result<PathBuf> {
     let canonical = path.canonicalize()?;
-    let links = links_on_the_way(&std::path::absolute(path)?);
+    check_links(&std::path::absolute(path)?, &canonical)?;
+    Ok(canonical)
+}
+
+/// Checks the symbolic links by which an absolute path leads to `canonical`.
+fn check_links(path: &Path, canonical: &Path) -> io::Result<()> {
+    let links = links_on_the_way(path);
     if links.is_empty() {
-        return Ok(canonical);
+        return Ok(());
     }
     let home = env::home_dir().and_then(|it| it.canonicalize().ok());
     let working_directory = env::current_dir().unwrap_or_default();
     let selector = FileSelector::in_directory(&working_directory, home.as_deref());
+    let target = to_workspace_path(canonical)?;
+    if selector.untrusted_link(&links, &target).is_some() {
+        return Err(io::Error::other(format!(
+            "another user's symbolic link leads to `{}`; name that path to write there",
+            sanitize(&canonical.to_string_lossy())
+        )));
+    }
     let is_exposed = links.iter().any(|it| selector.may_be_planted(it))
-        && (home.is_some_and(|it| it.starts_with(&canonical))
-            || selector.is_hidden_in_home(&to_workspace_path(&canonical)?)
-            || overlaps_search_path(&canonical));
+        && (home.is_some_and(|it| it.starts_with(canonical))
+            || selector.is_hidden_in_home(&target)
+            || overlaps_search_path(canonical));
     let is_in_repository = canonical.iter().any(|it| it.eq_ignore_ascii_case(".git"));
     if is_exposed || is_in_repository || selector.is_hidden_behind(&links) {
         return Err(io::Error::other(format!(
@@ -44,7 +65,19 @@ pub(super) fn resolve_destination(path: &Path) -> io::Result<PathBuf> {
             sanitize(&canonical.to_string_lossy())
         )));
     }
-    Ok(canonical)
+    Ok(())
+}
+
+/// Appends the names of directories that do not exist yet, and so are no links.
+fn join_lexically(mut directory: PathBuf, missing: &Path) -> PathBuf {
+    for name in missing {
+        if name == ".." {
+            directory.pop();
+        } else {
+            directory.push(name);
+        }
+    }
+    directory
 }
 
 /// Whether a canonical path contains a directory of `PATH`, or lies in one.

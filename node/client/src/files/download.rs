@@ -10,7 +10,7 @@
 //!
 //! The caller verifies the file contents.
 
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::PermissionsExt;
@@ -21,7 +21,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::destination::resolve_destination;
+use super::destination::{create_destination, resolve_destination};
 use super::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -37,7 +37,7 @@ impl DownloadDir {
     /// Opens the directory, creating it if needed. Symbolic links in `path` itself are followed,
     /// with the exceptions of [`resolve_destination`].
     pub(crate) fn open(path: &Path) -> Result<Self, ApiError> {
-        fs::create_dir_all(path).map_err(|error| write_error(path, &error))?;
+        create_destination(path).map_err(|error| write_error(path, &error))?;
         Self::open_existing(path)
     }
 
@@ -272,13 +272,14 @@ impl DownloadTarget {
     }
 }
 
-fn write_error(path: &Path, error: &io::Error) -> ApiError {
+pub(crate) fn write_error(path: &Path, error: &io::Error) -> ApiError {
     let context = format!("cannot write `{}`", path.display());
     ApiError::with_cause(ErrorCode::Failed, &context, error).hint("choose another destination")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::Write;
     use std::os::unix::fs::symlink;
 

@@ -7,6 +7,9 @@ use std::{fs, io};
 use swarm_api::view::JobListEntry;
 use swarm_api::{ApiError, ErrorCode};
 
+use crate::files::destination::create_destination;
+use crate::files::download::write_error;
+
 /// The file that names the job to which a directory belongs. It is hidden, so no output can forge it.
 const OWNER_FILE: &str = ".swarm-job";
 
@@ -34,12 +37,6 @@ pub(super) fn claim_directory(path: &Path, job: &JobListEntry) -> Result<(), Api
         return Ok(());
     }
     check_new_directory(path)?;
-    let claimed = fs::create_dir_all(path).and_then(|()| fs::write(&owner_file, owner));
-    claimed.map_err(|error| {
-        ApiError::with_cause(
-            ErrorCode::Failed,
-            &format!("cannot write `{}`", path.display()),
-            &error,
-        )
-    })
+    let claimed = create_destination(path).and_then(|_| fs::write(&owner_file, owner));
+    claimed.map_err(|error| write_error(path, &error))
 }
