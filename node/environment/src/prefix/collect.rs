@@ -38,10 +38,18 @@ const VENV_CHILDREN: [&str; 9] = [
     "pyvenv.cfg",
     "share",
 ];
-/// Where the packages of an environment have their code and data, which may include test keys and
+/// An environment's marker, and the code and data of its packages, which may include test keys and
 /// match the user's patterns.
-const SOFTWARE_DIRECTORIES: [&str; 7] =
-    ["bin", "include", "lib", "lib64", "libexec", "man", "share"];
+const SOFTWARE_CHILDREN: [&str; 8] = [
+    "bin",
+    "include",
+    "lib",
+    "lib64",
+    "libexec",
+    "man",
+    "pyvenv.cfg",
+    "share",
+];
 /// What installers leave in a virtual environment for their own use.
 const VENV_BOOKKEEPING: [&str; 3] = ["CACHEDIR.TAG", "pipx_metadata.json", "src"];
 /// The most modules of one directory that are mounted individually, which leaves the directory's
@@ -170,7 +178,7 @@ impl PrefixCollector<'_> {
         let mut files = list_prefix(root, |relative, path| {
             relative.contains('/') || children.iter().any(|it| it == path)
         })?;
-        self.omit_withheld_project_files(root, &mut files, |it| is_in_software_directory(root, it));
+        self.omit_withheld_project_files(root, &mut files, |it| is_software_of(root, it));
         let mounts = if has_unrelated_files {
             children.clone()
         } else {
@@ -226,9 +234,7 @@ impl PrefixCollector<'_> {
             let packages = index_distributions(packages, &sites)?;
             let unrelated = self.unrelated_children(root, &packages)?;
             let mut files = list_prefix(root, |_, path| !is_one_of(path, &unrelated))?;
-            self.omit_withheld_project_files(root, &mut files, |it| {
-                is_in_software_directory(root, it)
-            });
+            self.omit_withheld_project_files(root, &mut files, |it| is_software_of(root, it));
             self.add_tree(root, files, &packages, &sites)?;
             // Without a Python, nothing reads `.pth` files, and they may have been planted.
             return self.add_editable_installs(if layout::has_interpreter(root) {
@@ -241,7 +247,7 @@ impl PrefixCollector<'_> {
         packages.add_conda_packages(root, records);
         let mut files = list_prefix(root, |_, path| !is_one_of(path, &sites))?;
         files.retain(|file| packages.is_owned(&file.path));
-        self.omit_withheld_project_files(root, &mut files, |it| is_in_software_directory(root, it));
+        self.omit_withheld_project_files(root, &mut files, |it| is_software_of(root, it));
         self.add_tree(root, files, &packages, &[])
     }
 
@@ -698,9 +704,9 @@ fn is_unpacked_package(directory: &Path) -> bool {
         || children().any(|it| name_of(&it.path).ends_with(".dist-info"))
 }
 
-fn is_in_software_directory(root: &Path, path: &Path) -> bool {
+fn is_software_of(root: &Path, path: &Path) -> bool {
     let relative = path.strip_prefix(root);
-    relative.is_ok_and(|it| SOFTWARE_DIRECTORIES.iter().any(|name| it.starts_with(name)))
+    relative.is_ok_and(|it| SOFTWARE_CHILDREN.iter().any(|name| it.starts_with(name)))
 }
 
 fn index_distributions(
