@@ -347,6 +347,9 @@ class TestLaterRuns:
         assert_failed(run, "another user")
         assert machine.read("notes") == "mine\n"
 
+        run = machine.run("swarm run --with /srv/public/out --once true")
+        assert_failed(run, "another user")
+
         machine.succeed("mkdir documents; ln -s $PWD/documents /srv/public/results")
         os.lchown(machine.path("/srv/public/results"), 4321, 4321)
         job = machine.detach("--once touch planted")

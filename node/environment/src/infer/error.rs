@@ -17,6 +17,8 @@ pub enum InferenceError {
     NotFound(String),
     #[error("cannot ship `{0}`, whose name suggests a credential")]
     Credential(PathBuf),
+    #[error("cannot ship `{0}`, to which another user's symbolic link leads")]
+    ForeignLink(PathBuf),
     #[error("cannot ship all of `{0}`, which may hold private files")]
     PrivateDirectory(PathBuf),
     #[error("cannot ship `{0}`, which contains the working directory")]
@@ -56,6 +58,7 @@ impl InferenceError {
             Self::Credential(_) => {
                 "give credentials to nodes with `swarm start --secret`; rename any other file"
             }
+            Self::ForeignLink(_) => "name that path itself if you want to ship it",
             Self::PrivateDirectory(_) => "name only the directories that the program needs",
             Self::ContainsWorkingDirectory(_) => {
                 "shipped files are read-only; send data as inputs instead, or work from another directory"

@@ -572,7 +572,7 @@ fn is_administrators_link(link: &WorkspacePath) -> bool {
 
 /// Whether Linux would refuse to follow a link with `fs.protected_symlinks`, which does not protect
 /// a program that resolves links by itself.
-fn is_foreign_link(link: &WorkspacePath) -> bool {
+pub fn is_foreign_link(link: &WorkspacePath) -> bool {
     const STICKY_AND_WORLD_WRITABLE: u32 = 0o1002;
 
     let path = local_path(link);

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 
+use swarm_workspace::selector::{is_foreign_link, links_on_the_way};
+
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::InferenceError;
 use crate::infer::elf::ElfFile;
@@ -45,6 +47,12 @@ impl ProgramSelection<'_> {
             return Err(InferenceError::Credential(credential.clone()));
         }
         let file = &route.target;
+        if links_on_the_way(&path)
+            .iter()
+            .any(|(link, _)| is_foreign_link(link))
+        {
+            return Err(InferenceError::ForeignLink(file.clone()));
+        }
         let metadata = fs::metadata(file).map_err(|source| InferenceError::read(file, source))?;
         self.found_programs.push(word.to_owned());
         if metadata.is_dir() {
