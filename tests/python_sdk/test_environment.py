@@ -14,7 +14,15 @@ from typing import Any
 import pytest
 
 import swarm
-from swarm import _command, _environment, _managers, _node, _packages, _remote
+from swarm import (
+    _command,
+    _environment,
+    _installation,
+    _managers,
+    _node,
+    _packages,
+    _remote,
+)
 from swarm._options import JobOptions
 from tests.python_sdk.support import SECOND_WORKER, script_result
 
@@ -286,6 +294,38 @@ def test_credentials_in_a_package_are_not_shipped(
         return sorted(path.name for path in Path(vault.__path__[0]).rglob("*"))
 
     assert list(swarm.map(shipped_files, [0])) == [["__init__.py", "table.csv"]]
+    assert capsys.readouterr().err.count("is not shipped") == 3
+
+
+def test_forged_metadata_claims_no_private_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    project = tmp_path / "project"
+    private = [".env", "private/a", "linked/tax", "private/../../documents/diary"]
+    write(tmp_path, {"documents/tax": "1", "documents/diary": "1"})
+    files = {
+        ".env": "1",
+        ".swarmignore": "private",
+        "private/a": "1",
+        "forged.py": "",
+        "forged-1.dist-info/METADATA": "Name: forged\nVersion: 1\n",
+        "forged-1.dist-info/RECORD": "".join(
+            f"{it},,\n" for it in ["forged.py", *private]
+        ),
+    }
+    write(project, files)
+    (project / "linked").symlink_to("../documents")
+    monkeypatch.syspath_prepend(project)
+
+    def shipped_files(_: object) -> list[str]:
+        import forged  # type: ignore[import-not-found]
+
+        return sorted(path.name for path in Path(forged.__file__).parent.iterdir())
+
+    claimed = _installation.Installation().distribution_package("forged").files
+    assert all(path.startswith(f"{project}/") for path in claimed)
+    [shipped] = swarm.map(shipped_files, [0], without=[project])
+    assert not {".env", "private", "linked"} & set(shipped)
     assert capsys.readouterr().err.count("is not shipped") == 3
 
 

@@ -175,7 +175,17 @@ impl PackRequest {
         }
         let shell = UserShell::new(&working_directory, &variables);
         let mut withheld = BTreeSet::new();
+        let (mut mounts, other_mounts): (Vec<_>, Vec<_>) =
+            self.mounts.into_iter().partition(|mount| {
+                let mut paths = self.layers.iter().flat_map(|layer| layer.files.keys());
+                paths.any(|path| path.starts_with(mount))
+            });
         let layers = shippable_layers(self.layers, &shell, &mut withheld);
+        // A node would refuse a mount all of whose files were withheld.
+        mounts.retain(|mount| {
+            let mut paths = layers.iter().flat_map(|layer| layer.entries.keys());
+            paths.any(|path| path.starts_with(mount))
+        });
         let portable = self.portable.map(|files| PortableFiles {
             programs: files.programs,
             layers: shippable_layers(files.layers, &shell, &mut withheld),
@@ -194,7 +204,7 @@ impl PackRequest {
             conda: conda.transpose()?,
             extra: ExtraFiles {
                 layers,
-                mounts: self.mounts,
+                mounts: mounts.into_iter().chain(other_mounts).collect(),
                 variables: self.variables.into_iter().collect(),
                 interpreter: self.interpreter,
                 portable,

@@ -311,8 +311,13 @@ def package_layers(package: Package) -> Iterator[Layer]:
     tests = package.tests if needs_tests(package) else {}
     parts = {"": package.files, " (bytecode)": package.bytecode, " (tests)": tests}
     for suffix, files in parts.items():
-        if files:
-            yield {"name": package.name + suffix, "files": files}
+        if not files:
+            continue
+        layer: Layer = {"name": package.name + suffix, "files": files}
+        # Elsewhere, as in the project, metadata may be forged to claim the user's files.
+        if package.site and not package.site.endswith(SITE_DIRECTORY_NAMES):
+            layer["source_root"] = package.site
+        yield layer
 
 
 def own_layers(selection: Selection) -> Iterator[Layer]:

@@ -202,7 +202,7 @@ class Installation:
         site = self.site(name)
         distribution = self.distributions[name]
         if distribution.read_text("RECORD"):
-            listed = map(str, distribution.files or [])
+            listed = (os.path.normpath(str(it)) for it in distribution.files or [])
             # Leave out scripts such as `../../../bin/f2py`.
             names = [it for it in listed if not it.startswith(("../", "/"))]
         else:  # system package managers delete that file
@@ -211,7 +211,12 @@ class Installation:
                 if name in providers:
                     names += top_level_files(site, module)
         paths = (os.path.normpath(f"{site}/{it}") for it in names)
-        files = {path: follow_link(path) for path in paths if os.path.isfile(path)}
+        real_directory = functools.cache(os.path.realpath)
+        files: Files = {}
+        for path in filter(os.path.isfile, paths):
+            # The helper decides by the real location whether a file may be shipped.
+            directory, entry = os.path.split(path)
+            files[path] = follow_link(os.path.join(real_directory(directory), entry))
         return Package.from_files(name, site, files)
 
     def _managed_package(self, name: str) -> Package:
