@@ -125,6 +125,24 @@ fn volunteers_get_a_mentioned_file_only_if_it_is_named_or_in_path() {
 }
 
 #[test]
+fn script_has_no_document_or_excluded_file_shipped() {
+    let mut user = TestUser::new();
+    let script = "#!/bin/sh\n. ~/tax.txt; . ~/lib/own.sh; . ~/lib/common.sh\n";
+    user.tree.executable("home/work/run", script);
+    user.tree.touch("home", "tax.txt lib/own.sh lib/common.sh");
+    user.tree.write("home/lib/.swarmignore", "own.sh");
+    let plan = user.plan("./run");
+    assert_eq!(user.shipped(&plan.native.unwrap().variant), "lib/common.sh");
+    assert_eq!(plan.warnings, [""; 0]);
+
+    user.has_workspace = false;
+    let plan = user.plan("./run");
+    let shipped = user.shipped(&plan.native.unwrap().variant);
+    assert_eq!(shipped, "lib/common.sh work/run");
+    assert_eq!(plan.warnings.len(), 2);
+}
+
+#[test]
 fn guess_from_a_job_files_script_counts_as_mentioned() {
     let mut user = TestUser::new();
     (user.has_workspace, user.for_volunteers) = (false, true);

@@ -58,7 +58,7 @@ pub fn withhold_files(
 }
 
 /// Why a file or directory is not shipped with the user's package in `root`. Neither path has links.
-pub(super) fn withholds_source(
+pub(crate) fn withholds_source(
     selector: &mut FileSelector,
     source: &Path,
     root: &Path,

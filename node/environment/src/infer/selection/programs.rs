@@ -7,17 +7,20 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::check_command;
 use swarm_workspace::capture::script_references;
+use swarm_workspace::selector::WithheldFileReason;
 
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::paths::{
-    LinkRoute, file_name, is_executable, is_standard_directory, is_system_path,
+    LinkRoute, file_name, is_executable, is_listed, is_standard_directory, is_system_path,
 };
 use crate::infer::program_file::{ProgramFormat, read_script};
 use crate::infer::{InferenceError, stubs};
-use crate::prefix::credentials::is_within_credential;
+use crate::prefix::credentials::{is_within_credential, withholds_source};
 use crate::prefix::resolve_shim;
 use crate::{InstallationPrefix, PrefixError, is_shim};
 
+/// What marks a file as a shell script although it is neither executable nor has a `#!` line.
+const SHELL_SCRIPT_EXTENSIONS: &str = "bash sh zsh";
 /// Where programs are installed on macOS, often with the user as their owner.
 const MACOS_SOFTWARE_DIRECTORIES: [&str; 5] = [
     "/Applications",
@@ -243,9 +246,22 @@ impl ProgramSelection<'_> {
                 false => Ok(()),
             };
         }
-        if let Some(warning) = self.refusal(route, &format, program_use) {
-            self.warnings.insert(warning);
-            return Ok(());
+        if self.is_mentioned(program_use) {
+            if let Some(warning) = self.refusal(route, &format) {
+                self.warnings.insert(warning);
+                return Ok(());
+            }
+            if !self.is_shippable_program(route, &format) {
+                // With a workspace, a task that needs the file misses it, and the user decides.
+                if !self.request.has_workspace {
+                    self.warnings.insert(format!(
+                        "`{}`, which a script names, is not shipped, because it is excluded or not a program; \
+                         name it in the `with` option if tasks need it",
+                        file.display()
+                    ));
+                }
+                return Ok(());
+            }
         }
         // A link with a harmless name may come from a cloned repository.
         let is_disguised = route.links.iter().any(|link| !is_within_credential(link))
@@ -276,22 +292,34 @@ impl ProgramSelection<'_> {
         Ok(())
     }
 
-    /// The warning for a program's file that must stay on this machine.
-    fn refusal(
-        &self,
-        route: &LinkRoute,
-        format: &ProgramFormat,
-        program_use: ProgramUse,
-    ) -> Option<String> {
-        let is_mentioned = match program_use.source {
+    /// Whether a script has named the program, and not the user.
+    const fn is_mentioned(&self, program_use: ProgramUse) -> bool {
+        match program_use.source {
             ProgramSource::Program => true,
             // The guesses of a job file come from its scripts.
             ProgramSource::Command => !program_use.is_required && !self.request.has_workspace,
             ProgramSource::Named => false,
-        };
-        if !is_mentioned {
-            return None;
         }
+    }
+
+    /// Whether a file that a script names is a program which the user has not excluded. A task may
+    /// have edited the script, and a shell takes any text for a program.
+    fn is_shippable_program(&self, route: &LinkRoute, format: &ProgramFormat) -> bool {
+        let file = &route.target;
+        if *format == ProgramFormat::Elf || self.is_meant_for_tasks(route) {
+            return true;
+        }
+        let extension = file.extension().and_then(|it| it.to_str());
+        let is_program = matches!(format, ProgramFormat::Script(_))
+            || extension.is_some_and(|it| is_listed(it, SHELL_SCRIPT_EXTENSIONS))
+            || fs::metadata(file).is_ok_and(|it| is_executable(&it));
+        let shell = self.request.shell;
+        let withheld = withholds_source(&mut shell.selector(), file, &shell.working_directory);
+        is_program && withheld != Some(WithheldFileReason::Excluded)
+    }
+
+    /// The warning for a file that a script names, and that must stay on this machine.
+    fn refusal(&self, route: &LinkRoute, format: &ProgramFormat) -> Option<String> {
         let file = route.target.display();
         if self.may_be_private(route, format) {
             return Some(format!(
