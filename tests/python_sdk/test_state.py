@@ -11,7 +11,7 @@ import numpy
 import pytest
 
 import swarm
-from tests.python_sdk.support import SECOND_WORKER, script_result
+from tests.python_sdk.support import SECOND_WORKER, run_script, script_result
 
 pytestmark = SECOND_WORKER
 
@@ -132,6 +132,26 @@ def test_forked_process_does_not_share_workers(
         result = list(swarm.map(count, [0]))
     """
     assert script_result(script, tmp_path) == [1]
+
+
+def test_unclosed_files_are_written_although_a_thread_outlives_the_script(
+    tmp_path: Path,
+) -> None:
+    script = """
+        import threading
+        text, binary = open("text", "w"), open("binary", "wb")
+        def double(x):
+            return 2 * x
+        def hold(function=double):
+            threading.Event().wait()
+        # Like the SDK's thread that has just delivered the last result.
+        threading.Thread(target=hold, daemon=True).start()
+        print(*swarm.map(double, [1, 2]), file=text)
+        binary.write(b"done")
+    """
+    run_script(script, tmp_path)
+    assert (tmp_path / "text").read_text() == "2 4\n"
+    assert (tmp_path / "binary").read_text() == "done"
 
 
 def test_spawn_does_not_reload_the_function() -> None:

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
+import io
 import os
 import socket
+import stat
 import sys
 import threading
 import time
@@ -25,6 +28,7 @@ from ._helper import WorkspaceHelper
 from ._receipts import DeliveryReporter
 from ._ssh import SshProxy
 
+BUFFERED_WRITERS = (io.BufferedWriter, io.BufferedRandom)
 # A process that exits says what it is waiting for after this time.
 EXIT_NOTICE_SECONDS = 5
 # An error is printed if it is still unread after this time, because the program may be waiting
@@ -167,6 +171,24 @@ def finish() -> None:
             connection.helper.close()
         for proxy in state.ssh_proxies.values():
             proxy.close()
+    if state.connection or state.temporary_connection:
+        flush_regular_files()
+
+
+def flush_regular_files() -> None:
+    """Write out what the files that the program has not closed have buffered.
+
+    The interpreter does that only when it frees them. It never does if one of this
+    package's threads is still running, and holds a function of the module that has them.
+    """
+    for candidate in gc.get_objects():
+        if type(candidate) not in (io.TextIOWrapper, *BUFFERED_WRITERS):
+            continue
+        with contextlib.suppress(OSError, ValueError):
+            # Flushing would change a compressed stream, and could block on a pipe.
+            is_plain = type(getattr(candidate, "buffer", candidate)) in BUFFERED_WRITERS
+            if is_plain and stat.S_ISREG(os.fstat(candidate.fileno()).st_mode):
+                candidate.flush()
 
 
 def note_unread(result: object, error: BaseException | None) -> None:
