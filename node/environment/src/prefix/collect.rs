@@ -38,18 +38,6 @@ const VENV_CHILDREN: [&str; 9] = [
     "pyvenv.cfg",
     "share",
 ];
-/// An environment's marker, and the code and data of its packages, which may include test keys and
-/// match the user's patterns.
-const SOFTWARE_CHILDREN: [&str; 8] = [
-    "bin",
-    "include",
-    "lib",
-    "lib64",
-    "libexec",
-    "man",
-    "pyvenv.cfg",
-    "share",
-];
 /// What installers leave in a virtual environment for their own use.
 const VENV_BOOKKEEPING: [&str; 3] = ["CACHEDIR.TAG", "pipx_metadata.json", "src"];
 /// The most modules of one directory that are mounted individually, which leaves the directory's
@@ -704,9 +692,12 @@ fn is_unpacked_package(directory: &Path) -> bool {
         || children().any(|it| name_of(&it.path).ends_with(".dist-info"))
 }
 
+/// Whether a path is the marker of the environment at `root`, or the code and data of its packages,
+/// which may include test keys and match the user's patterns. `etc` may hold the user's own settings.
 fn is_software_of(root: &Path, path: &Path) -> bool {
-    let relative = path.strip_prefix(root);
-    relative.is_ok_and(|it| SOFTWARE_CHILDREN.iter().any(|name| it.starts_with(name)))
+    path.strip_prefix(root).is_ok_and(|relative| {
+        !relative.starts_with("etc") && VENV_CHILDREN.iter().any(|it| relative.starts_with(it))
+    })
 }
 
 fn index_distributions(
