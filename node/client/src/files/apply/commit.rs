@@ -13,6 +13,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath, is_cache_name};
 use swarm_workspace::selector::is_ignore_file;
 
@@ -49,6 +50,9 @@ pub(super) struct TaskPlan {
     pub(super) metadata: Vec<MetadataStep>,
     /// For each temporary hard link, the file from which it was made.
     pub(super) link_sources: Vec<(WorkspacePath, WorkspacePath)>,
+    /// The hash of each other temporary file, by which an undo tells it from a later edit.
+    #[serde(default)]
+    pub(super) content_hashes: BTreeMap<WorkspacePath, Hash>,
     pub(super) claims: Vec<(WorkspacePath, PathClaim)>,
     pub(super) problems: Vec<ApplyProblem>,
 }
@@ -134,6 +138,7 @@ impl TaskPlan {
             late_placements: Vec::new(),
             metadata: Vec::new(),
             link_sources: Vec::new(),
+            content_hashes: BTreeMap::new(),
             claims: Vec::new(),
             problems: Vec::new(),
         }
@@ -312,12 +317,12 @@ impl ChangeApplier {
         let before = self.tree.status(&step.path).map_err(&at)?;
         // An interrupted append is in the log already.
         if let Some(old) = before.filter(|it| it.len == step.original.len) {
-            let staged = step.staged.clone();
-            self.log(
-                context,
-                &step.path,
-                RecordedChange::Appended { old, staged },
-            )?;
+            let change = RecordedChange::Appended {
+                old,
+                staged: step.staged.clone(),
+                content: context.content_hash(&step.staged),
+            };
+            self.log(context, &step.path, change)?;
         }
         if self.append_remainder(step, undo).map_err(&at)? {
             // Any further bytes are another program's.
@@ -452,7 +457,12 @@ impl ChangeApplier {
         let at = ApplyError::at(path);
         let new = self.tree.status(staged).map_err(&at)?;
         let new = new.ok_or_else(|| at(io::ErrorKind::NotFound.into()))?;
-        self.log(context, path, RecordedChange::Placed { new, old: None })?;
+        let change = RecordedChange::Placed {
+            new,
+            old: None,
+            content: context.content_hash(staged),
+        };
+        self.log(context, path, change)?;
         self.tree.rename(staged, path).map_err(&at)
     }
 
@@ -468,8 +478,12 @@ impl ChangeApplier {
         let Ok(original) = self.plan_original(context, path, old, file) else {
             return Ok(Some(ConflictCause::TrashFailed));
         };
-        let old = Some(original.clone());
-        self.log(context, path, RecordedChange::Placed { new, old })?;
+        let change = RecordedChange::Placed {
+            new,
+            old: Some(original.clone()),
+            content: context.content_hash(staged),
+        };
+        self.log(context, path, change)?;
         if self.keep_before_replacing(path, &original, file).is_err() {
             return Ok(Some(ConflictCause::TrashFailed));
         }

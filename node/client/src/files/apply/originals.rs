@@ -2,7 +2,7 @@
 //!
 //! Invariant: an original that exists nowhere else is given up only if the user turned the trash off.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
@@ -22,6 +22,14 @@ pub(super) struct PlanContext<'a> {
     id: TaskResultId,
     /// The temporary link of each original that is being moved.
     staged: HashMap<&'a WorkspacePath, &'a WorkspacePath>,
+    content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
+}
+
+impl PlanContext<'_> {
+    /// The hash of a temporary file, unless it is a link.
+    pub(super) fn content_hash(&self, staged: &WorkspacePath) -> Option<Hash> {
+        self.content_hashes.get(staged).copied()
+    }
 }
 
 impl ChangeApplier {
@@ -45,6 +53,7 @@ impl ChangeApplier {
             key: &plan.key,
             id: TaskResultId(id),
             staged: links.map(|(staged, source)| (source, staged)).collect(),
+            content_hashes: &plan.content_hashes,
         }
     }
 

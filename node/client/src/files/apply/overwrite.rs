@@ -55,8 +55,12 @@ impl ChangeApplier {
             let Ok(old) = self.copy_original(context, step, status) else {
                 return Ok(Some(ConflictCause::TrashFailed));
             };
-            let staged = step.staged.clone();
-            self.log(context, path, RecordedChange::Overwritten { old, staged })?;
+            let change = RecordedChange::Overwritten {
+                old,
+                staged: step.staged.clone(),
+                content: context.content_hash(&step.staged),
+            };
+            self.log(context, path, change)?;
             self.journal.record(JournalRecord::Overwriting(
                 context.key.clone(),
                 path.clone(),

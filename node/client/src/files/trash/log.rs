@@ -74,6 +74,8 @@ pub(in crate::files) enum RecordedChange {
     Placed {
         new: FileStatus,
         old: Option<Original>,
+        /// The hash of the new file, unless it is a link.
+        content: Option<Hash>,
     },
     /// A file, a symbolic link or a whole cache directory was removed.
     Removed(Original),
@@ -90,11 +92,15 @@ pub(in crate::files) enum RecordedChange {
     Appended {
         old: FileStatus,
         staged: WorkspacePath,
+        /// The hash of `staged`.
+        content: Option<Hash>,
     },
     /// The file was truncated, and the content of `staged` appended.
     Overwritten {
         old: Original,
         staged: WorkspacePath,
+        /// The hash of `staged`.
+        content: Option<Hash>,
     },
     /// The given mode and time were set.
     Metadata {

@@ -272,7 +272,7 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Missing);
         }
         match change.change {
-            RecordedChange::Placed { new, old } => {
+            RecordedChange::Placed { new, old, .. } => {
                 self.revert_placement(change, current, new, old.as_ref())
             }
             RecordedChange::Removed(old) => self.revert_removal(change, current, old),
@@ -283,10 +283,10 @@ impl<'a> RunReverter<'a> {
             RecordedChange::MovedDirectory { from, inode } => {
                 self.move_directory(change.path, current, from, *inode)
             }
-            RecordedChange::Appended { old, staged } => {
+            RecordedChange::Appended { old, staged, .. } => {
                 self.revert_append(change, current, old, staged)
             }
-            RecordedChange::Overwritten { old, staged } => {
+            RecordedChange::Overwritten { old, staged, .. } => {
                 self.revert_overwrite(change, current, old, staged)
             }
             RecordedChange::Metadata {
@@ -336,7 +336,10 @@ impl<'a> RunReverter<'a> {
             // A copy of a moved file cannot go back, so it has to stay.
             let is_copy =
                 current.inode != new.inode && self.moved_inodes.contains(&(change.task, new.inode));
-            if is_copy || !has_same_stamp(&current, new) || current.mode != new.mode {
+            if is_copy
+                || current.mode != new.mode
+                || !self.is_as_delivered(change, &current, new)?
+            {
                 return Err(SkipReason::Changed);
             }
             // The program's next writes would end up in the trash.
@@ -571,7 +574,7 @@ impl<'a> RunReverter<'a> {
         };
         let is_truncated = change.entry.state == RecordState::Started && current.len == old.len;
         let is_from_run = match change.written {
-            Some(written) => has_same_stamp(&current, written),
+            Some(written) => self.is_as_delivered(change, &current, written)?,
             None => {
                 current.len > old.len && self.continues_with(path, &current, old.len, staged)?
             }
@@ -622,7 +625,7 @@ impl<'a> RunReverter<'a> {
         let is_half_restored = change.entry.state == RecordState::Started
             && self.continues_with(path, &current, 0, &kept)?;
         let is_from_run = match change.written {
-            Some(written) => has_same_stamp(&current, written),
+            Some(written) => self.is_as_delivered(change, &current, written)?,
             None => self.continues_with(path, &current, 0, staged)?,
         };
         if !(is_half_restored || is_from_run) {
@@ -649,6 +652,40 @@ impl<'a> RunReverter<'a> {
         }
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// Whether a file is as a change has left it. Its size and time do not tell, because tag editors
+    /// and `rsync -t` keep both.
+    fn is_as_delivered(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: &FileStatus,
+        delivered: &FileStatus,
+    ) -> io::Result<bool> {
+        if !has_same_stamp(current, delivered) {
+            return Ok(false);
+        }
+        let (offset, expected) = match *change.change {
+            RecordedChange::Placed { content, .. }
+            | RecordedChange::Overwritten { content, .. } => (0, content),
+            RecordedChange::Appended { old, content, .. } => (old.len, content),
+            _ => (0, None),
+        };
+        let is_simulated = self
+            .simulated
+            .as_ref()
+            .is_some_and(|it| it.contains_key(change.path));
+        let Some(expected) = expected.filter(|_| !is_simulated) else {
+            return Ok(true);
+        };
+        let mut file = match self.tree.open(change.path, OFlags::RDONLY) {
+            // A task may leave a file unreadable. If it has been edited, it still goes to the trash.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(true),
+            opened => opened?,
+        };
+        file.seek(SeekFrom::Start(offset))?;
+        let actual = blake3::Hasher::new().update_reader(file)?.finalize();
+        Ok(actual.as_bytes() == expected.as_bytes())
     }
 
     /// A task may have kept the size and the time of a file that it has overwritten.
@@ -944,8 +981,7 @@ fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {
     }
 }
 
-/// Ignores the inode, which some file systems do not keep from one mount to the next. A file that is
-/// mistaken for the run's still ends up in the trash.
+/// Ignores the inode, which some file systems do not keep from one mount to the next.
 fn has_same_stamp(current: &FileStatus, expected: &FileStatus) -> bool {
     (current.kind, current.len, current.modified)
         == (expected.kind, expected.len, expected.modified)

@@ -125,6 +125,29 @@ fn later_edit_of_the_same_size_survives() {
 }
 
 #[test]
+fn later_edit_that_keeps_size_and_time_survives() {
+    let run = TestRun::new()
+        .sent("log", "0")
+        .sent("replaced", "1")
+        .sent("shared", "1");
+    fs::hard_link(run.local("shared"), run.root.join("link")).unwrap();
+    let result = run.result(0).append("log", "2").write("new", "02");
+    run.apply(&[&result.write("replaced", "02").overwrite("shared", "02")]);
+    for name in ["log", "new", "replaced", "shared"] {
+        let mut file = File::options().write(true).open(run.local(name)).unwrap();
+        let delivered_at = file.metadata().unwrap().modified().unwrap();
+        file.write_all(b"03").unwrap();
+        file.set_modified(delivered_at).unwrap();
+    }
+
+    assert_eq!(undo_latest(&run).skipped.len(), 4);
+    assert_eq!(
+        run.files(),
+        ["log=03", "new=03", "replaced=03", "shared=03"]
+    );
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

@@ -532,6 +532,7 @@ impl TaskPlanner<'_> {
         applier.tree.set_modified(&path, modified).map_err(&at)?;
         applier.tree.set_mode(&path, mode).map_err(&at)?;
         applier.syncs.add(file).map_err(&at)?;
+        self.plan.content_hashes.insert(path.clone(), hash);
         self.describe(path, FileVersion::Hashed { len, hash })
     }
 
