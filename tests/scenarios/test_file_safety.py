@@ -118,6 +118,15 @@ class TestCaches:
         machine.succeed("swarm undo")
         assert machine.files() == CRATE
 
+    @pytest.mark.parametrize("name", ["notes", "baseline.json"])
+    def test_undo_moves_no_newer_file_out_of_an_excluded_directory(self, machine, name):
+        machine.write({**CRATE, ".swarmignore": "/private\n"})
+        machine.succeed("swarm run mv {} private ::: p")
+        machine.write({f"private/target/{name}": "private\n"})
+
+        assert_failed(machine.run("swarm undo"), "`private/target`, which has newer")
+        assert "private\n" not in machine.files("p").values()
+
     def test_they_go_to_the_trash_with_a_removed_directory(self, machine):
         machine.write(CRATE)
         machine.succeed("swarm run rm -r ::: p")

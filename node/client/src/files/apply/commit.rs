@@ -25,6 +25,7 @@ use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
+use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
 use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, LocalFileKind, contains_at};
 
@@ -393,6 +394,7 @@ impl ChangeApplier {
                         RecordedChange::MovedDirectory {
                             from: from.clone(),
                             inode,
+                            stamps: hash_stamps(from),
                         },
                     )?;
                     let moved = self.tree.rename(from, path);

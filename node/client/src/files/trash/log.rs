@@ -87,6 +87,8 @@ pub(in crate::files) enum RecordedChange {
     MovedDirectory {
         from: WorkspacePath,
         inode: u64,
+        /// See [`hash_stamps`](super::hash_stamps).
+        stamps: Option<Hash>,
     },
     /// The content of `staged` was appended.
     Appended {

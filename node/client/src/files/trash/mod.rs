@@ -13,15 +13,18 @@ pub(super) mod roots;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use swarm_api::display::format_bytes;
-use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath, is_trash_name};
+use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath};
 use swarm_protocol::{Hash, codec};
-use swarm_workspace::selector::STAGING_PREFIX;
+use swarm_workspace::selector::is_reserved_name;
+use walkdir::WalkDir;
 
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
@@ -382,7 +385,30 @@ impl RootAccount {
 /// Hashes the names in a directory, apart from those of the trash and of temporary files.
 pub(super) fn hash_names(tree: &mut FileTree, directory: &WorkspacePath) -> io::Result<Hash> {
     let mut names = tree.list(directory)?;
-    names.retain(|name| !is_trash_name(name) && !name.starts_with(STAGING_PREFIX.as_bytes()));
+    names.retain(|name| !is_reserved_name(name));
     names.sort_unstable();
     Ok(Hash::of(&names.join(&b'/')))
+}
+
+/// Hashes the relative paths, sizes and times of the files below a directory, with the exceptions
+/// of [`hash_names`]. Returns `None` if some of them cannot be examined.
+pub(super) fn hash_stamps(directory: &WorkspacePath) -> Option<Hash> {
+    let root = as_std_path(directory);
+    let entries = WalkDir::new(root).sort_by_file_name().into_iter();
+    let mut hasher = blake3::Hasher::new();
+    for entry in entries.filter_entry(|it| !is_reserved_name(it.file_name().as_bytes())) {
+        let entry = entry.ok()?;
+        let metadata = entry.metadata().ok()?;
+        if !metadata.is_dir() {
+            let path = entry.path().strip_prefix(root).ok()?.as_os_str();
+            let stamp = (
+                path,
+                metadata.len(),
+                metadata.mtime(),
+                metadata.mtime_nsec(),
+            );
+            hasher.update(&codec::encode(&stamp));
+        }
+    }
+    Some(Hash::from_bytes(*hasher.finalize().as_bytes()))
 }

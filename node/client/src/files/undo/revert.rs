@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 
 use rustix::fs::OFlags;
+use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 use walkdir::WalkDir;
@@ -18,7 +19,7 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
-use crate::files::trash::{RunTrash, TrashPurpose, hash_names};
+use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps};
 use crate::files::tree::{
     FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, to_workspace_path,
 };
@@ -280,9 +281,11 @@ impl<'a> RunReverter<'a> {
             RecordedChange::RemovedDirectory { mode } => {
                 self.create_directory(change, current, *mode)
             }
-            RecordedChange::MovedDirectory { from, inode } => {
-                self.move_directory(change.path, current, from, *inode)
-            }
+            RecordedChange::MovedDirectory {
+                from,
+                inode,
+                stamps,
+            } => self.move_directory(change.path, current, from, *inode, *stamps),
             RecordedChange::Appended { old, staged, .. } => {
                 self.revert_append(change, current, old, staged)
             }
@@ -546,12 +549,17 @@ impl<'a> RunReverter<'a> {
         current: Option<FileStatus>,
         from: &WorkspacePath,
         inode: u64,
+        stamps: Option<Hash>,
     ) -> StepResult {
         if self.status(from)?.is_some_and(|it| it.inode == inode) {
             return Ok(());
         }
         if current.is_none_or(|it| it.inode != inode) {
             return Err(current.map_or(SkipReason::Missing, |_| SkipReason::Changed));
+        }
+        // A newer file may be excluded only under the directory's new name.
+        if stamps.is_some() && hash_stamps(path) != stamps {
+            return Err(SkipReason::NotEmpty);
         }
         self.note(from, UndoAction::Restored);
         if !self.simulate(path, None) {
