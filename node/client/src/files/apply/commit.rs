@@ -4,8 +4,8 @@
 //! - Every step is idempotent, so an interrupted plan is finished by running all of it again.
 //! - A step checks that its path is as the plan found it, since the user may have changed it in the
 //!   meantime. A conflict is recorded before it is resolved.
-//! - A task's files are in place and durable before any of its removals, and after a problem there
-//!   are no more removals.
+//! - A task's files are in place and durable before any of its removals, and after a problem only
+//!   the former names of moved files are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -524,8 +524,7 @@ impl ChangeApplier {
         let mut ignore_files = BTreeMap::new();
         for (index, step) in steps.iter().enumerate() {
             if !self.journal.problems(context.key).is_empty() {
-                let skipped = ProblemKind::RemovalsSkipped(steps.len() - index);
-                return self.report(context.key, &step.path, skipped);
+                return self.finish_moves(context, &steps[index..]);
             }
             if is_ignore_file(&step.path)
                 && !step.file.status.is_directory()
@@ -543,6 +542,36 @@ impl ChangeApplier {
             }
         }
         Ok(())
+    }
+
+    /// Skips all removals but those of moved files. With two names on one inode, the user would take
+    /// one for a copy, and overwrite both.
+    fn finish_moves(
+        &mut self,
+        context: &PlanContext<'_>,
+        steps: &[RemovalStep],
+    ) -> Result<(), ApplyError> {
+        let mut skipped = Vec::new();
+        for step in steps {
+            let is_linked = self
+                .tree
+                .status(&step.path)
+                .is_ok_and(|it| it.is_none_or(|it| it.links > 1));
+            // The files that stay still need their ignore file.
+            if !(context.is_moved(&step.path) && is_linked) || is_ignore_file(&step.path) {
+                skipped.push(&step.path);
+            } else if let Some(problem) = self.remove(context, step)? {
+                self.report(context.key, &step.path, problem)?;
+            }
+        }
+        match skipped.first() {
+            Some(first) => self.report(
+                context.key,
+                first,
+                ProblemKind::RemovalsSkipped(skipped.len()),
+            ),
+            None => Ok(()),
+        }
     }
 
     /// Whether a directory has nothing else, apart from caches.

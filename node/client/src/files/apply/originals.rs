@@ -26,6 +26,11 @@ pub(super) struct PlanContext<'a> {
 }
 
 impl PlanContext<'_> {
+    /// Whether the plan gives the original at `path` a new name.
+    pub(super) fn is_moved(&self, path: &WorkspacePath) -> bool {
+        self.staged.contains_key(path)
+    }
+
     /// The hash of a temporary file, unless it is a link.
     pub(super) fn content_hash(&self, staged: &WorkspacePath) -> Option<Hash> {
         self.content_hashes.get(staged).copied()

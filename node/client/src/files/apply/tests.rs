@@ -155,6 +155,28 @@ fn second_move_of_one_original_is_reported() {
 }
 
 #[test]
+fn conflict_leaves_no_moved_file_with_two_names() {
+    let run = TestRun::new().sent("a", "1").placeholder("b", "2");
+    fs::write(run.local("taken"), "own").unwrap();
+    let result = run.result(0).link("moved", "a").remove("a");
+    assert_eq!(
+        run.apply(&[&result.link("taken", "b").remove("b")]).len(),
+        2
+    );
+
+    fs::write(run.local("b"), "edited").unwrap();
+    assert_eq!(
+        run.files(),
+        [
+            "b=edited",
+            "moved=1",
+            "taken=own",
+            "taken.swarm-conflict-1=2"
+        ]
+    );
+}
+
+#[test]
 fn directory_with_a_new_local_file_is_not_removed() {
     let run = TestRun::new().sent("d/a", "1");
     fs::write(run.local("d/own"), "2").unwrap();

@@ -251,7 +251,12 @@ impl TaskPlanner<'_> {
             }
             (version, _) => version,
         };
-        let staged = match self.stage_hard_link(&place, source, &original)? {
+        // The user may edit or delete a conflict copy, which must not affect the original.
+        let hard_link = match self.is_in_conflict(accepted, &place)? {
+            true => None,
+            false => self.stage_hard_link(&place, source, &original)?,
+        };
+        let staged = match hard_link {
             Some(path) => self.describe(path, version.clone())?,
             None => self.stage_copy(&place, &original, &version, mode & 0o1777, modified)?,
         };
@@ -272,6 +277,17 @@ impl TaskPlanner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// Whether a change cannot go to its path, or to the directory around that.
+    fn is_in_conflict(
+        &mut self,
+        change: &AcceptedChange<'_>,
+        place: &FilePlace,
+    ) -> Result<bool, ApplyError> {
+        let baseline = change.baseline.filter(|_| !place.has_new_parent);
+        let verdict = self.judge(&place.path, place.status, baseline)?;
+        Ok(place.path != change.target || matches!(verdict, PathVerdict::Conflict(_)))
     }
 
     /// Plans to move a staged file into place, and returns the path that it will have.

@@ -171,9 +171,13 @@ impl TaskPlanner<'_> {
             ))
         });
         if !self.plan.problems.is_empty() {
-            // The removals will be skipped.
+            // The other removals will be skipped.
+            let moved =
+                BTreeSet::from_iter(self.plan.link_sources.iter().map(|(_, source)| source));
             let claims = &mut self.plan.claims;
-            claims.retain(|(_, claim)| claim.effect != ClaimedEffect::Removed);
+            claims.retain(|(path, claim)| {
+                claim.effect != ClaimedEffect::Removed || moved.contains(path)
+            });
         }
         Ok(())
     }
