@@ -26,6 +26,15 @@ const OPEN_DIRECTORIES_MAX: usize = 64;
 const SEPARATE_SYNCS_MAX: usize = 16;
 /// Size of the buffer through which content is streamed.
 pub(super) const COPY_BUFFER_BYTES: usize = 64 << 10;
+/// The `statfs(2)` types of the file systems that may invent inode numbers.
+const UNSTABLE_INODE_FILE_SYSTEMS: [u32; 6] = [
+    0x0000_4d44, // FAT
+    0x2011_bab0, // exFAT
+    0x6573_5546, // FUSE
+    0xff53_4d42, // CIFS
+    0xfe53_4d42, // SMB2
+    0x0102_1997, // 9P
+];
 /// How a directory is opened in order to resolve names. `O_PATH` needs no read permission.
 #[cfg(target_os = "linux")]
 const SEARCH_ACCESS: OFlags = OFlags::PATH;
@@ -240,6 +249,15 @@ impl FileTree {
             candidate = with_suffix(path, &format!("{suffix}.{number}"))?;
         }
         Ok(candidate)
+    }
+
+    /// Whether the file system of `path` is known to keep inode numbers from one mount to the next.
+    pub(super) fn has_stable_inodes(&mut self, path: &WorkspacePath) -> bool {
+        let statistics = self
+            .resolve(path)
+            .and_then(|(parent, _)| fs::fstatfs(parent));
+        cfg!(target_os = "linux")
+            && statistics.is_ok_and(|it| !UNSTABLE_INODE_FILE_SYSTEMS.contains(&(it.f_type as u32)))
     }
 
     /// Closes the cached descriptors, which is necessary after a directory was renamed.

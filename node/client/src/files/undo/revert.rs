@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 
-use rustix::fs::OFlags;
+use rustix::fs::{Access, OFlags};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
@@ -49,6 +49,8 @@ pub(super) struct RunReverter<'a> {
     pinned_inodes: HashSet<u64>,
     /// The inodes of the files that each task has moved.
     moved_inodes: HashSet<(TaskResultId, u64)>,
+    /// The paths to which the run has put each inode, or from which it has taken it.
+    paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
     /// The paths at which the run has found nothing.
     created_paths: HashSet<&'a WorkspacePath>,
     report: UndoReport,
@@ -115,6 +117,7 @@ impl<'a> RunReverter<'a> {
         });
         Self {
             created_paths: created_paths.collect(),
+            paths_by_inode: paths_by_inode(entries),
             moved_inodes: HashSet::new(),
             log,
             entries,
@@ -336,9 +339,10 @@ impl<'a> RunReverter<'a> {
             self.check_ignore_file_is_unneeded(change.path)?;
         }
         if let Some(current) = current {
-            // A copy of a moved file cannot go back, so it has to stay.
-            let is_copy =
-                current.inode != new.inode && self.moved_inodes.contains(&(change.task, new.inode));
+            // An equal file in its place may be the only copy of something else.
+            let is_copy = current.inode != new.inode
+                && (self.moved_inodes.contains(&(change.task, new.inode))
+                    || self.tree.has_stable_inodes(change.path));
             if is_copy
                 || current.mode != new.mode
                 || !self.is_as_delivered(change, &current, new)?
@@ -424,11 +428,13 @@ impl<'a> RunReverter<'a> {
             OriginalFate::Moved(_) => {
                 let link = self.moved_files.get(&(change.task, change.path.clone()));
                 let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
+                self.check_new_names_are_removable(change, old)?;
                 // In a dry run, this is the file's new name, which may have been handled already.
                 match self.status(&link)? {
                     Some(status)
                         if status.inode == old.status.inode
-                            && !has_same_stamp(&status, &old.status) =>
+                            && !(has_same_stamp(&status, &old.status)
+                                && status.mode == old.status.mode) =>
                     {
                         Err(SkipReason::MovedAndChanged)
                     }
@@ -436,6 +442,38 @@ impl<'a> RunReverter<'a> {
                 }
             }
         }
+    }
+
+    /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
+    fn check_new_names_are_removable(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+    ) -> StepResult {
+        for name in self.current_names(old.status.inode) {
+            if self.blocked_paths.contains(name) {
+                return Err(SkipReason::MovedAndChanged);
+            }
+            // In a dry run, the directory may still have the mode that the task gave it.
+            if let Some(directory) = name
+                .parent()
+                .filter(|_| name != change.path && !self.is_dry_run())
+            {
+                rustix::fs::access(as_std_path(&directory), Access::WRITE_OK)
+                    .map_err(io::Error::from)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Those of the run's paths at which an inode is now.
+    fn current_names(&mut self, inode: u64) -> Vec<&'a WorkspacePath> {
+        let mut paths = self.paths_by_inode.get(&inode).cloned().unwrap_or_default();
+        paths.retain(|path| {
+            self.status(path)
+                .is_ok_and(|it| it.is_some_and(|it| it.inode == inode))
+        });
+        paths
     }
 
     fn restore(
@@ -807,7 +845,12 @@ impl<'a> RunReverter<'a> {
     fn remove_temporary_links(&mut self) {
         for ((_, path), link) in std::mem::take(&mut self.moved_files) {
             match self.tree.status(&link) {
-                Ok(Some(status)) if status.links > 1 => drop(self.tree.remove_file(&link)),
+                // The link count does not tell, since another link may be in the trash too.
+                Ok(Some(status))
+                    if status.links > 1 && !self.current_names(status.inode).is_empty() =>
+                {
+                    drop(self.tree.remove_file(&link))
+                }
                 Ok(Some(_)) => {
                     let location = self.move_beside(&link, &path).unwrap_or(link);
                     let [path, location] = [path, location].map(|it| it.display_from(&self.base));
@@ -980,6 +1023,22 @@ fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
     }
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
+}
+
+fn paths_by_inode(entries: &[LogEntry]) -> HashMap<u64, Vec<&WorkspacePath>> {
+    let mut paths: HashMap<u64, Vec<_>> = HashMap::new();
+    for entry in entries {
+        let UndoRecord::Change { path, change, .. } = &entry.record else {
+            continue;
+        };
+        if let RecordedChange::Placed { new, .. } = **change {
+            paths.entry(new.inode).or_default().push(path);
+        }
+        if let Some(old) = change.original() {
+            paths.entry(old.status.inode).or_default().push(path);
+        }
+    }
+    paths
 }
 
 fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {

@@ -148,6 +148,41 @@ fn later_edit_that_keeps_size_and_time_survives() {
 }
 
 #[test]
+fn moved_file_with_a_new_mode_keeps_one_name() {
+    let run = TestRun::new().sent("a", "1");
+    let mut result = run.result(0).link("b", "a").remove("a");
+    result.entries[0].0.modified = run.manifest.entries[&run.path("a")].modified;
+    run.apply(&[&result]);
+    fs::set_permissions(run.local("b"), fs::Permissions::from_mode(0o700)).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["b=1"]);
+}
+
+#[test]
+fn moved_original_stays_in_sight_although_it_has_another_link() {
+    let run = TestRun::new().sent("a", "1");
+    fs::hard_link(run.local("a"), run.root.join("elsewhere")).unwrap();
+    run.apply(&[&run.result(0).link("a.bak", "a").write("a", "2")]);
+    fs::write(run.local("a"), "edited").unwrap();
+
+    undo_latest(&run);
+    assert!(run.files().contains(&"a.swarm-original/a=1".to_owned()));
+}
+
+#[test]
+fn original_that_was_moved_over_its_copy_stays() {
+    let run = TestRun::new().sent("a", "1");
+    let mut result = run.result(0).write("b", "1");
+    result.entries[0].0.modified = run.manifest.entries[&run.path("a")].modified;
+    run.apply(&[&result]);
+    fs::rename(run.local("a"), run.local("b")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["b=1"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);
