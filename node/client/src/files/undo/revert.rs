@@ -349,9 +349,8 @@ impl<'a> RunReverter<'a> {
             {
                 return Err(SkipReason::Changed);
             }
-            // The program's next writes would end up in the trash.
-            if current.links == 1 && is_open_for_writing(&mut self.tree, change.path) {
-                return Err(SkipReason::OpenForWriting);
+            if current.links == 1 {
+                self.check_not_open_for_writing(change.path)?;
             }
         }
         let source = old.map(|old| self.find_original(change, old)).transpose()?;
@@ -362,6 +361,14 @@ impl<'a> RunReverter<'a> {
         match source.zip(old) {
             Some((source, old)) => self.restore(&source, change.path, old),
             None => Ok(()),
+        }
+    }
+
+    /// The program's writes would be cut off, or end up in the trash.
+    fn check_not_open_for_writing(&mut self, path: &WorkspacePath) -> StepResult {
+        match is_open_for_writing(&mut self.tree, path) {
+            true => Err(SkipReason::OpenForWriting),
+            false => Ok(()),
         }
     }
 
@@ -628,12 +635,13 @@ impl<'a> RunReverter<'a> {
         if current.kind != LocalFileKind::Regular || !(is_truncated || is_from_run) {
             return Err(SkipReason::Changed);
         }
+        self.check_not_open_for_writing(path)?;
         if !self.simulate(path, Some(*old)) {
             let file = self.tree.open_for_overwrite(path, &current)?;
             self.keep_content(change, &current, old.len)?;
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
-            file.set_len(old.len)?;
+            truncate_if_unchanged(&file, &current, old.len)?;
             // Writing to a file clears its setuid and setgid bits.
             if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
                 self.tree.set_mode(path, old.mode)?;
@@ -677,6 +685,7 @@ impl<'a> RunReverter<'a> {
         if !(is_half_restored || is_from_run) {
             return Err(SkipReason::Changed);
         }
+        self.check_not_open_for_writing(path)?;
         if !self.simulate(path, Some(old.status)) {
             let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
             let mut file = self.tree.open_for_overwrite(path, &current)?;
@@ -685,7 +694,7 @@ impl<'a> RunReverter<'a> {
             }
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
-            file.set_len(0)?;
+            truncate_if_unchanged(&file, &current, 0)?;
             interruption_point();
             io::copy(&mut original, &mut file)?;
             file.sync_data()?;
@@ -1039,6 +1048,15 @@ fn paths_by_inode(entries: &[LogEntry]) -> HashMap<u64, Vec<&WorkspacePath>> {
         }
     }
     paths
+}
+
+/// Copying a large file to the trash leaves time for another program to write to it.
+fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepResult {
+    let stat = rustix::fs::fstat(file).map_err(io::Error::from)?;
+    if !FileStatus::from_stat(&stat).is_unchanged_since(examined) {
+        return Err(SkipReason::Changed);
+    }
+    Ok(file.set_len(len)?)
 }
 
 fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {

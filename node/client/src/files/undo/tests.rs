@@ -183,6 +183,19 @@ fn original_that_was_moved_over_its_copy_stays() {
 }
 
 #[test]
+fn file_is_not_truncated_while_a_program_writes_to_it() {
+    let run = TestRun::new().sent("a", "0").sent("log", "0");
+    let writers = ["a", "log"].map(|it| File::options().append(true).open(run.local(it)).unwrap());
+    run.apply(&[&run.result(0).overwrite("a", "1").append("log", "1")]);
+    assert_eq!(undo_latest(&run).skipped.len(), 2);
+    assert_eq!(run.files(), ["a=1", "log=01"]);
+
+    drop(writers);
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=0", "log=0"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);
