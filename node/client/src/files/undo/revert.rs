@@ -53,6 +53,8 @@ pub(super) struct RunReverter<'a> {
     paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
     /// The paths at which the run has found nothing.
     created_paths: HashSet<&'a WorkspacePath>,
+    /// The paths at which it has replaced or overwritten a file.
+    replaced_paths: HashSet<&'a WorkspacePath>,
     report: UndoReport,
 }
 
@@ -115,7 +117,16 @@ impl<'a> RunReverter<'a> {
             .then_some(path),
             _ => None,
         });
+        let replaced_paths = entries.iter().filter_map(|entry| match &entry.record {
+            UndoRecord::Change { path, change, .. } => matches!(
+                **change,
+                RecordedChange::Placed { old: Some(_), .. } | RecordedChange::Overwritten { .. }
+            )
+            .then_some(path),
+            _ => None,
+        });
         Self {
+            replaced_paths: replaced_paths.collect(),
             created_paths: created_paths.collect(),
             paths_by_inode: paths_by_inode(entries),
             moved_inodes: HashSet::new(),
@@ -316,7 +327,7 @@ impl<'a> RunReverter<'a> {
         let needs_file = matches!(
             change.change,
             RecordedChange::Appended { .. } | RecordedChange::Metadata { .. }
-        );
+        ) && !self.replaced_paths.contains(change.path);
         Ok((needs_file || outermost != *change.path) && !self.created_paths.contains(&outermost))
     }
 
@@ -931,12 +942,15 @@ impl<'a> RunReverter<'a> {
         }
         let in_trash = |kept: &WorkspacePath| format!("; the original is `{kept}`");
         let original = match old.map(|old| &old.fate) {
-            Some(OriginalFate::Kept(kept)) => in_trash(kept),
+            Some(OriginalFate::Kept(kept)) if self.status(kept).is_ok_and(|it| it.is_some()) => {
+                in_trash(kept)
+            }
             _ => String::new(),
         };
         let path = change.path.display_from(&self.base);
         self.report.skipped.push(match reason {
-            SkipReason::Consequence => return,
+            SkipReason::Consequence if original.is_empty() => return,
+            SkipReason::Consequence => format!("did not restore `{path}`{original}"),
             SkipReason::Changed => {
                 format!("kept `{path}`, which changed after the job{original}")
             }

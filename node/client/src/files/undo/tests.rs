@@ -7,7 +7,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use swarm_protocol::workspace::{FileChangeKind, is_trash_name};
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::{EntryKind, FileChangeKind, FileContent, is_trash_name};
 
 use super::*;
 use crate::files::apply::{ApplyOptions, ChangeApplier, Destination};
@@ -193,6 +194,28 @@ fn file_is_not_truncated_while_a_program_writes_to_it() {
     drop(writers);
     assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
     assert_eq!(run.files(), ["a=0", "log=0"]);
+}
+
+#[test]
+fn original_of_a_file_that_was_changed_twice_is_named_or_restored() {
+    let mut run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).write("a", "2")]);
+    let content = FileContent::Sent(Hash::of(b"2"));
+    let path = run.path("a");
+    run.manifest.entries.get_mut(&path).unwrap().kind = EntryKind::File { len: 1, content };
+    let second_job = ApplyOptions {
+        journal: run.root.join("state/journals/second"),
+        ..run.options()
+    };
+    ChangeApplier::open(Arc::new(run.manifest.clone()), second_job)
+        .unwrap()
+        .apply(vec![run.result(0).append("a", "3").changes()]);
+
+    fs::write(run.local("a"), "edited").unwrap();
+    assert!(undo_latest(&run).skipped[1].contains("the original is"));
+    fs::remove_file(run.local("a")).unwrap();
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=1"]);
 }
 
 #[test]
