@@ -316,6 +316,7 @@ impl ChangeApplier {
             return self.report_lost(key, &step.path);
         };
         let before = self.tree.status(&step.path).map_err(&at)?;
+        let has_other_links = step.original.links > 1;
         // An interrupted append is in the log already.
         if let Some(old) = before.filter(|it| it.len == step.original.len) {
             let change = RecordedChange::Appended {
@@ -324,8 +325,14 @@ impl ChangeApplier {
                 content: context.content_hash(&step.staged),
             };
             self.log(context, &step.path, change)?;
+            if has_other_links {
+                self.journal
+                    .record(JournalRecord::Overwriting(key.clone(), step.path.clone()))?;
+            }
         }
-        if self.append_remainder(step, undo).map_err(&at)? {
+        // What a task has appended under another name may look like the start of these bytes.
+        let is_own_growth = !has_other_links || self.journal.has_begun_overwrite(key, &step.path);
+        if is_own_growth && self.append_remainder(step, undo).map_err(&at)? {
             // Any further bytes are another program's.
             if before.is_some_and(|it| it.len <= step.original.len + staged.len) {
                 self.log_written(&step.path)?;

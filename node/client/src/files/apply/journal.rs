@@ -51,7 +51,7 @@ pub(super) enum JournalRecord {
     Planned(Box<TaskPlan>),
     /// A step of an unfinished plan ran into a problem.
     Problem(ResultKey, ApplyProblem),
-    /// An unfinished plan has kept the original of this file, and may have begun to overwrite it.
+    /// An unfinished plan has logged the original of this file, and may have begun to write into it.
     Overwriting(ResultKey, WorkspacePath),
     /// The plan's steps were undone.
     RolledBack(ResultKey),

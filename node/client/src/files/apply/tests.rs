@@ -177,6 +177,20 @@ fn conflict_leaves_no_moved_file_with_two_names() {
 }
 
 #[test]
+fn equal_appends_to_two_links_of_a_file_are_not_taken_for_one() {
+    let run = TestRun::new().sent("a", "0").sent("b", "0");
+    fs::remove_file(run.local("b")).unwrap();
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+
+    assert_eq!(
+        run.apply(&[&run.result(0).append("a", "1").append("b", "1")])
+            .len(),
+        1
+    );
+    assert_eq!(run.files(), ["a=01", "b=01", "b.swarm-appended-1=1"]);
+}
+
+#[test]
 fn directory_with_a_new_local_file_is_not_removed() {
     let run = TestRun::new().sent("d/a", "1");
     fs::write(run.local("d/own"), "2").unwrap();
