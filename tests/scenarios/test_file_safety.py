@@ -88,6 +88,27 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "`d/secret` without the ignore file")
         assert not machine.path("d/secret").exists()
 
+    @pytest.mark.parametrize("change", ["rm d/secret", "echo new > d/secret"])
+    def test_excluded_file_returns_only_with_its_pattern(self, machine, change):
+        machine.write({".swarmignore": "d\n", "d/secret": "private\n"})
+        machine.succeed(f"swarm run --once '{change}'; mv .swarmignore old")
+
+        assert_failed(machine.run("swarm undo"), "no longer excludes it")
+        assert "private\n" not in machine.files().values()
+        machine.succeed("mv old .swarmignore; swarm undo")
+        assert machine.read("d/secret") == "private\n"
+
+    def test_new_ignore_file_stays_for_newer_files_only(self, machine):
+        machine.write({"d/old": ""})
+        machine.succeed("swarm run --once 'echo d > .swarmignore'")
+        machine.succeed(
+            "until [ d/secret -nt ~/.local/state/swarm/trash/*/undo.log ]; do touch d/secret; done"
+        )
+
+        assert_failed(machine.run("swarm undo"), "excludes newer files")
+        machine.succeed("rm d/secret; swarm undo")
+        assert machine.files() == {"d/old": ""}
+
     @pytest.mark.parametrize("mode", ["700", "777"])
     def test_planted_trash_does_no_harm(self, machine, mode):
         planted = f"/srv/.swarm-trash-{machine.succeed('id -u').stdout.strip()}"

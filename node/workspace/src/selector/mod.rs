@@ -124,6 +124,11 @@ impl FileSelector {
             .expect("there are no patterns")
     }
 
+    /// Creates a selector that knows only the ignore files, which apply to every job.
+    pub fn without_project() -> Self {
+        Self::in_directory(Path::new("/"), None)
+    }
+
     /// Adds directories that nodes share with tasks. Those that this machine lacks are ignored.
     pub fn add_shared_directories(&mut self, directories: &[PathBuf]) {
         let real_paths = directories.iter().filter_map(|it| real_path(it));
@@ -338,6 +343,25 @@ impl FileSelector {
     ) -> Result<Vec<WorkspacePath>, IgnorePatternError> {
         self.ignore_rules
             .excluding_directories(path, is_directory, None)
+    }
+
+    /// Whether a pattern matches a path, or a directory around it that does not contain the working
+    /// directory. The path need not exist.
+    pub fn is_excluded(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Result<bool, IgnorePatternError> {
+        for ancestor in Vec::from_iter(self.own_ancestors(path)) {
+            let is_directory = is_directory || ancestor != *path;
+            if !self
+                .excluding_directories(&ancestor, is_directory)?
+                .is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Judges what a link in the directory that is `named` leads to.

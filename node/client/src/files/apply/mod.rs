@@ -40,6 +40,7 @@ use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask,
 };
+use swarm_workspace::selector::FileSelector;
 
 use self::commit::TaskPlan;
 pub use self::error::ApplyError;
@@ -139,6 +140,8 @@ pub struct ChangeApplier {
     delivery: DeliveryRecord,
     inputs: InputMonitor,
     policy_context: PolicyContext,
+    /// Knows the ignore files as they were when the batch first needed them.
+    selector: FileSelector,
     warnings: Vec<String>,
     summary: ApplySummary,
 }
@@ -187,6 +190,7 @@ impl ChangeApplier {
         let policy_context = PolicyContext::new(&manifest, options.trash.lock().main_root());
         let mut applier = Self {
             policy_context,
+            selector: FileSelector::without_project(),
             manifest,
             layout,
             staging,
@@ -281,6 +285,7 @@ impl ChangeApplier {
     ) -> Vec<Result<AppliedChanges, ApplyError>> {
         // The user may have moved directories since the last call.
         self.tree.forget_directories();
+        self.selector = FileSelector::without_project();
         self.trash.lock().begin_batch(&self.delivery);
         let mut outcomes = BatchOutcomes::new();
         let mut group = CommitGroup::default();

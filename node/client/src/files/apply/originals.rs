@@ -114,7 +114,16 @@ impl ChangeApplier {
                 }
             }
         };
-        Ok(Original { status, fate })
+        let was_excluded = !is_ignore_file(path)
+            && matches!(
+                self.selector.is_excluded(path, status.is_directory()),
+                Ok(true)
+            );
+        Ok(Original {
+            status,
+            fate,
+            was_excluded,
+        })
     }
 
     /// Takes an original away from `path`. After an error, it is still there.

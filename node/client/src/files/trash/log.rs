@@ -117,6 +117,9 @@ pub(in crate::files) enum RecordedChange {
 pub(in crate::files) struct Original {
     pub status: FileStatus,
     pub fate: OriginalFate,
+    /// Whether an ignore file matched it, or a directory around it.
+    #[serde(default)]
+    pub was_excluded: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

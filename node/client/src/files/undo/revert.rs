@@ -4,8 +4,9 @@
 //! reversed. So each step looks at the file, and does what is still missing.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
 
 use rustix::fs::{Access, OFlags};
 use swarm_protocol::Hash;
@@ -84,6 +85,8 @@ enum SkipReason {
     ExcludesNewerFile,
     /// The ignore file of a directory around it could not be restored.
     MissingIgnoreFile,
+    /// The pattern that kept the original on this machine is gone.
+    NoLongerExcluded,
     /// Another message has the reason.
     Consequence,
     Failed(io::Error),
@@ -393,16 +396,26 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::Consequence);
         }
-        if !self.created_paths.contains(&directory) {
-            return Ok(());
-        }
+        let delivered_at = as_std_path(ignore_file)
+            .symlink_metadata()
+            .ok()
+            .map(|it| change_time(&it));
         let mut selector = FileSelector::in_directory(as_std_path(&directory), None);
         for entry in WalkDir::new(as_std_path(&directory)).into_iter().flatten() {
             let path = to_workspace_path(entry.path())?;
-            let anchors = selector.excluding_directories(&path, entry.file_type().is_dir());
-            if !self.created_paths.contains(&path)
-                && anchors.is_ok_and(|it| it.contains(&directory))
-            {
+            let metadata = entry.metadata().map_err(io::Error::from)?;
+            let is_from_run = self.created_paths.contains(&path)
+                || self.paths_by_inode.contains_key(&metadata.ino());
+            let is_newer = self.created_paths.contains(&directory)
+                || Some(change_time(&metadata)) > delivered_at;
+            if is_from_run || !is_newer || metadata.is_dir() {
+                continue;
+            }
+            let is_excluded = |it: WorkspacePath| {
+                let anchors = selector.excluding_directories(&it, it != path);
+                anchors.is_ok_and(|anchors| anchors.contains(&directory))
+            };
+            if path.ancestors().any(is_excluded) {
                 return Err(SkipReason::ExcludesNewerFile);
             }
         }
@@ -440,6 +453,9 @@ impl<'a> RunReverter<'a> {
         change: &PendingChange<'_>,
         old: &Original,
     ) -> StepResult<WorkspacePath> {
+        if self.has_lost_exclusion(change.path, old) {
+            return Err(SkipReason::NoLongerExcluded);
+        }
         match &old.fate {
             OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
             OriginalFate::Kept(_) | OriginalFate::NotKept => Err(SkipReason::Consequence),
@@ -460,6 +476,20 @@ impl<'a> RunReverter<'a> {
                 }
             }
         }
+    }
+
+    /// Whether later runs would send an original that was excluded when it was taken from `path`.
+    fn has_lost_exclusion(&self, path: &WorkspacePath, old: &Original) -> bool {
+        if !old.was_excluded {
+            return false;
+        }
+        let mut ignore_files = path
+            .ancestors()
+            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()));
+        // Any step may restore an ignore file, so none is cached.
+        let is_excluded =
+            FileSelector::without_project().is_excluded(path, old.status.is_directory());
+        matches!(is_excluded, Ok(false)) && !ignore_files.any(|it| self.is_simulated(&it))
     }
 
     /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
@@ -737,11 +767,7 @@ impl<'a> RunReverter<'a> {
             RecordedChange::Appended { old, content, .. } => (old.len, content),
             _ => (0, None),
         };
-        let is_simulated = self
-            .simulated
-            .as_ref()
-            .is_some_and(|it| it.contains_key(change.path));
-        let Some(expected) = expected.filter(|_| !is_simulated) else {
+        let Some(expected) = expected.filter(|_| !self.is_simulated(change.path)) else {
             return Ok(true);
         };
         let mut file = match self.tree.open(change.path, OFlags::RDONLY) {
@@ -974,6 +1000,9 @@ impl<'a> RunReverter<'a> {
             SkipReason::MissingIgnoreFile => {
                 format!("cannot restore `{path}` without the ignore file of its directory{original}")
             }
+            SkipReason::NoLongerExcluded => {
+                format!("did not restore `{path}`, because `{IGNORE_FILE_NAME}` no longer excludes it{original}")
+            }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
         });
     }
@@ -997,6 +1026,12 @@ impl<'a> RunReverter<'a> {
         simulated
             .map(|it| it.insert(path.clone(), status))
             .is_some()
+    }
+
+    fn is_simulated(&self, path: &WorkspacePath) -> bool {
+        self.simulated
+            .as_ref()
+            .is_some_and(|it| it.contains_key(path))
     }
 
     const fn is_dry_run(&self) -> bool {
@@ -1071,6 +1106,10 @@ fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepRe
         return Err(SkipReason::Changed);
     }
     Ok(file.set_len(len)?)
+}
+
+fn change_time(metadata: &Metadata) -> (i64, i64) {
+    (metadata.ctime(), metadata.ctime_nsec())
 }
 
 fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {
