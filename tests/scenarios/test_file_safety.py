@@ -443,6 +443,13 @@ class TestLaterRuns:
         )
         assert machine.files() == files
 
+    def test_file_beside_a_named_one_does_not_become_a_link(self, machine):
+        plant = "#!/bin/sh\nln -sf $PWD/public ../docs/diary\n"
+        machine.write({"../docs/a": "", "../docs/diary": "private\n", "plant": plant})
+
+        assert_failed(machine.run("swarm run ./plant ::: ../docs/a"), "refused")
+        assert machine.read("../docs/diary") == "private\n"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

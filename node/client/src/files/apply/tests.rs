@@ -654,7 +654,10 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
     let run = TestRun::new()
         .sent(".swarmignore", "diary*\n/e/anchored")
         .placeholder("d/diary", "1");
-    let run = run.placeholder("d/.env", "2").sent("../named", "3");
+    let run = run
+        .placeholder("d/.env", "2")
+        .sent("../named", "3")
+        .sent("public", "9");
     let run = run
         .placeholder("e/anchored", "5")
         .placeholder(".git/config", "6");
@@ -710,6 +713,12 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
             .remove("d")
             .remove("d/diary"),
         start().write("a", "").symlink(".env", "a"),
+        start().remove("public").symlink(".env", "public"),
+        start()
+            .directory("diary.d")
+            .symlink("diary.d/a", "../public"),
+        start().directory("diary.d").link("diary.d/a", "public"),
+        start().symlink(".env", "../named"),
         start().link("id_rsa", ".swarmignore"),
         start().directory(".swarm-trash-0"),
         start().directory("swarm-trash-a"),

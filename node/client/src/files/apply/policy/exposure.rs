@@ -21,7 +21,7 @@ use walkdir::WalkDir;
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
-use crate::files::tree::{as_std_path, to_workspace_path};
+use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 impl ResultPolicy<'_> {
     /// Checks that the file or cache at `source` may also be, or move to, `path`.
@@ -33,9 +33,7 @@ impl ResultPolicy<'_> {
         if !self.is_in_place || self.is_sent(source) {
             return Ok(());
         }
-        // Outside the project, every file is private unless it is named.
-        let is_private =
-            !self.is_in_project(source) && !source.ancestors().any(|it| self.is_named(&it));
+        let is_private = self.is_private_by_location(source);
         let withheld = self.withheld_ancestors(source);
         // An environment is shipped whole, whatever the ignore files say.
         let enters_environment = !withheld.is_empty()
@@ -83,12 +81,22 @@ impl ResultPolicy<'_> {
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
         let is_directory = self.is_local_directory(path);
-        let is_private =
-            self.is_within_credential(path) || self.is_withheld(path, is_directory, None);
+        // `git clone` links objects, and a task may link results into a directory that it was given.
+        let is_in_withheld_directory = self
+            .withheld_ancestors(path)
+            .iter()
+            .any(|it| !self.is_named(it) && !it.file_name().is_some_and(is_version_control_name));
+        let replaces_outside_file = self.is_private_by_location(path)
+            && self
+                .local_status(path)
+                .is_some_and(|it| it.kind != LocalFileKind::Symlink);
+        let is_private = self.is_within_credential(path)
+            || self.is_withheld(path, is_directory, None)
+            || is_in_withheld_directory
+            || replaces_outside_file;
         let is_exposed = is_private
             && !self.is_named(path)
-            && self.is_in_project(target)
-            && !self.is_renamed(target)
+            && !self.is_private_by_location(target)
             && self.withheld_ancestors(target).is_empty();
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
@@ -214,6 +222,13 @@ impl ResultPolicy<'_> {
         self.selector().is_some_and(|it| it.is_in_project(path))
     }
 
+    /// Outside the project, every file is private unless it is named.
+    fn is_private_by_location(&mut self, path: &WorkspacePath) -> bool {
+        !(self.is_in_project(path)
+            || self.is_sent(path)
+            || path.ancestors().any(|it| self.is_named(&it)))
+    }
+
     /// Whether `source` gets to `path` because the directory around `withheld` is moved.
     fn moves_with_its_directory(
         &mut self,
@@ -314,7 +329,7 @@ impl ResultPolicy<'_> {
     }
 
     /// Whether a file is removed, and has at most one new name.
-    fn is_renamed(&self, path: &WorkspacePath) -> bool {
+    pub(super) fn is_renamed(&self, path: &WorkspacePath) -> bool {
         self.is_removed(path) && self.new_name_counts.get(path).is_none_or(|it| *it == 1)
     }
 

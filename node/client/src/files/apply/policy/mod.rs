@@ -178,7 +178,9 @@ impl ResultPolicy<'_> {
         self.check_environment_marker(local)?;
         match &accepted.change.kind {
             FileChangeKind::Link { source } => {
-                self.check_alias(local, source)?;
+                if !self.is_renamed(source) {
+                    self.check_alias(local, source)?;
+                }
                 self.check_link_to_credential(local, source)?;
                 self.check_link_to_ignore_file(local, source)?;
                 self.check_link_to_git_file(local, source)?;
