@@ -450,6 +450,13 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run ./plant ::: ../docs/a"), "refused")
         assert machine.read("../docs/diary") == "private\n"
 
+    def test_excluded_directory_gets_a_public_name_only_if_it_is_sent(self, machine):
+        machine.write({".swarmignore": "private*\n", "private/a": "private\n"})
+
+        machine.succeed("swarm run --once mv private private2")
+        assert_failed(machine.run("swarm run --once mv private2 public"), "as an item")
+        machine.succeed("swarm run mv {} public ::: private2")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -127,9 +127,12 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::GitHook | Refusal::IgnoreFile) => {
                 "if the change is intended, pass the path to the task as an argument"
             }
-            ProblemKind::Refused(
-                Refusal::LinkLeavesProject | Refusal::ExposesWithheldFile | Refusal::AliasOfGitFile,
-            ) => "if that is intended, pass the original's path to the task as an argument",
+            ProblemKind::Refused(Refusal::ExposesWithheldFile) => {
+                "if that is intended, pass the original's path to the task as an item, or include it"
+            }
+            ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::AliasOfGitFile) => {
+                "if that is intended, pass the original's path to the task as an argument"
+            }
             ProblemKind::Refused(Refusal::AliasOfSentFile) => "have the task make a copy",
             ProblemKind::Refused(Refusal::AmbiguousLink) => {
                 "give the link a direct target, for example with `ln -sr`"

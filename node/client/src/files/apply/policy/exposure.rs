@@ -43,7 +43,8 @@ impl ResultPolicy<'_> {
             let is_renamed_as_named = it != source
                 && self.is_named(it)
                 && self.is_removed(it)
-                && counterpart(it, source, path).is_some();
+                && counterpart(it, source, path)
+                    .is_some_and(|new| self.is_withheld(&new, true, None));
             !self.is_redirected
                 && (is_renamed_as_named || self.moves_with_its_directory(it, source, path))
         };
