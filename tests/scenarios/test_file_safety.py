@@ -457,6 +457,17 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once mv private2 public"), "as an item")
         machine.succeed("swarm run mv {} public ::: private2")
 
+    def test_ignore_file_gets_no_other_name_in_two_steps(self, machine):
+        machine.write(
+            {
+                ".swarmignore": "secret\n",
+                "plant": "#!/bin/sh\nmv x/.swarmignore log; rmdir x\n",
+            }
+        )
+        machine.succeed("mkdir x; ln .swarmignore x")
+
+        assert_failed(machine.run("swarm run --once ./plant"), "refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

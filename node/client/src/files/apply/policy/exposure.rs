@@ -8,6 +8,7 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Component;
 
 use swarm_protocol::workspace::{
@@ -130,7 +131,14 @@ impl ResultPolicy<'_> {
     ) -> Result<(), Refusal> {
         let has_rules = is_ignore_file(target) || self.is_behind_ignore_file(target);
         let is_intended = self.is_named(target) || self.is_granted(target);
-        match has_rules && !(is_ignore_file(path) || self.is_renamed(target) || is_intended) {
+        // Another link to it may still be an ignore file.
+        let loses_last_name = || {
+            self.is_renamed(target)
+                && !as_std_path(target)
+                    .metadata()
+                    .is_ok_and(|it| it.nlink() > 1)
+        };
+        match has_rules && !(is_ignore_file(path) || is_intended || loses_last_name()) {
             true => Err(Refusal::IgnoreFile),
             false => Ok(()),
         }
