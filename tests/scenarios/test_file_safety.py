@@ -468,6 +468,21 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./plant"), "refused")
 
+    @pytest.mark.parametrize("pattern", ["/conf/secret", "**/conf/*.txt", "c*/a/b/"])
+    def test_directory_in_a_pattern_does_not_become_a_link(self, machine, pattern):
+        machine.write({".swarmignore": f"{pattern}\n", "conf/notes": ""})
+
+        run = machine.run("swarm run --once 'mv conf public; ln -s public conf'")
+        assert_failed(run, "`conf` was refused")
+        machine.succeed("swarm run --once ln -s conf other")
+
+    def test_link_out_of_the_project_is_copied_only_if_it_is_named(self, machine):
+        machine.write({"../docs/tax": "private\n", "copy": "#!/bin/sh\ncp -a d e\n"})
+        machine.succeed("mkdir d; ln -s ~/docs d/data; ln -s e/data/tax input")
+
+        assert_failed(machine.run("swarm run --once ./copy"), "`e/data` was refused")
+        machine.succeed("swarm run ./copy ::: d")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

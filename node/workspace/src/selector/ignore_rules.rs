@@ -33,8 +33,11 @@ pub struct IgnorePatternError {
 pub(super) struct IgnoreRules {
     working_directory: WorkspacePath,
     excludes: Gitignore,
+    exclude_lines: Vec<String>,
     /// The ignore file of each directory that has been examined.
     files: HashMap<WorkspacePath, Option<Gitignore>>,
+    /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
+    prefixes: HashMap<WorkspacePath, Gitignore>,
 }
 
 impl IgnoreRules {
@@ -48,15 +51,19 @@ impl IgnoreRules {
             source: source.into(),
         };
         let mut builder = GitignoreBuilder::new(local_path(working_directory));
+        let mut exclude_lines = Vec::new();
         for pattern in excludes {
             let anchored = pattern.strip_prefix('.').filter(|it| it.starts_with('/'));
             let pattern = anchored.unwrap_or(pattern);
             builder.add_line(None, pattern).map_err(invalid)?;
+            exclude_lines.push(pattern.to_owned());
         }
         Ok(Self {
             excludes: builder.build().map_err(invalid)?,
             working_directory: working_directory.clone(),
+            exclude_lines,
             files: HashMap::new(),
+            prefixes: HashMap::new(),
         })
     }
 
@@ -109,6 +116,68 @@ impl IgnoreRules {
         }
         Ok(directories)
     }
+
+    pub(super) fn is_directory_in_pattern(
+        &mut self,
+        path: &WorkspacePath,
+    ) -> Result<bool, IgnorePatternError> {
+        for directory in path.ancestors().skip(1) {
+            if !self.prefixes.contains_key(&directory) {
+                let prefixes =
+                    self.read_prefixes(&directory)
+                        .map_err(|source| IgnorePatternError {
+                            origin: format!("`{directory}`"),
+                            source,
+                        })?;
+                self.prefixes.insert(directory.clone(), prefixes);
+            }
+            if self.prefixes[&directory]
+                .matched(local_path(path), true)
+                .is_ignore()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn read_prefixes(
+        &self,
+        directory: &WorkspacePath,
+    ) -> Result<Gitignore, Box<dyn std::error::Error + Send + Sync>> {
+        let file = local_path(directory).join(IGNORE_FILE_NAME);
+        let text = match file.is_file() {
+            true => std::fs::read_to_string(file)?,
+            false => String::new(),
+        };
+        let excludes = self
+            .exclude_lines
+            .iter()
+            .filter(|_| *directory == self.working_directory);
+        let mut builder = GitignoreBuilder::new(local_path(directory));
+        for prefix in text
+            .lines()
+            .chain(excludes.map(String::as_str))
+            .flat_map(directory_prefixes)
+        {
+            builder.add_line(None, &prefix)?;
+        }
+        Ok(builder.build()?)
+    }
+}
+
+/// The patterns `/a` and `/a/b` for `a/b/c`. A name that is only a wildcard means no particular directory.
+fn directory_prefixes(line: &str) -> Vec<String> {
+    if line.starts_with(['#', '!']) {
+        return Vec::new();
+    }
+    let pattern = line.trim_end().trim_matches('/');
+    let prefixes = pattern
+        .match_indices('/')
+        .map(|(end, _)| format!("/{}", &pattern[..end]));
+    prefixes
+        .filter(|it| !it.trim_end_matches('*').ends_with('/'))
+        .collect()
 }
 
 /// Whether a file or directory with this name usually holds credentials.

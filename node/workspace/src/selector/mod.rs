@@ -364,6 +364,14 @@ impl FileSelector {
         Ok(false)
     }
 
+    /// Whether a pattern names `path` as a directory on the way to what it excludes.
+    pub fn is_directory_in_pattern(
+        &mut self,
+        path: &WorkspacePath,
+    ) -> Result<bool, IgnorePatternError> {
+        self.ignore_rules.is_directory_in_pattern(path)
+    }
+
     /// Judges what a link in the directory that is `named` leads to.
     pub fn withholds_link_target(
         &mut self,

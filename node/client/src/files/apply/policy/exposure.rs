@@ -106,6 +106,22 @@ impl ResultPolicy<'_> {
         }
     }
 
+    /// Checks that a symbolic link takes the place of no directory in a pattern such as `conf/secret`.
+    /// Files are judged by their real location, so the pattern would no longer match.
+    pub(super) fn check_link_in_pattern(
+        &mut self,
+        path: &WorkspacePath,
+        target: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let is_in_pattern = self.selector().map(|it| it.is_directory_in_pattern(path));
+        let is_exposed =
+            !matches!(is_in_pattern, Some(Ok(false))) && self.withheld_ancestors(target).is_empty();
+        match is_exposed {
+            true => Err(Refusal::AliasOfSentFile),
+            false => Ok(()),
+        }
+    }
+
     /// Checks that a credential which stays gets no harmless name, under which its next version would
     /// be sent.
     pub(super) fn check_link_to_credential(

@@ -40,6 +40,7 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AmbiguousLink);
         }
         self.check_alias(path, &destination)?;
+        self.check_link_in_pattern(path, &destination)?;
         self.check_link_to_ignore_file(path, &destination)?;
         // The task's other changes may conflict or go elsewhere, and leave the user's file behind the link.
         if let Some(existing) = self.existing_destination(path, target) {
@@ -131,8 +132,10 @@ impl ResultPolicy<'_> {
                 && original.file_name() == path.file_name()
         });
         originals.any(|(original, _)| {
-            let is_in_reach =
-                self.is_in_project(original) || original.ancestors().any(|it| self.is_named(&it));
+            // At a new path, it can complete a link that led nowhere when that was checked.
+            let stays_in_project = destination.is_none_or(|it| self.is_in_project(it));
+            let is_in_reach = (self.is_in_project(original) && stays_in_project)
+                || original.ancestors().any(|it| self.is_named(&it));
             let is_visible = original == path
                 || (is_in_reach
                     && self
