@@ -483,6 +483,14 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once ./copy"), "`e/data` was refused")
         machine.succeed("swarm run ./copy ::: d")
 
+    @pytest.mark.parametrize("plant", ["mv a tax; ln -s tax a", "touch a2.sh"])
+    def test_planted_name_sends_no_neighbor(self, machine, plant):
+        machine.write({"../docs/a": "", "../docs/tax.pdf": "private\n"})
+        machine.succeed(f"cd ../docs; {plant}")
+
+        listing = machine.succeed("swarm run --dry-run wc ::: ../docs/a*").stderr
+        assert "docs/" in listing and "tax.pdf" not in listing
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

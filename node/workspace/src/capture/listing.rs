@@ -4,12 +4,13 @@
 //! - A directory is listed whole or not at all.
 //! - The work depends on the limits below, not on the size of the user's tree.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::CaptureError;
 use super::file_system::DirectoryKind;
+use super::named::is_script;
 use super::plan::{PathUse, WorkspacePlanner};
 use crate::selector::{WithheldFileReason, is_temporary_directory};
 
@@ -60,7 +61,10 @@ impl WorkspacePlanner<'_> {
         let mut walk = ListingWalk::default();
         self.list_working_directory(&mut walk)?;
         walk.remaining_entries = LISTED_ENTRIES_MAX - PARENT_ENTRIES_RESERVED;
-        for directory in self.named_directories.clone().into_iter().rev() {
+        for directory in (&self.named_directories | &self.script_directories)
+            .into_iter()
+            .rev()
+        {
             if !self.is_protected(&directory) {
                 let budget = self.named_directory_budget(&directory)?;
                 walk.pending.push_front((directory, budget));
@@ -87,10 +91,20 @@ impl WorkspacePlanner<'_> {
         walk.pending = in_version_control;
         self.list_pending(&mut walk)?;
 
-        walk.candidates
-            .retain(|(_, path, _)| !named_files.contains(path));
+        walk.candidates.retain(|(_, path, _)| {
+            !named_files.contains(path) && !self.is_document_beside_script(path)
+        });
         self.send_smallest(walk.candidates);
         Ok(())
+    }
+
+    fn is_document_beside_script(&self, path: &WorkspacePath) -> bool {
+        let is_within =
+            |directories: &BTreeSet<_>| path.ancestors().any(|it| directories.contains(&it));
+        !self.selector.is_in_project(path)
+            && !is_script(path)
+            && is_within(&self.script_directories)
+            && !is_within(&self.named_directories)
     }
 
     fn list_working_directory(&mut self, walk: &mut ListingWalk) -> Result<(), CaptureError> {

@@ -249,7 +249,7 @@ impl WorkspacePlanner<'_> {
             && resolved
                 .link
                 .as_ref()
-                .is_some_and(|it| self.selector.is_in_project(it));
+                .is_some_and(|it| role != WordRole::Program || self.selector.is_in_project(it));
         if resolved.is_file() && role == WordRole::Overwritten {
             uses.insert((PathUse::Output, path.clone()));
         } else if resolved.is_file() {
@@ -257,7 +257,11 @@ impl WorkspacePlanner<'_> {
             let loads_neighbors = role == WordRole::Program
                 || (is_script(path) && resolved.link.as_ref().is_none_or(is_script));
             if loads_neighbors && !leaves_project {
-                self.named_directories.extend(path.parent());
+                // A task may have chosen the name, so an extension is no reason to send documents.
+                match role == WordRole::Program || self.selector.is_in_project(path) {
+                    true => self.named_directories.extend(path.parent()),
+                    false => self.script_directories.extend(path.parent()),
+                }
             }
         }
         // A missing path may be the prefix of an index, as in `bowtie2 -x ref/genome`.
@@ -693,7 +697,7 @@ pub(super) fn split_extension(name: &[u8]) -> Option<(&[u8], &[u8])> {
     (dot > 0).then(|| (&name[..dot], &name[dot + 1..]))
 }
 
-fn is_script(path: &WorkspacePath) -> bool {
+pub(super) fn is_script(path: &WorkspacePath) -> bool {
     let extension = path.file_name().and_then(split_extension);
     let mut known = SCRIPT_EXTENSIONS.split(' ');
     extension.is_some_and(|(_, extension)| known.any(|it| it.as_bytes() == extension))

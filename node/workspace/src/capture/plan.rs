@@ -61,6 +61,8 @@ pub(super) struct WorkspacePlanner<'a> {
     pub used_shares: BTreeSet<WorkspacePath>,
     /// Directories that lines name, and the directories of their scripts.
     pub named_directories: BTreeSet<WorkspacePath>,
+    /// The directories outside the project in which an argument names a script.
+    pub script_directories: BTreeSet<WorkspacePath>,
     /// Directories that contain a named file.
     pub parent_directories: BTreeSet<WorkspacePath>,
     /// The local file for each path in a system directory that is sent.
@@ -114,6 +116,7 @@ impl<'a> WorkspacePlanner<'a> {
             offered_shares,
             used_shares: BTreeSet::new(),
             named_directories: BTreeSet::new(),
+            script_directories: BTreeSet::new(),
             parent_directories: BTreeSet::new(),
             system_files: BTreeMap::new(),
             caches: BTreeSet::new(),
