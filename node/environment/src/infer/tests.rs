@@ -129,7 +129,8 @@ fn script_has_no_document_or_excluded_file_shipped() {
     let mut user = TestUser::new();
     let script = "#!/bin/sh\n. ~/tax.txt; . ~/lib/own.sh; . ~/lib/common.sh\n";
     user.tree.executable("home/work/run", script);
-    user.tree.touch("home", "tax.txt lib/own.sh lib/common.sh");
+    user.tree.touch("home", "lib/own.sh lib/common.sh");
+    user.tree.executable("home/tax.txt", "private");
     user.tree.write("home/lib/.swarmignore", "own.sh");
     let plan = user.plan("./run");
     assert_eq!(user.shipped(&plan.native.unwrap().variant), "lib/common.sh");

@@ -303,16 +303,17 @@ impl ProgramSelection<'_> {
     }
 
     /// Whether a file that a script names is a program which the user has not excluded. A task may
-    /// have edited the script, and a shell takes any text for a program.
+    /// have edited the script or changed the file's mode, and a shell takes any text for a program.
     fn is_shippable_program(&self, route: &LinkRoute, format: &ProgramFormat) -> bool {
         let file = &route.target;
-        if *format == ProgramFormat::Elf || self.is_meant_for_tasks(route) {
+        if self.is_meant_for_tasks(route) {
             return true;
         }
         let extension = file.extension().and_then(|it| it.to_str());
         let is_program = matches!(format, ProgramFormat::Script(_))
             || extension.is_some_and(|it| is_listed(it, SHELL_SCRIPT_EXTENSIONS))
-            || fs::metadata(file).is_ok_and(|it| is_executable(&it));
+            || (*format == ProgramFormat::Elf
+                && fs::metadata(file).is_ok_and(|it| is_executable(&it)));
         let shell = self.request.shell;
         let withheld = withholds_source(&mut shell.selector(), file, &shell.working_directory);
         is_program && withheld != Some(WithheldFileReason::Excluded)
