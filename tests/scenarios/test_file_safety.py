@@ -491,6 +491,13 @@ class TestLaterRuns:
         listing = machine.succeed("swarm run --dry-run wc ::: ../docs/a*").stderr
         assert "docs/" in listing and "tax.pdf" not in listing
 
+    def test_script_does_not_have_an_excluded_binary_shipped(self, machine):
+        machine.write({".swarmignore": "tool\n", "run": "#!/bin/sh\n./tool\n"})
+        machine.succeed("cp /bin/true tool")
+
+        assert_failed(machine.run("swarm run --once ./run"), "`tool`", "excluded")
+        machine.succeed("swarm run --include tool --once ./run")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -306,6 +306,15 @@ impl ProgramSelection<'_> {
     /// have edited the script or changed the file's mode, and a shell takes any text for a program.
     fn is_shippable_program(&self, route: &LinkRoute, format: &ProgramFormat) -> bool {
         let file = &route.target;
+        let shell = self.request.shell;
+        let is_excluded = || {
+            withholds_source(&mut shell.selector(), file, &shell.working_directory)
+                == Some(WithheldFileReason::Excluded)
+        };
+        // Unlike its scripts, the project's binaries are shipped and not sent.
+        if *format == ProgramFormat::Elf && self.is_in_workspace(file) {
+            return self.files.provides(file) || self.is_named(file) || !is_excluded();
+        }
         if self.is_meant_for_tasks(route) {
             return true;
         }
@@ -314,9 +323,7 @@ impl ProgramSelection<'_> {
             || extension.is_some_and(|it| is_listed(it, SHELL_SCRIPT_EXTENSIONS))
             || (*format == ProgramFormat::Elf
                 && fs::metadata(file).is_ok_and(|it| is_executable(&it)));
-        let shell = self.request.shell;
-        let withheld = withholds_source(&mut shell.selector(), file, &shell.working_directory);
-        is_program && withheld != Some(WithheldFileReason::Excluded)
+        is_program && !is_excluded()
     }
 
     /// The warning for a file that a script names, and that must stay on this machine.
