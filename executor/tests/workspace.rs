@@ -285,6 +285,25 @@ fn writing_into_a_file_is_told_from_replacing_it() {
 }
 
 #[test]
+fn file_that_gets_the_inode_number_of_a_deleted_one_is_new() {
+    let Some(mut slot) = TestSlot::new() else {
+        return;
+    };
+    for (rewrite, change) in [
+        ("cp /tmp/a a.txt", "a.txt: write"),
+        ("cat /tmp/a /tmp/a > a.txt", "a.txt: write"),
+        ("cp /tmp/a new", "new: write"),
+    ] {
+        let ran = slot.run(&format!("cp a.txt /tmp/a; rm a.txt; {rewrite}; rm /tmp/a"));
+        assert!(
+            ran.changes.last().unwrap().starts_with(change),
+            "{:?}",
+            ran.changes
+        );
+    }
+}
+
+#[test]
 fn later_task_finds_no_placeholder_in_a_cache_and_no_shared_memory() {
     let Some(mut slot) = TestSlot::new() else {
         return;

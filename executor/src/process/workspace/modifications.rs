@@ -45,14 +45,19 @@ impl ModificationMonitor {
 
     /// Watches a directory's children, or a file. A file needs its own watch only because it could
     /// be changed through a hard link in another directory.
-    pub(super) fn watch(&mut self, file: &File, path: &WorkspacePath) {
-        let Some(inotify) = &self.inotify else {
-            return;
-        };
-        match inotify.watch(file, UPDATES | REPLACEMENTS) {
-            Ok(watch) => drop(self.paths.insert(watch, path.clone())),
-            Err(_) => self.inotify = None,
+    ///
+    /// Returns the same id for the same inode, and unlike an inode number, never for another one.
+    pub(super) fn watch(&mut self, file: &File, path: &WorkspacePath) -> Option<WatchId> {
+        let watch = self
+            .inotify
+            .as_ref()?
+            .watch(file, UPDATES | REPLACEMENTS)
+            .ok();
+        match watch {
+            Some(watch) => drop(self.paths.insert(watch, path.clone())),
+            None => self.inotify = None,
         }
+        watch
     }
 
     /// Returns the paths with events since the previous call, or `None` if events were lost.

@@ -74,6 +74,8 @@ pub(super) struct CreatedEntry {
     pub(super) status: EntryStatus,
     /// Set for a placeholder or a partial directory.
     pub(super) access_watch: Option<WatchId>,
+    /// Set for a sent file, unless inotify is exhausted.
+    modification_watch: Option<WatchId>,
 }
 
 /// The paths at and below which [`WorkspaceTree::prepare`] has replaced or removed the entries.
@@ -233,6 +235,26 @@ impl WorkspaceTree {
         }
     }
 
+    /// Whether the file at `path` is known to have only the inode number of the sent file `original`,
+    /// which the task has deleted.
+    pub(super) fn has_reused_inode(
+        &mut self,
+        path: &WorkspacePath,
+        original: &WorkspacePath,
+    ) -> io::Result<bool> {
+        let Some(before) = self
+            .created
+            .get(original)
+            .and_then(|it| it.modification_watch)
+        else {
+            return Ok(false);
+        };
+        let now = self
+            .modifications
+            .watch(&self.root.open_file(path)?, original);
+        Ok(now.is_some_and(|it| it != before))
+    }
+
     /// The entry that the current task was given at a path.
     pub(super) fn entry(&self, path: &WorkspacePath) -> Option<&WorkspaceEntry> {
         self.definition.entry(&self.task, path)
@@ -327,7 +349,7 @@ impl WorkspaceTree {
                     self.root.create_symlink(path, target, entry.modified)?;
                     let status = self.root.status(path)?;
                     let status = status.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-                    self.remember(path, status, None);
+                    self.remember(path, CreatedEntry::new(status, None));
                 }
             }
         }
@@ -343,13 +365,14 @@ impl WorkspaceTree {
         blobs: &BlobLocator<'_>,
     ) -> Result<(), WorkspaceError> {
         let mut file = self.root.create_file(path)?;
+        let mut modification_watch = None;
         let access_watch = match content {
             FileContent::Sent(hash) => {
                 // Copy rather than link, since the task may write to the file.
                 if self.copy_content(hash, &mut file, blobs)? != len {
                     return Err(WorkspaceError::LengthMismatch(path.clone()));
                 }
-                self.modifications.watch(&file, path);
+                modification_watch = self.modifications.watch(&file, path);
                 None
             }
             // bubblewrap opens its mount points, and the task cannot.
@@ -367,7 +390,14 @@ impl WorkspaceTree {
         set_metadata(&file, entry.mode, entry.modified)?;
         let status = EntryStatus::from(&file.metadata()?);
         self.files_by_inode.insert(status.inode, path.clone());
-        self.remember(path, status, access_watch);
+        self.remember(
+            path,
+            CreatedEntry {
+                status,
+                access_watch,
+                modification_watch,
+            },
+        );
         Ok(())
     }
 
@@ -413,18 +443,14 @@ impl WorkspaceTree {
             if self.definition.manifest.is_cache(&path) {
                 self.caches_by_inode.insert(status.inode, path.clone());
             }
-            self.remember(&path, status, access_watch);
+            self.remember(&path, CreatedEntry::new(status, access_watch));
         }
     }
 
-    fn remember(&mut self, path: &WorkspacePath, status: EntryStatus, watch: Option<WatchId>) {
-        if let Some(watch) = watch {
+    fn remember(&mut self, path: &WorkspacePath, created: CreatedEntry) {
+        if let Some(watch) = created.access_watch {
             self.paths_by_watch.insert(watch, path.clone());
         }
-        let created = CreatedEntry {
-            status,
-            access_watch: watch,
-        };
         self.created.insert(path.clone(), created);
     }
 
@@ -455,6 +481,14 @@ impl ReplacedPaths {
 }
 
 impl CreatedEntry {
+    const fn new(status: EntryStatus, access_watch: Option<WatchId>) -> Self {
+        Self {
+            status,
+            access_watch,
+            modification_watch: None,
+        }
+    }
+
     pub(super) fn is_dir(&self) -> bool {
         self.status.file_type.is_dir()
     }

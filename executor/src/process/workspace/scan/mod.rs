@@ -367,6 +367,7 @@ impl<'a> WorkspaceScanner<'a> {
                     && (is_in_place
                         || self.write_scope(&original.path, false) == WriteScope::Result);
                 if !(may_be_appended || may_be_linked)
+                    || self.tree.has_reused_inode(path, &original.path)?
                     || self.hash_prefix(path, now.inode, original_len)? != hash
                 {
                     return Ok(write);
@@ -414,7 +415,7 @@ impl<'a> WorkspaceScanner<'a> {
     }
 
     /// Looks up the file that had this inode when the task started. For a sent file, the number may
-    /// have been reused, which comparing the content makes harmless.
+    /// have been [reused](WorkspaceTree::has_reused_inode).
     fn original_file(&self, inode: u64) -> Option<OriginalFile> {
         let path = self.tree.files_by_inode.get(&inode)?;
         let created = self.tree.created.get(path)?;
