@@ -305,6 +305,12 @@ class TestStateOfTheMachine:
 
         machine.succeed("flock other.lock swarm run --once ./once.sh && [ -e ran ]")
 
+    def test_lock_counts_although_its_file_was_truncated(self, machine):
+        machine.write({"once.sh": script("exec 9> job.lock; flock -n 9 && touch ran")})
+
+        run = machine.run("flock job.lock swarm run --once ./once.sh")
+        assert_failed(run, "a process on this machine holds that lock")
+
 
 class TestWithheldVariables:
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])
@@ -345,6 +351,35 @@ class TestSharedFiles:
 
         run = machine.run("swarm run ./step.sh ::: a b")
         assert_failed(run, "conflict: `log`", "`-j1`")
+
+    @pytest.mark.parametrize("lock", ["", "exec 9> lock; flock 9"])
+    def test_tasks_that_remove_duplicates_leave_a_copy(self, machine, lock):
+        body = f"{lock}\ncmp -s a b && rm $1"
+        machine.write({"a": "photo\n", "b": "photo\n", "dedupe.sh": script(body)})
+
+        assert_failed(machine.run("swarm run ./dedupe.sh ::: a b"), "conflict", "`-j1`")
+        assert list(machine.files().values()).count("photo\n") == 1
+
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "exec 9> lock; flock 9; n=$(cat n); echo $((n + 1)) > n",
+            "exec 9<> n; flock 9; read -u 9 n; echo $((n + 1)) > n",
+            "exec 9> /tmp/lock; flock 9; [ -e done ] || touch done first.$1",
+            "mv work claimed.$1",
+        ],
+    )
+    def test_tasks_that_coordinate_through_files_conflict(self, machine, body):
+        machine.write({"work": "item\n", "step.sh": script(body)})
+
+        assert_failed(machine.run("swarm run ./step.sh ::: a b"), "conflict", "`-j1`")
+
+    def test_blind_appends_under_a_lock_file_are_merged(self, machine):
+        body = 'mkdir -p out; flock lock sh -c "cat $1 >> out/log"; rm $1'
+        machine.write({"a": "1\n", "b": "2\n", "add.sh": script(body)})
+
+        machine.succeed("swarm run ./add.sh ::: a b")
+        assert machine.read("out/log") == "1\n2\n"
 
 
 class TestNetwork:

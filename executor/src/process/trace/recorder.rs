@@ -159,6 +159,18 @@ impl AccessRecorder {
         }
     }
 
+    /// Whether the log has a path that `is_wanted` accepts.
+    pub(in crate::process) fn has_access(
+        &self,
+        is_wanted: impl Fn(&WorkspacePath, AccessKinds) -> bool,
+    ) -> bool {
+        let state = self.state.lock();
+        state
+            .paths
+            .iter()
+            .any(|(path, access)| is_wanted(path, access.kinds))
+    }
+
     /// Empty if the path has not been used.
     pub(in crate::process) fn kinds(&self, path: &WorkspacePath) -> AccessKinds {
         let state = self.state.lock();
@@ -207,9 +219,13 @@ impl AccessRecorder {
         }
         let state = &mut *self.state.lock();
         if let Some(known) = state.paths.get_mut(&path) {
-            // A new directory may stand for one that the user has, with other entries.
+            // A new directory may stand for one that the user has, with other entries, and a
+            // truncated file keeps its locks.
             known.kinds |= match known.replaces {
-                true => access.kinds & (AccessKinds::LISTED | AccessKinds::WRITTEN),
+                true => {
+                    access.kinds
+                        & (AccessKinds::LISTED | AccessKinds::WRITTEN | AccessKinds::LOCKED)
+                }
                 false => access.kinds,
             };
             known.replaces |= access.replaces;

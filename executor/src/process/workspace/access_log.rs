@@ -57,10 +57,15 @@ impl WorkspaceTree {
         let definition = &self.definition;
         let is_changed =
             |path: &WorkspacePath| changes.binary_search_by(|it| it.path.cmp(path)).is_ok();
-        let mut log = self.recorder.as_ref()?.log(|path, kinds| {
+        let recorder = self.recorder.as_ref()?;
+        let has_lock = recorder.has_access(|path, kinds| definition.manifest.is_lock(path, kinds));
+        let decisive = AccessKinds::decisive(has_lock, changes);
+        let mut log = recorder.log(|path, kinds| {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
+                || (kinds.intersects(decisive)
+                    && self.write_scope(path, false) == WriteScope::Result)
                 || (is_used && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))
         });

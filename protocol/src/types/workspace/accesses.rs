@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DirectoryListing, EntryKind, FileContent, WorkspaceManifest, WorkspacePath, WorkspaceTask,
-    WriteScope, is_cache_name,
+    DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest,
+    WorkspacePath, WorkspaceTask, WriteScope, is_cache_name,
 };
 use crate::types::is_default;
 
@@ -25,7 +25,8 @@ pub const ACCESS_LOG_BYTES_MAX: usize = 64 << 20;
 pub struct AccessLog {
     /// The paths of the workspace. Unless results may be reused, only those that are
     /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent),
-    /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed or locked.
+    /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed, locked
+    /// or used in a [decisive](AccessKinds::decisive) way.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
     /// For a task that has failed, some of the paths that it did not find in system directories and
@@ -80,6 +81,28 @@ bitflags::bitflags! {
     }
 }
 
+impl AccessKinds {
+    /// The accesses on which a task may have based its `changes`, so that these must not be applied
+    /// after another task's change to the same path.
+    ///
+    /// Other tasks would race locally too, and cannot rely on seeing each other's files. But one that
+    /// takes a lock does, and one that removes a file, or replaces it by a link, may have found a copy.
+    pub fn decisive(has_lock: bool, changes: &[FileChange]) -> Self {
+        if has_lock && !changes.is_empty() {
+            Self::OBSERVED
+        } else if changes.iter().any(|it| {
+            matches!(
+                it.kind,
+                FileChangeKind::Remove | FileChangeKind::Symlink { .. }
+            )
+        }) {
+            Self::READ | Self::MOVED
+        } else {
+            Self::empty()
+        }
+    }
+}
+
 impl AccessLog {
     /// What the task did with a path. Empty if the log does not have it.
     pub fn kinds(&self, path: &WorkspacePath) -> AccessKinds {
@@ -88,6 +111,11 @@ impl AccessLog {
 }
 
 impl WorkspaceManifest {
+    /// Whether an access locks a file outside the well-known caches.
+    pub fn is_lock(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+        kinds.contains(AccessKinds::LOCKED) && !self.is_rebuilt(path)
+    }
+
     /// Whether an access makes the result depend on something that the workspace does not describe,
     /// so that only the submitter can tell whether the task has missed a file.
     pub fn is_unverified(

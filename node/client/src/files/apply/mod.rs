@@ -23,6 +23,7 @@ mod plan;
 mod policy;
 mod problem;
 mod staging;
+mod stale_reads;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -363,7 +364,12 @@ impl ChangeApplier {
             let mut paths = target.into_iter().chain(source);
             paths.any(|path| group.touches(&path, needs_children))
         };
-        group.plans.iter().any(is_same_task) || result.report.changes.iter().any(overlaps)
+        group.plans.iter().any(is_same_task)
+            || result.report.changes.iter().any(overlaps)
+            || self
+                .decisive_paths(result)
+                .iter()
+                .any(|(path, _)| group.paths.contains(path))
     }
 
     fn commit_group(&mut self, group: CommitGroup, outcomes: &mut BatchOutcomes) {

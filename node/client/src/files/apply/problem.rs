@@ -28,6 +28,8 @@ pub(super) enum ProblemKind {
     NotMoved(String),
     /// The task removed a file to which a local process writes, so none of its changes were applied.
     OpenForWriting,
+    /// The task has relied on a file that another task has changed.
+    StaleRead,
     /// This many removals, starting with the path, were skipped because of another problem.
     RemovalsSkipped(usize),
     /// Something deleted the temporary file of an interrupted delivery.
@@ -113,7 +115,7 @@ impl ApplyProblem {
     pub const fn is_conflict(&self) -> bool {
         matches!(
             self.kind,
-            ProblemKind::Conflict(..) | ProblemKind::OpenForWriting
+            ProblemKind::Conflict(..) | ProblemKind::OpenForWriting | ProblemKind::StaleRead
         )
     }
 
@@ -146,7 +148,8 @@ impl ApplyProblem {
             ProblemKind::Refused(_) => {
                 "the node that ran the task is faulty or malicious; exclude it with `--where`"
             }
-            ProblemKind::Conflict(ConflictCause::OtherTask | ConflictCause::UsedAsShared, _) => {
+            ProblemKind::Conflict(ConflictCause::OtherTask | ConflictCause::UsedAsShared, _)
+            | ProblemKind::StaleRead => {
                 "give each task its own files, for example with `{}` or `{#}`, or use `-j1` or a shared directory"
             }
             ProblemKind::Conflict(_, ConflictResolution::KeptAs(_)) => {
@@ -188,6 +191,10 @@ impl fmt::Display for ApplyProblem {
             ProblemKind::OpenForWriting => write!(
                 f,
                 "conflict: the task removed `{path}`, which a program here has open for writing; none of its changes were applied"
+            ),
+            ProblemKind::StaleRead => write!(
+                f,
+                "conflict: the task used `{path}` without seeing what another task did to it"
             ),
             ProblemKind::RemovalsSkipped(1) => {
                 write!(f, "`{path}` was kept, although the task removed it")

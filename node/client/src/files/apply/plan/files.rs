@@ -357,12 +357,17 @@ impl TaskPlanner<'_> {
         Ok(path.clone())
     }
 
-    /// Whether a task has read the existing file that it changes in place.
+    /// Whether a task has read the file that it changes in place. A new one counts if the task has
+    /// locked it, and it is more than a lock file.
     fn has_read(&self, change: &AcceptedChange<'_>) -> bool {
         let log = self.result.report.accesses.as_ref();
-        self.is_in_place()
-            && change.baseline.is_some()
-            && log.is_some_and(|it| it.kinds(&change.change.path).contains(AccessKinds::READ))
+        let kinds = log
+            .map(|it| it.kinds(&change.change.path))
+            .unwrap_or_default();
+        let has_content = change.change.content_len() > 0;
+        let is_shared =
+            change.baseline.is_some() || (kinds.contains(AccessKinds::LOCKED) && has_content);
+        self.is_in_place() && is_shared && kinds.contains(AccessKinds::READ)
     }
 
     fn is_identical(

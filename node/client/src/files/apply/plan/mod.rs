@@ -157,6 +157,12 @@ impl TaskPlanner<'_> {
         for change in accepted().filter(|it| it.change.kind == FileChangeKind::Remove) {
             self.plan_removal(change)?;
         }
+        if !self.plan.problems.iter().any(|it| it.is_conflict())
+            && let Some(path) = self.applier.find_stale_read(self.result)
+        {
+            let problem = self.applier.layout.problem(&path, ProblemKind::StaleRead);
+            self.plan.problems.push(problem);
+        }
         // An ignore file arrives before what it excludes, and an undo takes it away afterwards.
         self.plan
             .placements

@@ -1,0 +1,60 @@
+//! Finds the tasks that have decided on their changes from a file which another task has changed.
+//!
+//! Such tasks need not change the same path. Two that each remove a file because the other's is
+//! equal would leave no copy: the anomaly of snapshot isolation that is known as write skew.
+
+use swarm_protocol::workspace::{AccessKinds, WorkspacePath};
+
+use super::version::{ClaimedEffect, FileVersion};
+use super::{ChangeApplier, TaskChanges};
+
+impl ChangeApplier {
+    /// The local paths that a task has used in a [decisive](AccessKinds::decisive) way.
+    pub(super) fn decisive_paths(
+        &self,
+        result: &TaskChanges<'_>,
+    ) -> Vec<(WorkspacePath, AccessKinds)> {
+        // Each machine of `--on-all` has its own files.
+        let log = result
+            .report
+            .accesses
+            .iter()
+            .filter(|_| result.subdirectory.is_none());
+        let decisive = AccessKinds::decisive(self.has_lock(result), &result.report.changes);
+        log.flat_map(|it| &it.paths)
+            .filter(|(_, kinds)| kinds.intersects(decisive))
+            .filter_map(|(path, kinds)| Some((self.layout.locate(path).ok()?, *kinds)))
+            .collect()
+    }
+
+    /// The first of those paths that another task has changed.
+    pub(super) fn find_stale_read(&self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
+        let has_lock = self.has_lock(result);
+        let is_stale = |(path, kinds): &(WorkspacePath, AccessKinds)| {
+            let claim = self.journal.claims().get(path);
+            let claim = claim.filter(|it| it.task_index != result.task_index || it.is_shared);
+            match claim.map(|it| &it.effect) {
+                None
+                | Some(
+                    ClaimedEffect::Touched { .. } | ClaimedEffect::Wrote(FileVersion::Directory),
+                ) => false,
+                // Every task creates the lock file, and may remove it.
+                Some(_) if kinds.contains(AccessKinds::LOCKED) => false,
+                Some(ClaimedEffect::Removed) => true,
+                Some(ClaimedEffect::Wrote(version)) => {
+                    has_lock || matches!(version, FileVersion::Symlink(_))
+                }
+                Some(ClaimedEffect::Appended { .. }) => has_lock,
+            }
+        };
+        self.decisive_paths(result)
+            .into_iter()
+            .find(is_stale)
+            .map(|(path, _)| path)
+    }
+
+    fn has_lock(&self, result: &TaskChanges<'_>) -> bool {
+        let mut paths = result.report.accesses.iter().flat_map(|it| &it.paths);
+        paths.any(|(path, kinds)| self.manifest.is_lock(path, *kinds))
+    }
+}
