@@ -188,13 +188,33 @@ class TestDroppedHalves:
         assert machine.files() == files
 
     @pytest.mark.parametrize("directory", ["~/.local/share/logs", "/tmp/logs"])
-    def test_conversion_into_scratch_space_is_refused(self, machine, directory):
+    @pytest.mark.parametrize("log", ["", "echo $1 >> done"])
+    def test_conversion_into_scratch_space_is_refused(self, machine, directory, log):
         script = f'd={directory}; mkdir -p $d; gzip -c "$1" > "$d/$1.gz"; rm "$1"'
-        files = {"a.log": "the only copy\n", "archive": f"#!/bin/sh\n{script}\n"}
+        files = {"a.log": "the only copy\n", "archive": f"#!/bin/sh\n{script}\n{log}"}
         machine.write(files)
 
         assert_failed(machine.run("swarm run ./archive ::: a.log"), "logs/a.log.gz")
         assert machine.files() == files
+
+    @pytest.mark.parametrize("directory", ["~/.local/share/out", "/tmp/out"])
+    def test_discarded_files_get_one_warning(self, machine, directory):
+        machine.write(
+            {"put": f"#!/bin/sh\nmkdir -p {directory}; echo $1 > {directory}/$1\n"}
+        )
+
+        run = machine.succeed("swarm run ./put ::: a b")
+        assert run.stderr.count("not delivered") == 1, str(run)
+        run = machine.succeed(
+            f"swarm run ./put {{}} {directory} ::: a; cat {directory}/a"
+        )
+        assert (run.stdout, run.stderr) == ("a\n", "")
+
+    def test_temporary_files_and_caches_get_no_warning(self, machine):
+        script = "mkdir -p ~/.cache; date | tee $(mktemp) $(mktemp -d)/a ~/.cache/a /tmp/a; rm /tmp/a"
+        machine.write({"work": f"#!/bin/sh\n{script}; flock /tmp/guard true\n"})
+
+        assert machine.succeed("swarm run --once ./work").stderr == ""
 
     def test_conversion_may_leave_a_temporary_file(self, machine):
         machine.write({"a": "one\n"})

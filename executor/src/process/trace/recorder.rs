@@ -154,6 +154,7 @@ impl AccessRecorder {
         AccessLog {
             paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
+            discarded_file: None,
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
         }

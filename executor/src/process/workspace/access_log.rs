@@ -53,7 +53,11 @@ impl WorkspaceTree {
     }
 
     /// The log for the report of a task that has made these changes.
-    pub(super) fn access_log(&self, changes: &[FileChange], has_failed: bool) -> Option<AccessLog> {
+    pub(super) fn access_log(
+        &mut self,
+        changes: &[FileChange],
+        has_failed: bool,
+    ) -> Option<AccessLog> {
         let definition = &self.definition;
         let is_changed =
             |path: &WorkspacePath| changes.binary_search_by(|it| it.path.cmp(path)).is_ok();
@@ -72,6 +76,7 @@ impl WorkspaceTree {
         if !has_failed {
             log.missing_software.clear();
         }
+        log.discarded_file = self.find_discarded_file();
         Some(log)
     }
 
@@ -162,6 +167,37 @@ impl WorkspaceTree {
         paths.find(|path| self.root.status(path).is_ok_and(|it| it.is_some()))
     }
 
+    /// A file that the task has left in scratch space, and that may be meant to last.
+    pub(super) fn find_discarded_file(&mut self) -> Option<WorkspacePath> {
+        let manifest = &self.definition.manifest;
+        let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
+            kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
+                && self.write_scope(path, false) == WriteScope::Scratch
+                && !manifest.is_rebuilt(path)
+                && !path
+                    .ancestors()
+                    .any(|it| manifest.is_cache(&it) || manifest.without.contains(&it))
+        };
+        let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
+        paths.find(|path| {
+            let status = self.root.status(path).ok().flatten();
+            let is_lock_file = self.kinds(path).contains(AccessKinds::LOCKED)
+                || path.as_bytes().ends_with(b"lock");
+            status.is_some_and(|it| it.file_type.is_file() && !(is_lock_file && it.len == 0))
+                && !self.is_from_mktemp(path)
+        })
+    }
+
+    /// Whether a path is or lies in an entry of `/tmp` that was created as `mkstemp` and `mkdtemp` do.
+    fn is_from_mktemp(&mut self, path: &WorkspacePath) -> bool {
+        let is_top = |it: &WorkspacePath| it.parent().is_some_and(|it| it.is_temporary_directory());
+        path.ancestors().find(is_top).is_some_and(|top| {
+            let status = self.root.status(&top).ok().flatten();
+            self.kinds(&top).contains(AccessKinds::EXCLUSIVE)
+                && status.is_some_and(|it| it.mode & 0o077 == 0)
+        })
+    }
+
     /// Whether a persistent worker has looked for a file in scratch space, and then created it.
     pub(super) fn has_cache_file(&mut self) -> bool {
         let may_be_cache = |path: &WorkspacePath, kinds: AccessKinds| {
@@ -184,10 +220,10 @@ impl WorkspaceTree {
         kinds.is_some_and(|it| it.contains(AccessKinds::WRITTEN) && !it.intersects(uses_content))
     }
 
-    /// Whether the task is known to have opened a file for reading.
-    pub(super) fn has_read(&self, path: &WorkspacePath) -> bool {
+    /// What the task is known to have done with a path.
+    pub(super) fn kinds(&self, path: &WorkspacePath) -> AccessKinds {
         let recorder = self.recorder.as_ref();
-        recorder.is_some_and(|it| it.kinds(path).contains(AccessKinds::READ))
+        recorder.map(|it| it.kinds(path)).unwrap_or_default()
     }
 
     fn is_own_scratch_file(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {

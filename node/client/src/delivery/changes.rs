@@ -28,7 +28,7 @@ use super::WorkspaceJob;
 use super::fetch::{below, fetch_decoded, fetch_workspace, invalid_workspace};
 use super::misses::{UNCHECKED_WARNING, describe_miss, remedy_for, submission_time};
 use super::originals::OriginalFileCache;
-use super::problems::violation_remedy;
+use super::problems::{discard_warning, violation_remedy};
 use super::project_record::ProjectRecord;
 use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
@@ -48,6 +48,7 @@ use crate::tree::JobTree;
 /// Maximum number of misses that are reported for a task.
 const DESCRIBED_MISSES_MAX: usize = 20;
 
+static HAS_WARNED_ABOUT_DISCARDED_FILE: AtomicBool = AtomicBool::new(false);
 static HAS_REMOVED_EXPIRED_STATE: AtomicBool = AtomicBool::new(false);
 
 /// Applies the changes of one job's tasks to one destination, whose journal it keeps locked.
@@ -330,6 +331,11 @@ impl TaskChangeWriter {
             if !misses.is_empty() {
                 return Ok(misses);
             }
+        }
+        if let Some(warning) = discard_warning(&report, &manifest.working_directory)
+            && !HAS_WARNED_ABOUT_DISCARDED_FILE.swap(true, Ordering::Relaxed)
+        {
+            self.client.frontend.warn(warning);
         }
         let violations = report.violations.iter();
         let mut problems = Vec::from_iter(

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use swarm_api::Remedy;
 use swarm_api::display::{abbreviate_list, pluralize, sanitize};
-use swarm_protocol::workspace::{WorkspaceCommand, WorkspacePath, WorkspaceViolation};
+use swarm_protocol::workspace::{
+    WorkspaceCommand, WorkspacePath, WorkspaceReport, WorkspaceViolation,
+};
 use swarm_protocol::{AttemptStatus, COMMAND_STAGE_NAME};
 use swarm_workspace::selector::is_credential;
 
@@ -235,6 +237,22 @@ pub(super) fn explain_violations(
         }
     }
     explanations
+}
+
+/// The warning about a file that a task has left in scratch space, unless its result is invalid anyway.
+pub(super) fn discard_warning(
+    report: &WorkspaceReport,
+    working_directory: &WorkspacePath,
+) -> Option<String> {
+    let log = report
+        .accesses
+        .as_ref()
+        .filter(|_| report.violations.is_empty())?;
+    let path = sanitize(&log.discarded_file.as_ref()?.display_from(working_directory));
+    Some(format!(
+        "a task wrote `{path}`, where files are temporary and not delivered; to keep such a file, \
+         pass its path or its directory as an argument"
+    ))
 }
 
 fn is_hidden_or_credential(path: &WorkspacePath) -> bool {

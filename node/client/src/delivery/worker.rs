@@ -24,7 +24,8 @@ use super::misses::{MissesByTask, UNCHECKED_WARNING, describe_miss, remedy_for, 
 use super::ordering::{ApplyQueue, ApplyTurn, PrintQueue};
 use super::originals::OriginalFileCache;
 use super::problems::{
-    Advice, ProblemLog, command_name, explain_violations, status_advice, task_name, unsent_path,
+    Advice, ProblemLog, command_name, discard_warning, explain_violations, status_advice,
+    task_name, unsent_path,
 };
 use crate::files::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
 use crate::follow::ResultDownloader;
@@ -123,6 +124,7 @@ pub(super) struct DeliveryWorker {
     pub(super) misses: MissesByTask,
     /// The warnings that have been printed about checks.
     warnings: HashSet<String>,
+    has_discarded_file: bool,
     /// Whether the user sees the output, and can be asked.
     is_watched: bool,
 }
@@ -184,6 +186,7 @@ impl DeliveryWorker {
             withheld: BTreeMap::new(),
             misses: MissesByTask::new(),
             warnings: HashSet::new(),
+            has_discarded_file: false,
             is_watched: printer.is_watched(),
             applier,
             originals,
@@ -365,6 +368,7 @@ impl DeliveryWorker {
         };
         let missed = self.check(&task)?;
         if missed.is_empty() {
+            self.warn_about_discarded_file(&task)?;
             self.signals.accepted_count.fetch_add(1, Ordering::Relaxed);
             self.accept(task);
             return Ok(());
@@ -425,6 +429,18 @@ impl DeliveryWorker {
             }
         }
         Ok(missed)
+    }
+
+    fn warn_about_discarded_file(&mut self, task: &ReceivedTask) -> io::Result<()> {
+        let report = task.report.as_ref().filter(|_| !self.has_discarded_file);
+        let Some(warning) =
+            report.and_then(|it| discard_warning(it, &self.job.manifest.working_directory))
+        else {
+            return Ok(());
+        };
+        self.has_discarded_file = true;
+        self.printer
+            .notify(Notice::new(NoticeLevel::Warning, warning))
     }
 
     fn warn_once(&mut self, text: String) -> io::Result<()> {

@@ -33,6 +33,9 @@ pub struct AccessLog {
     /// shipped software, the latest first.
     #[serde(skip_serializing_if = "is_default")]
     pub missing_software: Vec<WorkspacePath>,
+    /// One of the files that the task has left in scratch space, apart from caches and those of `mktemp`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub discarded_file: Option<WorkspacePath>,
     /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,

@@ -125,7 +125,7 @@ pub enum WorkspaceViolation {
         path: WorkspacePath,
         destination: WorkspacePath,
     },
-    /// The task read and removed the file at `path`, and has written new content only to scratch space.
+    /// The task read and removed the file at `path`, and apart from appends has written only to scratch space.
     ConvertedToScratch {
         path: WorkspacePath,
         destination: WorkspacePath,

@@ -70,7 +70,8 @@ impl WorkspacePath {
         self.0.len() == 1
     }
 
-    pub(super) fn is_temporary_directory(&self) -> bool {
+    /// Whether this is `/tmp` or `/var/tmp`.
+    pub fn is_temporary_directory(&self) -> bool {
         TEMPORARY_DIRECTORIES.contains(&self.as_bytes())
     }
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::io;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileChange, FileChangeKind, FileContent, WorkspacePath, WorkspaceViolation,
-    WriteScope,
+    AccessKinds, EntryKind, FileChange, FileChangeKind, FileContent, WorkspacePath,
+    WorkspaceViolation, WriteScope,
 };
 
 use super::WorkspaceScanner;
@@ -53,8 +53,14 @@ impl WorkspaceScanner<'_> {
         displaced: &HashMap<u64, Vec<DisplacedFile>>,
         scratch_files: &[(WorkspacePath, EntryStatus)],
     ) {
+        let may_lose_result = self.tree.find_discarded_file().is_some();
         let has_content = |change: &FileChange| {
-            change.content_len() > 0 || matches!(change.kind, FileChangeKind::Link { .. })
+            let may_be_log = self
+                .tree
+                .kinds(&change.path)
+                .contains(AccessKinds::APPENDED);
+            (change.content_len() > 0 && !(may_lose_result && may_be_log))
+                || matches!(change.kind, FileChangeKind::Link { .. })
         };
         if self.changes.values().any(has_content) {
             return;
@@ -69,7 +75,9 @@ impl WorkspaceScanner<'_> {
         let written = scratch_files.iter().filter(may_be_result);
         let largest = written.max_by_key(|(_, status)| status.len);
         let removed = displaced.values().flatten().map(|file| &file.path);
-        let source = removed.filter(|path| self.tree.has_read(path)).min();
+        let source = removed
+            .filter(|path| self.tree.kinds(path).contains(AccessKinds::READ))
+            .min();
         if let Some((path, (destination, _))) = source.zip(largest) {
             let (path, destination) = (path.clone(), destination.clone());
             self.report(WorkspaceViolation::ConvertedToScratch { path, destination });
