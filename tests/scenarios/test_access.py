@@ -209,6 +209,15 @@ class TestMissesElsewhere:
 
         assert_failed(machine.run("swarm run --once ./save.sh"), "results/a")
 
+    def test_link_to_a_system_file_does_not_look_broken(self, machine):
+        require_installed("linked system file", ["/etc/login.defs"])
+        machine.succeed("mkdir d; ln -s /etc/login.defs /etc/no-such-file d")
+        line = "find {} -xtype l -delete ::: d"
+
+        assert_failed(machine.run(f"swarm run {line}"), "--include /etc/login.defs`")
+        machine.succeed(f"swarm run --include /etc/login.defs {line}")
+        assert os.listdir(machine.path("d")) == ["login.defs"]
+
     def test_credential_in_a_directory_above_counts(self, machine):
         machine.write(
             {".env": SECRET, "a/b/find.sh": script("cat ../../.e${x}nv; true")}

@@ -242,16 +242,21 @@ impl SyscallObserver {
                 recorder.record(detour.clone(), PathAccess::of(AccessKinds::LOOKED_UP));
             }
         }
+        let is_linked = lookup.symlinks.iter().any(|it| recorder.is_in_project(it));
         match recorder.owner_of(&lookup.path) {
             PathOwner::Workspace => {
                 let (path, mut access) = operation.access_for(&lookup);
-                let is_linked = lookup.symlinks.iter().any(|it| recorder.is_in_project(it));
                 access.kinds.set(AccessKinds::VIA_PROJECT_LINK, is_linked);
                 recorder.record(path, access);
                 return Ok(Some(lookup));
             }
             PathOwner::Software => {
                 let is_found = matches!(lookup.state, LookupState::Found { .. });
+                // What the user has linked into the project is data, wherever it lies.
+                if !is_found && is_linked && !is_constant && lookup.path.mount_point().is_none() {
+                    let kinds = AccessKinds::LOOKED_UP | AccessKinds::VIA_PROJECT_LINK;
+                    recorder.record(lookup.path.clone(), PathAccess::of(kinds));
+                }
                 let missing = (!is_found).then_some(lookup.path);
                 missing
                     .iter()

@@ -100,7 +100,7 @@ pub enum MissHandling {
     SpecialFile,
     /// The task has locked its copy, while a process on this machine holds the lock of the original.
     Locked,
-    /// It is unreadable, has too many entries, or is gone.
+    /// It is unreadable, has too many entries, lies in a system directory, or is gone.
     Unavailable,
 }
 
@@ -308,6 +308,18 @@ impl MissChecker {
         let is_program = !self.selector.is_in_project(path) && self.is_program_search(path);
         if is_program || self.is_omitted(location) {
             return;
+        }
+        let is_linked_system_file =
+            kinds.contains(AccessKinds::VIA_PROJECT_LINK) && path.mount_point().is_none();
+        if is_linked_system_file && let Some(file) = &resolved.file {
+            return misses.missed.push(MissedPath {
+                path: path.clone(),
+                location: path.clone(),
+                need: Addition::Content,
+                len: file.len(),
+                is_entry: false,
+                handling: MissHandling::Unavailable,
+            });
         }
         let is_credential = resolved
             .route()
