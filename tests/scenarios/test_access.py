@@ -340,6 +340,15 @@ class TestSharedFiles:
         machine.succeed(f"swarm run 'echo 2 {write} {{}}; wc -l {{}} > sum' ::: table")
         machine.succeed("! [ table -nt sum ]")
 
+    def test_directory_that_is_built_again_is_newer_than_its_source(self, machine):
+        machine.write({"source": "new\n", "out/sub/file": "old\n"})
+        machine.succeed("touch -d 2020-01-01 out; touch -d 2021-01-01 source")
+
+        machine.succeed(
+            "swarm run --once 'rm -r out; mkdir -p out/sub; cp source out/sub/file'"
+        )
+        machine.succeed("[ out -nt source ]")
+
     def test_blind_appends_of_a_script_are_merged(self, machine):
         machine.write({"add.sh": script("echo $1 >> l'og'")})
 

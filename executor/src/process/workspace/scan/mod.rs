@@ -12,8 +12,8 @@ use std::ops::RangeInclusive;
 
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{
-    DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent, FileTime, WorkspacePath,
-    WorkspaceViolation, WriteScope,
+    AccessKinds, DirectoryListing, EntryKind, FileChange, FileChangeKind, FileContent, FileTime,
+    WorkspacePath, WorkspaceViolation, WriteScope,
 };
 
 use super::WorkspaceError;
@@ -315,8 +315,11 @@ impl<'a> WorkspaceScanner<'a> {
         // Creating a file updates its directory's time, here as well as on the submitter's machine.
         // Unlike `touch`, that raises no event for the directory itself.
         let is_touched = modification == ModificationKind::Updated && scope == WriteScope::Result;
+        // The submitter keeps a directory that the task has removed and created again.
+        let is_recreated =
+            self.tree.kinds(path).contains(AccessKinds::WRITTEN) && scope == WriteScope::Result;
         let is_time_set = now.modified != before.status.modified
-            && (is_touched || !self.run_time.contains(&now.modified));
+            && (is_touched || is_recreated || !self.run_time.contains(&now.modified));
         if scope != WriteScope::Scratch && (now.mode != before.status.mode || is_time_set) {
             self.record(path, FileChangeKind::Metadata, now.mode, now.modified);
         }
