@@ -440,6 +440,21 @@ class TestReuse:
 
         assert machine.succeed(line).stdout == "1\n2\n"
 
+    def test_failed_removal_of_a_directory_depends_on_its_entries(self, machine):
+        machine.write({"d/a": ""})
+        line = "swarm run --reuse --name rmdir --once 'rmdir d || echo busy'"
+
+        assert machine.succeed(f"{line}; rm d/a; {line}").stdout == "busy\n"
+
+    def test_listing_counts_an_output_that_the_user_has_rewritten(self, machine):
+        step = script("if [ $1 = add ]; then echo 2 > d/b; else cat d/*; fi")
+        machine.write({"d/a": "1\n", "both.sh": step})
+        machine.succeed("swarm run --reuse ./both.sh ::: list add; echo 3 > d/b")
+
+        assert (
+            machine.succeed("swarm run --reuse ./both.sh ::: list").stdout == "1\n3\n"
+        )
+
     def test_make_follows_an_input_that_is_edited_and_reverted(self, machine):
         require_installed("make scenario", ["make"])
         machine.write({"Makefile": "%.out: %.in\n\tcp $< $@\n", "a.in": "original\n"})

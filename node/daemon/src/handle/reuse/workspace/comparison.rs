@@ -4,7 +4,7 @@
 //! and time of what it has inspected, the names that it has listed, and the type or absence of every
 //! path. Since a run would otherwise invalidate itself, there are three exceptions:
 //! - An output that the task has not read may be absent, or as the task left it.
-//! - Listings leave out the outputs of the earlier job.
+//! - Listings leave out the outputs of the earlier job, unless they have changed since.
 //! - The times of directories are not compared.
 //!
 //! A path that neither workspace describes is left to the client, which checks a reused result like
@@ -131,7 +131,7 @@ impl<'a> WorkspaceComparison<'a> {
         for path in new_entries.keys().chain(earlier_entries.keys()) {
             let entries = EntryPair(new_entries.get(path), earlier_entries.get(path));
             if !entries.has_same_type()
-                && !outputs.contains_key(path)
+                && !is_unchanged_output(outputs, path, entries.0)
                 && let Some(directory) = path.parent()
             {
                 changed_listings.entry(directory).or_default().push(path);
@@ -171,7 +171,8 @@ impl TaskComparison<'_> {
         if kinds.contains(AccessKinds::MOVED) {
             return self.changed_descendant(path).map(FileDifference::Input);
         }
-        if kinds.contains(AccessKinds::LISTED) {
+        // Whether `rmdir` succeeds depends on the entries.
+        if kinds.intersects(AccessKinds::LISTED | AccessKinds::REMOVED) {
             return self.changed_child(path).map(FileDifference::Listed);
         }
         // A file cannot be created if its directory is gone.
@@ -221,7 +222,8 @@ impl TaskComparison<'_> {
             .flatten();
         let in_tasks = [self.new, self.earlier].map(|it| paths_below(&it.entries, directory));
         let in_tasks = in_tasks.into_iter().flatten().filter(|it| {
-            it.parent().as_ref() == Some(directory) && !self.files.outputs.contains_key(*it)
+            it.parent().as_ref() == Some(directory)
+                && !is_unchanged_output(self.files.outputs, it, self.entries(it).0)
         });
         let mut candidates = in_manifests.copied().chain(in_tasks);
         candidates
@@ -291,6 +293,18 @@ pub(super) fn content_hash(entry: Option<&WorkspaceEntry>) -> Option<Hash> {
         } => Some(hash),
         _ => None,
     }
+}
+
+/// Whether the earlier job has changed a path, and `new` may be what it left there.
+fn is_unchanged_output(
+    outputs: &TaskOutputs,
+    path: &WorkspacePath,
+    new: Option<&WorkspaceEntry>,
+) -> bool {
+    outputs.get(path).is_some_and(|left| {
+        left.as_ref()
+            .is_none_or(|left| may_replace(new, left, AccessKinds::LOOKED_UP))
+    })
 }
 
 /// Whether a task that has `left` an output without reading it would leave the same if it found `new`.
