@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import functools
+import itertools
 import logging
 import os
 import re
@@ -56,6 +57,7 @@ class InheritedContext:
         removed = set(previous.path).difference(context.path, self.base_path)
         kept = [entry for entry in sys.path if entry not in removed]
         sys.path[:] = dict.fromkeys([*kept, *context.path])
+        self.finder.known_path = {*self.base_path, *context.path}
         if context.warning_filters != previous.warning_filters:
             set_warning_filters(context.warning_filters)
         levels = {name: logging.NOTSET for name, _ in previous.log_levels}
@@ -140,12 +142,16 @@ class OwnModuleFinder:
 
     def __init__(self, on_import: Callable[[types.ModuleType], None]) -> None:
         self.module_files: dict[str, str] = {}
+        # The entries of `sys.path` that the caller has already searched.
+        self.known_path = set(sys.path)
         self.on_import = on_import
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: object = None
     ) -> ModuleSpec | None:
         if name.partition(".")[0] not in self.module_files:
+            return None
+        if path is None and self.is_shadowed(name):
             return None
         spec = PathFinder.find_spec(name, path or [_wire.OWN_MODULES_DIRECTORY])
         if not spec or not (spec.origin or "").endswith(".py"):
@@ -154,6 +160,19 @@ class OwnModuleFinder:
         spec.loader.on_import = self.on_import
         spec.origin = self.original_path(spec.origin or "")
         return spec
+
+    def is_shadowed(self, name: str) -> bool:
+        """Return whether a call has put a directory with another such module first in `sys.path`."""
+        added = itertools.takewhile(
+            lambda it: it != _wire.OWN_MODULES_DIRECTORY, sys.path
+        )
+        spec = PathFinder.find_spec(
+            name, [it for it in added if it not in self.known_path]
+        )
+        if not spec or not spec.origin:
+            return False
+        location = os.path.abspath(spec.origin).removesuffix("/__init__.py")
+        return location != self.module_files[name]
 
     def original_path(self, path: str) -> str:
         """Return the caller's path of a file, if it belongs to one of the user's modules."""
