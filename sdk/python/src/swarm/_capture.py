@@ -395,6 +395,7 @@ def current_context() -> _wire.CallerContext:
         path=own_search_path(tuple(sys.path)),
         warning_filters=describe_filters(filters),
         log_levels=(("", logging.root.level), *levels),
+        has_root_handler=bool(logging.root.handlers),
     )
 
 

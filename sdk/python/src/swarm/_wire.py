@@ -161,6 +161,7 @@ class CallerContext(NamedTuple):
     path: tuple[str, ...]
     warning_filters: tuple[WarningFilter, ...]
     log_levels: tuple[tuple[str, int], ...]
+    has_root_handler: bool = False
 
 
 class WireCall(NamedTuple):

@@ -63,6 +63,15 @@ class InheritedContext:
         levels = {name: logging.NOTSET for name, _ in previous.log_levels}
         for name, level in (levels | dict(context.log_levels)).items():
             logging.getLogger(name).setLevel(level)
+        self.place_forwarder()
+
+    def place_forwarder(self) -> None:
+        """Give the root logger a handler only if the caller's has one, since calls test for that."""
+        is_wanted = self.current and self.current.has_root_handler
+        if not (is_wanted or self.forwarder.is_configured):
+            logging.root.removeHandler(self.forwarder)
+        elif not logging.root.handlers:
+            logging.root.addHandler(self.forwarder)
 
     @contextlib.contextmanager
     def importing_script(self) -> Iterator[None]:
@@ -80,7 +89,7 @@ class InheritedContext:
                 self.forwarder.is_configured = True
                 logging.root.removeHandler(handler)
                 handler.close()
-            logging.root.addHandler(self.forwarder)
+            self.place_forwarder()
             for name, level in self.current.log_levels if self.current else ():
                 logging.getLogger(name).setLevel(level)
 
@@ -308,17 +317,36 @@ def survives_json(value: Any, depth_max: int = 8) -> bool:
 
 def forward_logging(forwarder: LogForwarder) -> None:
     """Send log records to the caller, until a call configures logging itself."""
-    logging.root.addHandler(forwarder)
+    call_handlers = logging.Logger.callHandlers
     basic_config = logging.basicConfig
 
     # It does nothing while the root logger has a handler.
     @functools.wraps(basic_config)
     def configure(**kwargs: Any) -> None:
-        if not forwarder.is_configured:
+        # Functions such as `logging.info` call it for a default handler.
+        if sys._getframe(1).f_globals is vars(logging):
+            logging.root.addHandler(forwarder)
+        elif not forwarder.is_configured:
             logging.root.removeHandler(forwarder)
         basic_config(**kwargs)
 
+    # The caller may have handlers on other loggers than the root.
+    @functools.wraps(call_handlers)
+    def handle(self: logging.Logger, record: logging.LogRecord) -> None:
+        is_forwarded = not logging.root.handlers and propagates_to_root(self)
+        if is_forwarded:
+            forwarder.handle(record)
+        if not is_forwarded or self.hasHandlers():
+            call_handlers(self, record)
+
     logging.basicConfig = configure
+    logging.Logger.callHandlers = handle  # type: ignore[method-assign]
+
+
+def propagates_to_root(logger: logging.Logger) -> bool:
+    while logger.parent and logger.propagate:
+        logger = logger.parent
+    return logger is logging.root
 
 
 def has_own_handler(name: str) -> bool:
