@@ -290,12 +290,24 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         return
     record = logging.makeLogRecord(event.fields)
     logger = logging.getLogger(record.name)
-    if not logger.isEnabledFor(record.levelno):
+    if record.levelno <= logger.manager.disable or record.levelno < own_level(logger):
         return
-    if not event.is_handled:
+    if logger is logging.root and not logger.handlers:
+        # Like the handler that `logging.info` would have installed in a local worker.
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+        handler.handle(record)
+    elif not event.is_handled:
         logger.handle(record)
     elif logging.root.handlers:
         logging.root.callHandlers(record)
+
+
+def own_level(logger: logging.Logger) -> int:
+    """Return a logger's effective level, unless that is the root's, which a call may have lowered."""
+    while logger.parent and not logger.level:
+        logger = logger.parent
+    return logger.level if logger.parent else logging.NOTSET
 
 
 def find_category(names: Sequence[Sequence[str]]) -> type[Warning]:
