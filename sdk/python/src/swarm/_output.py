@@ -109,6 +109,7 @@ class TaskOutput:
             streams = [(self._stdout, stdout), (self._stderr, stderr)]
             if not all(it is None or stream.is_start_of(it) for stream, it in streams):
                 self._replace_attempt(node=None)
+            self._reader.note_wrapped_streams(stderr or b"")
             for stream, content in [(self._stdout, stdout), (self._stderr, stderr)]:
                 if content is not None:
                     stream.finish(content)
@@ -174,8 +175,9 @@ class TaskOutput:
 
     def _begin_attempt(self, node: str | None) -> None:
         self._node = node
-        self._stdout = LineStream(lambda content: write_output(sys.stdout, content))
-        self._stderr = LineStream(StandardErrorReader().read)
+        reader = self._reader = StandardErrorReader()
+        self._stdout = LineStream(lambda content: reader.write("stdout", content))
+        self._stderr = LineStream(reader.read)
 
 
 class StandardErrorReader:
@@ -183,6 +185,25 @@ class StandardErrorReader:
 
     def __init__(self) -> None:
         self._has_reached_tracebacks = False
+        self._stream_records: set[bytes] = set()
+
+    def note_wrapped_streams(self, lines: bytes) -> None:
+        records = RECORD_LINE.findall(lines)
+        self._stream_records.update(
+            it for it in records if it.startswith(_wire.WRAPPED_STREAM_PREFIX)
+        )
+
+    def write(self, name: str, content: bytes) -> None:
+        """Write to `stdout` or `stderr`, bypassing a wrapper that the worker has too."""
+        records = self._stream_records
+        if not records or _wire.wrapped_stream_record(name) not in records:
+            write_output(getattr(sys, name), content)
+            return
+        with _progress.suspended(), contextlib.suppress(OSError, ValueError):
+            with contextlib.suppress(AttributeError, ValueError):
+                getattr(sys, name).flush()
+            with open(1 if name == "stdout" else 2, "wb", closefd=False) as file:
+                file.write(content)
 
     def read(self, lines: bytes) -> None:
         if self._has_reached_tracebacks:
@@ -193,8 +214,10 @@ class StandardErrorReader:
             if position % 2 and (event := _wire.decode_live_event(part)):
                 with _progress.suspended():
                     replay_live_event(event)
-            else:
-                write_output(sys.stderr, part)
+            elif part.startswith(_wire.WRAPPED_STREAM_PREFIX):
+                self.note_wrapped_streams(part)
+            elif part:
+                self.write("stderr", part)
 
 
 def without_records(stderr: bytes) -> bytes:

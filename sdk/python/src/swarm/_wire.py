@@ -50,6 +50,7 @@ SCRIPT_MODULE = "__mp_main__"
 RECORD_PREFIX = b'\x1e{"swarm": '
 # What follows this record is only for `swarm logs`. The caller gets it with the exceptions.
 TRACEBACKS_RECORD = RECORD_PREFIX + b'"tracebacks"}\n'
+WRAPPED_STREAM_PREFIX = RECORD_PREFIX + b'"wrapped stream", '
 
 # Starts a line of a call's traceback that ends with the name of a Hugging Face model.
 UNSENT_MODEL_PREFIX = "the call needs the model "
@@ -441,6 +442,17 @@ def encode_live_event(event: LiveEvent) -> bytes:
     """Return the line of standard error that reports an event."""
     [kind] = (name for name, it in LIVE_EVENT_TYPES.items() if it is type(event))
     return b"\x1e%s\n" % json.dumps({"swarm": kind, **event._asdict()}).encode()
+
+
+def wrapped_stream_record(name: str) -> bytes:
+    """Describe this process's `sys.stdout` or `sys.stderr`, as a line of standard error.
+
+    A worker sends it if its import of the script has replaced the stream. If the caller's is
+    equal, that is the same wrapper, which output must not pass twice.
+    """
+    stream = getattr(sys, name)
+    identity = [name, type(stream).__qualname__, str(getattr(stream, "name", ""))]
+    return WRAPPED_STREAM_PREFIX + b'"identity": %s}\n' % json.dumps(identity).encode()
 
 
 def decode_live_event(line: bytes) -> LiveEvent | None:

@@ -188,6 +188,7 @@ class CallRunner:
                 self.import_script(task, can_revert=request.can_revert)
                 self.connection.send(ImportFinished())
             else:
+                self.context.begin_task()
                 self.connection.send(self.run_calls(task, request))
 
     def adopt_settings(self, task: TaskDirectory) -> None:

@@ -37,6 +37,12 @@ class InheritedContext:
         self.earlier_lookups: tuple[Event, ...] = ()
         self.current: _wire.CallerContext | None = None
         self.base_path = list(sys.path)
+        self.stream_encoding = sys.stdout.encoding
+        self.original_streams: dict[str, Any] = {
+            "stdout": sys.stdout,
+            "stderr": sys.stderr,
+        }
+        self.stream_records: list[bytes] = []
         self.finder = OwnModuleFinder(on_import)
         sys.meta_path.insert(0, self.finder)
         sys.meta_path.append(MissedImportFinder(self.new_lookups))
@@ -85,6 +91,7 @@ class InheritedContext:
                 yield
         finally:
             self.writer.is_muted = False
+            self.note_wrapped_streams()
             for handler in set(logging.root.handlers) - {self.forwarder}:
                 self.forwarder.is_configured = True
                 logging.root.removeHandler(handler)
@@ -92,6 +99,21 @@ class InheritedContext:
             self.place_forwarder()
             for name, level in self.current.log_levels if self.current else ():
                 logging.getLogger(name).setLevel(level)
+
+    def note_wrapped_streams(self) -> None:
+        """Keep what the script does to its output from being done by the caller again."""
+        for name, original in self.original_streams.items():
+            stream = getattr(sys, name)
+            if stream is not original:
+                self.stream_records.append(_wire.wrapped_stream_record(name))
+            elif not stream.closed:
+                stream.reconfigure(
+                    encoding=self.stream_encoding, errors=stream.errors, newline="\n"
+                )
+
+    def begin_task(self) -> None:
+        for record in self.stream_records:
+            self.writer.write_line(record)
 
     def take_events(self) -> tuple[Event, ...]:
         """Return the lookups of modules on which the latest call may depend.
@@ -134,7 +156,10 @@ class LiveEventWriter:
         os.register_at_fork(after_in_child=self._renew_lock)
 
     def write(self, event: _wire.LiveEvent) -> None:
-        remaining = b"" if self.is_muted else _wire.encode_live_event(event)
+        self.write_line(_wire.encode_live_event(event))
+
+    def write_line(self, line: bytes) -> None:
+        remaining = b"" if self.is_muted else line
         with self._lock:
             while remaining:
                 remaining = remaining[os.write(self._descriptor, remaining) :]
