@@ -30,6 +30,7 @@ const STARTED: i64 = 4_000_000_000;
 
 thread_local! {
     static POINTS_UNTIL_INTERRUPTION: Cell<Option<usize>> = const { Cell::new(None) };
+    static INTERFERENCE: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
 }
 
 pub(super) const NO_PROBLEMS: [&str; 0] = [];
@@ -46,12 +47,29 @@ pub(super) fn run_until_point<T>(points: usize, work: impl FnOnce() -> T) -> boo
     }
 }
 
+/// Runs `work`, and `interference` after this many interruption points. Returns whether it got that far.
+pub(super) fn interfere_at_point<T>(
+    points: usize,
+    interference: impl FnOnce() + 'static,
+    work: impl FnOnce() -> T,
+) -> bool {
+    INTERFERENCE.set(Some(Box::new(interference)));
+    run_until_point(points, work);
+    INTERFERENCE.take().is_none()
+}
+
 struct Interruption;
 
 /// Unwinds without any cleanup but closing files, as if the process had been killed.
 pub(super) fn interrupt_if_due() {
     match POINTS_UNTIL_INTERRUPTION.get() {
-        Some(0) => panic::resume_unwind(Box::new(Interruption)),
+        Some(0) => {
+            let Some(interference) = INTERFERENCE.take() else {
+                panic::resume_unwind(Box::new(Interruption))
+            };
+            POINTS_UNTIL_INTERRUPTION.set(None);
+            interference();
+        }
         remaining => POINTS_UNTIL_INTERRUPTION.set(remaining.map(|count| count - 1)),
     }
 }

@@ -363,8 +363,9 @@ impl<'a> RunReverter<'a> {
             {
                 return Err(SkipReason::Changed);
             }
-            if current.links == 1 {
-                self.check_not_open_for_writing(change.path)?;
+            // The program's next writes would end up in the trash.
+            if current.links == 1 && is_open_for_writing(&mut self.tree, change.path) {
+                return Err(SkipReason::OpenForWriting);
             }
         }
         let source = old.map(|old| self.find_original(change, old)).transpose()?;
@@ -375,14 +376,6 @@ impl<'a> RunReverter<'a> {
         match source.zip(old) {
             Some((source, old)) => self.restore(&source, change.path, old),
             None => Ok(()),
-        }
-    }
-
-    /// The program's writes would be cut off, or end up in the trash.
-    fn check_not_open_for_writing(&mut self, path: &WorkspacePath) -> StepResult {
-        match is_open_for_writing(&mut self.tree, path) {
-            true => Err(SkipReason::OpenForWriting),
-            false => Ok(()),
         }
     }
 
@@ -676,7 +669,6 @@ impl<'a> RunReverter<'a> {
         if current.kind != LocalFileKind::Regular || !(is_truncated || is_from_run) {
             return Err(SkipReason::Changed);
         }
-        self.check_not_open_for_writing(path)?;
         if !self.simulate(path, Some(*old)) {
             let file = self.tree.open_for_overwrite(path, &current)?;
             self.keep_content(change, &current, old.len)?;
@@ -726,7 +718,6 @@ impl<'a> RunReverter<'a> {
         if !(is_half_restored || is_from_run) {
             return Err(SkipReason::Changed);
         }
-        self.check_not_open_for_writing(path)?;
         if !self.simulate(path, Some(old.status)) {
             let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
             let mut file = self.tree.open_for_overwrite(path, &current)?;

@@ -12,7 +12,9 @@ use swarm_protocol::workspace::{EntryKind, FileChangeKind, FileContent, is_trash
 
 use super::*;
 use crate::files::apply::{ApplyOptions, ChangeApplier, Destination};
-use crate::files::fixture::{NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, run_until_point};
+use crate::files::fixture::{
+    NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, interfere_at_point, run_until_point,
+};
 use crate::files::trash::{self, roots};
 use crate::files::tree::COPY_BUFFER_BYTES;
 
@@ -184,16 +186,20 @@ fn original_that_was_moved_over_its_copy_stays() {
 }
 
 #[test]
-fn file_is_not_truncated_while_a_program_writes_to_it() {
-    let run = TestRun::new().sent("a", "0").sent("log", "0");
-    let writers = ["a", "log"].map(|it| File::options().append(true).open(run.local(it)).unwrap());
-    run.apply(&[&run.result(0).overwrite("a", "1").append("log", "1")]);
-    assert_eq!(undo_latest(&run).skipped.len(), 2);
-    assert_eq!(run.files(), ["a=1", "log=01"]);
-
-    drop(writers);
-    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
-    assert_eq!(run.files(), ["a=0", "log=0"]);
+fn line_that_is_appended_at_any_point_of_an_undo_survives() {
+    for points in 0.. {
+        let run = TestRun::new().sent("log", "0");
+        run.apply(&[&run.result(0).append("log", "1")]);
+        let mut log = File::options().append(true).open(run.local("log")).unwrap();
+        if !interfere_at_point(
+            points,
+            move || log.write_all(b"2").unwrap(),
+            || undo_latest(&run),
+        ) {
+            break;
+        }
+        assert!(run.files()[0].ends_with('2'), "point {points}");
+    }
 }
 
 #[test]
