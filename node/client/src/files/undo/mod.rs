@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A path that has changed since the run is left alone and reported.
 //! - What an undo removes goes to the trash.
-//! - If an original of a task is gone, the task's new files stay: they may be all that is left.
+//! - If an original of a task is gone or cannot go back, the task's new files stay: they may be all
+//!   that is left.
 //! - An interrupted undo is finished by repeating it.
 
 mod revert;

@@ -52,6 +52,8 @@ pub(super) struct RunReverter<'a> {
     moved_inodes: HashSet<(TaskResultId, u64)>,
     /// The paths to which the run has put each inode, or from which it has taken it.
     paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
+    /// The tasks that have removed a file which could not go back.
+    unrestored_tasks: HashSet<TaskResultId>,
     /// The paths at which the run has found nothing.
     created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
@@ -79,6 +81,8 @@ enum SkipReason {
     MovedAndChanged,
     /// The user has moved or removed the file or its directory.
     Missing,
+    /// It may have been made from a file that is no longer there.
+    MayBeLastCopy,
     NotEmpty,
     OpenForWriting,
     /// It is an ignore file that the user has come to rely on.
@@ -133,6 +137,7 @@ impl<'a> RunReverter<'a> {
             created_paths: created_paths.collect(),
             paths_by_inode: paths_by_inode(entries),
             moved_inodes: HashSet::new(),
+            unrestored_tasks: HashSet::new(),
             log,
             entries,
             trash,
@@ -353,15 +358,20 @@ impl<'a> RunReverter<'a> {
             self.check_ignore_file_is_unneeded(change.path)?;
         }
         if let Some(current) = current {
+            let is_moved = self.moved_inodes.contains(&(change.task, new.inode));
             // An equal file in its place may be the only copy of something else.
             let is_copy = current.inode != new.inode
-                && (self.moved_inodes.contains(&(change.task, new.inode))
-                    || self.tree.has_stable_inodes(change.path));
+                && (is_moved || self.tree.has_stable_inodes(change.path));
             if is_copy
                 || current.mode != new.mode
                 || !self.is_as_delivered(change, &current, new)?
             {
                 return Err(SkipReason::Changed);
+            }
+            let is_last_link = new.links > 1 && current.links == 1;
+            let may_be_converted = old.is_none() && self.unrestored_tasks.contains(&change.task);
+            if !is_moved && (is_last_link || may_be_converted) {
+                return Err(SkipReason::MayBeLastCopy);
             }
             // The program's next writes would end up in the trash.
             if current.links == 1 && is_open_for_writing(&mut self.tree, change.path) {
@@ -951,6 +961,9 @@ impl<'a> RunReverter<'a> {
     fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
         self.blocked_paths.insert(change.path);
         let old = change.change.original();
+        if matches!(change.change, RecordedChange::Removed(_)) {
+            self.unrestored_tasks.insert(change.task);
+        }
         if is_ignore_file(change.path) && old.is_some() {
             self.unguarded_directories.extend(change.path.parent());
         }
@@ -982,6 +995,9 @@ impl<'a> RunReverter<'a> {
             }
             SkipReason::Missing => {
                 format!("cannot undo the change to `{path}`, because it or its directory is no longer there{original}")
+            }
+            SkipReason::MayBeLastCopy => {
+                format!("kept `{path}`, which may be all that is left of another file{original}")
             }
             SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
             SkipReason::OpenForWriting => {

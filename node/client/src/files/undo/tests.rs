@@ -225,6 +225,20 @@ fn original_of_a_file_that_was_changed_twice_is_named_or_restored() {
 }
 
 #[test]
+fn new_file_stays_if_it_may_be_all_that_is_left_of_an_original() {
+    let run = TestRun::new().sent("a", "1").sent("log", "2");
+    run.apply(&[
+        &run.result(0).link("b", "a"),
+        &run.result(1).write("log.gz", "zip").remove("log"),
+    ]);
+    fs::remove_file(run.local("a")).unwrap();
+    fs::write(run.local("log"), "newer").unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 3);
+    assert_eq!(run.files(), ["b=1", "log=newer", "log.gz=zip"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);
