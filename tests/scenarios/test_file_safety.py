@@ -93,21 +93,35 @@ class TestUndo:
         machine.write({".swarmignore": "d\n", "d/secret": "private\n"})
         machine.succeed(f"swarm run --once '{change}'; mv .swarmignore old")
 
-        assert_failed(machine.run("swarm undo"), "no longer excludes it")
+        assert_failed(machine.run("swarm undo"), "would not exclude it")
         assert "private\n" not in machine.files().values()
         machine.succeed("mv old .swarmignore; swarm undo")
         assert machine.read("d/secret") == "private\n"
 
-    def test_new_ignore_file_stays_for_newer_files_only(self, machine):
-        machine.write({"d/old": ""})
-        machine.succeed("swarm run --once 'echo d > .swarmignore'")
-        machine.succeed(
-            "until [ d/secret -nt ~/.local/state/swarm/trash/*/undo.log ]; do touch d/secret; done"
-        )
+    @pytest.mark.parametrize("files", [{}, {".swarmignore": "other\n"}])
+    @pytest.mark.parametrize("write", [">", ">>"])
+    def test_pattern_stays_while_it_excludes_a_file(self, machine, files, write):
+        machine.write(files)
+        machine.succeed(f"swarm run --once 'echo d {write} .swarmignore'")
+        machine.write({"d/secret": "private\n"})
 
-        assert_failed(machine.run("swarm undo"), "excludes newer files")
+        assert_failed(machine.run("swarm undo"), "which excludes files")
         machine.succeed("rm d/secret; swarm undo")
-        assert machine.files() == {"d/old": ""}
+        assert machine.files() == files
+
+    def test_file_does_not_move_out_of_a_newer_pattern(self, machine):
+        machine.write({".swarmignore": "/old\n", "a": "", "b": "private\n"})
+        machine.succeed("swarm run mv ::: a b :::+ old new; echo new >> .swarmignore")
+
+        assert_failed(machine.run("swarm undo"), "did not restore `b`")
+        assert sorted(machine.files()) == [".swarmignore", "a", "new"]
+
+    def test_directory_moves_back_with_its_ignore_file(self, machine):
+        files = {**CRATE, "p/.swarmignore": "target\nsecret\n", "p/secret": "private\n"}
+        machine.write(files)
+
+        machine.succeed("swarm run mv {} q ::: p && swarm undo --dry-run && swarm undo")
+        assert machine.files() == files
 
     @pytest.mark.parametrize("mode", ["700", "777"])
     def test_planted_trash_does_no_harm(self, machine, mode):

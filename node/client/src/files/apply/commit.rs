@@ -470,6 +470,7 @@ impl ChangeApplier {
             new,
             old: None,
             content: context.content_hash(staged),
+            is_excluded: self.is_excluded(path, &new),
         };
         self.log(context, path, change)?;
         self.tree.rename(staged, path).map_err(&at)
@@ -491,6 +492,7 @@ impl ChangeApplier {
             new,
             old: Some(original.clone()),
             content: context.content_hash(staged),
+            is_excluded: self.is_excluded(path, &new),
         };
         self.log(context, path, change)?;
         if self.keep_before_replacing(path, &original, file).is_err() {

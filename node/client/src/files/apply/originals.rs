@@ -114,16 +114,20 @@ impl ChangeApplier {
                 }
             }
         };
-        let was_excluded = !is_ignore_file(path)
-            && matches!(
-                self.selector.is_excluded(path, status.is_directory()),
-                Ok(true)
-            );
         Ok(Original {
             status,
             fate,
-            was_excluded,
+            was_excluded: self.is_excluded(path, &status),
         })
+    }
+
+    /// Whether an ignore file keeps a file other than itself on this machine.
+    pub(super) fn is_excluded(&mut self, path: &WorkspacePath, status: &FileStatus) -> bool {
+        !is_ignore_file(path)
+            && matches!(
+                self.selector.is_excluded(path, status.is_directory()),
+                Ok(true)
+            )
     }
 
     /// Takes an original away from `path`. After an error, it is still there.

@@ -76,6 +76,9 @@ pub(in crate::files) enum RecordedChange {
         old: Option<Original>,
         /// The hash of the new file, unless it is a link.
         content: Option<Hash>,
+        /// Whether an ignore file matched the path, or a directory around it.
+        #[serde(default)]
+        is_excluded: bool,
     },
     /// A file, a symbolic link or a whole cache directory was removed.
     Removed(Original),

@@ -4,15 +4,14 @@
 //! reversed. So each step looks at the file, and does what is still missing.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
-use std::os::unix::fs::MetadataExt as _;
 
 use rustix::fs::{Access, OFlags};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
-use walkdir::WalkDir;
+use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
+use walkdir::{DirEntry, WalkDir};
 
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{interruption_point, is_open_for_writing};
@@ -54,6 +53,10 @@ pub(super) struct RunReverter<'a> {
     paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
     /// The tasks that have removed a file which could not go back.
     unrestored_tasks: HashSet<TaskResultId>,
+    /// The last change that has renamed a file or cache to each path.
+    latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
+    /// Knows each ignore file as it was when it was first needed.
+    selector: FileSelector,
     /// The paths at which the run has found nothing.
     created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
@@ -86,10 +89,10 @@ enum SkipReason {
     NotEmpty,
     OpenForWriting,
     /// It is an ignore file that the user has come to rely on.
-    ExcludesNewerFile,
+    ExcludesOtherFile,
     /// The ignore file of a directory around it could not be restored.
     MissingIgnoreFile,
-    /// The pattern that kept the original on this machine is gone.
+    /// The original is or was excluded, and would not be at its former path.
     NoLongerExcluded,
     /// Another message has the reason.
     Consequence,
@@ -132,7 +135,17 @@ impl<'a> RunReverter<'a> {
             .then_some(path),
             _ => None,
         });
+        let arrivals = entries.iter().filter_map(|entry| match &entry.record {
+            UndoRecord::Change { path, change, .. } => matches!(
+                **change,
+                RecordedChange::Placed { .. } | RecordedChange::MovedDirectory { .. }
+            )
+            .then_some((path, &**change)),
+            _ => None,
+        });
         Self {
+            latest_arrivals: arrivals.collect(),
+            selector: FileSelector::without_project(),
             replaced_paths: replaced_paths.collect(),
             created_paths: created_paths.collect(),
             paths_by_inode: paths_by_inode(entries),
@@ -294,6 +307,11 @@ impl<'a> RunReverter<'a> {
         if current.is_none() && self.has_vanished(change)? {
             return Err(SkipReason::Missing);
         }
+        if is_ignore_file(change.path)
+            && current.is_some_and(|it| change.change.may_have_written(&it))
+        {
+            self.check_ignore_file_is_unneeded(change.path)?;
+        }
         match change.change {
             RecordedChange::Placed { new, old, .. } => {
                 self.revert_placement(change, current, new, old.as_ref())
@@ -354,9 +372,6 @@ impl<'a> RunReverter<'a> {
         if self.pinned_inodes.contains(&new.inode) {
             return Err(SkipReason::Consequence);
         }
-        if current.is_some() && old.is_none() && is_ignore_file(change.path) {
-            self.check_ignore_file_is_unneeded(change.path)?;
-        }
         if let Some(current) = current {
             let is_moved = self.moved_inodes.contains(&(change.task, new.inode));
             // An equal file in its place may be the only copy of something else.
@@ -399,30 +414,32 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::Consequence);
         }
-        let delivered_at = as_std_path(ignore_file)
-            .symlink_metadata()
-            .ok()
-            .map(|it| change_time(&it));
-        let mut selector = FileSelector::in_directory(as_std_path(&directory), None);
-        for entry in WalkDir::new(as_std_path(&directory)).into_iter().flatten() {
+        let mut selector = FileSelector::without_project();
+        let entries = WalkDir::new(as_std_path(&directory)).into_iter();
+        for entry in entries.filter_entry(|it| !self.goes_away(it)).flatten() {
             let path = to_workspace_path(entry.path())?;
-            let metadata = entry.metadata().map_err(io::Error::from)?;
-            let is_from_run = self.created_paths.contains(&path)
-                || self.paths_by_inode.contains_key(&metadata.ino());
-            let is_newer = self.created_paths.contains(&directory)
-                || Some(change_time(&metadata)) > delivered_at;
-            if is_from_run || !is_newer || metadata.is_dir() {
-                continue;
-            }
             let is_excluded = |it: WorkspacePath| {
                 let anchors = selector.excluding_directories(&it, it != path);
                 anchors.is_ok_and(|anchors| anchors.contains(&directory))
             };
-            if path.ancestors().any(is_excluded) {
-                return Err(SkipReason::ExcludesNewerFile);
+            if !entry.file_type().is_dir() && path.ancestors().any(is_excluded) {
+                return Err(SkipReason::ExcludesOtherFile);
             }
         }
         Ok(())
+    }
+
+    /// Whether an entry is a file or cache that the run has put there, and has not changed since.
+    fn goes_away(&self, entry: &DirEntry) -> bool {
+        let Ok(path) = to_workspace_path(entry.path()) else {
+            return false;
+        };
+        match self.latest_arrivals.get(&path) {
+            Some(RecordedChange::Placed { new, old: None, .. }) => rustix::fs::lstat(entry.path())
+                .is_ok_and(|it| has_same_stamp(&FileStatus::from_stat(&it), new)),
+            Some(RecordedChange::MovedDirectory { stamps, .. }) => hash_stamps(&path) == *stamps,
+            _ => path.file_name().is_some_and(is_reserved_name),
+        }
     }
 
     fn revert_removal(
@@ -505,6 +522,20 @@ impl<'a> RunReverter<'a> {
             if self.blocked_paths.contains(name) {
                 return Err(SkipReason::MovedAndChanged);
             }
+            let was_public = matches!(
+                self.latest_arrivals.get(name),
+                Some(RecordedChange::Placed {
+                    is_excluded: false,
+                    ..
+                })
+            );
+            if was_public
+                && !is_ignore_file(name)
+                && !old.was_excluded
+                && self.loses_exclusion(name, change.path, false)
+            {
+                return Err(SkipReason::NoLongerExcluded);
+            }
             // In a dry run, the directory may still have the mode that the task gave it.
             if let Some(directory) = name
                 .parent()
@@ -515,6 +546,19 @@ impl<'a> RunReverter<'a> {
             }
         }
         Ok(())
+    }
+
+    fn loses_exclusion(
+        &mut self,
+        from: &WorkspacePath,
+        to: &WorkspacePath,
+        is_directory: bool,
+    ) -> bool {
+        let is_excluded = |selector: &mut FileSelector, path| {
+            matches!(selector.is_excluded(path, is_directory), Ok(true))
+        };
+        is_excluded(&mut self.selector, from)
+            && !is_excluded(&mut FileSelector::without_project(), to)
     }
 
     /// Those of the run's paths at which an inode is now.
@@ -647,7 +691,7 @@ impl<'a> RunReverter<'a> {
             return Err(current.map_or(SkipReason::Missing, |_| SkipReason::Changed));
         }
         // A newer file may be excluded only under the directory's new name.
-        if stamps.is_some() && hash_stamps(path) != stamps {
+        if self.loses_exclusion(path, from, true) && hash_stamps(path) != stamps {
             return Err(SkipReason::NotEmpty);
         }
         self.note(from, UndoAction::Restored);
@@ -1003,12 +1047,12 @@ impl<'a> RunReverter<'a> {
             SkipReason::OpenForWriting => {
                 format!("kept `{path}`, which a program has open for writing{original}")
             }
-            SkipReason::ExcludesNewerFile => format!("kept `{path}`, which excludes newer files"),
+            SkipReason::ExcludesOtherFile => format!("kept `{path}`, which excludes files{original}"),
             SkipReason::MissingIgnoreFile => {
                 format!("cannot restore `{path}` without the ignore file of its directory{original}")
             }
             SkipReason::NoLongerExcluded => {
-                format!("did not restore `{path}`, because `{IGNORE_FILE_NAME}` no longer excludes it{original}")
+                format!("did not restore `{path}`, where `{IGNORE_FILE_NAME}` would not exclude it{original}")
             }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
         });
@@ -1047,6 +1091,18 @@ impl<'a> RunReverter<'a> {
 }
 
 impl RecordedChange {
+    /// Whether undoing it would replace or remove the content of the file that is now at its path.
+    fn may_have_written(&self, current: &FileStatus) -> bool {
+        match self {
+            Self::Placed { old: None, .. } => true,
+            Self::Placed { old: Some(old), .. } | Self::Overwritten { old, .. } => {
+                !current.is_unchanged_since(&old.status)
+            }
+            Self::Appended { old, .. } => current.len != old.len,
+            _ => false,
+        }
+    }
+
     const fn original(&self) -> Option<&Original> {
         match self {
             Self::Placed { old, .. } => old.as_ref(),
@@ -1113,10 +1169,6 @@ fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepRe
         return Err(SkipReason::Changed);
     }
     Ok(file.set_len(len)?)
-}
-
-fn change_time(metadata: &Metadata) -> (i64, i64) {
-    (metadata.ctime(), metadata.ctime_nsec())
 }
 
 fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {
