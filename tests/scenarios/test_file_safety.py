@@ -485,11 +485,10 @@ class TestLaterRuns:
         assert machine.read("../docs/diary") == "private\n"
 
     def test_excluded_directory_gets_a_public_name_only_if_it_is_sent(self, machine):
-        machine.write({".swarmignore": "private*\n", "private/a": "private\n"})
+        machine.write({".swarmignore": "private\n", "private/a": "private\n"})
 
-        machine.succeed("swarm run --once mv private private2")
-        assert_failed(machine.run("swarm run --once mv private2 public"), "as an item")
-        machine.succeed("swarm run mv {} public ::: private2")
+        assert_failed(machine.run("swarm run --once mv private public"), "as an item")
+        machine.succeed("swarm run mv {} public ::: private")
 
     def test_ignore_file_gets_no_other_name_in_two_steps(self, machine):
         machine.write(

@@ -160,7 +160,8 @@ impl IgnoreRules {
             .chain(excludes.map(String::as_str))
             .flat_map(directory_prefixes)
         {
-            builder.add_line(None, &prefix)?;
+            // The slash may have been inside braces or brackets.
+            let _is_no_pattern = builder.add_line(None, &prefix);
         }
         Ok(builder.build()?)
     }

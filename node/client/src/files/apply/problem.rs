@@ -94,6 +94,10 @@ pub(super) enum Refusal {
     #[error("it is a link between a name that stays on this machine and one that is sent")]
     AliasOfSentFile,
     #[error(
+        "it is a link, and a pattern that excludes files below it would not apply to its target"
+    )]
+    LinkInPattern,
+    #[error(
         "it is a link that forms a loop, leads to a directory around it, or has `..` after another name"
     )]
     AmbiguousLink,
@@ -136,6 +140,9 @@ impl ApplyProblem {
                 "if that is intended, pass the original's path to the task as an argument"
             }
             ProblemKind::Refused(Refusal::AliasOfSentFile) => "have the task make a copy",
+            ProblemKind::Refused(Refusal::LinkInPattern) => {
+                "write the pattern for the link's target instead"
+            }
             ProblemKind::Refused(Refusal::AmbiguousLink) => {
                 "give the link a direct target, for example with `ln -sr`"
             }

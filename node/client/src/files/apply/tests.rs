@@ -652,12 +652,13 @@ fn redirecting_a_worktree_to_another_repository_is_reported() {
 #[test]
 fn result_cannot_make_a_later_run_send_a_private_file() {
     let run = TestRun::new()
-        .sent(".swarmignore", "diary*\n/e/anchored")
+        .sent(".swarmignore", "diary*\n/e/anchored\ncache/\n{x/y,z}")
         .placeholder("d/diary", "1");
     let run = run
         .placeholder("d/.env", "2")
         .sent("../named", "3")
-        .sent("public", "9");
+        .sent("public", "9")
+        .placeholder("diary.e/a", "10");
     let run = run
         .placeholder("e/anchored", "5")
         .placeholder(".git/config", "6");
@@ -714,10 +715,10 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
             .remove("d/diary"),
         start().write("a", "").symlink(".env", "a"),
         start().remove("public").symlink(".env", "public"),
-        start()
-            .directory("diary.d")
-            .symlink("diary.d/a", "../public"),
-        start().directory("diary.d").link("diary.d/a", "public"),
+        start().symlink("diary.e/a", "../public"),
+        start().link("diary.e/a", "public"),
+        start().symlink(".env", ".hg/a"),
+        start().symlink("cache", "e"),
         start().symlink(".env", "../named"),
         start().link("id_rsa", ".swarmignore"),
         start().directory(".swarm-trash-0"),
@@ -729,7 +730,8 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
     let links = start()
         .symlink("a", "../named")
         .symlink("b", "/bin/sh")
-        .symlink("c", "missing");
+        .symlink("c", "missing")
+        .symlink("diary.e/new", "../public");
     let mut moved = links.directory("h").remove("g");
     for name in [".swarmignore", "own", ".env"] {
         let source = format!("g/{name}");

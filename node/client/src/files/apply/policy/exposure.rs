@@ -41,13 +41,7 @@ impl ResultPolicy<'_> {
             && self.enclosing_environment(path).is_some()
             && self.enclosing_environment(source).is_none();
         let mut stays_withheld = |it: &WorkspacePath| {
-            let is_renamed_as_named = it != source
-                && self.is_named(it)
-                && self.is_removed(it)
-                && counterpart(it, source, path)
-                    .is_some_and(|new| self.is_withheld(&new, true, None));
-            !self.is_redirected
-                && (is_renamed_as_named || self.moves_with_its_directory(it, source, path))
+            !self.is_redirected && self.moves_with_its_directory(it, source, path)
         };
         match !is_private && !enters_environment && withheld.iter().all(&mut stays_withheld) {
             true => Ok(()),
@@ -82,24 +76,19 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
-        let is_directory = self.is_local_directory(path);
-        // `git clone` links objects, and a task may link results into a directory that it was given.
-        let is_in_withheld_directory = self
-            .withheld_ancestors(path)
-            .iter()
-            .any(|it| !self.is_named(it) && !it.file_name().is_some_and(is_version_control_name));
-        let replaces_outside_file = self.is_private_by_location(path)
-            && self
-                .local_status(path)
-                .is_some_and(|it| it.kind != LocalFileKind::Symlink);
+        // New links are allowed there, because build directories are full of links to sources.
+        let is_in_private_place = self.is_private_by_location(path) || self.is_never_sent(path);
+        let replaces_file = self
+            .local_status(path)
+            .is_some_and(|it| it.kind != LocalFileKind::Symlink);
+        let may_be_directory = !self.is_sent(target);
         let is_private = self.is_within_credential(path)
-            || self.is_withheld(path, is_directory, None)
-            || is_in_withheld_directory
-            || replaces_outside_file;
+            || self.is_withheld(path, may_be_directory, None)
+            || (is_in_private_place && replaces_file && !self.is_sent(path));
         let is_exposed = is_private
             && !self.is_named(path)
             && !self.is_private_by_location(target)
-            && self.withheld_ancestors(target).is_empty();
+            && !self.is_never_sent(target);
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
             false => Ok(()),
@@ -114,10 +103,9 @@ impl ResultPolicy<'_> {
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
         let is_in_pattern = self.selector().map(|it| it.is_directory_in_pattern(path));
-        let is_exposed =
-            !matches!(is_in_pattern, Some(Ok(false))) && self.withheld_ancestors(target).is_empty();
+        let is_exposed = !matches!(is_in_pattern, Some(Ok(false))) && !self.is_never_sent(target);
         match is_exposed {
-            true => Err(Refusal::AliasOfSentFile),
+            true => Err(Refusal::LinkInPattern),
             false => Ok(()),
         }
     }
@@ -147,14 +135,7 @@ impl ResultPolicy<'_> {
     ) -> Result<(), Refusal> {
         let has_rules = is_ignore_file(target) || self.is_behind_ignore_file(target);
         let is_intended = self.is_named(target) || self.is_granted(target);
-        // Another link to it may still be an ignore file.
-        let loses_last_name = || {
-            self.is_renamed(target)
-                && !as_std_path(target)
-                    .metadata()
-                    .is_ok_and(|it| it.nlink() > 1)
-        };
-        match has_rules && !(is_ignore_file(path) || is_intended || loses_last_name()) {
+        match has_rules && !(is_ignore_file(path) || is_intended || self.is_renamed(target)) {
             true => Err(Refusal::IgnoreFile),
             false => Ok(()),
         }
@@ -245,6 +226,13 @@ impl ResultPolicy<'_> {
 
     pub(super) fn is_in_project(&mut self, path: &WorkspacePath) -> bool {
         self.selector().is_some_and(|it| it.is_in_project(path))
+    }
+
+    /// Whether a path is withheld even from a task that needs it, unlike the files of a repository.
+    fn is_never_sent(&mut self, path: &WorkspacePath) -> bool {
+        self.withheld_ancestors(path)
+            .iter()
+            .any(|it| !it.file_name().is_some_and(is_version_control_name))
     }
 
     /// Outside the project, every file is private unless it is named.
@@ -353,9 +341,11 @@ impl ResultPolicy<'_> {
         })
     }
 
-    /// Whether a file is removed, and has at most one new name.
+    /// Whether a file is removed, and then has at most one name.
     pub(super) fn is_renamed(&self, path: &WorkspacePath) -> bool {
-        self.is_removed(path) && self.new_name_counts.get(path).is_none_or(|it| *it == 1)
+        self.is_removed(path)
+            && self.new_name_counts.get(path).is_none_or(|it| *it == 1)
+            && !as_std_path(path).metadata().is_ok_and(|it| it.nlink() > 1)
     }
 
     fn is_within_credential(&mut self, path: &WorkspacePath) -> bool {

@@ -133,8 +133,9 @@ impl ResultPolicy<'_> {
         });
         originals.any(|(original, _)| {
             // At a new path, it can complete a link that led nowhere when that was checked.
-            let stays_in_project = destination.is_none_or(|it| self.is_in_project(it));
-            let is_in_reach = (self.is_in_project(original) && stays_in_project)
+            let opens_directory =
+                destination.is_some_and(|it| !self.is_in_project(it) && as_std_path(it).is_dir());
+            let is_in_reach = (self.is_in_project(original) && !opens_directory)
                 || original.ancestors().any(|it| self.is_named(&it));
             let is_visible = original == path
                 || (is_in_reach
