@@ -74,7 +74,10 @@ fn log_has_each_kind_of_access_under_its_real_path() {
         ("a.txt", AccessKinds::INSPECTED),
         ("sub/missing/x", AccessKinds::LOOKED_UP),
         ("log", created_by_append),
-        ("locked", created_by_append | AccessKinds::LOCKED),
+        (
+            "locked",
+            created_by_append | AccessKinds::LOCKED | AccessKinds::MUTEX,
+        ),
         ("new", AccessKinds::WRITTEN),
     ] {
         assert_eq!(log.kinds(&path(name)), kinds, "{name}");

@@ -385,12 +385,29 @@ class TestSharedFiles:
             "exec 9<> n; flock 9; read -u 9 n; echo $((n + 1)) > n",
             "exec 9> /tmp/lock; flock 9; [ -e done ] || touch done first.$1",
             "mv work claimed.$1",
+            "exec 9> lock; python3 -c 'import fcntl; fcntl.lockf(9, fcntl.LOCK_EX)'; cat n; echo 1 > n",
         ],
     )
     def test_tasks_that_coordinate_through_files_conflict(self, machine, body):
         machine.write({"work": "item\n", "step.sh": script(body)})
 
         assert_failed(machine.run("swarm run ./step.sh ::: a b"), "conflict", "`-j1`")
+
+    def test_readers_of_a_database_do_not_conflict(self, machine):
+        query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
+        body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"
+        machine.write({"query.py": query, "read.sh": script(body)})
+        machine.succeed(
+            "python3 query.py db 'pragma journal_mode=wal; create table t(a)'"
+        )
+
+        machine.succeed("swarm run ./read.sh ::: a b")
+
+    def test_lock_of_a_single_task_causes_no_conflict(self, machine):
+        body = "exec 9> $1.lock; flock 9; ls -l; gzip $1"
+        machine.write({"a": "1\n", "b": "2\n", "pack.sh": script(body)})
+
+        machine.succeed("swarm run ./pack.sh ::: a b")
 
     def test_blind_appends_under_a_lock_file_are_merged(self, machine):
         body = 'mkdir -p out; flock lock sh -c "cat $1 >> out/log"; rm $1'

@@ -123,9 +123,8 @@ impl SyscallObserver {
                 self.on_path(call, SECOND_AT, false, at_destination)
             }
             TracedCall::List => self.on_descriptor(call, AccessKinds::LISTED),
-            TracedCall::Lock | TracedCall::FileControl => {
-                self.on_descriptor(call, AccessKinds::LOCKED)
-            }
+            TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),
+            TracedCall::FileControl => self.on_lock(call, call.is_write_lock_from_start()?),
             TracedCall::Connect => self.on_connect(call),
             TracedCall::Ptrace => {
                 self.recorder.record_ptrace();
@@ -180,6 +179,12 @@ impl SyscallObserver {
             self.record(call, text, true, operation)?;
         }
         Ok(())
+    }
+
+    fn on_lock(&self, call: &StoppedCall, is_mutex: bool) -> io::Result<()> {
+        let mut kinds = AccessKinds::LOCKED;
+        kinds.set(AccessKinds::MUTEX, is_mutex);
+        self.on_descriptor(call, kinds)
     }
 
     fn on_descriptor(&self, call: &StoppedCall, kinds: AccessKinds) -> io::Result<()> {
@@ -312,6 +317,16 @@ impl StoppedCall {
                 self.integer(flags) & libc::AT_SYMLINK_NOFOLLOW == 0
             }
         }
+    }
+
+    /// Examines the `struct flock` of an `fcntl`. For a 32-bit program, in which the position of
+    /// `l_start` varies, any write lock counts.
+    fn is_write_lock_from_start(&self) -> io::Result<bool> {
+        let mut lock = [0; 16];
+        self.read_memory(self.arguments[2], &mut lock)?;
+        let lock_type = i16::from_ne_bytes([lock[0], lock[1]]);
+        let is_from_start = self.width == SyscallWidth::Compat32 || lock[8..] == [0; 8];
+        Ok(c_int::from(lock_type) == libc::F_WRLCK && is_from_start)
     }
 
     /// The path of a descriptor in the sandbox, or of the working directory for `AT_FDCWD`.

@@ -225,7 +225,10 @@ impl AccessRecorder {
             known.kinds |= match known.replaces {
                 true => {
                     access.kinds
-                        & (AccessKinds::LISTED | AccessKinds::WRITTEN | AccessKinds::LOCKED)
+                        & (AccessKinds::LISTED
+                            | AccessKinds::WRITTEN
+                            | AccessKinds::LOCKED
+                            | AccessKinds::MUTEX)
                 }
                 false => access.kinds,
             };

@@ -62,7 +62,7 @@ impl WorkspaceTree {
         let is_changed =
             |path: &WorkspacePath| changes.binary_search_by(|it| it.path.cmp(path)).is_ok();
         let recorder = self.recorder.as_ref()?;
-        let has_lock = recorder.has_access(|path, kinds| definition.manifest.is_lock(path, kinds));
+        let has_lock = recorder.has_access(|path, kinds| definition.manifest.is_mutex(path, kinds));
         let decisive = AccessKinds::decisive(has_lock, changes);
         let mut log = recorder.log(|path, kinds| {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);

@@ -74,6 +74,8 @@ bitflags::bitflags! {
         const EXCLUSIVE = 1 << 10;
         /// It got to the path by way of a symbolic link in the working directory.
         const VIA_PROJECT_LINK = 1 << 11;
+        /// It took an exclusive lock on the whole file, unlike a reader or a database.
+        const MUTEX = 1 << 12;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()
@@ -114,9 +116,9 @@ impl AccessLog {
 }
 
 impl WorkspaceManifest {
-    /// Whether an access locks a file outside the well-known caches.
-    pub fn is_lock(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
-        kinds.contains(AccessKinds::LOCKED) && !self.is_rebuilt(path)
+    /// Whether an access is meant to keep other tasks out, other than from a well-known cache.
+    pub fn is_mutex(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+        kinds.contains(AccessKinds::MUTEX) && !self.is_rebuilt(path)
     }
 
     /// Whether an access makes the result depend on something that the workspace does not describe,

@@ -20,7 +20,8 @@ impl ChangeApplier {
             .accesses
             .iter()
             .filter(|_| result.subdirectory.is_none());
-        let decisive = AccessKinds::decisive(self.has_lock(result), &result.report.changes);
+        let decisive =
+            AccessKinds::decisive(!self.mutexes(result).is_empty(), &result.report.changes);
         log.flat_map(|it| &it.paths)
             .filter(|(_, kinds)| kinds.intersects(decisive))
             .filter_map(|(path, kinds)| Some((self.layout.locate(path).ok()?, *kinds)))
@@ -29,7 +30,11 @@ impl ChangeApplier {
 
     /// The first of those paths that another task has changed.
     pub(super) fn find_stale_read(&self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
-        let has_lock = self.has_lock(result);
+        let has_lock = self
+            .mutexes(result)
+            .iter()
+            .any(|it| !self.is_own_new_file(result, it));
+        let decisive = AccessKinds::decisive(has_lock, &result.report.changes);
         let is_stale = |(path, kinds): &(WorkspacePath, AccessKinds)| {
             let claim = self.journal.claims().get(path);
             let claim = claim.filter(|it| it.task_index != result.task_index || it.is_shared);
@@ -40,6 +45,13 @@ impl ChangeApplier {
                 ) => false,
                 // Every task creates the lock file, and may remove it.
                 Some(_) if kinds.contains(AccessKinds::LOCKED) => false,
+                // `cp` inspects its destination. If the copies differ, that is a conflict anyway.
+                Some(ClaimedEffect::Wrote(_))
+                    if kinds.contains(AccessKinds::WRITTEN)
+                        && !kinds.contains(AccessKinds::READ) =>
+                {
+                    false
+                }
                 Some(ClaimedEffect::Removed) => true,
                 Some(ClaimedEffect::Wrote(version)) => {
                     has_lock || matches!(version, FileVersion::Symlink(_))
@@ -49,12 +61,31 @@ impl ChangeApplier {
         };
         self.decisive_paths(result)
             .into_iter()
+            .filter(|(_, kinds)| kinds.intersects(decisive))
             .find(is_stale)
             .map(|(path, _)| path)
     }
 
-    fn has_lock(&self, result: &TaskChanges<'_>) -> bool {
-        let mut paths = result.report.accesses.iter().flat_map(|it| &it.paths);
-        paths.any(|(path, kinds)| self.manifest.is_lock(path, *kinds))
+    /// The files on which a task has taken an exclusive lock.
+    fn mutexes<'a>(&self, result: &'a TaskChanges<'_>) -> Vec<&'a WorkspacePath> {
+        let paths = result.report.accesses.iter().flat_map(|it| &it.paths);
+        paths
+            .filter(|(path, kinds)| self.manifest.is_mutex(path, **kinds))
+            .map(|(path, _)| path)
+            .collect()
+    }
+
+    /// Whether a task has created a file, and no earlier one has.
+    fn is_own_new_file(&self, result: &TaskChanges<'_>, path: &WorkspacePath) -> bool {
+        let is_claimed = self
+            .layout
+            .locate(path)
+            .is_ok_and(|it| self.journal.claims().contains_key(&it));
+        let is_changed = result
+            .report
+            .changes
+            .binary_search_by(|it| it.path.cmp(path))
+            .is_ok();
+        is_changed && !is_claimed && self.manifest.entry(result.task, path).is_none()
     }
 }

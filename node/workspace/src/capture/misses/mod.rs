@@ -486,10 +486,11 @@ fn contended_locks(
     manifest: &WorkspaceManifest,
     log: &AccessLog,
 ) -> impl Iterator<Item = MissedPath> {
-    let contended = log
-        .paths
-        .iter()
-        .filter(|(path, kinds)| manifest.is_lock(path, **kinds) && is_locked_exclusively(path));
+    let contended = log.paths.iter().filter(|(path, kinds)| {
+        kinds.contains(AccessKinds::LOCKED)
+            && !manifest.is_rebuilt(path)
+            && is_locked_exclusively(path)
+    });
     contended.map(|(path, _)| MissedPath {
         path: path.clone(),
         location: path.clone(),

@@ -366,7 +366,7 @@ impl TaskPlanner<'_> {
             .unwrap_or_default();
         let has_content = change.change.content_len() > 0;
         let is_shared =
-            change.baseline.is_some() || (kinds.contains(AccessKinds::LOCKED) && has_content);
+            change.baseline.is_some() || (kinds.contains(AccessKinds::MUTEX) && has_content);
         self.is_in_place() && is_shared && kinds.contains(AccessKinds::READ)
     }
 
