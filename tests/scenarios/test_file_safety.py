@@ -201,8 +201,10 @@ class TestDroppedHalves:
         assert_failed(machine.run("swarm run ./put ::: a.txt"), "moved `a.txt` to")
         assert machine.files() == files
 
-    @pytest.mark.parametrize("directory", ["~/.local/share/logs", "/tmp/logs"])
-    @pytest.mark.parametrize("log", ["", "echo $1 >> done"])
+    @pytest.mark.parametrize(
+        ("directory", "log"),
+        [("~/.local/share/logs", "echo $1 >> done"), ("/tmp/logs", "")],
+    )
     def test_conversion_into_scratch_space_is_refused(self, machine, directory, log):
         script = f'd={directory}; mkdir -p $d; gzip -c "$1" > "$d/$1.gz"; rm "$1"'
         files = {"a.log": "the only copy\n", "archive": f"#!/bin/sh\n{script}\n{log}"}
@@ -223,6 +225,12 @@ class TestDroppedHalves:
             f"swarm run ./put {{}} {directory} ::: a; cat {directory}/a"
         )
         assert (run.stdout, run.stderr) == ("a\n", "")
+
+    @pytest.mark.parametrize("put", ["mv $(mktemp -d)", "mv $(mktemp)", "ln -s ~"])
+    def test_renamed_files_and_links_get_the_warning(self, machine, put):
+        machine.write({"put": f"#!/bin/sh\n{put} /tmp/result-$1\n"})
+
+        assert "`/tmp/result-a`" in machine.succeed("swarm run ./put ::: a").stderr
 
     def test_temporary_files_and_caches_get_no_warning(self, machine):
         script = "mkdir -p ~/.cache; date | tee $(mktemp) $(mktemp -d)/a ~/.cache/a /tmp/a; rm /tmp/a"

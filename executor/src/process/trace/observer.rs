@@ -111,7 +111,8 @@ impl SyscallObserver {
             }
             TracedCall::Rename(source, path) => {
                 self.on_path(call, source, false, TakeAway(AccessKinds::MOVED))?;
-                self.on_path(call, path, false, Overwrite)
+                self.on_path(call, path, false, Overwrite)?;
+                self.on_path(call, path, false, Use(AccessKinds::RENAMED_TO))
             }
             TracedCall::RenameWithFlags => {
                 let at_destination = match call.integer(4).cast_unsigned() {
@@ -120,7 +121,8 @@ impl SyscallObserver {
                     _ => Overwrite,
                 };
                 self.on_path(call, AT, false, TakeAway(AccessKinds::MOVED))?;
-                self.on_path(call, SECOND_AT, false, at_destination)
+                self.on_path(call, SECOND_AT, false, at_destination)?;
+                self.on_path(call, SECOND_AT, false, Use(AccessKinds::RENAMED_TO))
             }
             TracedCall::List => self.on_descriptor(call, AccessKinds::LISTED),
             TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),

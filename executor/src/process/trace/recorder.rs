@@ -228,7 +228,8 @@ impl AccessRecorder {
                         & (AccessKinds::LISTED
                             | AccessKinds::WRITTEN
                             | AccessKinds::LOCKED
-                            | AccessKinds::MUTEX)
+                            | AccessKinds::MUTEX
+                            | AccessKinds::RENAMED_TO)
                 }
                 false => access.kinds,
             };

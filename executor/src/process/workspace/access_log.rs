@@ -179,13 +179,21 @@ impl WorkspaceTree {
                     .any(|it| manifest.is_cache(&it) || manifest.without.contains(&it))
         };
         let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
-        paths.find(|path| {
-            let status = self.root.status(path).ok().flatten();
-            let is_lock_file = self.kinds(path).contains(AccessKinds::LOCKED)
-                || path.as_bytes().ends_with(b"lock");
-            status.is_some_and(|it| it.file_type.is_file() && !(is_lock_file && it.len == 0))
-                && !self.is_from_mktemp(path)
-        })
+        paths.find(|path| self.may_be_result(path) && !self.is_from_mktemp(path))
+    }
+
+    fn may_be_result(&mut self, path: &WorkspacePath) -> bool {
+        let Ok(Some(status)) = self.root.status(path) else {
+            return false;
+        };
+        let kinds = self.kinds(path);
+        if status.file_type.is_dir() {
+            // The log has the files of any other directory.
+            return kinds.contains(AccessKinds::RENAMED_TO);
+        }
+        let is_lock_file = status.len == 0
+            && (kinds.contains(AccessKinds::LOCKED) || path.as_bytes().ends_with(b"lock"));
+        status.file_type.is_symlink() || (status.file_type.is_file() && !is_lock_file)
     }
 
     /// Whether a path is or lies in an entry of `/tmp` that was created as `mkstemp` and `mkdtemp` do.
@@ -193,7 +201,9 @@ impl WorkspaceTree {
         let is_top = |it: &WorkspacePath| it.parent().is_some_and(|it| it.is_temporary_directory());
         path.ancestors().find(is_top).is_some_and(|top| {
             let status = self.root.status(&top).ok().flatten();
-            self.kinds(&top).contains(AccessKinds::EXCLUSIVE)
+            let kinds = self.kinds(&top);
+            kinds.contains(AccessKinds::EXCLUSIVE)
+                && !kinds.contains(AccessKinds::RENAMED_TO)
                 && status.is_some_and(|it| it.mode & 0o077 == 0)
         })
     }

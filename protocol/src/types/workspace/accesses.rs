@@ -76,6 +76,8 @@ bitflags::bitflags! {
         const VIA_PROJECT_LINK = 1 << 11;
         /// It took an exclusive lock on the whole file, unlike a reader or a database.
         const MUTEX = 1 << 12;
+        /// It tried to rename something to the path.
+        const RENAMED_TO = 1 << 13;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()

@@ -53,7 +53,17 @@ impl WorkspaceScanner<'_> {
         displaced: &HashMap<u64, Vec<DisplacedFile>>,
         scratch_files: &[(WorkspacePath, EntryStatus)],
     ) {
-        let may_lose_result = self.tree.find_discarded_file().is_some();
+        // What is left in `/tmp` is more often an intermediate file, and a file with an unrelated
+        // name is a program's state. Both get only a warning.
+        let is_temporary =
+            |path: &WorkspacePath| path.ancestors().any(|it| it.is_temporary_directory());
+        let may_lose_result = self.tree.find_discarded_file().is_some_and(|it| {
+            !is_temporary(&it)
+                && displaced
+                    .values()
+                    .flatten()
+                    .any(|file| is_named_after(&it, &file.path))
+        });
         let has_content = |change: &FileChange| {
             let may_be_log = self
                 .tree
@@ -188,4 +198,14 @@ impl WorkspaceScanner<'_> {
         }
         Ok(false)
     }
+}
+
+/// Whether a component of `path` has the name of `source`, apart from extensions.
+fn is_named_after(path: &WorkspacePath, source: &WorkspacePath) -> bool {
+    fn stem(name: &[u8]) -> Option<&[u8]> {
+        name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
+    }
+
+    let wanted = source.file_name().and_then(stem);
+    path.components().any(|it| stem(it) == wanted)
 }

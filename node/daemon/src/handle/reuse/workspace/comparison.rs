@@ -314,7 +314,8 @@ fn may_replace(new: Option<&WorkspaceEntry>, left: &WorkspaceEntry, kinds: Acces
         // Writing into a file keeps its mode.
         (EntryKind::File { .. }, _) if new.mode != left.mode => false,
         (EntryKind::File { .. }, EntryKind::File { .. })
-            if kinds - AccessKinds::VIA_PROJECT_LINK == AccessKinds::WRITTEN =>
+            if kinds - AccessKinds::VIA_PROJECT_LINK - AccessKinds::RENAMED_TO
+                == AccessKinds::WRITTEN =>
         {
             new.mode & OWNER_WRITE != 0 || new.kind == left.kind
         }
