@@ -307,6 +307,23 @@ fn file_that_gets_the_inode_number_of_a_deleted_one_is_new() {
 }
 
 #[test]
+fn log_has_only_the_processes_that_are_not_the_tasks_own() {
+    let Some(mut slot) = TestSlot::new() else {
+        return;
+    };
+    let ran = slot.run("true & wait; kill -0 $! $$ 1 99999999; cat /proc/$!/stat /proc/$$/stat");
+    let paths = ran
+        .report
+        .accesses
+        .unwrap()
+        .paths
+        .into_keys()
+        .map(|it| it.to_string());
+    let processes = Vec::from_iter(paths.filter(|it| it.starts_with("/proc")));
+    assert_eq!(processes, ["/proc/99999999"]);
+}
+
+#[test]
 fn later_task_finds_no_placeholder_in_a_cache_and_no_shared_memory() {
     let Some(mut slot) = TestSlot::new() else {
         return;

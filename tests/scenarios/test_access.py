@@ -314,6 +314,21 @@ class TestStateOfTheMachine:
 
         machine.succeed("flock other.lock swarm run --once ./once.sh && [ -e ran ]")
 
+    @pytest.mark.parametrize("test", ["kill -0 $pid", "[ -d /proc/$pid ]"])
+    def test_running_process_is_not_taken_for_dead(self, machine, test):
+        # One of two distant ids is outside the few that the sandbox has used.
+        body = f"for pid in $(cat pids); do {test} && exit; done; rm data"
+        machine.write({"data": "rows\n", "clean.sh": script(body)})
+        start = "sleep 600 >&- 2>&- & echo $! >> pids"
+        line = f"{start}; for _ in {{1..50}}; do (:); done; {start}; trap 'kill $(cat pids); wait' EXIT"
+
+        run = machine.run(f"{line}; swarm run --once ./clean.sh")
+        assert_failed(run, "which runs on this machine", "--without /proc/")
+        assert machine.read("data") == "rows\n"
+        machine.succeed(
+            "echo 99999999 > pids; swarm run --once ./clean.sh && ! [ -e data ]"
+        )
+
     def test_lock_counts_although_its_file_was_truncated(self, machine):
         machine.write({"once.sh": script("exec 9> job.lock; flock -n 9 && touch ran")})
 

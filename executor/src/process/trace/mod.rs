@@ -7,7 +7,7 @@
 //! Invariant: the tracer changes no argument and no result, and passes every signal on.
 //!
 //! `tracer` follows the processes, `syscalls` lists the calls, `observer` interprets them, `lookup`
-//! resolves their paths, and `recorder` keeps the log.
+//! resolves their paths, `process_ids` knows the sandbox's own ids, and `recorder` keeps the log.
 //!
 //! Source: decision 0191.
 
@@ -15,6 +15,8 @@
 mod lookup;
 #[cfg(target_os = "linux")]
 mod observer;
+#[cfg(target_os = "linux")]
+mod process_ids;
 #[cfg_attr(
     not(target_os = "linux"),
     expect(dead_code, reason = "there are no processes to trace")

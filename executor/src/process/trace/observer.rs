@@ -10,6 +10,7 @@ use libc::c_int;
 use swarm_protocol::workspace::{AccessKinds, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
 
 use super::lookup::{LookupState, PathLookup, SandboxRoot};
+use super::process_ids::SandboxProcessIds;
 use super::recorder::{AccessRecorder, PathAccess, PathOwner};
 use super::syscalls::{AT, LastSymlink, PLAIN, PathArgument, SECOND_AT, SyscallWidth, TracedCall};
 
@@ -36,6 +37,7 @@ pub(super) struct SyscallObserver {
     root: Option<SandboxRoot>,
     /// For paths whose resolution cannot change, where they lead if nothing is there.
     software_paths: HashMap<(Vec<u8>, bool), Option<WorkspacePath>>,
+    pub(super) process_ids: SandboxProcessIds,
 }
 
 /// What a call does, depending on what it finds.
@@ -58,6 +60,7 @@ impl SyscallObserver {
             recorder,
             root: None,
             software_paths: HashMap::new(),
+            process_ids: SandboxProcessIds::default(),
         }
     }
 
@@ -79,6 +82,7 @@ impl SyscallObserver {
     fn interpret(&mut self, call: &StoppedCall) -> io::Result<()> {
         use PathOperation::{Create, Execute, Overwrite, TakeAway, Use};
 
+        self.process_ids.note_thread(call.thread);
         let mut traced_calls = call.width.traced_calls();
         // A task's own seccomp filter may stop other calls.
         let Some((_, traced)) = traced_calls.find(|(number, _)| *number == call.number) else {
@@ -128,6 +132,10 @@ impl SyscallObserver {
             TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),
             TracedCall::FileControl => self.on_lock(call, call.is_write_lock_from_start()?),
             TracedCall::Connect => self.on_connect(call),
+            TracedCall::ProbeProcess => {
+                self.on_process(call, call.integer(0));
+                Ok(())
+            }
             TracedCall::Ptrace => {
                 self.recorder.record_ptrace();
                 Ok(())
@@ -172,6 +180,9 @@ impl SyscallObserver {
         }
         let directory = argument.directory.map(|it| call.integer(it));
         let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
+        if let Some(pid) = process_of(&text) {
+            self.on_process(call, pid);
+        }
         let lookup = self.record(call, text, follows_last, operation)?;
         // The kernel opens the interpreter of a script by itself.
         if matches!(operation, PathOperation::Execute)
@@ -181,6 +192,12 @@ impl SyscallObserver {
             self.record(call, text, true, operation)?;
         }
         Ok(())
+    }
+
+    fn on_process(&self, call: &StoppedCall, pid: i32) {
+        if self.process_ids.is_foreign(call.thread, pid) {
+            self.recorder.record_foreign_process(pid);
+        }
     }
 
     fn on_lock(&self, call: &StoppedCall, is_mutex: bool) -> io::Result<()> {
@@ -405,6 +422,15 @@ fn own_link(text: &[u8]) -> Option<(c_int, &[u8])> {
         .splitn(2, |byte| *byte == b'/');
     let descriptor = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
     Some((descriptor, parts.next().unwrap_or_default()))
+}
+
+/// The id in a path such as `/proc/42/status`.
+fn process_of(text: &[u8]) -> Option<i32> {
+    let name = text
+        .strip_prefix(b"/proc/")?
+        .split(|byte| *byte == b'/')
+        .next()?;
+    str::from_utf8(name).ok()?.parse().ok()
 }
 
 /// The port of a socket address after its family, if the address is this machine's.

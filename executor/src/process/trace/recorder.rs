@@ -264,6 +264,15 @@ impl AccessRecorder {
         }
     }
 
+    /// Records a test for a process from outside the sandbox as a lookup of `/proc/PID`.
+    pub(super) fn record_foreign_process(&self, pid: i32) {
+        if self.is_forbidden.is_none()
+            && let Ok(path) = WorkspacePath::new(format!("/proc/{pid}"))
+        {
+            self.record(path, PathAccess::of(AccessKinds::LOOKED_UP));
+        }
+    }
+
     pub(super) fn record_ptrace(&self) {
         self.state.lock().has_called_ptrace = true;
     }

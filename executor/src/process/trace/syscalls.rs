@@ -4,8 +4,8 @@ use swarm_protocol::workspace::AccessKinds;
 
 use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::TracedCall::{
-    Connect, Create, Execute, FileControl, Link, List, Lock, Open, OpenHow, Ptrace, Remove, Rename,
-    RenameWithFlags, StatAt, Truncate, Use,
+    Connect, Create, Execute, FileControl, Link, List, Lock, Open, OpenHow, ProbeProcess, Ptrace,
+    Remove, Rename, RenameWithFlags, StatAt, Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
@@ -34,6 +34,8 @@ pub(in crate::process) enum TracedCall {
     /// `fcntl`, which is traced only for the [`LOCK_COMMANDS`].
     FileControl,
     Connect,
+    /// `kill`, which is traced only with signal 0 for a single process.
+    ProbeProcess,
     Ptrace,
 }
 
@@ -147,6 +149,7 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([72, 55, 25, 55], FileControl),                    // fcntl
     ([NONE, 221, NONE, 221], FileControl),              // fcntl64
     ([42, 362, 203, 283], Connect),                     // connect
+    ([62, 37, 129, 37], ProbeProcess),                  // kill
     ([101, 26, 117, 26], Ptrace),                       // ptrace
 ];
 

@@ -105,6 +105,10 @@ fn follow(recorder: &Arc<AccessRecorder>, is_terminated: &AtomicBool) {
                 }
                 request(PTRACE_CONT, thread, 0)
             }
+            libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE => {
+                observer.process_ids.count_fork();
+                request(PTRACE_CONT, thread, 0)
+            }
             // The process stays stopped until it receives SIGCONT, as it would without a tracer.
             PTRACE_EVENT_STOP if signal != libc::SIGTRAP => request(PTRACE_LISTEN, thread, 0),
             _ => request(PTRACE_CONT, thread, 0),

@@ -16,6 +16,7 @@ mod planning;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::SystemTime;
 
 use rustix::fs::Access;
@@ -100,6 +101,8 @@ pub enum MissHandling {
     SpecialFile,
     /// The task has locked its copy, while a process on this machine holds the lock of the original.
     Locked,
+    /// It is `/proc/PID`: the task has taken a process on this machine for dead.
+    RunningProcess,
     /// It is unreadable, has too many entries, lies in a system directory, or is gone.
     Unavailable,
 }
@@ -127,6 +130,19 @@ pub struct MissChecker {
     named_directories: BTreeSet<WorkspacePath>,
     /// The directories of `PATH`, for whose programs the job's environment is responsible.
     search_path: BTreeSet<WorkspacePath>,
+}
+
+impl MissedPath {
+    fn unsendable(path: &WorkspacePath, handling: MissHandling) -> Self {
+        Self {
+            path: path.clone(),
+            location: path.clone(),
+            need: Addition::Metadata,
+            len: 0,
+            is_entry: false,
+            handling,
+        }
+    }
 }
 
 impl MissChecker {
@@ -300,6 +316,11 @@ impl MissChecker {
         let Ok(metadata) = fs::symlink_metadata(local_path(path)) else {
             return;
         };
+        if local_path(path).parent() == Some(Path::new("/proc")) {
+            return misses
+                .missed
+                .push(MissedPath::unsendable(path, MissHandling::RunningProcess));
+        }
         let Some(resolved) = file_system.follow(path) else {
             return;
         };
@@ -311,15 +332,10 @@ impl MissChecker {
         }
         let is_linked_system_file =
             kinds.contains(AccessKinds::VIA_PROJECT_LINK) && path.mount_point().is_none();
-        if is_linked_system_file && let Some(file) = &resolved.file {
-            return misses.missed.push(MissedPath {
-                path: path.clone(),
-                location: path.clone(),
-                need: Addition::Content,
-                len: file.len(),
-                is_entry: false,
-                handling: MissHandling::Unavailable,
-            });
+        if is_linked_system_file && resolved.file.is_some() {
+            return misses
+                .missed
+                .push(MissedPath::unsendable(path, MissHandling::Unavailable));
         }
         let is_credential = resolved
             .route()
@@ -491,14 +507,7 @@ fn contended_locks(
             && !manifest.is_rebuilt(path)
             && is_locked_exclusively(path)
     });
-    contended.map(|(path, _)| MissedPath {
-        path: path.clone(),
-        location: path.clone(),
-        need: Addition::Metadata,
-        len: 0,
-        is_entry: false,
-        handling: MissHandling::Locked,
-    })
+    contended.map(|(path, _)| MissedPath::unsendable(path, MissHandling::Locked))
 }
 
 fn unsent_entries<'a>(
