@@ -116,6 +116,21 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "did not restore `b`")
         assert sorted(machine.files()) == [".swarmignore", "a", "new"]
 
+    @pytest.mark.parametrize(
+        ("move", "edit"),
+        [("mv b c; mv a b", "echo 3 > c"), ("mv d e", "touch e/secret")],
+    )
+    def test_partial_undo_leaves_no_file_with_two_names(self, machine, move, edit):
+        machine.write({"a": "1\n", "b": "2\n", "d/.swarmignore": "secret\n"})
+        machine.succeed(f"swarm run --once '{move}'; {edit}")
+
+        assert_failed(machine.run("swarm undo"))
+        assert machine.succeed("find . -type f -links +1").stdout == ""
+        assert (machine.read("a"), machine.read("d/.swarmignore")) == (
+            "1\n",
+            "secret\n",
+        )
+
     def test_directory_moves_back_with_its_ignore_file(self, machine):
         files = {**CRATE, "p/.swarmignore": "target\nsecret\n", "p/secret": "private\n"}
         machine.write(files)

@@ -57,6 +57,8 @@ pub(super) struct RunReverter<'a> {
     latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// Knows each ignore file as it was when it was first needed.
     selector: FileSelector,
+    /// The moved files that are back at their former paths.
+    returned_inodes: HashSet<u64>,
     /// The paths at which the run has found nothing.
     created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
@@ -150,6 +152,7 @@ impl<'a> RunReverter<'a> {
             created_paths: created_paths.collect(),
             paths_by_inode: paths_by_inode(entries),
             moved_inodes: HashSet::new(),
+            returned_inodes: HashSet::new(),
             unrestored_tasks: HashSet::new(),
             log,
             entries,
@@ -174,6 +177,7 @@ impl<'a> RunReverter<'a> {
         for change in &changes {
             by_task.entry(change.task).or_default().push(*change);
         }
+        let mut skipped = Vec::new();
         for change in changes.iter().rev() {
             if let Some(changes_of_task) = by_task.remove(&change.task) {
                 self.prepare_task(&changes_of_task);
@@ -183,10 +187,18 @@ impl<'a> RunReverter<'a> {
                 Ok(()) => self
                     .log
                     .set_state(change.entry.offset, RecordState::Undone)?,
-                Err(reason) => self.skip(change, reason),
+                Err(reason) => {
+                    self.skip(change, reason);
+                    skipped.push(change);
+                }
             }
         }
         if !self.is_dry_run() {
+            for change in skipped {
+                if let Err(error) = self.unlink_returned_file(change) {
+                    self.skip(change, error.into());
+                }
+            }
             self.remove_temporary_links();
             self.restore_directories();
             self.log.file.sync_data()?;
@@ -588,6 +600,9 @@ impl<'a> RunReverter<'a> {
         if !self.simulate(path, Some(old.status)) {
             self.tree.rename(source, path)?;
         }
+        if matches!(old.fate, OriginalFate::Moved(_)) {
+            self.returned_inodes.insert(old.status.inode);
+        }
         self.note(path, UndoAction::Restored);
         Ok(())
     }
@@ -929,6 +944,31 @@ impl<'a> RunReverter<'a> {
             self.note(path, UndoAction::Restored);
         }
         Ok(())
+    }
+
+    /// Takes the new name from a moved file that has gone back, although the change at that name was
+    /// skipped. Writing to one name would destroy both.
+    fn unlink_returned_file(&mut self, change: &PendingChange<'_>) -> io::Result<()> {
+        let RecordedChange::Placed { new, .. } = change.change else {
+            return Ok(());
+        };
+        let path = change.path;
+        let has_returned = self.returned_inodes.contains(&new.inode)
+            && self.moved_inodes.contains(&(change.task, new.inode));
+        let names = self.current_names(new.inode);
+        if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
+            return Ok(());
+        }
+        if !is_ignore_file(path) {
+            return self.tree.remove_file(path);
+        }
+        let copy = self
+            .trash
+            .allot(change.task, path, new, TrashPurpose::Undo)
+            .map_err(io::Error::other)?;
+        let mut rules = self.tree.open(path, OFlags::RDONLY)?;
+        self.tree.copy_to(&mut rules, &copy, new)?;
+        self.tree.replace(&copy, path)
     }
 
     /// Removes the links to moved files that did not go back. One without another name leaves the
