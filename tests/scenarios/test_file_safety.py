@@ -105,8 +105,16 @@ class TestUndo:
         machine.succeed(f"swarm run --once 'echo d {write} .swarmignore'")
         machine.write({"d/secret": "private\n"})
 
-        assert_failed(machine.run("swarm undo"), "which excludes files")
+        assert_failed(machine.run("swarm undo"), "which excludes newer files")
         machine.succeed("rm d/secret; swarm undo")
+        assert machine.files() == files
+
+    def test_pattern_for_older_files_is_undone(self, machine):
+        files = {".swarmignore": "a\n", "a": "", "d/b": "", "d/c": "", "d/e": ""}
+        machine.write(files)
+        machine.succeed("swarm run --once 'echo d >> .swarmignore; rm d/b; echo > d/c'")
+
+        machine.succeed("swarm undo --dry-run && swarm undo")
         assert machine.files() == files
 
     def test_file_does_not_move_out_of_a_newer_pattern(self, machine):

@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
 
 use rustix::fs::{Access, OFlags};
 use swarm_protocol::Hash;
@@ -59,6 +60,8 @@ pub(super) struct RunReverter<'a> {
     selector: FileSelector,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<u64>,
+    /// The modification times that the run has found or left at each path.
+    logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
     /// The paths at which the run has found nothing.
     created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
@@ -91,7 +94,7 @@ enum SkipReason {
     NotEmpty,
     OpenForWriting,
     /// It is an ignore file that the user has come to rely on.
-    ExcludesOtherFile,
+    ExcludesNewerFile,
     /// The ignore file of a directory around it could not be restored.
     MissingIgnoreFile,
     /// The original is or was excluded, and would not be at its former path.
@@ -152,6 +155,7 @@ impl<'a> RunReverter<'a> {
             created_paths: created_paths.collect(),
             paths_by_inode: paths_by_inode(entries),
             moved_inodes: HashSet::new(),
+            logged_times: logged_times(entries),
             returned_inodes: HashSet::new(),
             unrestored_tasks: HashSet::new(),
             log,
@@ -320,9 +324,9 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Missing);
         }
         if is_ignore_file(change.path)
-            && current.is_some_and(|it| change.change.may_have_written(&it))
+            && let Some(current) = current.filter(|it| change.change.may_have_written(it))
         {
-            self.check_ignore_file_is_unneeded(change.path)?;
+            self.check_ignore_file_is_unneeded(change.path, current.modified)?;
         }
         match change.change {
             RecordedChange::Placed { new, old, .. } => {
@@ -416,8 +420,12 @@ impl<'a> RunReverter<'a> {
         }
     }
 
-    /// A file that has to stay must not lose its exclusion.
-    fn check_ignore_file_is_unneeded(&self, ignore_file: &WorkspacePath) -> StepResult {
+    /// A file that is newer than the run must not lose its exclusion.
+    fn check_ignore_file_is_unneeded(
+        &self,
+        ignore_file: &WorkspacePath,
+        written_at: FileTime,
+    ) -> StepResult {
         let directory = ignore_file.parent().unwrap_or_else(WorkspacePath::root);
         if self
             .blocked_paths
@@ -428,30 +436,54 @@ impl<'a> RunReverter<'a> {
         }
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(&directory)).into_iter();
-        for entry in entries.filter_entry(|it| !self.goes_away(it)).flatten() {
+        for entry in entries.filter_entry(|it| !self.is_known(it)).flatten() {
             let path = to_workspace_path(entry.path())?;
             let is_excluded = |it: WorkspacePath| {
                 let anchors = selector.excluding_directories(&it, it != path);
                 anchors.is_ok_and(|anchors| anchors.contains(&directory))
             };
-            if !entry.file_type().is_dir() && path.ancestors().any(is_excluded) {
-                return Err(SkipReason::ExcludesOtherFile);
+            let is_newer = self.created_paths.contains(&directory)
+                || self.has_arrived_since(&path, &directory, written_at);
+            if !entry.file_type().is_dir() && is_newer && path.ancestors().any(is_excluded) {
+                return Err(SkipReason::ExcludesNewerFile);
             }
         }
         Ok(())
     }
 
-    /// Whether an entry is a file or cache that the run has put there, and has not changed since.
-    fn goes_away(&self, entry: &DirEntry) -> bool {
-        let Ok(path) = to_workspace_path(entry.path()) else {
+    /// Whether an entry is a file or cache in a state that the run has found or left.
+    fn is_known(&self, entry: &DirEntry) -> bool {
+        let (Ok(path), Ok(stat)) = (
+            to_workspace_path(entry.path()),
+            rustix::fs::lstat(entry.path()),
+        ) else {
             return false;
         };
-        match self.latest_arrivals.get(&path) {
-            Some(RecordedChange::Placed { new, old: None, .. }) => rustix::fs::lstat(entry.path())
-                .is_ok_and(|it| has_same_stamp(&FileStatus::from_stat(&it), new)),
-            Some(RecordedChange::MovedDirectory { stamps, .. }) => hash_stamps(&path) == *stamps,
-            _ => path.file_name().is_some_and(is_reserved_name),
+        if let Some(RecordedChange::MovedDirectory { stamps, .. }) = self.latest_arrivals.get(&path)
+        {
+            return hash_stamps(&path) == *stamps;
         }
+        let status = FileStatus::from_stat(&stat);
+        let times = self
+            .logged_times
+            .get(&path)
+            .filter(|_| !status.is_directory());
+        times.is_some_and(|it| it.contains(&status.modified))
+            || path.file_name().is_some_and(is_reserved_name)
+    }
+
+    /// Whether a file has been written or put into `directory` since `time`, alone or with a directory.
+    fn has_arrived_since(
+        &self,
+        path: &WorkspacePath,
+        directory: &WorkspacePath,
+        time: FileTime,
+    ) -> bool {
+        path.ancestors()
+            .take_while(|it| it != directory)
+            .filter(|it| it == path || !self.logged_times.contains_key(it))
+            .flat_map(|it| as_std_path(&it).symlink_metadata())
+            .any(|it| (it.ctime(), it.ctime_nsec()) >= (time.seconds, time.nanoseconds.into()))
     }
 
     fn revert_removal(
@@ -1087,7 +1119,7 @@ impl<'a> RunReverter<'a> {
             SkipReason::OpenForWriting => {
                 format!("kept `{path}`, which a program has open for writing{original}")
             }
-            SkipReason::ExcludesOtherFile => format!("kept `{path}`, which excludes files{original}"),
+            SkipReason::ExcludesNewerFile => format!("kept `{path}`, which excludes newer files{original}"),
             SkipReason::MissingIgnoreFile => {
                 format!("cannot restore `{path}` without the ignore file of its directory{original}")
             }
@@ -1184,6 +1216,34 @@ fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
     }
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
+}
+
+fn logged_times(entries: &[LogEntry]) -> HashMap<&WorkspacePath, Vec<FileTime>> {
+    let mut times: HashMap<_, Vec<_>> = HashMap::new();
+    for entry in entries {
+        match &entry.record {
+            UndoRecord::Directory { path, modified, .. } => {
+                times.entry(path).or_default().push(*modified)
+            }
+            UndoRecord::Written { path, status } => {
+                times.entry(path).or_default().push(status.modified)
+            }
+            UndoRecord::Change { path, change, .. } => {
+                let of_path = times.entry(path).or_default();
+                of_path.extend(change.original().map(|it| it.status.modified));
+                match **change {
+                    RecordedChange::Placed { new, .. } => of_path.push(new.modified),
+                    RecordedChange::Appended { old, .. } => of_path.push(old.modified),
+                    RecordedChange::Metadata { old, modified, .. } => {
+                        of_path.extend(modified.into_iter().chain([old.modified]))
+                    }
+                    _ => {}
+                }
+            }
+            UndoRecord::Delivery(_) => {}
+        }
+    }
+    times
 }
 
 fn paths_by_inode(entries: &[LogEntry]) -> HashMap<u64, Vec<&WorkspacePath>> {
