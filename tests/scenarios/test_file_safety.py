@@ -182,8 +182,17 @@ class TestCaches:
         machine.succeed("swarm run mv {} private ::: p")
         machine.write({f"private/target/{name}": "private\n"})
 
-        assert_failed(machine.run("swarm undo"), "`private/target`, which has newer")
+        assert_failed(
+            machine.run("swarm undo"), "`private/target`", "would not exclude"
+        )
         assert "private\n" not in machine.files("p").values()
+
+    @pytest.mark.parametrize("pattern", ["/q/target", "/q/target/*.json"])
+    def test_undo_does_not_move_them_out_of_a_newer_pattern(self, machine, pattern):
+        machine.write(CRATE)
+        machine.succeed(f"swarm run mv {{}} q ::: p; echo '{pattern}' > .swarmignore")
+
+        assert_failed(machine.run("swarm undo"), "`q/target`", "would not exclude")
 
     def test_they_go_to_the_trash_with_a_removed_directory(self, machine):
         machine.write(CRATE)

@@ -393,14 +393,16 @@ impl ChangeApplier {
             }
             PreparationStep::MoveCache { from, path } => {
                 let status = self.tree.status(from).map_err(ApplyError::at(from))?;
-                if let Some(FileStatus { inode, .. }) = status.filter(FileStatus::is_directory) {
+                if let Some(status) = status.filter(FileStatus::is_directory) {
+                    let is_excluded = self.is_excluded(path, &status);
                     undo.is_irreversible = true;
                     self.log(
                         context,
                         path,
                         RecordedChange::MovedDirectory {
                             from: from.clone(),
-                            inode,
+                            inode: status.inode,
+                            is_excluded,
                             stamps: hash_stamps(from),
                         },
                     )?;

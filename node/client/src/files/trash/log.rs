@@ -92,6 +92,9 @@ pub(in crate::files) enum RecordedChange {
         inode: u64,
         /// See [`hash_stamps`](super::hash_stamps).
         stamps: Option<Hash>,
+        /// Whether an ignore file matched the path, or a directory around it.
+        #[serde(default)]
+        is_excluded: bool,
     },
     /// The content of `staged` was appended.
     Appended {

@@ -341,7 +341,14 @@ impl<'a> RunReverter<'a> {
                 from,
                 inode,
                 stamps,
-            } => self.move_directory(change.path, current, from, *inode, *stamps),
+                is_excluded,
+            } => self.move_directory(
+                change.path,
+                current,
+                from,
+                *inode,
+                stamps.filter(|_| *is_excluded),
+            ),
             RecordedChange::Appended { old, staged, .. } => {
                 self.revert_append(change, current, old, staged)
             }
@@ -547,13 +554,10 @@ impl<'a> RunReverter<'a> {
         if !old.was_excluded {
             return false;
         }
-        let mut ignore_files = path
-            .ancestors()
-            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()));
         // Any step may restore an ignore file, so none is cached.
         let is_excluded =
             FileSelector::without_project().is_excluded(path, old.status.is_directory());
-        matches!(is_excluded, Ok(false)) && !ignore_files.any(|it| self.is_simulated(&it))
+        matches!(is_excluded, Ok(false)) && !self.has_simulated_rules(path)
     }
 
     /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
@@ -576,7 +580,7 @@ impl<'a> RunReverter<'a> {
             if was_public
                 && !is_ignore_file(name)
                 && !old.was_excluded
-                && self.loses_exclusion(name, change.path, false)
+                && self.tree_loses_exclusion(name, change.path)?
             {
                 return Err(SkipReason::NoLongerExcluded);
             }
@@ -592,17 +596,43 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
-    fn loses_exclusion(
+    /// Whether anything at or below `from` is excluded, and would not be if that were renamed to `to`.
+    fn tree_loses_exclusion(
         &mut self,
         from: &WorkspacePath,
         to: &WorkspacePath,
-        is_directory: bool,
-    ) -> bool {
-        let is_excluded = |selector: &mut FileSelector, path| {
-            matches!(selector.is_excluded(path, is_directory), Ok(true))
-        };
-        is_excluded(&mut self.selector, from)
-            && !is_excluded(&mut FileSelector::without_project(), to)
+    ) -> io::Result<bool> {
+        if self.has_simulated_rules(to) {
+            return Ok(false);
+        }
+        let mut restored_rules = FileSelector::without_project();
+        let entries = WalkDir::new(as_std_path(from)).follow_root_links(false);
+        for entry in entries.into_iter().flatten() {
+            let (old, is_directory) =
+                (to_workspace_path(entry.path())?, entry.file_type().is_dir());
+            // An ignore file inside it moves along.
+            let anchors = self
+                .selector
+                .excluding_directories(&old, is_directory)
+                .unwrap_or_default();
+            let is_excluded = match entry.depth() {
+                0 => matches!(self.selector.is_excluded(&old, is_directory), Ok(true)),
+                _ => anchors.iter().any(|it| !it.starts_with(from)),
+            };
+            let new = [to.as_bytes(), &old.as_bytes()[from.as_bytes().len()..]].concat();
+            let new = WorkspacePath::new(new).map_err(io::Error::other)?;
+            if is_excluded && matches!(restored_rules.is_excluded(&new, is_directory), Ok(false)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a dry run has pretended to change an ignore file that applies to `path`.
+    fn has_simulated_rules(&self, path: &WorkspacePath) -> bool {
+        path.ancestors()
+            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
+            .any(|it| self.is_simulated(&it))
     }
 
     /// Those of the run's paths at which an inode is now.
@@ -729,7 +759,7 @@ impl<'a> RunReverter<'a> {
         current: Option<FileStatus>,
         from: &WorkspacePath,
         inode: u64,
-        stamps: Option<Hash>,
+        excluded_stamps: Option<Hash>,
     ) -> StepResult {
         if self.status(from)?.is_some_and(|it| it.inode == inode) {
             return Ok(());
@@ -737,9 +767,17 @@ impl<'a> RunReverter<'a> {
         if current.is_none_or(|it| it.inode != inode) {
             return Err(current.map_or(SkipReason::Missing, |_| SkipReason::Changed));
         }
-        // A newer file may be excluded only under the directory's new name.
-        if self.loses_exclusion(path, from, true) && hash_stamps(path) != stamps {
-            return Err(SkipReason::NotEmpty);
+        if self
+            .unguarded_directories
+            .iter()
+            .any(|it| from.starts_with(it))
+        {
+            return Err(SkipReason::MissingIgnoreFile);
+        }
+        // If the run itself has moved these very files out of sight, undoing that is no surprise.
+        let is_intended = excluded_stamps.is_some() && hash_stamps(path) == excluded_stamps;
+        if !is_intended && self.tree_loses_exclusion(path, from)? {
+            return Err(SkipReason::NoLongerExcluded);
         }
         self.note(from, UndoAction::Restored);
         if !self.simulate(path, None) {
@@ -1124,7 +1162,7 @@ impl<'a> RunReverter<'a> {
                 format!("cannot restore `{path}` without the ignore file of its directory{original}")
             }
             SkipReason::NoLongerExcluded => {
-                format!("did not restore `{path}`, where `{IGNORE_FILE_NAME}` would not exclude it{original}")
+                format!("did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}")
             }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
         });
