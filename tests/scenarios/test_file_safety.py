@@ -485,7 +485,8 @@ class TestLaterRuns:
 
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
-        machine.write({".env": "private\n", "plant": plant})
+        machine.write({"../diary": "private\n", "plant": plant})
+        machine.succeed("ln -s ../diary .env")
 
         assert_failed(machine.run("swarm run --once ./plant"), "`cert.pem`")
 

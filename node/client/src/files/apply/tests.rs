@@ -717,6 +717,9 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
         start().remove("public").symlink(".env", "public"),
         start().symlink("diary.e/a", "../public"),
         start().link("diary.e/a", "public"),
+        start()
+            .write("diary.e/b", "")
+            .symlink("d/.env", "../diary.e/b"),
         start().symlink(".env", ".hg/a"),
         start().symlink("cache", "e"),
         start().symlink(".env", "../named"),

@@ -76,15 +76,12 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
-        // New links are allowed there, because build directories are full of links to sources.
-        let is_in_private_place = self.is_private_by_location(path) || self.is_never_sent(path);
-        let replaces_file = self
-            .local_status(path)
-            .is_some_and(|it| it.kind != LocalFileKind::Symlink);
-        let may_be_directory = !self.is_sent(target);
+        let is_regular_file =
+            matches!(self.changes.get(target), Some(FileChangeKind::Write { .. }))
+                || self.is_sent(target);
         let is_private = self.is_within_credential(path)
-            || self.is_withheld(path, may_be_directory, None)
-            || (is_in_private_place && replaces_file && !self.is_sent(path));
+            || self.is_withheld(path, !is_regular_file, None)
+            || self.has_private_file(path);
         let is_exposed = is_private
             && !self.is_named(path)
             && !self.is_private_by_location(target)
@@ -226,6 +223,15 @@ impl ResultPolicy<'_> {
 
     pub(super) fn is_in_project(&mut self, path: &WorkspacePath) -> bool {
         self.selector().is_some_and(|it| it.is_in_project(path))
+    }
+
+    /// Whether there is a file or directory at `path` that no task has got, or would get unasked. New
+    /// names in such places do not count, because build directories are full of links to sources.
+    pub(super) fn has_private_file(&mut self, path: &WorkspacePath) -> bool {
+        self.local_status(path)
+            .is_some_and(|it| it.kind != LocalFileKind::Symlink)
+            && !self.is_sent(path)
+            && (self.is_private_by_location(path) || self.is_never_sent(path))
     }
 
     /// Whether a path is withheld even from a task that needs it, unlike the files of a repository.

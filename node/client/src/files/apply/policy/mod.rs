@@ -178,9 +178,7 @@ impl ResultPolicy<'_> {
         self.check_environment_marker(local)?;
         match &accepted.change.kind {
             FileChangeKind::Link { source } => {
-                let keeps_its_name =
-                    self.is_removed(source) && source.file_name() == path.file_name();
-                if !(self.is_renamed(source) || keeps_its_name) {
+                if !self.is_renamed(source) {
                     self.check_alias(local, source)?;
                 }
                 self.check_link_to_credential(local, source)?;

@@ -26,6 +26,10 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         target: &[u8],
     ) -> Result<(), Refusal> {
+        // Wherever it leads now, a later task could redirect it to a file that is sent.
+        if !self.is_redirected && self.has_private_file(path) && !self.is_named(path) {
+            return Err(Refusal::AliasOfSentFile);
+        }
         let destination = self.resolve(path, target, TreeState::AfterResult);
         if self.is_users_own_link(path, target, destination.as_ref()) {
             return Ok(());
