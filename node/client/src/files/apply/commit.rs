@@ -569,7 +569,9 @@ impl ChangeApplier {
                 .status(&step.path)
                 .is_ok_and(|it| it.is_none_or(|it| it.links > 1));
             // The files that stay still need their ignore file.
-            if !(context.is_moved(&step.path) && is_linked) || is_ignore_file(&step.path) {
+            let has_rules =
+                is_ignore_file(&step.path) || self.policy_context.is_behind_ignore_file(&step.path);
+            if !(context.is_moved(&step.path) && is_linked) || has_rules {
                 skipped.push(&step.path);
             } else if let Some(problem) = self.remove(context, step)? {
                 self.report(context.key, &step.path, problem)?;

@@ -130,7 +130,7 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
-        let has_rules = is_ignore_file(target) || self.is_behind_ignore_file(target);
+        let has_rules = is_ignore_file(target) || self.context.is_behind_ignore_file(target);
         let is_intended = self.is_named(target) || self.is_granted(target);
         match has_rules && !(is_ignore_file(path) || is_intended || self.is_renamed(target)) {
             true => Err(Refusal::IgnoreFile),

@@ -75,6 +75,14 @@ impl PolicyContext {
                 .collect(),
         }
     }
+
+    /// Whether a local path is an ignore file under any name, or a link on the way to one.
+    pub(super) fn is_behind_ignore_file(&self, path: &WorkspacePath) -> bool {
+        !self.ignore_files.is_empty()
+            && as_std_path(path)
+                .symlink_metadata()
+                .is_ok_and(|it| self.ignore_files.contains(&(it.dev(), it.ino())))
+    }
 }
 
 impl ChangeApplier {
@@ -265,16 +273,7 @@ impl ResultPolicy<'_> {
             && !path
                 .parent()
                 .is_some_and(|it| self.is_removed(&it) && self.loses_ignore_file(&it))
-            && self.is_behind_ignore_file(&accepted.target)
-    }
-
-    /// Whether a local path is an ignore file under any name, or a link on the way to one.
-    fn is_behind_ignore_file(&self, path: &WorkspacePath) -> bool {
-        let ignore_files = &self.context.ignore_files;
-        !ignore_files.is_empty()
-            && as_std_path(path)
-                .symlink_metadata()
-                .is_ok_and(|it| ignore_files.contains(&(it.dev(), it.ino())))
+            && self.context.is_behind_ignore_file(&accepted.target)
     }
 
     /// Whether the ignore file of a directory is removed with it, so that what it links to may be too.
