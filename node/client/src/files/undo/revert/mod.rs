@@ -2,18 +2,23 @@
 //!
 //! A record may describe a change that was never made, or that an interrupted undo has half
 //! reversed. So each step looks at the file, and does what is still missing.
+//!
+//! See also: `moves` handles renamed files, and `exclusions` protects excluded ones.
+
+mod exclusions;
+mod index;
+mod moves;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
-use std::os::unix::fs::MetadataExt as _;
 
-use rustix::fs::{Access, OFlags};
+use rustix::fs::OFlags;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
-use walkdir::{DirEntry, WalkDir};
+use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
+use self::index::UndoLogIndex;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{interruption_point, is_open_for_writing};
 use crate::files::trash::log::{
@@ -21,23 +26,18 @@ use crate::files::trash::log::{
     UndoRecord,
 };
 use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps};
-use crate::files::tree::{
-    FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, to_workspace_path,
-};
-
-/// Ends the name of the directory that takes an original whose path is occupied.
-const ORIGINAL_SUFFIX: &str = ".swarm-original";
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
     entries: &'a [LogEntry],
+    index: UndoLogIndex<'a>,
     trash: RunTrash,
     tree: FileTree,
     /// The directory to which messages are relative.
     base: WorkspacePath,
     /// In a dry run, what would be at the paths that have been handled.
     simulated: Option<HashMap<WorkspacePath, Option<FileStatus>>>,
-    staging_prefixes: HashSet<&'a str>,
     /// For each task that has been reached, whether one of its originals is gone.
     incomplete_tasks: HashMap<TaskResultId, bool>,
     /// A temporary link in the trash for each file that a task has moved, by task and former path.
@@ -50,22 +50,12 @@ pub(super) struct RunReverter<'a> {
     pinned_inodes: HashSet<u64>,
     /// The inodes of the files that each task has moved.
     moved_inodes: HashSet<(TaskResultId, u64)>,
-    /// The paths to which the run has put each inode, or from which it has taken it.
-    paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
     /// The tasks that have removed a file which could not go back.
     unrestored_tasks: HashSet<TaskResultId>,
-    /// The last change that has renamed a file or cache to each path.
-    latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// Knows each ignore file as it was when it was first needed.
     selector: FileSelector,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<u64>,
-    /// The modification times that the run has found or left at each path.
-    logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
-    /// The paths at which the run has found nothing.
-    created_paths: HashSet<&'a WorkspacePath>,
-    /// The paths at which it has replaced or overwritten a file.
-    replaced_paths: HashSet<&'a WorkspacePath>,
     report: UndoReport,
 }
 
@@ -120,42 +110,10 @@ impl<'a> RunReverter<'a> {
         base: WorkspacePath,
         is_dry_run: bool,
     ) -> Self {
-        let staging_prefixes = entries.iter().filter_map(|entry| match &entry.record {
-            UndoRecord::Delivery(delivery) => Some(delivery.staging_prefix.as_str()),
-            _ => None,
-        });
-        let created_paths = entries.iter().filter_map(|entry| match &entry.record {
-            UndoRecord::Change { path, change, .. } => matches!(
-                **change,
-                RecordedChange::CreatedDirectory | RecordedChange::Placed { old: None, .. }
-            )
-            .then_some(path),
-            _ => None,
-        });
-        let replaced_paths = entries.iter().filter_map(|entry| match &entry.record {
-            UndoRecord::Change { path, change, .. } => matches!(
-                **change,
-                RecordedChange::Placed { old: Some(_), .. } | RecordedChange::Overwritten { .. }
-            )
-            .then_some(path),
-            _ => None,
-        });
-        let arrivals = entries.iter().filter_map(|entry| match &entry.record {
-            UndoRecord::Change { path, change, .. } => matches!(
-                **change,
-                RecordedChange::Placed { .. } | RecordedChange::MovedDirectory { .. }
-            )
-            .then_some((path, &**change)),
-            _ => None,
-        });
         Self {
-            latest_arrivals: arrivals.collect(),
+            index: UndoLogIndex::new(entries),
             selector: FileSelector::without_project(),
-            replaced_paths: replaced_paths.collect(),
-            created_paths: created_paths.collect(),
-            paths_by_inode: paths_by_inode(entries),
             moved_inodes: HashSet::new(),
-            logged_times: logged_times(entries),
             returned_inodes: HashSet::new(),
             unrestored_tasks: HashSet::new(),
             log,
@@ -164,7 +122,6 @@ impl<'a> RunReverter<'a> {
             tree: FileTree::default(),
             base,
             simulated: is_dry_run.then(HashMap::new),
-            staging_prefixes: staging_prefixes.collect(),
             incomplete_tasks: HashMap::new(),
             moved_files: HashMap::new(),
             blocked_paths: HashSet::new(),
@@ -263,43 +220,6 @@ impl<'a> RunReverter<'a> {
         self.incomplete_tasks.insert(changes[0].task, is_incomplete);
     }
 
-    fn link_moved_file<'b>(
-        &mut self,
-        change: &PendingChange<'_>,
-        old: &Original,
-        candidates: impl Iterator<Item = &'b WorkspacePath>,
-    ) -> io::Result<()> {
-        let is_file = |status: FileStatus| status.inode == old.status.inode;
-        let mut holders = Vec::from_iter(candidates);
-        holders.retain(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
-        let key = (change.task, change.path.clone());
-        if self.is_dry_run() {
-            self.moved_files
-                .extend(holders.first().map(|&holder| (key, holder.clone())));
-            return Ok(());
-        }
-        let allotted = self.trash.allot(
-            change.task,
-            change.path,
-            &old.status,
-            TrashPurpose::MovedOriginal,
-        );
-        let link = allotted.map_err(io::Error::other)?;
-        while self.status(&link)?.is_none() {
-            let Some(holder) = holders.pop() else {
-                return Ok(());
-            };
-            match self.tree.hard_link(holder, &link) {
-                // A file on another mount can have the same inode number.
-                Err(error)
-                    if error.kind() == io::ErrorKind::CrossesDevices && !holders.is_empty() => {}
-                linked => linked?,
-            }
-        }
-        self.moved_files.insert(key, link);
-        Ok(())
-    }
-
     fn revert(&mut self, change: &PendingChange<'_>) -> StepResult {
         let only_restores = matches!(
             change.change,
@@ -376,8 +296,9 @@ impl<'a> RunReverter<'a> {
         let needs_file = matches!(
             change.change,
             RecordedChange::Appended { .. } | RecordedChange::Metadata { .. }
-        ) && !self.replaced_paths.contains(change.path);
-        Ok((needs_file || outermost != *change.path) && !self.created_paths.contains(&outermost))
+        ) && !self.index.replaced_paths.contains(change.path);
+        Ok((needs_file || outermost != *change.path)
+            && !self.index.created_paths.contains(&outermost))
     }
 
     fn revert_placement(
@@ -425,72 +346,6 @@ impl<'a> RunReverter<'a> {
             Some((source, old)) => self.restore(&source, change.path, old),
             None => Ok(()),
         }
-    }
-
-    /// A file that is newer than the run must not lose its exclusion.
-    fn check_ignore_file_is_unneeded(
-        &self,
-        ignore_file: &WorkspacePath,
-        written_at: FileTime,
-    ) -> StepResult {
-        let directory = ignore_file.parent().unwrap_or_else(WorkspacePath::root);
-        if self
-            .blocked_paths
-            .iter()
-            .any(|it| it.starts_with(&directory))
-        {
-            return Err(SkipReason::Consequence);
-        }
-        let mut selector = FileSelector::without_project();
-        let entries = WalkDir::new(as_std_path(&directory)).into_iter();
-        for entry in entries.filter_entry(|it| !self.is_known(it)).flatten() {
-            let path = to_workspace_path(entry.path())?;
-            let is_excluded = |it: WorkspacePath| {
-                let anchors = selector.excluding_directories(&it, it != path);
-                anchors.is_ok_and(|anchors| anchors.contains(&directory))
-            };
-            let is_newer = self.created_paths.contains(&directory)
-                || self.has_arrived_since(&path, &directory, written_at);
-            if !entry.file_type().is_dir() && is_newer && path.ancestors().any(is_excluded) {
-                return Err(SkipReason::ExcludesNewerFile);
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether an entry is a file or cache in a state that the run has found or left.
-    fn is_known(&self, entry: &DirEntry) -> bool {
-        let (Ok(path), Ok(stat)) = (
-            to_workspace_path(entry.path()),
-            rustix::fs::lstat(entry.path()),
-        ) else {
-            return false;
-        };
-        if let Some(RecordedChange::MovedDirectory { stamps, .. }) = self.latest_arrivals.get(&path)
-        {
-            return hash_stamps(&path) == *stamps;
-        }
-        let status = FileStatus::from_stat(&stat);
-        let times = self
-            .logged_times
-            .get(&path)
-            .filter(|_| !status.is_directory());
-        times.is_some_and(|it| it.contains(&status.modified))
-            || path.file_name().is_some_and(is_reserved_name)
-    }
-
-    /// Whether a file has been written or put into `directory` since `time`, alone or with a directory.
-    fn has_arrived_since(
-        &self,
-        path: &WorkspacePath,
-        directory: &WorkspacePath,
-        time: FileTime,
-    ) -> bool {
-        path.ancestors()
-            .take_while(|it| it != directory)
-            .filter(|it| it == path || !self.logged_times.contains_key(it))
-            .flat_map(|it| as_std_path(&it).symlink_metadata())
-            .any(|it| (it.ctime(), it.ctime_nsec()) >= (time.seconds, time.nanoseconds.into()))
     }
 
     fn revert_removal(
@@ -547,102 +402,6 @@ impl<'a> RunReverter<'a> {
                 }
             }
         }
-    }
-
-    /// Whether later runs would send an original that was excluded when it was taken from `path`.
-    fn has_lost_exclusion(&self, path: &WorkspacePath, old: &Original) -> bool {
-        if !old.was_excluded {
-            return false;
-        }
-        // Any step may restore an ignore file, so none is cached.
-        let is_excluded =
-            FileSelector::without_project().is_excluded(path, old.status.is_directory());
-        matches!(is_excluded, Ok(false)) && !self.has_simulated_rules(path)
-    }
-
-    /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
-    fn check_new_names_are_removable(
-        &mut self,
-        change: &PendingChange<'_>,
-        old: &Original,
-    ) -> StepResult {
-        for name in self.current_names(old.status.inode) {
-            if self.blocked_paths.contains(name) {
-                return Err(SkipReason::MovedAndChanged);
-            }
-            let was_public = matches!(
-                self.latest_arrivals.get(name),
-                Some(RecordedChange::Placed {
-                    is_excluded: false,
-                    ..
-                })
-            );
-            if was_public
-                && !is_ignore_file(name)
-                && !old.was_excluded
-                && self.tree_loses_exclusion(name, change.path)?
-            {
-                return Err(SkipReason::NoLongerExcluded);
-            }
-            // In a dry run, the directory may still have the mode that the task gave it.
-            if let Some(directory) = name
-                .parent()
-                .filter(|_| name != change.path && !self.is_dry_run())
-            {
-                rustix::fs::access(as_std_path(&directory), Access::WRITE_OK)
-                    .map_err(io::Error::from)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether anything at or below `from` is excluded, and would not be if that were renamed to `to`.
-    fn tree_loses_exclusion(
-        &mut self,
-        from: &WorkspacePath,
-        to: &WorkspacePath,
-    ) -> io::Result<bool> {
-        if self.has_simulated_rules(to) {
-            return Ok(false);
-        }
-        let mut restored_rules = FileSelector::without_project();
-        let entries = WalkDir::new(as_std_path(from)).follow_root_links(false);
-        for entry in entries.into_iter().flatten() {
-            let (old, is_directory) =
-                (to_workspace_path(entry.path())?, entry.file_type().is_dir());
-            // An ignore file inside it moves along.
-            let anchors = self
-                .selector
-                .excluding_directories(&old, is_directory)
-                .unwrap_or_default();
-            let is_excluded = match entry.depth() {
-                0 => matches!(self.selector.is_excluded(&old, is_directory), Ok(true)),
-                _ => anchors.iter().any(|it| !it.starts_with(from)),
-            };
-            let new = [to.as_bytes(), &old.as_bytes()[from.as_bytes().len()..]].concat();
-            let new = WorkspacePath::new(new).map_err(io::Error::other)?;
-            if is_excluded && matches!(restored_rules.is_excluded(&new, is_directory), Ok(false)) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Whether a dry run has pretended to change an ignore file that applies to `path`.
-    fn has_simulated_rules(&self, path: &WorkspacePath) -> bool {
-        path.ancestors()
-            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
-            .any(|it| self.is_simulated(&it))
-    }
-
-    /// Those of the run's paths at which an inode is now.
-    fn current_names(&mut self, inode: u64) -> Vec<&'a WorkspacePath> {
-        let mut paths = self.paths_by_inode.get(&inode).cloned().unwrap_or_default();
-        paths.retain(|path| {
-            self.status(path)
-                .is_ok_and(|it| it.is_some_and(|it| it.inode == inode))
-        });
-        paths
     }
 
     fn restore(
@@ -1016,67 +775,6 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
-    /// Takes the new name from a moved file that has gone back, although the change at that name was
-    /// skipped. Writing to one name would destroy both.
-    fn unlink_returned_file(&mut self, change: &PendingChange<'_>) -> io::Result<()> {
-        let RecordedChange::Placed { new, .. } = change.change else {
-            return Ok(());
-        };
-        let path = change.path;
-        let has_returned = self.returned_inodes.contains(&new.inode)
-            && self.moved_inodes.contains(&(change.task, new.inode));
-        let names = self.current_names(new.inode);
-        if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
-            return Ok(());
-        }
-        if !is_ignore_file(path) {
-            return self.tree.remove_file(path);
-        }
-        let copy = self
-            .trash
-            .allot(change.task, path, new, TrashPurpose::Undo)
-            .map_err(io::Error::other)?;
-        let mut rules = self.tree.open(path, OFlags::RDONLY)?;
-        self.tree.copy_to(&mut rules, &copy, new)?;
-        self.tree.replace(&copy, path)
-    }
-
-    /// Removes the links to moved files that did not go back. One without another name leaves the
-    /// trash, where it would expire.
-    fn remove_temporary_links(&mut self) {
-        for ((_, path), link) in std::mem::take(&mut self.moved_files) {
-            match self.tree.status(&link) {
-                // The link count does not tell, since another link may be in the trash too.
-                Ok(Some(status))
-                    if status.links > 1 && !self.current_names(status.inode).is_empty() =>
-                {
-                    drop(self.tree.remove_file(&link))
-                }
-                Ok(Some(_)) => {
-                    let location = self.move_beside(&link, &path).unwrap_or(link);
-                    let [path, location] = [path, location].map(|it| it.display_from(&self.base));
-                    let warning = format!("the original `{path}` is now `{location}`");
-                    self.report.warnings.push(warning);
-                }
-                Ok(None) | Err(_) => {}
-            }
-        }
-    }
-
-    /// Renames `link` to `path` in a new directory, as near as possible. The directory is excluded,
-    /// because a pattern that withheld the file may match only its former path.
-    fn move_beside(&mut self, link: &WorkspacePath, path: &WorkspacePath) -> Option<WorkspacePath> {
-        let is_usable =
-            |it: &WorkspacePath| it.parent().is_some_and(|it| as_std_path(&it).is_dir());
-        let nearest = path.ancestors().find(is_usable)?;
-        let directory = self.tree.unused_path(&nearest, ORIGINAL_SUFFIX).ok()?;
-        let location = directory.join(path.file_name()?).ok()?;
-        self.tree.create_directory(&directory, 0o700).ok()?;
-        std::fs::write(as_std_path(&directory).join(IGNORE_FILE_NAME), "*").ok()?;
-        self.tree.rename(link, &location).ok()?;
-        Some(location)
-    }
-
     /// Gives each directory that has its former entries again its former time.
     fn restore_directories(&mut self) {
         for entry in self.entries.iter().rev() {
@@ -1102,7 +800,7 @@ impl<'a> RunReverter<'a> {
             let prefix = str::from_utf8(&name)
                 .ok()
                 .and_then(|name| name.get(..=name.rfind('-')?));
-            if prefix.is_some_and(|it| self.staging_prefixes.contains(it))
+            if prefix.is_some_and(|it| self.index.staging_prefixes.contains(it))
                 && let Ok(path) = directory.join(&name)
                 && let Some(status) = self.status(&path)?
             {
@@ -1254,50 +952,6 @@ fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
     }
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
-}
-
-fn logged_times(entries: &[LogEntry]) -> HashMap<&WorkspacePath, Vec<FileTime>> {
-    let mut times: HashMap<_, Vec<_>> = HashMap::new();
-    for entry in entries {
-        match &entry.record {
-            UndoRecord::Directory { path, modified, .. } => {
-                times.entry(path).or_default().push(*modified)
-            }
-            UndoRecord::Written { path, status } => {
-                times.entry(path).or_default().push(status.modified)
-            }
-            UndoRecord::Change { path, change, .. } => {
-                let of_path = times.entry(path).or_default();
-                of_path.extend(change.original().map(|it| it.status.modified));
-                match **change {
-                    RecordedChange::Placed { new, .. } => of_path.push(new.modified),
-                    RecordedChange::Appended { old, .. } => of_path.push(old.modified),
-                    RecordedChange::Metadata { old, modified, .. } => {
-                        of_path.extend(modified.into_iter().chain([old.modified]))
-                    }
-                    _ => {}
-                }
-            }
-            UndoRecord::Delivery(_) => {}
-        }
-    }
-    times
-}
-
-fn paths_by_inode(entries: &[LogEntry]) -> HashMap<u64, Vec<&WorkspacePath>> {
-    let mut paths: HashMap<u64, Vec<_>> = HashMap::new();
-    for entry in entries {
-        let UndoRecord::Change { path, change, .. } = &entry.record else {
-            continue;
-        };
-        if let RecordedChange::Placed { new, .. } = **change {
-            paths.entry(new.inode).or_default().push(path);
-        }
-        if let Some(old) = change.original() {
-            paths.entry(old.status.inode).or_default().push(path);
-        }
-    }
-    paths
 }
 
 /// Copying a large file to the trash leaves time for another program to write to it.

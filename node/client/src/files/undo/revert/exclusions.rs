@@ -1,0 +1,135 @@
+//! Keeps an undo from making later runs send a file that `.swarmignore` excludes.
+//!
+//! A file that only the run itself has excluded does not count: it could be sent before the run too.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_reserved_name};
+use walkdir::{DirEntry, WalkDir};
+
+use super::{RunReverter, SkipReason, StepResult};
+use crate::files::trash::hash_stamps;
+use crate::files::trash::log::{Original, RecordedChange};
+use crate::files::tree::{FileStatus, as_std_path, to_workspace_path};
+
+impl RunReverter<'_> {
+    /// A file that is newer than the run must not lose its exclusion.
+    pub(super) fn check_ignore_file_is_unneeded(
+        &self,
+        ignore_file: &WorkspacePath,
+        written_at: FileTime,
+    ) -> StepResult {
+        let directory = ignore_file.parent().unwrap_or_else(WorkspacePath::root);
+        if self
+            .blocked_paths
+            .iter()
+            .any(|it| it.starts_with(&directory))
+        {
+            return Err(SkipReason::Consequence);
+        }
+        let mut selector = FileSelector::without_project();
+        let entries = WalkDir::new(as_std_path(&directory)).into_iter();
+        for entry in entries.filter_entry(|it| !self.is_known(it)).flatten() {
+            let path = to_workspace_path(entry.path())?;
+            let is_excluded = |it: WorkspacePath| {
+                let anchors = selector.excluding_directories(&it, it != path);
+                anchors.is_ok_and(|anchors| anchors.contains(&directory))
+            };
+            let is_newer = self.index.created_paths.contains(&directory)
+                || self.has_arrived_since(&path, &directory, written_at);
+            if !entry.file_type().is_dir() && is_newer && path.ancestors().any(is_excluded) {
+                return Err(SkipReason::ExcludesNewerFile);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether later runs would send an original that was excluded when it was taken from `path`.
+    pub(super) fn has_lost_exclusion(&self, path: &WorkspacePath, old: &Original) -> bool {
+        if !old.was_excluded {
+            return false;
+        }
+        // Any step may restore an ignore file, so none is cached.
+        let is_excluded =
+            FileSelector::without_project().is_excluded(path, old.status.is_directory());
+        matches!(is_excluded, Ok(false)) && !self.has_simulated_rules(path)
+    }
+
+    /// Whether anything at or below `from` is excluded, and would not be if that were renamed to `to`.
+    pub(super) fn tree_loses_exclusion(
+        &mut self,
+        from: &WorkspacePath,
+        to: &WorkspacePath,
+    ) -> io::Result<bool> {
+        if self.has_simulated_rules(to) {
+            return Ok(false);
+        }
+        let mut restored_rules = FileSelector::without_project();
+        let entries = WalkDir::new(as_std_path(from)).follow_root_links(false);
+        for entry in entries.into_iter().flatten() {
+            let (old, is_directory) =
+                (to_workspace_path(entry.path())?, entry.file_type().is_dir());
+            // An ignore file inside it moves along.
+            let anchors = self
+                .selector
+                .excluding_directories(&old, is_directory)
+                .unwrap_or_default();
+            let is_excluded = match entry.depth() {
+                0 => matches!(self.selector.is_excluded(&old, is_directory), Ok(true)),
+                _ => anchors.iter().any(|it| !it.starts_with(from)),
+            };
+            let new = [to.as_bytes(), &old.as_bytes()[from.as_bytes().len()..]].concat();
+            let new = WorkspacePath::new(new).map_err(io::Error::other)?;
+            if is_excluded && matches!(restored_rules.is_excluded(&new, is_directory), Ok(false)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether an entry is a file or cache in a state that the run has found or left.
+    fn is_known(&self, entry: &DirEntry) -> bool {
+        let (Ok(path), Ok(stat)) = (
+            to_workspace_path(entry.path()),
+            rustix::fs::lstat(entry.path()),
+        ) else {
+            return false;
+        };
+        if let Some(RecordedChange::MovedDirectory { stamps, .. }) =
+            self.index.latest_arrivals.get(&path)
+        {
+            return hash_stamps(&path) == *stamps;
+        }
+        let status = FileStatus::from_stat(&stat);
+        let times = self
+            .index
+            .logged_times
+            .get(&path)
+            .filter(|_| !status.is_directory());
+        times.is_some_and(|it| it.contains(&status.modified))
+            || path.file_name().is_some_and(is_reserved_name)
+    }
+
+    /// Whether a file has been written or put into `directory` since `time`, alone or with a directory.
+    fn has_arrived_since(
+        &self,
+        path: &WorkspacePath,
+        directory: &WorkspacePath,
+        time: FileTime,
+    ) -> bool {
+        path.ancestors()
+            .take_while(|it| it != directory)
+            .filter(|it| it == path || !self.index.logged_times.contains_key(it))
+            .flat_map(|it| as_std_path(&it).symlink_metadata())
+            .any(|it| (it.ctime(), it.ctime_nsec()) >= (time.seconds, time.nanoseconds.into()))
+    }
+
+    /// Whether a dry run has pretended to change an ignore file that applies to `path`.
+    fn has_simulated_rules(&self, path: &WorkspacePath) -> bool {
+        path.ancestors()
+            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
+            .any(|it| self.is_simulated(&it))
+    }
+}

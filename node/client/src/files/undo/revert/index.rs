@@ -1,0 +1,83 @@
+//! What the steps of an undo need to know about the other records of its log.
+
+use std::collections::{HashMap, HashSet};
+
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
+
+use crate::files::trash::log::{LogEntry, RecordedChange, UndoRecord};
+
+/// Covers all records, including those that have been undone.
+#[derive(Default)]
+pub(super) struct UndoLogIndex<'a> {
+    pub(super) staging_prefixes: HashSet<&'a str>,
+    /// The paths at which the run has found nothing.
+    pub(super) created_paths: HashSet<&'a WorkspacePath>,
+    /// The paths at which it has replaced or overwritten a file.
+    pub(super) replaced_paths: HashSet<&'a WorkspacePath>,
+    /// The paths to which the run has put each inode, or from which it has taken it.
+    pub(super) paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
+    /// The last change that has renamed a file or cache to each path.
+    pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
+    /// The modification times that the run has found or left at each path.
+    pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
+}
+
+impl<'a> UndoLogIndex<'a> {
+    pub(super) fn new(entries: &'a [LogEntry]) -> Self {
+        let mut index = Self::default();
+        for entry in entries {
+            match &entry.record {
+                UndoRecord::Delivery(delivery) => {
+                    index.staging_prefixes.insert(&delivery.staging_prefix);
+                }
+                UndoRecord::Directory { path, modified, .. } => {
+                    index.logged_times.entry(path).or_default().push(*modified)
+                }
+                UndoRecord::Written { path, status } => index
+                    .logged_times
+                    .entry(path)
+                    .or_default()
+                    .push(status.modified),
+                UndoRecord::Change { path, change, .. } => index.add_change(path, change),
+            }
+        }
+        index
+    }
+
+    fn add_change(&mut self, path: &'a WorkspacePath, change: &'a RecordedChange) {
+        let times = self.logged_times.entry(path).or_default();
+        if let Some(old) = change.original() {
+            times.push(old.status.modified);
+            self.paths_by_inode
+                .entry(old.status.inode)
+                .or_default()
+                .push(path);
+        }
+        match change {
+            RecordedChange::Placed { new, old, .. } => {
+                times.push(new.modified);
+                self.paths_by_inode.entry(new.inode).or_default().push(path);
+                self.latest_arrivals.insert(path, change);
+                match old {
+                    Some(_) => self.replaced_paths.insert(path),
+                    None => self.created_paths.insert(path),
+                };
+            }
+            RecordedChange::Overwritten { .. } => {
+                self.replaced_paths.insert(path);
+            }
+            RecordedChange::CreatedDirectory => {
+                self.created_paths.insert(path);
+            }
+            RecordedChange::MovedDirectory { .. } => {
+                self.latest_arrivals.insert(path, change);
+            }
+            RecordedChange::Appended { old, .. } => times.push(old.modified),
+            RecordedChange::Metadata { old, modified, .. } => {
+                times.push(old.modified);
+                times.extend(*modified);
+            }
+            RecordedChange::Removed(_) | RecordedChange::RemovedDirectory { .. } => {}
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Moves renamed files back, by way of temporary hard links in the trash.
+//!
+//! Invariant: such a file has no copy in the trash, so it ends up under exactly one of its names.
+
+use std::io;
+
+use rustix::fs::{Access, OFlags};
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file};
+
+use super::{PendingChange, RunReverter, SkipReason, StepResult};
+use crate::files::trash::TrashPurpose;
+use crate::files::trash::log::{Original, RecordedChange};
+use crate::files::tree::{FileStatus, as_std_path};
+
+/// Ends the name of the directory that takes an original whose path is occupied.
+const ORIGINAL_SUFFIX: &str = ".swarm-original";
+
+impl<'a> RunReverter<'a> {
+    pub(super) fn link_moved_file<'b>(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+        candidates: impl Iterator<Item = &'b WorkspacePath>,
+    ) -> io::Result<()> {
+        let is_file = |status: FileStatus| status.inode == old.status.inode;
+        let mut holders = Vec::from_iter(candidates);
+        holders.retain(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
+        let key = (change.task, change.path.clone());
+        if self.is_dry_run() {
+            self.moved_files
+                .extend(holders.first().map(|&holder| (key, holder.clone())));
+            return Ok(());
+        }
+        let allotted = self.trash.allot(
+            change.task,
+            change.path,
+            &old.status,
+            TrashPurpose::MovedOriginal,
+        );
+        let link = allotted.map_err(io::Error::other)?;
+        while self.status(&link)?.is_none() {
+            let Some(holder) = holders.pop() else {
+                return Ok(());
+            };
+            match self.tree.hard_link(holder, &link) {
+                // A file on another mount can have the same inode number.
+                Err(error)
+                    if error.kind() == io::ErrorKind::CrossesDevices && !holders.is_empty() => {}
+                linked => linked?,
+            }
+        }
+        self.moved_files.insert(key, link);
+        Ok(())
+    }
+
+    /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
+    pub(super) fn check_new_names_are_removable(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+    ) -> StepResult {
+        for name in self.current_names(old.status.inode) {
+            if self.blocked_paths.contains(name) {
+                return Err(SkipReason::MovedAndChanged);
+            }
+            let was_public = matches!(
+                self.index.latest_arrivals.get(name),
+                Some(RecordedChange::Placed {
+                    is_excluded: false,
+                    ..
+                })
+            );
+            if was_public
+                && !is_ignore_file(name)
+                && !old.was_excluded
+                && self.tree_loses_exclusion(name, change.path)?
+            {
+                return Err(SkipReason::NoLongerExcluded);
+            }
+            // In a dry run, the directory may still have the mode that the task gave it.
+            if let Some(directory) = name
+                .parent()
+                .filter(|_| name != change.path && !self.is_dry_run())
+            {
+                rustix::fs::access(as_std_path(&directory), Access::WRITE_OK)
+                    .map_err(io::Error::from)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the new name from a moved file that has gone back, although the change at that name was
+    /// skipped. Writing to one name would destroy both.
+    pub(super) fn unlink_returned_file(&mut self, change: &PendingChange<'_>) -> io::Result<()> {
+        let RecordedChange::Placed { new, .. } = change.change else {
+            return Ok(());
+        };
+        let path = change.path;
+        let has_returned = self.returned_inodes.contains(&new.inode)
+            && self.moved_inodes.contains(&(change.task, new.inode));
+        let names = self.current_names(new.inode);
+        if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
+            return Ok(());
+        }
+        if !is_ignore_file(path) {
+            return self.tree.remove_file(path);
+        }
+        let copy = self
+            .trash
+            .allot(change.task, path, new, TrashPurpose::Undo)
+            .map_err(io::Error::other)?;
+        let mut rules = self.tree.open(path, OFlags::RDONLY)?;
+        self.tree.copy_to(&mut rules, &copy, new)?;
+        self.tree.replace(&copy, path)
+    }
+
+    /// Removes the links to moved files that did not go back. One without another name leaves the
+    /// trash, where it would expire.
+    pub(super) fn remove_temporary_links(&mut self) {
+        for ((_, path), link) in std::mem::take(&mut self.moved_files) {
+            match self.tree.status(&link) {
+                // The link count does not tell, since another link may be in the trash too.
+                Ok(Some(status))
+                    if status.links > 1 && !self.current_names(status.inode).is_empty() =>
+                {
+                    drop(self.tree.remove_file(&link))
+                }
+                Ok(Some(_)) => {
+                    let location = self.move_beside(&link, &path).unwrap_or(link);
+                    let [path, location] = [path, location].map(|it| it.display_from(&self.base));
+                    let warning = format!("the original `{path}` is now `{location}`");
+                    self.report.warnings.push(warning);
+                }
+                Ok(None) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Those of the run's paths at which an inode is now.
+    fn current_names(&mut self, inode: u64) -> Vec<&'a WorkspacePath> {
+        let mut paths = self
+            .index
+            .paths_by_inode
+            .get(&inode)
+            .cloned()
+            .unwrap_or_default();
+        paths.retain(|path| {
+            self.status(path)
+                .is_ok_and(|it| it.is_some_and(|it| it.inode == inode))
+        });
+        paths
+    }
+
+    /// Renames `link` to `path` in a new directory, as near as possible. The directory is excluded,
+    /// because a pattern that withheld the file may match only its former path.
+    fn move_beside(&mut self, link: &WorkspacePath, path: &WorkspacePath) -> Option<WorkspacePath> {
+        let is_usable =
+            |it: &WorkspacePath| it.parent().is_some_and(|it| as_std_path(&it).is_dir());
+        let nearest = path.ancestors().find(is_usable)?;
+        let directory = self.tree.unused_path(&nearest, ORIGINAL_SUFFIX).ok()?;
+        let location = directory.join(path.file_name()?).ok()?;
+        self.tree.create_directory(&directory, 0o700).ok()?;
+        std::fs::write(as_std_path(&directory).join(IGNORE_FILE_NAME), "*").ok()?;
+        self.tree.rename(link, &location).ok()?;
+        Some(location)
+    }
+}
