@@ -109,6 +109,21 @@ class TestUndo:
         machine.succeed("rm d/secret; swarm undo")
         assert machine.files() == files
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "echo secret > .gitignore; ln -s .gitignore .swarmignore",
+            "echo secret > .swarmignore; touch -d tomorrow .swarmignore",
+        ],
+    )
+    def test_linked_or_postdated_pattern_stays_too(self, machine, line):
+        machine.succeed(f"swarm run --once '{line}'; touch secret")
+
+        assert_failed(machine.run("swarm undo"), "which excludes newer files")
+        assert machine.read(".swarmignore") == "secret\n"
+        machine.succeed("rm secret; swarm undo")
+        assert machine.files() == {}
+
     def test_pattern_for_older_files_is_undone(self, machine):
         files = {".swarmignore": "a\n", "a": "", "d/b": "", "d/c": "", "d/e": ""}
         machine.write(files)

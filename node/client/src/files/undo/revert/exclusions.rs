@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_reserved_name};
+use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 use walkdir::{DirEntry, WalkDir};
 
 use super::{RunReverter, SkipReason, StepResult};
@@ -132,4 +132,14 @@ impl RunReverter<'_> {
             .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
             .any(|it| self.is_simulated(&it))
     }
+}
+
+/// Whether a file is the ignore file of its directory, or what that links to.
+pub(super) fn has_ignore_rules(path: &WorkspacePath) -> bool {
+    let sibling = as_std_path(path).with_file_name(IGNORE_FILE_NAME);
+    is_ignore_file(path)
+        || (sibling.is_symlink()
+            && sibling
+                .canonicalize()
+                .is_ok_and(|it| it == as_std_path(path)))
 }

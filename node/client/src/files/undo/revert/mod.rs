@@ -18,6 +18,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
+use self::exclusions::has_ignore_rules;
 use self::index::UndoLogIndex;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{interruption_point, is_open_for_writing};
@@ -32,6 +33,8 @@ pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
     entries: &'a [LogEntry],
     index: UndoLogIndex<'a>,
+    /// When the log was last written to.
+    delivered_at: FileTime,
     trash: RunTrash,
     tree: FileTree,
     /// The directory to which messages are relative.
@@ -112,6 +115,10 @@ impl<'a> RunReverter<'a> {
     ) -> Self {
         Self {
             index: UndoLogIndex::new(entries),
+            delivered_at: rustix::fs::fstat(&log.file).map_or_else(
+                |_| FileTime::default(),
+                |it| FileStatus::from_stat(&it).modified,
+            ),
             selector: FileSelector::without_project(),
             moved_inodes: HashSet::new(),
             returned_inodes: HashSet::new(),
@@ -243,10 +250,14 @@ impl<'a> RunReverter<'a> {
         if current.is_none() && self.has_vanished(change)? {
             return Err(SkipReason::Missing);
         }
-        if is_ignore_file(change.path)
+        if has_ignore_rules(change.path)
             && let Some(current) = current.filter(|it| change.change.may_have_written(it))
         {
-            self.check_ignore_file_is_unneeded(change.path, current.modified)?;
+            // A task may have dated it in the future.
+            self.check_ignore_file_is_unneeded(
+                change.path,
+                current.modified.min(self.delivered_at),
+            )?;
         }
         match change.change {
             RecordedChange::Placed { new, old, .. } => {

@@ -8,6 +8,7 @@ use rustix::fs::{Access, OFlags};
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file};
 
+use super::exclusions::has_ignore_rules;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{Original, RecordedChange};
@@ -103,7 +104,7 @@ impl<'a> RunReverter<'a> {
         if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
             return Ok(());
         }
-        if !is_ignore_file(path) {
+        if !has_ignore_rules(path) {
             return self.tree.remove_file(path);
         }
         let copy = self
