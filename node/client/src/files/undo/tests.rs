@@ -239,6 +239,17 @@ fn new_file_stays_if_it_may_be_all_that_is_left_of_an_original() {
 }
 
 #[test]
+fn what_was_derived_from_a_moved_file_stays_if_that_is_gone() {
+    let run = TestRun::new().sent("all", "0").sent("log", "1");
+    let result = run.result(0).link("log.1", "log").write("log", "");
+    run.apply(&[&result.write("log.1.gz", "zip").append("all", "1")]);
+    fs::remove_file(run.local("log.1")).unwrap();
+
+    undo_latest(&run);
+    assert_eq!(run.files(), ["all=01", "log=", "log.1.gz=zip"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

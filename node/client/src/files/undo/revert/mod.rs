@@ -53,7 +53,7 @@ pub(super) struct RunReverter<'a> {
     pinned_inodes: HashSet<u64>,
     /// The inodes of the files that each task has moved.
     moved_inodes: HashSet<(TaskResultId, u64)>,
-    /// The tasks that have removed a file which could not go back.
+    /// The tasks that have removed or moved a file which could not go back.
     unrestored_tasks: HashSet<TaskResultId>,
     /// Knows each ignore file as it was when it was first needed.
     selector: FileSelector,
@@ -214,6 +214,7 @@ impl<'a> RunReverter<'a> {
                 .moved_files
                 .contains_key(&(change.task, change.path.clone()));
             if matches!(old.fate, OriginalFate::Moved(_)) && !is_linked && !is_in_place {
+                self.unrestored_tasks.insert(change.task);
                 self.pinned_inodes.insert(old.status.inode);
             }
             if !is_available && !is_in_place {
@@ -577,6 +578,9 @@ impl<'a> RunReverter<'a> {
         };
         if current.kind != LocalFileKind::Regular || !(is_truncated || is_from_run) {
             return Err(SkipReason::Changed);
+        }
+        if self.unrestored_tasks.contains(&change.task) {
+            return Err(SkipReason::MayBeLastCopy);
         }
         if !self.simulate(path, Some(*old)) {
             let file = self.tree.open_for_overwrite(path, &current)?;
