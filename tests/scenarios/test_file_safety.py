@@ -557,13 +557,19 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./plant"), "refused")
 
-    @pytest.mark.parametrize("pattern", ["/conf/secret", "**/conf/*.txt", "c*/a/b/"])
+    @pytest.mark.parametrize(
+        "pattern", ["\ufeffconf/secret", "**/conf/*.txt", "c*/a/b/"]
+    )
     def test_directory_in_a_pattern_does_not_become_a_link(self, machine, pattern):
         machine.write({".swarmignore": f"{pattern}\n", "conf/notes": ""})
 
         run = machine.run("swarm run --once 'mv conf public; ln -s public conf'")
         assert_failed(run, "`conf` was refused")
         machine.succeed("swarm run --once ln -s conf other")
+
+        machine.succeed("mkdir x public; ln -s $PWD/public x/conf")
+        run = machine.run("swarm run --once 'rm -r conf; mv x/conf .'")
+        assert_failed(run, "`conf` was refused")
 
     def test_link_out_of_the_project_is_copied_only_if_it_is_named(self, machine):
         machine.write({"../docs/tax": "private\n", "copy": "#!/bin/sh\ncp -a d e\n"})
@@ -586,6 +592,14 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./run"), "`tool`", "excluded")
         machine.succeed("swarm run --include tool --once ./run")
+
+    def test_link_is_not_moved_to_an_excluded_name(self, machine):
+        machine.write({".swarmignore": "/secret\n", "public": ""})
+        machine.succeed("mkdir x; ln -s $PWD/public x/secret")
+
+        assert_failed(
+            machine.run("swarm run --once mv x/secret ."), "`secret` was refused"
+        )
 
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"

@@ -156,6 +156,7 @@ impl IgnoreRules {
             .filter(|_| *directory == self.working_directory);
         let mut builder = GitignoreBuilder::new(local_path(directory));
         for prefix in text
+            .trim_start_matches('\u{feff}')
             .lines()
             .chain(excludes.map(String::as_str))
             .flat_map(directory_prefixes)

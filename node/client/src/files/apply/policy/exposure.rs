@@ -310,7 +310,7 @@ impl ResultPolicy<'_> {
         }
     }
 
-    fn is_withheld(
+    pub(super) fn is_withheld(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,

@@ -32,7 +32,12 @@ impl ResultPolicy<'_> {
         }
         let destination = self.resolve(path, target, TreeState::AfterResult);
         if self.is_users_own_link(path, target, destination.as_ref()) {
-            return Ok(());
+            // An earlier task may have created it at another path.
+            let was_link = self
+                .local_status(path)
+                .is_some_and(|it| it.kind == LocalFileKind::Symlink);
+            let moved_to = destination.filter(|it| !was_link && self.is_in_project(it));
+            return moved_to.map_or(Ok(()), |it| self.check_link_in_pattern(path, &it));
         }
         // A later task could replace a directory by a link, which changes the meaning of `..` after it.
         let mut after_first_name = components(target).skip_while(|it| *it == b"..");
@@ -147,7 +152,10 @@ impl ResultPolicy<'_> {
                         .withheld_ancestors(original)
                         .iter()
                         .all(|it| self.is_removed(it)));
+            let gets_private_name =
+                self.is_withheld(path, true, None) && !self.is_withheld(original, true, None);
             is_visible
+                && !gets_private_name
                 && self
                     .resolve(original, target, TreeState::BeforeResult)
                     .as_ref()
