@@ -601,6 +601,14 @@ class TestLaterRuns:
             machine.run("swarm run --once mv x/secret ."), "`secret` was refused"
         )
 
+    def test_move_out_of_a_read_only_directory_leaves_no_link(self, machine):
+        machine.write({"d/public": "text\n"})
+        line = "swarm run --once 'chmod 755 d; mv d/public .env; chmod 555 d'"
+
+        assert_failed(machine.run(f"chmod 555 d; {line}"), "cannot remove")
+        machine.succeed("chmod 755 d; echo private > .env")
+        assert machine.read("d/public") == "text\n"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

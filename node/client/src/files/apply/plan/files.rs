@@ -8,12 +8,13 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use rustix::fs::OFlags;
+use rustix::fs::{Access, OFlags};
 use serde_bytes::ByteBuf;
 use swarm_protocol::workspace::{
     AccessKinds, EntryKind, FileChange, FileChangeKind, FileTime, WorkspaceEntry, WorkspacePath,
     WriteScope,
 };
+use swarm_workspace::selector::is_ignore_file;
 
 use super::directories::FilePlace;
 use super::{PathVerdict, TaskPlanner, permitted_mode};
@@ -252,7 +253,9 @@ impl TaskPlanner<'_> {
             (version, _) => version,
         };
         // The user may edit or delete a conflict copy, which must not affect the original.
-        let hard_link = match self.is_in_conflict(accepted, &place)? {
+        let hard_link = match self.is_in_conflict(accepted, &place)?
+            || self.may_keep_former_name(source, &original, &place)
+        {
             true => None,
             false => self.stage_hard_link(&place, source, &original)?,
         };
@@ -277,6 +280,29 @@ impl TaskPlanner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// Whether a file that the task has moved may have to stay where it was too.
+    fn may_keep_former_name(
+        &self,
+        source: &WorkspacePath,
+        original: &OriginalFile,
+        place: &FilePlace,
+    ) -> bool {
+        let OriginalFile::Local(local, _) = original else {
+            return false;
+        };
+        let is_moved = self
+            .result
+            .report
+            .changes
+            .binary_search_by(|it| it.path.cmp(source))
+            .is_ok();
+        let is_read_only = |directory: WorkspacePath| {
+            rustix::fs::access(as_std_path(&directory), Access::WRITE_OK).is_err()
+        };
+        let was_ignore_file = is_ignore_file(local) && !is_ignore_file(&place.path);
+        is_moved && (was_ignore_file || local.parent().is_some_and(is_read_only))
     }
 
     /// Whether a change cannot go to its path, or to the directory around that.
