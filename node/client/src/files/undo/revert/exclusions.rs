@@ -31,7 +31,10 @@ impl RunReverter<'_> {
         }
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(&directory)).into_iter();
-        for entry in entries.filter_entry(|it| !self.is_known(it)).flatten() {
+        for entry in entries
+            .filter_entry(|it| !self.is_known(it, written_at))
+            .flatten()
+        {
             let path = to_workspace_path(entry.path())?;
             let is_excluded = |it: WorkspacePath| {
                 let anchors = selector.excluding_directories(&it, it != path);
@@ -89,8 +92,9 @@ impl RunReverter<'_> {
         Ok(false)
     }
 
-    /// Whether an entry is a file or cache in a state that the run has found or left.
-    fn is_known(&self, entry: &DirEntry) -> bool {
+    /// Whether an entry is a file or cache in a state that the run has left, or that it has found and
+    /// that is older than `written_at`.
+    fn is_known(&self, entry: &DirEntry, written_at: FileTime) -> bool {
         let (Ok(path), Ok(stat)) = (
             to_workspace_path(entry.path()),
             rustix::fs::lstat(entry.path()),
@@ -108,7 +112,11 @@ impl RunReverter<'_> {
             .logged_times
             .get(&path)
             .filter(|_| !status.is_directory());
-        times.is_some_and(|it| it.contains(&status.modified))
+        // A Python program may write a file between two of its jobs.
+        let is_found_later = |times: &[FileTime]| {
+            !self.index.created_paths.contains(&path) && times.first() > Some(&written_at)
+        };
+        times.is_some_and(|it| it.contains(&status.modified) && !is_found_later(it))
             || path.file_name().is_some_and(is_reserved_name)
     }
 
