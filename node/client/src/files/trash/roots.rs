@@ -33,6 +33,8 @@ pub(super) const UNDONE_DIRECTORY: &str = "undone";
 const LAST_USE_NAME: &str = "last-use";
 /// The directory of the main root with the links to the others.
 const LINKS_DIRECTORY: &str = "other-mounts";
+/// Marks the file beside such a link that has the time of the directory in which its root is being created.
+const SAVED_TIME_EXTENSION: &str = "time";
 const GIT_IGNORE_NAME: &str = ".gitignore";
 const OVERWRITE: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::TRUNC);
 
@@ -190,12 +192,12 @@ pub(super) fn root_for(main_root: &Path, directory: &Path) -> io::Result<PathBuf
     candidates.sort_by_cached_key(|path| {
         fs::metadata(path).is_ok_and(|it| trusted_owners.contains(&it.uid()))
     });
+    create_private(&main_root.join(LINKS_DIRECTORY))?;
     let mut result = Err(io::ErrorKind::NotFound.into());
     for parent in candidates.into_iter().rev() {
-        result = result.or_else(|_| create_root_in(parent));
+        result = result.or_else(|_| create_root_in(parent, &main_root));
     }
     let root = result?;
-    create_private(&main_root.join(LINKS_DIRECTORY))?;
     match std::os::unix::fs::symlink(&root, link_to(&main_root, &root)) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(root),
@@ -357,19 +359,34 @@ fn remove_root_if_empty(root: &Path) -> io::Result<()> {
     fs::remove_dir(root)
 }
 
-fn create_root_in(parent: &Path) -> io::Result<PathBuf> {
+fn create_root_in(parent: &Path, main_root: &Path) -> io::Result<PathBuf> {
     let root = parent.join(format!(".{TRASH_NAME_PREFIX}{}", geteuid().as_raw()));
-    let modified = fs::metadata(parent)?.modified()?;
-    match DirBuilder::new().mode(0o700).create(&root) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        created => {
-            created?;
+    // The trash is no change to the user's directory, even if the process is killed after creating it.
+    let saved_time = link_to(main_root, &root).with_extension(SAVED_TIME_EXTENSION);
+    let mut modified = fs::metadata(parent)?.modified()?;
+    let existing = fs::symlink_metadata(&root).and_then(|it| it.modified());
+    let must_restore_time = match (existing, fs::metadata(&saved_time)) {
+        (Err(_), _) => {
+            rustix::fs::access(parent, rustix::fs::Access::WRITE_OK)?;
+            let _needs_disk_space =
+                File::create(&saved_time).and_then(|it| it.set_modified(modified));
+            create_private(&root)?;
+            check_root(&root)?;
             // In a container, the mount is often a repository.
-            let _needs_disk_space = fs::write(root.join(GIT_IGNORE_NAME), "*\n");
-            // The trash is no change to the user's directory.
-            let _needs_ownership = File::open(parent).and_then(|it| it.set_modified(modified));
+            let ignore_file = File::create_new(root.join(GIT_IGNORE_NAME));
+            let _needs_disk_space = ignore_file.and_then(|mut it| it.write_all(b"*\n"));
+            true
         }
+        (Ok(created), Ok(saved)) if modified <= created => {
+            modified = saved.modified()?;
+            true
+        }
+        (Ok(_), _) => false,
+    };
+    if must_restore_time {
+        let _needs_ownership = File::open(parent).and_then(|it| it.set_modified(modified));
     }
+    let _usually_absent = fs::remove_file(saved_time);
     check_root(&root)?;
     rustix::fs::access(&root, rustix::fs::Access::WRITE_OK)?;
     Ok(root)
