@@ -78,6 +78,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
             "swarm-store",
             "swarm-executor",
             "swarm-api",
+            "swarm-test-support",
         ],
     ),
     ("swarm-test-support", &[]),

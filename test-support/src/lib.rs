@@ -1,10 +1,11 @@
-//! Reports tests that cannot run on this machine, so that none of them passes unnoticed, and mounts
-//! small disks for those that can.
+//! Reports tests that cannot run on this machine, so that none of them passes unnoticed, and provides
+//! small disks and reserved ports for those that can.
 //!
 //! A skipped test appends the line `NAME: REASON` to the file named by `SWARM_SKIPPED_LOG`, or to
 //! standard error if that variable is unset. `make test` prints the file when it finishes.
 //! `.ci/skip` does the same for scripts.
 
+mod port;
 mod tmpfs;
 
 use std::fmt::Display;
@@ -13,6 +14,7 @@ use std::io::{self, Write as _};
 use std::panic::Location;
 use std::{env, thread};
 
+pub use port::PortReservation;
 pub use tmpfs::TmpfsMount;
 
 const LOG_VARIABLE: &str = "SWARM_SKIPPED_LOG";

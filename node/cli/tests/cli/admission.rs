@@ -16,6 +16,7 @@ use swarm_protocol::admission::{
     HANDSHAKE_BYTES_MAX, HandshakeCredential, HandshakeMessage, HandshakeReply, NodeAdmissionError,
 };
 use swarm_protocol::codec;
+use swarm_test_support::PortReservation;
 use tokio::time::timeout;
 use tokio_util::compat::TokioAsyncReadCompatExt;
 
@@ -284,6 +285,7 @@ fn open_swarm_stays_open_until_explicitly_closed() {
     let stranger = TestDir::closed();
     let one = start(&dirs[0], &["--open", "--name", "anna"]);
     let address = one.listen[0].clone();
+    let _port = PortReservation::of_node(&address).unwrap();
     one.stop_gracefully();
     let listen = address.split("/p2p/").next().unwrap();
     let one = TestNode::wait_until_ready(dirs[0].swarm(&["start", "--listen", listen]), &dirs[0]);

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 use swarm_daemon::PORT_DEFAULT;
+use swarm_test_support::PortReservation;
 
 use crate::support::{TestDir, TestNode, eventually};
 
@@ -125,6 +126,7 @@ fn cloned_node_gets_a_new_identity() {
     let original = TestNode::start(&dirs[0]);
     let id = original.id.clone();
     let address = original.listen[0].clone();
+    let _port = PortReservation::of_node(&address).unwrap();
     kill([original]);
     // One clone bootstraps from the original node, the other from a third node.
     let copies = [TestDir::new(), TestDir::new()];

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use swarm_protocol::admission::{NodeAdmissionState, Role, SignedRosterChange};
 use swarm_protocol::message::{FRAME_BYTES_MAX, NodeRecord};
 use swarm_protocol::{Event, JobId};
+use swarm_test_support::PortReservation;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -227,6 +228,7 @@ async fn restarted_node_is_linked_again() {
     anna.wait_for_link(&bert).await;
     bert.wait_for_link(&anna).await;
     let listen = anna.listen_address();
+    let _port = PortReservation::of_node(&listen).unwrap();
     anna.network.shutdown().await;
     bert.expect_event(|event| matches!(event, Event::LinkDown(_)))
         .await;
@@ -282,6 +284,7 @@ async fn a_node_started_before_its_bootstrap_joins_by_itself() {
     let later = NetworkTestNodeBuilder::listening_on(TCP).start(1).await;
     let address = later.addresses[0].clone();
     let listen = later.listen_address();
+    let _port = PortReservation::of_node(&listen).unwrap();
     later.network.shutdown().await;
 
     let mut early = NetworkTestNodeBuilder::listening_on(TCP)
@@ -304,6 +307,7 @@ async fn own_address_in_bootstrap_list_is_harmless() {
     let first = NetworkTestNodeBuilder::listening_on(TCP).start(1).await;
     let address = first.addresses[0].clone();
     let listen = first.listen_address();
+    let _port = PortReservation::of_node(&listen).unwrap();
     first.network.shutdown().await;
     let mut first = NetworkTestNodeBuilder::listening_on(&listen)
         .with_bootstrap(vec![address, listen.clone()])

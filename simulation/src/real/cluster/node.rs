@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use swarm_api::view::{JobListEntry, ListResponse, NodeListEntry, NodeStatus};
+use swarm_test_support::PortReservation;
 
 use super::client::{CommandOutput, NodeClient};
 use super::namespaces::TestNodeNetworkMode;
@@ -48,6 +49,8 @@ pub struct NodeProcess {
     invitation: Option<String>,
     environment: BTreeMap<String, String>,
     banner: Option<ParsedStartupBanner>,
+    /// Keeps other processes from taking the port while the node is down.
+    port_reservation: Option<PortReservation>,
     child: Option<Child>,
     client: NodeClient,
 }
@@ -74,6 +77,7 @@ impl NodeProcess {
             invitation: None,
             environment: BTreeMap::new(),
             banner: None,
+            port_reservation: None,
             child: None,
             client,
         }
@@ -219,6 +223,15 @@ impl NodeProcess {
         let banner =
             ParsedStartupBanner::parse(&text, &self.network.address_prefix()).map_err(invalid)?;
         let ready = banner.is_some().then_some(());
+        if let Some(banner) = &banner
+            && self.port_reservation.is_none()
+            && matches!(self.network, TestNodeNetworkMode::Loopback)
+            && cfg!(target_os = "linux")
+        {
+            let reservation = PortReservation::of_node(&banner.address)
+                .map_err(TestClusterError::io("reserve the port of", self.dir()))?;
+            self.port_reservation = Some(reservation);
+        }
         self.banner = banner.or(self.banner.take());
         Ok(ready)
     }
