@@ -609,6 +609,21 @@ class TestLaterRuns:
         machine.succeed("chmod 755 d; echo private > .env")
         assert machine.read("d/public") == "text\n"
 
+    @pytest.mark.parametrize("link", ["ln -s", "ln"])
+    @pytest.mark.parametrize("directory", ["private", "../docs"])
+    def test_private_name_that_is_unused_does_not_become_a_link(
+        self, machine, link, directory
+    ):
+        plant = f"#!/bin/sh\n{link} $PWD/public {directory}/diary\n"
+        machine.write({".swarmignore": "private\n", "private/a": "", "../docs/a": ""})
+        machine.write({"plant": plant, "public": "text\n"})
+
+        assert_failed(
+            machine.run("swarm run ./plant ::: ../docs/a"), "diary` was refused"
+        )
+        machine.succeed(f"swarm run --once ./plant {directory}")
+        machine.succeed(f"swarm run {link} $PWD/{{}} ../docs/{{}} ::: public")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

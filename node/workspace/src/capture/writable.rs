@@ -38,7 +38,12 @@ impl WorkspacePlanner<'_> {
             _ if resolved.is_directory() || resolved.link.is_some() => {
                 self.grant(path.clone(), uses);
             }
-            _ => self.grant_neighbors(path, uses),
+            // A delivery allows a link at a new path only if that has a grant of its own.
+            Some(missing) => {
+                self.grant(missing, uses);
+                self.grant_neighbors(path, uses);
+            }
+            None => self.grant_neighbors(path, uses),
         }
         let Some(link) = &resolved.link else {
             return;

@@ -139,7 +139,9 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::AliasOfGitFile) => {
                 "if that is intended, pass the original's path to the task as an argument"
             }
-            ProblemKind::Refused(Refusal::AliasOfSentFile) => "have the task make a copy",
+            ProblemKind::Refused(Refusal::AliasOfSentFile) => {
+                "have the task make a copy, or pass the directory of a new link to it as an argument"
+            }
             ProblemKind::Refused(Refusal::LinkInPattern) => {
                 "write the pattern for the link's target instead"
             }

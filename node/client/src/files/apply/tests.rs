@@ -717,6 +717,7 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
         start().remove("public").symlink(".env", "public"),
         start().symlink("diary.e/a", "../public"),
         start().link("diary.e/a", "public"),
+        start().symlink("diary.e/new", "../public"),
         start()
             .write("diary.e/b", "")
             .symlink("d/.env", "../diary.e/b"),
@@ -733,8 +734,7 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
     let links = start()
         .symlink("a", "../named")
         .symlink("b", "/bin/sh")
-        .symlink("c", "missing")
-        .symlink("diary.e/new", "../public");
+        .symlink("c", "missing");
     let mut moved = links.directory("h").remove("g");
     for name in [".swarmignore", "own", ".env"] {
         let source = format!("g/{name}");

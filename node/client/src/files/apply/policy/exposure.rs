@@ -81,7 +81,7 @@ impl ResultPolicy<'_> {
                 || self.is_sent(target);
         let is_private = self.is_within_credential(path)
             || self.is_withheld(path, !is_regular_file, None)
-            || self.has_private_file(path);
+            || self.is_private_path(path);
         let is_exposed = is_private
             && !self.is_named(path)
             && !self.is_private_by_location(target)
@@ -225,13 +225,37 @@ impl ResultPolicy<'_> {
         self.selector().is_some_and(|it| it.is_in_project(path))
     }
 
-    /// Whether there is a file or directory at `path` that no task has got, or would get unasked. New
-    /// names in such places do not count, because build directories are full of links to sources.
+    /// Whether a file at `path` has not been sent, and would not be sent unasked. It need not exist yet.
+    fn is_private_path(&mut self, path: &WorkspacePath) -> bool {
+        let is_private = self.is_private_by_location(path) || self.is_never_sent(path);
+        is_private && !self.is_sent(path) && !self.is_redirected && !self.is_new_destination(path)
+    }
+
+    /// Whether there is a file or directory at `path` that no task has got, or would get unasked.
     pub(super) fn has_private_file(&mut self, path: &WorkspacePath) -> bool {
         self.local_status(path)
             .is_some_and(|it| it.kind != LocalFileKind::Symlink)
-            && !self.is_sent(path)
-            && (self.is_private_by_location(path) || self.is_never_sent(path))
+            && self.is_private_path(path)
+    }
+
+    /// Whether the command names a directory around `path`, or names the path or such a directory
+    /// as a new one.
+    fn is_new_destination(&mut self, path: &WorkspacePath) -> bool {
+        let is_named_as_new = |it: &WorkspacePath| {
+            self.is_granted(it) && self.manifest.entry(self.task, it).is_none()
+        };
+        let named = path
+            .ancestors()
+            .find(|it| self.is_named(it) || is_named_as_new(it));
+        let Some(named) = named.filter(|_| {
+            self.local_status(path)
+                .is_none_or(|it| it.kind == LocalFileKind::Symlink)
+        }) else {
+            return false;
+        };
+        self.withheld_ancestors(path)
+            .iter()
+            .all(|it| named.starts_with(it))
     }
 
     /// Whether a path is withheld even from a task that needs it, unlike the files of a repository.
