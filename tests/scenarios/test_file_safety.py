@@ -571,9 +571,12 @@ class TestLaterRuns:
         run = machine.run("swarm run --once 'rm -r conf; mv x/conf .'")
         assert_failed(run, "`conf` was refused")
 
-    def test_link_out_of_the_project_is_copied_only_if_it_is_named(self, machine):
+    @pytest.mark.parametrize("target", ["docs", "docs/tax", "unmounted"])
+    def test_link_out_of_the_project_is_copied_only_if_it_is_named(
+        self, machine, target
+    ):
         machine.write({"../docs/tax": "private\n", "copy": "#!/bin/sh\ncp -a d e\n"})
-        machine.succeed("mkdir d; ln -s ~/docs d/data; ln -s e/data/tax input")
+        machine.succeed(f"mkdir d; ln -s ~/{target} d/data")
 
         assert_failed(machine.run("swarm run --once ./copy"), "`e/data` was refused")
         machine.succeed("swarm run ./copy ::: d")

@@ -142,9 +142,9 @@ impl ResultPolicy<'_> {
         });
         originals.any(|(original, _)| {
             // At a new path, it can complete a link that led nowhere when that was checked.
-            let opens_directory =
-                destination.is_some_and(|it| !self.is_in_project(it) && as_std_path(it).is_dir());
-            let is_in_reach = (self.is_in_project(original) && !opens_directory)
+            let has_private_target = destination
+                .is_some_and(|it| !(self.is_in_project(it) || self.is_sent(it) || is_software(it)));
+            let is_in_reach = (self.is_in_project(original) && !has_private_target)
                 || original.ancestors().any(|it| self.is_named(&it));
             let is_visible = original == path
                 || (is_in_reach
