@@ -583,11 +583,11 @@ class TestLaterRuns:
 
     @pytest.mark.parametrize("plant", ["mv a tax; ln -s tax a", "touch a2.sh"])
     def test_planted_name_sends_no_neighbor(self, machine, plant):
-        machine.write({"../docs/a": "", "../docs/tax.pdf": "private\n"})
+        machine.write({"../docs/a": "", "../docs/tax.py": "private\n"})
         machine.succeed(f"cd ../docs; {plant}")
 
         listing = machine.succeed("swarm run --dry-run wc ::: ../docs/a*").stderr
-        assert "docs/" in listing and "tax.pdf" not in listing
+        assert "docs/" in listing and "tax.py" not in listing
 
     def test_script_does_not_have_an_excluded_binary_shipped(self, machine):
         machine.write({".swarmignore": "tool\n", "run": "#!/bin/sh\n./tool\n"})

@@ -54,6 +54,13 @@ impl WorkspacePlanner<'_> {
             if let Some(script) = self.file_system.resolve(&base, &text) {
                 self.report_program_file(&script);
                 self.check_script_variables(&script, ScriptKind::Shell)?;
+                self.add_script_directory(&script);
+            }
+            return Ok(());
+        }
+        if word.role == WordRole::InterpretedScript {
+            if let Some(script) = self.file_system.resolve(&base, &text) {
+                self.add_script_directory(&script);
             }
             return Ok(());
         }
@@ -110,6 +117,18 @@ impl WorkspacePlanner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Sends the scripts beside one outside the project that a line runs, since it may load them.
+    fn add_script_directory(&mut self, script: &ResolvedPath) {
+        let path = &script.path;
+        let is_users_script = script.is_file()
+            && script.link.is_none()
+            && is_script(path)
+            && self.virtual_environment_of(path).is_none();
+        if is_users_script && !self.selector.is_in_project(path) {
+            self.script_directories.extend(path.parent());
+        }
     }
 
     /// Adds an item if it is an existing path, whether or not the line has it as a word.
@@ -254,14 +273,12 @@ impl WorkspacePlanner<'_> {
             uses.insert((PathUse::Output, path.clone()));
         } else if resolved.is_file() {
             self.send(path.clone(), PathUse::Sent, uses);
-            let loads_neighbors = role == WordRole::Program
-                || (is_script(path) && resolved.link.as_ref().is_none_or(is_script));
-            if loads_neighbors && !leaves_project {
-                // A task may have chosen the name, so an extension is no reason to send documents.
-                match role == WordRole::Program || self.selector.is_in_project(path) {
-                    true => self.named_directories.extend(path.parent()),
-                    false => self.script_directories.extend(path.parent()),
-                }
+            // A task may have chosen the name, so outside the project an extension proves nothing.
+            let is_project_script = self.selector.is_in_project(path)
+                && is_script(path)
+                && resolved.link.as_ref().is_none_or(is_script);
+            if is_project_script || (role == WordRole::Program && !leaves_project) {
+                self.named_directories.extend(path.parent());
             }
         }
         // A missing path may be the prefix of an index, as in `bowtie2 -x ref/genome`.

@@ -61,7 +61,7 @@ pub(super) struct WorkspacePlanner<'a> {
     pub used_shares: BTreeSet<WorkspacePath>,
     /// Directories that lines name, and the directories of their scripts.
     pub named_directories: BTreeSet<WorkspacePath>,
-    /// The directories outside the project in which an argument names a script.
+    /// The directories outside the project from which a line passes a script to an interpreter.
     pub script_directories: BTreeSet<WorkspacePath>,
     /// Directories that contain a named file.
     pub parent_directories: BTreeSet<WorkspacePath>,

@@ -19,6 +19,9 @@ const BUILTINS: &str = ". : [ alias bg bind break builtin caller cd command comp
     hash help history jobs kill let local logout mapfile popd printf pushd pwd read readarray \
     readonly return select set shift shopt source suspend test times trap true type typeset \
     ulimit umask unalias unset wait";
+/// Programs that run their first operand as a script, without their version numbers.
+const INTERPRETERS: &str = "awk bun deno gawk julia lua mawk node nodejs octave perl php pypy python \
+    R Rscript ruby tclsh uv zsh";
 
 /// A command that runs another command given in its arguments, such as `env` or `timeout`.
 struct WrapperCommand {
@@ -134,6 +137,17 @@ impl LineScanner<'_> {
                 }
                 None => {}
             },
+            _ if is_interpreter(name) => {
+                // After inline code or a module, the arguments are data.
+                let mut operands = arguments
+                    .iter()
+                    .take_while(|it| !is_listed(&it.to_text(), "-c -e -m"));
+                let script =
+                    operands.find(|it| !it.literal().starts_with(b"-") && it.to_text() != "run");
+                if let Some(script) = script {
+                    self.record(script.clone(), WordRole::InterpretedScript);
+                }
+            }
             "find" => {
                 let is_action = |it: &ShellPattern| is_listed(&it.to_text(), "-exec -execdir");
                 for action in arguments.split(is_action).skip(1) {
@@ -296,6 +310,14 @@ fn first_shell_operand(arguments: &[String]) -> Option<(usize, bool)> {
             }
         }
     }
+}
+
+fn is_interpreter(program: &str) -> bool {
+    let name = program.rsplit('/').next().unwrap_or_default();
+    is_listed(
+        name.trim_end_matches(|it: char| it.is_ascii_digit() || it == '.'),
+        INTERPRETERS,
+    )
 }
 
 /// Whether any argument is one of the `long` options, or has one of the `short` ones.

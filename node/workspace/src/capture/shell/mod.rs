@@ -76,6 +76,8 @@ pub(super) enum WordRole {
     Program,
     /// The script in `bash SCRIPT`. Also recorded as an argument.
     ShellScript,
+    /// The script in `python3 SCRIPT`. Also recorded as an argument.
+    InterpretedScript,
     Argument,
     /// The source of `<`.
     Input,
