@@ -627,6 +627,17 @@ class TestLaterRuns:
         machine.succeed(f"swarm run --once ./plant {directory}")
         machine.succeed(f"swarm run {link} $PWD/{{}} ../docs/{{}} ::: public")
 
+    @pytest.mark.parametrize(
+        ("word", "item"),
+        [("{.}", "a.pem.csv"), ("{.}.txt", "secret.csv"), ("{/}", "in/secret.txt")],
+    )
+    def test_name_of_an_item_does_not_name_a_withheld_file(self, machine, word, item):
+        machine.write({".swarmignore": "/secret.txt\n", item: "", "a.csv": ""})
+        machine.write({"secret.txt": "private\n", "a.pem": "private\n"})
+
+        assert_failed(machine.run(f"swarm run cat {word} ::: {item}"), "--include")
+        assert machine.succeed("swarm run cat {.}.pem ::: a.csv").stdout == "private\n"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

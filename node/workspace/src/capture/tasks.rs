@@ -93,10 +93,12 @@ impl WorkspacePlanner<'_> {
         });
         let mut references = Vec::from_iter(items.chain(programs));
         let ambiguous_items = self.ambiguous_items(&command.items);
-        references.extend(analysis.words.into_iter().map(|word| {
-            let name_parts = parts_of_items(&word, &ambiguous_items);
-            FileReference::Word(word, name_parts)
-        }));
+        for word in analysis.words {
+            if !self.is_withheld_by_item_stem(&word, &command.items)? {
+                let name_parts = parts_of_items(&word, &ambiguous_items);
+                references.push(FileReference::Word(word, name_parts));
+            }
+        }
         references.extend(command.values.iter().cloned().map(FileReference::Value));
         Ok(references)
     }
