@@ -638,6 +638,13 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm run cat {word} ::: {item}"), "--include")
         assert machine.succeed("swarm run cat {.}.pem ::: a.csv").stdout == "private\n"
 
+    def test_removal_of_an_ignore_file_with_its_directory_is_reported(self, machine):
+        machine.write(
+            {"conf/.swarmignore": "secret\n", "tidy": "#!/bin/sh\nrm -r conf\n"}
+        )
+
+        assert "no longer apply" in machine.succeed("swarm run --once ./tidy").stderr
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -122,6 +122,10 @@ impl ChangeApplier {
             policy
                 .check(change)
                 .map_err(|refusal| problem(ProblemKind::Refused(refusal)))?;
+            if policy.removes_ignore_file(change) {
+                let path = self.layout.display(&change.target);
+                warnings.push(format!("a task has moved or removed `{path}`, so its patterns no longer apply to new files there"));
+            }
             if policy.guard_of(change) == Some(GuardedFile::GitConfiguration) {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!(
@@ -243,6 +247,16 @@ impl ResultPolicy<'_> {
                 .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
             && !self.new_name_counts.contains_key(&accepted.change.path)
             && is_open_for_writing(self.tree, &accepted.target)
+    }
+
+    /// Whether an ignore file goes with its directory. Another task may
+    /// create the directory again, so that the user notices nothing.
+    fn removes_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
+        let path = &accepted.change.path;
+        !self.is_redirected
+            && accepted.change.kind == FileChangeKind::Remove
+            && is_ignore_file(path)
+            && !self.is_granted(path)
     }
 
     /// What the change would affect, unless the command names it, or the task creates or removes the
