@@ -250,6 +250,26 @@ fn what_was_derived_from_a_moved_file_stays_if_that_is_gone() {
 }
 
 #[test]
+fn moved_file_keeps_one_name_wherever_a_partial_undo_is_interrupted() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1").sent("b", "2");
+        let mut result = run.result(0).link("b", "a").link("c", "b").remove("a");
+        for (entry, source) in result.entries.iter_mut().zip(["a", "b"]) {
+            entry.0.modified = run.manifest.entries[&run.path(source)].modified;
+        }
+        run.apply(&[&result]);
+        fs::write(run.local("c"), "edited").unwrap();
+
+        let has_finished = run_until_point(points, || try_undo(&run, None, false));
+        let _may_have_nothing_left = try_undo(&run, None, false);
+        assert_eq!(run.files(), ["a=1", "c=edited"], "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

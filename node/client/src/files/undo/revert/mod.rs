@@ -20,6 +20,7 @@ use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
 use self::exclusions::has_ignore_rules;
 use self::index::UndoLogIndex;
+use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{interruption_point, is_open_for_writing};
 use crate::files::trash::log::{
@@ -113,6 +114,7 @@ impl<'a> RunReverter<'a> {
         base: WorkspacePath,
         is_dry_run: bool,
     ) -> Self {
+        let undone_moves = undone_moves(entries);
         Self {
             index: UndoLogIndex::new(entries),
             delivered_at: rustix::fs::fstat(&log.file).map_or_else(
@@ -120,8 +122,8 @@ impl<'a> RunReverter<'a> {
                 |it| FileStatus::from_stat(&it).modified,
             ),
             selector: FileSelector::without_project(),
-            moved_inodes: HashSet::new(),
-            returned_inodes: HashSet::new(),
+            returned_inodes: undone_moves.iter().map(|(_, inode)| *inode).collect(),
+            moved_inodes: undone_moves,
             unrestored_tasks: HashSet::new(),
             log,
             entries,
@@ -323,6 +325,7 @@ impl<'a> RunReverter<'a> {
         if let Some((current, old)) = current.zip(old)
             && is_same_file(&current, &old.status)
         {
+            self.note_return(old);
             return self.remove_spare_link(old);
         }
         if self.pinned_inodes.contains(&new.inode) {
@@ -367,7 +370,10 @@ impl<'a> RunReverter<'a> {
         old: &Original,
     ) -> StepResult {
         match (current, &old.fate) {
-            (Some(current), _) if is_same_file(&current, &old.status) => Ok(()),
+            (Some(current), _) if is_same_file(&current, &old.status) => {
+                self.note_return(old);
+                Ok(())
+            }
             (Some(_), OriginalFate::Kept(kept)) => Err(SkipReason::Occupied(Some(kept.clone()))),
             (Some(_), _) => Err(SkipReason::Occupied(None)),
             (None, _)
@@ -433,11 +439,16 @@ impl<'a> RunReverter<'a> {
         if !self.simulate(path, Some(old.status)) {
             self.tree.rename(source, path)?;
         }
+        self.note_return(old);
+        self.note(path, UndoAction::Restored);
+        Ok(())
+    }
+
+    /// Records that an original is at its former path.
+    fn note_return(&mut self, old: &Original) {
         if matches!(old.fate, OriginalFate::Moved(_)) {
             self.returned_inodes.insert(old.status.inode);
         }
-        self.note(path, UndoAction::Restored);
-        Ok(())
     }
 
     /// Removes the trash's link to an original that was never replaced.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: such a file has no copy in the trash, so it ends up under exactly one of its names.
 
+use std::collections::HashSet;
 use std::io;
 
 use rustix::fs::{Access, OFlags};
@@ -11,7 +12,9 @@ use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file};
 use super::exclusions::has_ignore_rules;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::trash::TrashPurpose;
-use crate::files::trash::log::{Original, RecordedChange};
+use crate::files::trash::log::{
+    LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
+};
 use crate::files::tree::{FileStatus, as_std_path};
 
 /// Ends the name of the directory that takes an original whose path is occupied.
@@ -166,4 +169,18 @@ impl<'a> RunReverter<'a> {
         self.tree.rename(link, &location).ok()?;
         Some(location)
     }
+}
+
+/// The tasks and inodes of the moved files that an earlier undo has taken back.
+pub(super) fn undone_moves(entries: &[LogEntry]) -> HashSet<(TaskResultId, u64)> {
+    let undone = entries.iter().filter(|it| it.state == RecordState::Undone);
+    undone
+        .filter_map(|entry| {
+            let UndoRecord::Change { task, change, .. } = &entry.record else {
+                return None;
+            };
+            let old = change.original()?;
+            matches!(old.fate, OriginalFate::Moved(_)).then_some((*task, old.status.inode))
+        })
+        .collect()
 }
