@@ -386,8 +386,9 @@ class TestSharedFiles:
         assert_failed(run, "conflict: `log`", "`-j1`")
 
     @pytest.mark.parametrize("lock", ["", "exec 9> lock; flock 9"])
-    def test_tasks_that_remove_duplicates_leave_a_copy(self, machine, lock):
-        body = f"{lock}\ncmp -s a b && rm $1"
+    @pytest.mark.parametrize("check", ["cmp -s a b", "[ -e a -a -e b ]"])
+    def test_tasks_that_remove_duplicates_leave_a_copy(self, machine, lock, check):
+        body = f"{lock}\n{check} && rm $1"
         machine.write({"a": "photo\n", "b": "photo\n", "dedupe.sh": script(body)})
 
         assert_failed(machine.run("swarm run ./dedupe.sh ::: a b"), "conflict", "`-j1`")

@@ -95,15 +95,14 @@ impl AccessKinds {
     /// Other tasks would race locally too, and cannot rely on seeing each other's files. But one that
     /// takes a lock does, and one that removes a file, or replaces it by a link, may have found a copy.
     pub fn decisive(has_lock: bool, changes: &[FileChange]) -> Self {
-        if has_lock && !changes.is_empty() {
-            Self::OBSERVED
-        } else if changes.iter().any(|it| {
+        let gives_up_file = changes.iter().any(|it| {
             matches!(
                 it.kind,
                 FileChangeKind::Remove | FileChangeKind::Symlink { .. }
             )
-        }) {
-            Self::READ | Self::MOVED
+        });
+        if gives_up_file || (has_lock && !changes.is_empty()) {
+            Self::OBSERVED
         } else {
             Self::empty()
         }

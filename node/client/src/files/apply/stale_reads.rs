@@ -14,16 +14,24 @@ impl ChangeApplier {
         &self,
         result: &TaskChanges<'_>,
     ) -> Vec<(WorkspacePath, AccessKinds)> {
+        self.observed_paths(result, !self.mutexes(result).is_empty())
+    }
+
+    fn observed_paths(
+        &self,
+        result: &TaskChanges<'_>,
+        has_lock: bool,
+    ) -> Vec<(WorkspacePath, AccessKinds)> {
         // Each machine of `--on-all` has its own files.
         let log = result
             .report
             .accesses
             .iter()
             .filter(|_| result.subdirectory.is_none());
-        let decisive =
-            AccessKinds::decisive(!self.mutexes(result).is_empty(), &result.report.changes);
+        let decisive = AccessKinds::decisive(has_lock, &result.report.changes);
         log.flat_map(|it| &it.paths)
             .filter(|(_, kinds)| kinds.intersects(decisive))
+            .filter(|(path, kinds)| has_lock || !is_incidental(result, path, **kinds))
             .filter_map(|(path, kinds)| Some((self.layout.locate(path).ok()?, *kinds)))
             .collect()
     }
@@ -34,7 +42,6 @@ impl ChangeApplier {
             .mutexes(result)
             .iter()
             .any(|it| !self.is_own_new_file(result, it));
-        let decisive = AccessKinds::decisive(has_lock, &result.report.changes);
         let is_stale = |(path, kinds): &(WorkspacePath, AccessKinds)| {
             let claim = self.journal.claims().get(path);
             let claim = claim.filter(|it| it.task_index != result.task_index || it.is_shared);
@@ -54,14 +61,13 @@ impl ChangeApplier {
                 }
                 Some(ClaimedEffect::Removed) => true,
                 Some(ClaimedEffect::Wrote(version)) => {
-                    has_lock || matches!(version, FileVersion::Symlink(_))
+                    has_lock || (is_used(*kinds) && matches!(version, FileVersion::Symlink(_)))
                 }
                 Some(ClaimedEffect::Appended { .. }) => has_lock,
             }
         };
-        self.decisive_paths(result)
+        self.observed_paths(result, has_lock)
             .into_iter()
-            .filter(|(_, kinds)| kinds.intersects(decisive))
             .find(is_stale)
             .map(|(path, _)| path)
     }
@@ -88,4 +94,17 @@ impl ChangeApplier {
             .is_ok();
         is_changed && !is_claimed && self.manifest.entry(result.task, path).is_none()
     }
+}
+
+/// Whether a task has seen only the metadata of a path, as `ls -l` or `rm` do on their way.
+fn is_incidental(result: &TaskChanges<'_>, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+    let log = result.report.accesses.as_ref();
+    let is_in_listing = log
+        .zip(path.parent())
+        .is_some_and(|(log, parent)| log.kinds(&parent).contains(AccessKinds::LISTED));
+    !is_used(kinds) && (is_in_listing || kinds.contains(AccessKinds::REMOVED))
+}
+
+const fn is_used(kinds: AccessKinds) -> bool {
+    kinds.intersects(AccessKinds::READ.union(AccessKinds::MOVED))
 }
