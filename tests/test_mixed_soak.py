@@ -1,8 +1,9 @@
-"""Kill and restart the nodes of a swarm while clients run commands, Python calls and modules.
+"""Kill, pause and add nodes while clients run commands, Python calls and modules.
 
 Each client submits a detached job to a random node, deletes its own files, and collects
 the results from a random node. Every acknowledged job must deliver exactly the expected
-results. A client whose node is killed under it tries another one.
+results. A client whose node is killed under it tries another one. One node is never
+killed, and its memory and descriptors must level off.
 """
 
 import collections
@@ -10,10 +11,13 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import hashlib
+import itertools
 import json
 import pathlib
 import random
+import re
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -27,13 +31,18 @@ from tests.harness.cluster import Cluster, NodeOptions, running_cluster
 from tests.harness.paths import REPOSITORY, WORK_ROOT
 
 NODES = [f"node{number}" for number in range(1, 6)]
+SURVIVOR = NODES[0]
 NODE_FLAGS = ("--disk", "4GiB", "--http", "off")
 TASKS_PER_JOB = 8
 WORDS = ["anna", "ben", "cleo", "dora", "emil", "finn", "greta"]
-SECONDS_BETWEEN_KILLS = (2, 10)
+SECONDS_BETWEEN_FAULTS = (2, 10)
 DOWNTIME_SECONDS = (0.5, 4)
 # Lost attempts are retried with a backoff of up to a minute.
 CLIENT_TIMEOUT_SECONDS = 600
+# From the third quarter of the soak to the fourth. A steady leak from zero would give 1.4.
+GROWTH_MAX = 1.15
+# Caches fill for several minutes, so a shorter soak only prints its usage.
+LEVELING_MINUTES = 30
 
 MODULE_JOB = """
 name = "module"
@@ -113,6 +122,20 @@ def run_commands(clients: Clients, texts: list[str]) -> None:
     check(job, found, [text.upper() for text in texts])
 
 
+def run_and_undo(clients: Clients, texts: list[str]) -> None:
+    names = [f"{number}.txt" for number in range(len(texts))]
+    with clients.project(texts) as project:
+        job = clients.run(["swarm", "run", "--detach", "gzip", ":::", *names], project)
+        clients.run(["swarm", "attach", job], project)
+        check(
+            job,
+            sorted(it.name for it in project.iterdir()),
+            [f"{it}.gz" for it in names],
+        )
+        clients.run(["swarm", "undo"], project)
+        check(job, [path.read_text() for path in sorted(project.iterdir())], texts)
+
+
 def run_python(clients: Clients, texts: list[str]) -> None:
     with clients.project(texts) as project:
         job = clients.run([sys.executable, "-c", PYTHON_SUBMIT], project)
@@ -158,24 +181,70 @@ def repeat(
     return tasks
 
 
-def kill_nodes(clients: Clients, deadline: float, stop: threading.Event) -> int:
-    """Kill and restart one node at a time, and return the number of kills."""
-    kills = 0
-    while time.monotonic() < deadline:
-        if stop.wait(random.uniform(*SECONDS_BETWEEN_KILLS)):
+def inject_faults(
+    clients: Clients, deadline: float, stop: threading.Event
+) -> tuple[collections.Counter[str], list[dict[str, int]]]:
+    """Inject one fault at a time. Return their counts, and the survivor's usage before each."""
+    counts = collections.Counter()
+    usage = []
+    for fault in itertools.cycle(
+        [kill_node, pause_node, kill_node, replace_temporary_node]
+    ):
+        if time.monotonic() > deadline or stop.wait(
+            random.uniform(*SECONDS_BETWEEN_FAULTS)
+        ):
             break
-        node = random.choice(NODES)
         clients.cluster.check_alive()
-        check_log(clients.cluster, node)
-        clients.transitions[node] += 1
-        clients.cluster.stop_node(node)
-        time.sleep(random.uniform(*DOWNTIME_SECONDS))
-        clients.cluster.start_node_again(node)
-        clients.transitions[node] += 1
-        kills += 1
-        if kills % 20 == 0:
-            print(f"{kills} kills", flush=True)
-    return kills
+        usage.append(resource_usage(clients.cluster, SURVIVOR))
+        fault(clients)
+        counts[fault.__name__] += 1
+        if len(usage) % 20 == 0:
+            print(f"{len(usage)} faults; {usage[-1]}", flush=True)
+    return counts, usage
+
+
+def kill_node(clients: Clients) -> None:
+    node = random.choice([it for it in NODES if it != SURVIVOR])
+    check_log(clients.cluster, node)
+    clients.transitions[node] += 1
+    clients.cluster.stop_node(node)
+    time.sleep(random.uniform(*DOWNTIME_SECONDS))
+    clients.cluster.start_node_again(node)
+    clients.transitions[node] += 1
+
+
+def pause_node(clients: Clients) -> None:
+    node = random.choice(NODES)
+    clients.cluster.query("pause", node=node)
+    time.sleep(random.uniform(*DOWNTIME_SECONDS))
+    clients.cluster.query("resume", node=node)
+
+
+def replace_temporary_node(clients: Clients) -> None:
+    cluster = clients.cluster
+    for node in set(cluster.running_nodes) - set(NODES):
+        check_log(cluster, node)
+        cluster.destroy_node(node)
+    name = f"temporary{random.getrandbits(32):x}"
+    cluster.add([NodeOptions(name, slots=1, flags=NODE_FLAGS, is_temporary=True)])
+
+
+def resource_usage(cluster: Cluster, node: str) -> dict[str, int]:
+    status = pathlib.Path(f"/proc/{cluster.process_ids(node)[0]}/status").read_text()
+    memory_kib = int(re.search(r"RssAnon:\s+(\d+)", status)[1])
+    return {
+        "MiB of memory": memory_kib // 1024,
+        "descriptors": len(cluster.open_files(node)),
+    }
+
+
+def medians_by_quarter(samples: list[int]) -> list[float]:
+    bounds = [len(samples) * quarter // 4 for quarter in range(5)]
+    return [
+        statistics.median(samples[start:end])
+        for start, end in itertools.pairwise(bounds)
+        if start < end
+    ]
 
 
 def check_log(cluster: Cluster, node: str) -> None:
@@ -191,7 +260,12 @@ def test_every_acknowledged_job_delivers(swarm_binary, account, pytestconfig):
     directory.chmod(0o755)
     (directory / "home").mkdir()
     print(f"the nodes' files are in {directory}, and kept after a failure", flush=True)
-    workloads = {"commands": run_commands, "Python": run_python, "modules": run_modules}
+    workloads = {
+        "commands": run_commands,
+        "Python": run_python,
+        "modules": run_modules,
+        "undo": run_and_undo,
+    }
     stop = threading.Event()
     with (
         running_cluster(swarm_binary, directory / "swarm", account, nodes) as swarm,
@@ -203,12 +277,17 @@ def test_every_acknowledged_job_delivers(swarm_binary, account, pytestconfig):
             for name, workload in workloads.items()
         }
         try:
-            kills = kill_nodes(clients, time.monotonic() + seconds, stop)
+            faults, usage = inject_faults(clients, time.monotonic() + seconds, stop)
         finally:
             stop.set()
         tasks = {name: run.result() for name, run in runs.items()}
         for node in NODES:
             check_log(swarm, node)
-    shutil.rmtree(directory)
-    print(f"{kills} kills, {clients.interrupted} interrupted client commands")
+    print(f"{dict(faults)}, {clients.interrupted} interrupted client commands")
     print(f"verified tasks: {json.dumps(tasks)}")
+    for resource in usage[0]:
+        medians = medians_by_quarter([sample[resource] for sample in usage])
+        print(f"{resource} of {SURVIVOR}, by quarter: {medians}")
+        if seconds >= 60 * LEVELING_MINUTES:
+            assert medians[3] <= GROWTH_MAX * medians[2], f"{resource} keep growing"
+    shutil.rmtree(directory)
