@@ -200,3 +200,18 @@ class TestUnsentFile:
         trash = machine.path(f"{HOME}/.local/state/swarm/trash")
         [kept] = trash.rglob("big.dat.*")
         assert filecmp.cmp(kept, self.original, False)
+
+
+@pytest.mark.parametrize("option", ["", "-j1"])
+def test_each_command_has_its_index_seed_and_node_name(machine, option):
+    line = "-k 'echo {} $SWARM_INDEX $SWARM_SEED $SWARM_NODE_NAME' ::: a b"
+
+    rows = machine.succeed(f"swarm run {option} {line}").stdout.splitlines()
+    _, indexes, seeds, nodes = zip(*map(str.split, rows), strict=True)
+    assert indexes == ("0", "1") and seeds[0] != seeds[1]
+    assert all(name.startswith("node") for name in nodes)
+
+    assert machine.succeed(f"swarm run --env SWARM_SEED=7 {line}").stdout.startswith(
+        "a 0 7 "
+    )
+    assert machine.succeed(f"swarm run --reuse {line}").stdout == "a\nb\n"

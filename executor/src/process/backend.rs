@@ -315,6 +315,7 @@ impl TaskLauncher<'_> {
             attempt: self.attempt,
             blobs,
             output: self.output,
+            task_variables: &self.task.env,
             on_live_accesses: &mut |log| progress.on_live_accesses(log),
             checkpointer: None,
         };

@@ -79,16 +79,7 @@ impl WorkspaceTaskRunner<'_> {
         if self.attempt.is_stopped() {
             return Ok(AttemptStatus::Cancelled);
         }
-        let number = |name, value: u64| {
-            Ok::<_, io::Error>((
-                EnvName::from_static(name),
-                EnvValue::try_from(value.to_string()).map_err(io::Error::other)?,
-            ))
-        };
-        let own_variables = [
-            number("PARALLEL_SEQ", command.sequence)?,
-            number("PARALLEL_JOBSLOT", slot_number as u64)?,
-        ];
+        let own_variables = self.command_variables(command, slot_number);
         let line = OsStr::from_bytes(&command.render(slot_number)).to_owned();
         let supervised =
             self.supervised_command(&own_variables, &["-c".into(), "--".into(), line])?;

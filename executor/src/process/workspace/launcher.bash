@@ -3,8 +3,8 @@
 # Arguments: the working directory, its name for $PWD, the umask, how many seconds to wait for
 # background processes, and any number of NAME=VALUE for the commands alone.
 #
-# A request on standard input has four fields, each ended by NUL: the sequence number, the slot
-# number, the file to pipe to the command (or nothing) and the line. The response on descriptor 3 is
+# A request on standard input has three fields, each ended by NUL: quoted assignments of
+# variables, the file to pipe to the command (or nothing) and the line. The response on descriptor 3 is
 # the exit status, plus 256 if background processes had to be killed.
 #
 # bash runs with -p, so the job's exported functions and options reach its commands without
@@ -18,14 +18,15 @@ exec 4>&2 2>/dev/null
 # After a timeout, every process receives SIGTERM. Exiting would kill the command immediately.
 trap : TERM
 
-while IFS= read -r -d '' __swarm_sequence && IFS= read -r -d '' __swarm_slot &&
+while IFS= read -r -d '' __swarm_variables &&
     IFS= read -r -d '' __swarm_input && IFS= read -r -d '' __swarm_line; do
     (
         exec 2>&4 3>&- 4>&- </dev/null
         set +m
         cd -P -- "$1" || exit
         unset OLDPWD
-        export PWD=$2 PARALLEL_SEQ=$__swarm_sequence PARALLEL_JOBSLOT=$__swarm_slot
+        PWD=$2
+        eval "export PWD $__swarm_variables"
         if [[ $__swarm_input ]]; then
             exec < <(command -p cat -- "$__swarm_input")
         fi

@@ -3,6 +3,8 @@
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use swarm_protocol::{EnvName, EnvValue};
+
 use crate::process::SandboxedProgram;
 
 /// The shell that runs the lines.
@@ -33,14 +35,16 @@ impl LauncherShell {
     /// Encodes the request to run one line.
     pub(super) fn encode_request(
         self,
-        sequence: u64,
-        slot_number: usize,
+        variables: &[(EnvName, EnvValue)],
         stdin: Option<&Path>,
         line: &[u8],
     ) -> Vec<u8> {
-        let numbers = [sequence.to_string(), slot_number.to_string()];
+        let assignments = variables.iter().map(|(name, value)| {
+            quote_on_one_line(format!("{}={}", name.as_str(), value.as_str()).as_bytes())
+        });
+        let assignments = Vec::from_iter(assignments).join(&b' ');
         let stdin = stdin.map_or(&[][..], |path| path.as_os_str().as_bytes());
-        let fields = [numbers[0].as_bytes(), numbers[1].as_bytes(), stdin, line];
+        let fields = [assignments.as_slice(), stdin, line];
         let (mut request, terminator) = match self {
             Self::Bash => (fields.join(&0), 0),
             Self::Posix => (fields.map(quote_on_one_line).join(&b' '), b'\n'),

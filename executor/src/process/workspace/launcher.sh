@@ -3,7 +3,7 @@
 # Arguments: the working directory, its name for $PWD, the umask, and how many seconds to wait for
 # background processes.
 #
-# A request on standard input is one line of four quoted words, in which "$__swarm_newline" stands
+# A request on standard input is one line of three quoted words, in which "$__swarm_newline" stands
 # for a line break. The words and the response are those of launcher.bash. Without a terminal, a
 # POSIX shell cannot create process groups, so daemons count as background processes.
 
@@ -17,11 +17,12 @@ trap : TERM
 while IFS= read -r __swarm_request; do
     eval "set -- $__swarm_request"
     (
-        exec 2>&4 3>&- 4>&- <"${3:-/dev/null}"
+        exec 2>&4 3>&- 4>&- <"${2:-/dev/null}"
         cd -P -- "$__swarm_directory" || exit
         unset OLDPWD
-        export PWD="$__swarm_logical_directory" PARALLEL_SEQ="$1" PARALLEL_JOBSLOT="$2"
-        exec "$__swarm_shell" -c -- "$4"
+        PWD="$__swarm_logical_directory"
+        eval "export PWD $1"
+        exec "$__swarm_shell" -c -- "$3"
     )
     __swarm_status=$?
 

@@ -21,6 +21,7 @@
 mod access_log;
 mod archive;
 mod checkpoints;
+mod command_variables;
 mod definition;
 mod in_place;
 mod inotify;

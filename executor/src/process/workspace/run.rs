@@ -16,7 +16,7 @@ use swarm_protocol::workspace::{
     CommandReport, FileTime, InvalidWorkspace, WorkspaceCommand, WorkspaceEntry, WorkspacePath,
     WorkspaceReport, WorkspaceTask, WorkspaceViolation,
 };
-use swarm_protocol::{AttemptStatus, format_size};
+use swarm_protocol::{AttemptStatus, EnvName, EnvValue, format_size};
 
 use super::checkpoints::WorkspaceChanges;
 use super::launcher::LauncherShell;
@@ -58,6 +58,7 @@ pub(in crate::process) struct WorkspaceTaskRunner<'a> {
     pub(in crate::process) limits: ProcessLimits<'a>,
     pub(in crate::process) attempt: &'a NativeCommandAttempt,
     pub(in crate::process) blobs: &'a BlobLocator<'a>,
+    pub(in crate::process) task_variables: &'a [(EnvName, EnvValue)],
     /// Receives standard output and standard error. Both files are new.
     pub(in crate::process) output: &'a [Arc<File>; 2],
     pub(in crate::process) on_live_accesses: &'a mut dyn FnMut(LiveAccessLog),
@@ -368,8 +369,7 @@ impl WorkspaceTaskRunner<'_> {
         let stdin_path = stdin_name.map(|name| Path::new(STDIN_MOUNT).join(name));
         let line = command.render(slot_number);
         let request = LauncherShell::of(self.options.program).encode_request(
-            command.sequence,
-            slot_number,
+            &self.command_variables(command, slot_number),
             stdin_path.as_deref(),
             &line,
         );
@@ -424,7 +424,7 @@ impl WorkspaceTaskRunner<'_> {
         self.worker.start(command)?;
         let offsets = self.output_lengths()?;
         let limits = self.limits.with_startup_timeout();
-        let request = LauncherShell::of(self.options.program).encode_request(0, 0, None, b"");
+        let request = LauncherShell::of(self.options.program).encode_request(&[], None, b"");
         let finished = self
             .worker
             .run_task(&request, self.attempt, self.output, &limits)?;

@@ -8,7 +8,8 @@ use super::{
 /// The characters that end an unquoted word.
 const WORD_DELIMITERS: &[u8] = b" \t\n;&|()<>";
 /// Variables that the shell or the node sets, whatever the submitter's environment has.
-const RUNTIME_VARIABLES: &str = "_ OLDPWD PARALLEL_JOBSLOT PARALLEL_SEQ RANDOM";
+const RUNTIME_VARIABLES: &str =
+    "_ OLDPWD PARALLEL_JOBSLOT PARALLEL_SEQ RANDOM SWARM_INDEX SWARM_NODE_NAME SWARM_SEED";
 
 /// The values that a word may have: several if it contains a loop variable or `$@`.
 pub(super) struct WordValues(pub Vec<ShellPattern>);
