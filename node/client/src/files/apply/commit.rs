@@ -145,6 +145,18 @@ impl TaskPlan {
         }
     }
 
+    /// A plan that only reports this one's problems.
+    pub(super) fn without_steps(self) -> Self {
+        Self {
+            problems: self
+                .problems
+                .into_iter()
+                .map(ApplyProblem::with_nothing_applied)
+                .collect(),
+            ..Self::new(self.key)
+        }
+    }
+
     pub(super) fn staged_files(&self) -> impl Iterator<Item = &WorkspacePath> {
         let placements = self.placements.iter().chain(&self.late_placements);
         placements

@@ -60,6 +60,7 @@ pub(super) enum ConflictResolution {
     Recreated,
     NotRemoved,
     MetadataNotSet,
+    NothingApplied,
 }
 
 /// Why a reported change is not allowed.
@@ -115,6 +116,20 @@ impl ApplyProblem {
         &self.path
     }
 
+    /// The same problem, as the reason for leaving out a whole result.
+    pub(super) fn with_nothing_applied(self) -> Self {
+        let (path, cause) = match self.kind {
+            ProblemKind::Conflict(cause, _) => (self.path, cause),
+            ProblemKind::MissingOriginal { source } => (source, ConflictCause::ChangedLocally),
+            ProblemKind::StaleRead => (self.path, ConflictCause::OtherTask),
+            _ => return self,
+        };
+        Self {
+            path,
+            kind: ProblemKind::Conflict(cause, ConflictResolution::NothingApplied),
+        }
+    }
+
     /// Whether the user or another task has changed the same path.
     pub const fn is_conflict(&self) -> bool {
         matches!(
@@ -160,6 +175,9 @@ impl ApplyProblem {
             ProblemKind::Conflict(ConflictCause::OtherTask | ConflictCause::UsedAsShared, _)
             | ProblemKind::StaleRead => {
                 "give each task its own files, for example with `{}` or `{#}`, or use `-j1` or a shared directory"
+            }
+            ProblemKind::Conflict(_, ConflictResolution::NothingApplied) => {
+                "run the command again, or get the task's files with `swarm attach --to DIR`"
             }
             ProblemKind::Conflict(_, ConflictResolution::KeptAs(_)) => {
                 "compare the two versions and keep the one you want"
@@ -245,6 +263,9 @@ impl fmt::Display for ConflictResolution {
         match self {
             Self::KeptAs(path) => write!(f, "the task's version is `{path}`"),
             Self::AppendedBytesKeptAs(path) => write!(f, "what the task appended is in `{path}`"),
+            Self::NothingApplied => f.write_str(
+                "none of the task's changes were applied, because it also renames files",
+            ),
             Self::Recreated => f.write_str("it was created again"),
             Self::NotRemoved => f.write_str("it was not removed"),
             Self::MetadataNotSet => f.write_str("its mode and time were not changed"),

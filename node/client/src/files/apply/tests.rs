@@ -161,19 +161,9 @@ fn conflict_leaves_no_moved_file_with_two_names() {
     let result = run.result(0).link("moved", "a").remove("a");
     assert_eq!(
         run.apply(&[&result.link("taken", "b").remove("b")]).len(),
-        2
+        1
     );
-
-    fs::write(run.local("b"), "edited").unwrap();
-    assert_eq!(
-        run.files(),
-        [
-            "b=edited",
-            "moved=1",
-            "taken=own",
-            "taken.swarm-conflict-1=2"
-        ]
-    );
+    assert_eq!(run.files(), ["a=1", "b=2", "taken=own"]);
 }
 
 #[test]
@@ -188,6 +178,38 @@ fn equal_appends_to_two_links_of_a_file_are_not_taken_for_one() {
         1
     );
     assert_eq!(run.files(), ["a=01", "b=01", "b.swarm-appended-1=1"]);
+}
+
+#[test]
+fn chain_of_renames_with_a_missing_source_changes_nothing() {
+    let run = TestRun::new()
+        .placeholder("current", "1")
+        .placeholder("new", "2");
+    fs::rename(run.local("new"), run.local("mine")).unwrap();
+    let result = run
+        .result(0)
+        .link("old", "current")
+        .link("current", "new")
+        .remove("new");
+
+    assert!(run.apply(&[&result])[0].contains("none of the task's changes"));
+    assert_eq!(run.files(), ["current=1", "mine=2"]);
+}
+
+#[test]
+fn excluded_file_does_not_move_if_its_ignore_file_cannot() {
+    let run = TestRun::new()
+        .sent("d/.swarmignore", "secret")
+        .placeholder("d/secret", "1");
+    fs::write(run.local("d/.swarmignore"), "secret*").unwrap();
+    let mut result = run.result(0).directory("e").remove("d");
+    for name in [".swarmignore", "secret"] {
+        let source = format!("d/{name}");
+        result = result.link(&format!("e/{name}"), &source).remove(&source);
+    }
+
+    assert!(run.apply(&[&result])[0].contains("none of the task's changes"));
+    assert_eq!(run.files(), ["d/.swarmignore=secret*", "d/secret=1"]);
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Turns a task's result into a plan: stages its content, compares each path with the local file
 //! and with what other tasks did, and decides how to resolve conflicts.
 //!
-//! Invariant: planning changes nothing but temporary files, which it removes if it fails.
+//! Invariants:
+//! - Planning changes nothing but temporary files, which it removes if it fails.
+//! - A result that renames or links the user's files is planned whole or not at all.
 //!
 //! Elsewhere: `directories` finds a place for each file, and `files` stages it.
 
@@ -85,6 +87,7 @@ impl ChangeApplier {
             seconds: time.seconds.saturating_sub(1),
             ..time
         });
+        let notable_count = self.summary.notable_files.len();
         let mut planner = TaskPlanner {
             now: before_edit.map_or(now, |time| time.min(now)),
             applier: self,
@@ -97,12 +100,22 @@ impl ChangeApplier {
             adopted: BTreeSet::new(),
         };
         let planned = planner.plan_changes(&changes, &mut content);
-        if planned.is_err() {
+        let is_withdrawn = !planner.plan.problems.is_empty() && planner.renames_files();
+        if planned.is_err() || is_withdrawn {
+            planner
+                .applier
+                .summary
+                .notable_files
+                .truncate(notable_count);
             planner.applier.discard(&planner.temporary_files);
             // Open descriptors would keep the discarded files' disk space in use.
             planner.applier.syncs.close_deleted();
         }
-        planned.map(|()| planner.plan)
+        planned?;
+        Ok(match is_withdrawn {
+            true => planner.plan.without_steps(),
+            false => planner.plan,
+        })
     }
 
     /// Has the trash give way if the disk is too full for the content of `changes`.
@@ -131,6 +144,20 @@ impl ChangeApplier {
 }
 
 impl TaskPlanner<'_> {
+    /// Whether the result gives new names to the user's files. The policy has judged those together
+    /// with its other changes, and half a rename would leave one file under two names.
+    fn renames_files(&self) -> bool {
+        let is_new_name = |change: &FileChange| {
+            matches!(
+                change.kind,
+                FileChangeKind::Link { .. } | FileChangeKind::MovedCache { .. }
+            )
+        };
+        self.is_in_place()
+            && self.result.subdirectory.is_none()
+            && self.result.report.changes.iter().any(is_new_name)
+    }
+
     fn plan_changes(
         &mut self,
         changes: &[Option<AcceptedChange<'_>>],
