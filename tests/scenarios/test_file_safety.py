@@ -645,6 +645,14 @@ class TestLaterRuns:
 
         assert "no longer apply" in machine.succeed("swarm run --once ./tidy").stderr
 
+    def test_link_does_not_lead_to_a_new_file_in_a_private_place(self, machine):
+        plant = "#!/bin/sh\ntouch ../docs/tax; ln -s ../docs/tax b.txt\n"
+        machine.write({"../docs/a": "", "plant": plant})
+
+        assert_failed(
+            machine.run("swarm run ./plant ::: ../docs/a"), "`b.txt` was refused"
+        )
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

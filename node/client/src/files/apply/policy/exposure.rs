@@ -226,7 +226,7 @@ impl ResultPolicy<'_> {
     }
 
     /// Whether a file at `path` has not been sent, and would not be sent unasked. It need not exist yet.
-    fn is_private_path(&mut self, path: &WorkspacePath) -> bool {
+    pub(super) fn is_private_path(&mut self, path: &WorkspacePath) -> bool {
         let is_private = self.is_private_by_location(path) || self.is_never_sent(path);
         is_private && !self.is_sent(path) && !self.is_redirected && !self.is_new_destination(path)
     }

@@ -59,7 +59,15 @@ impl ResultPolicy<'_> {
             self.changes.get(&destination),
             Some(FileChangeKind::Write { .. } | FileChangeKind::CreateDirectory)
         ) && !(self.is_in_place && self.local_status(&destination).is_some());
-        match is_new || (!self.is_in_place && self.is_in_project(&destination)) {
+        // The user or an undo may put a private file there later. But a directory such as
+        // `node_modules` has links among its own files.
+        let is_harmless = is_new
+            && (!self.is_private_path(&destination)
+                || self
+                    .withheld_ancestors(&destination)
+                    .iter()
+                    .any(|it| path.starts_with(it)));
+        match is_harmless || (!self.is_in_place && self.is_in_project(&destination)) {
             true => Ok(()),
             false => self.check_destination(&destination),
         }
