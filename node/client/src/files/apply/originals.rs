@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
+use rustix::fs::OFlags;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::is_ignore_file;
@@ -13,8 +14,8 @@ use super::commit::{ObsoleteFile, PlacementStep, TaskPlan};
 use super::journal::ResultKey;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
-use crate::files::trash::{KeepError, TrashPurpose};
-use crate::files::tree::{FileStatus, as_std_path};
+use crate::files::trash::{KeepError, TrashPurpose, spare_copy_path};
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 
 /// What the steps of one plan have in common.
 pub(super) struct PlanContext<'a> {
@@ -106,7 +107,10 @@ impl ChangeApplier {
                 };
                 let allotted = self.trash.lock().allot(context.id, path, &status, purpose);
                 match allotted {
-                    Ok(kept) => OriginalFate::Kept(kept),
+                    Ok(kept) => {
+                        self.copy_if_linked(path, &status, &kept);
+                        OriginalFate::Kept(kept)
+                    }
                     Err(cause) => {
                         self.give_up(path, file, cause)?;
                         OriginalFate::NotKept
@@ -119,6 +123,27 @@ impl ChangeApplier {
             fate,
             was_excluded: self.is_excluded(path, &status),
         })
+    }
+
+    /// Copies an original that can still be edited through another hard link. The link is kept too,
+    /// so that an undo can join the names again.
+    fn copy_if_linked(&mut self, path: &WorkspacePath, status: &FileStatus, kept: &WorkspacePath) {
+        if status.kind != LocalFileKind::Regular || status.links == 1 {
+            return;
+        }
+        // An interrupted step has got past the copy, and may have made the only other link.
+        if self.tree.status(kept).is_ok_and(|it| it.is_some()) {
+            return;
+        }
+        let copied = spare_copy_path(kept).and_then(|copy| {
+            let mut source = self.tree.open(path, OFlags::RDONLY)?;
+            let file = self.tree.copy_without_sync(&mut source, &copy, status)?;
+            self.syncs.add(file)
+        });
+        if let Err(error) = copied {
+            let path = self.layout.display(path);
+            self.warnings.push(format!("cannot copy `{path}` to the trash, so `swarm undo` needs its other hard links unchanged: {error}"));
+        }
     }
 
     /// Whether an ignore file keeps a file other than itself on this machine.

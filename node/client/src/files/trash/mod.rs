@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A change is logged before it is made, so a killed process leaves none that is unknown.
 //! - An original is kept by a rename or a hard link on its own mount. Only one that is overwritten
-//!   in place is copied.
+//!   in place, or has other hard links, is copied.
 //! - Older runs give way to newer ones, and all give way to the user's need for disk space.
 //!
 //! See also: `roots` has the directories and their limits, and `files::undo` reads the log.
@@ -380,6 +380,13 @@ impl RootAccount {
         self.evicted_runs += u64::from(candidate.section == TrashSection::Originals);
         true
     }
+}
+
+/// The path of the copy of an original that has other hard links, beside the link that is `kept`.
+pub(super) fn spare_copy_path(kept: &WorkspacePath) -> io::Result<WorkspacePath> {
+    // The suffix may replace the end of a long name, which makes that unique.
+    let unique = Hash::of(kept.as_bytes()).to_hex();
+    with_suffix(kept, &format!(".copy-{}", &unique[..16]))
 }
 
 /// Hashes the names in a directory, apart from those of the trash and of temporary files.

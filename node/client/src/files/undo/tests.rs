@@ -629,13 +629,14 @@ fn moved_original_whose_path_is_occupied_does_not_stay_in_the_trash() {
 }
 
 #[test]
-fn original_that_was_edited_through_a_hard_link_is_reported() {
+fn original_that_was_edited_through_a_hard_link_is_restored() {
     let run = TestRun::new().placeholder("a", "1");
     fs::hard_link(run.local("a"), run.local("twin")).unwrap();
     run.apply(&[&run.result(0).remove("a")]);
     fs::write(run.local("twin"), "edited").unwrap();
 
-    assert!(undo_latest(&run).skipped[0].contains("another hard link"));
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=1", "twin=edited"]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
-use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps};
+use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare_copy_path};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
 
 pub(super) struct RunReverter<'a> {
@@ -77,8 +77,8 @@ struct PendingChange<'a> {
 /// Why a change is not reversed.
 enum SkipReason {
     Changed,
-    /// The original stays at this path in the trash, because another file has taken its place.
-    Occupied(Option<WorkspacePath>),
+    /// Another file has taken the original's place.
+    Occupied,
     /// The file was moved, and has been edited, replaced or removed under its new name.
     MovedAndChanged,
     /// The user has moved or removed the file or its directory.
@@ -369,22 +369,20 @@ impl<'a> RunReverter<'a> {
         current: Option<FileStatus>,
         old: &Original,
     ) -> StepResult {
-        match (current, &old.fate) {
-            (Some(current), _) if is_same_file(&current, &old.status) => {
+        match current {
+            Some(current) if is_same_file(&current, &old.status) => {
                 self.note_return(old);
                 Ok(())
             }
-            (Some(_), OriginalFate::Kept(kept)) => Err(SkipReason::Occupied(Some(kept.clone()))),
-            (Some(_), _) => Err(SkipReason::Occupied(None)),
-            (None, _)
-                if self
-                    .unguarded_directories
-                    .iter()
-                    .any(|it| change.path.starts_with(it)) =>
+            Some(_) => Err(SkipReason::Occupied),
+            None if self
+                .unguarded_directories
+                .iter()
+                .any(|it| change.path.starts_with(it)) =>
             {
                 Err(SkipReason::MissingIgnoreFile)
             }
-            (None, _) => {
+            None => {
                 let source = self.find_original(change, old)?;
                 self.restore(&source, change.path, old)
             }
@@ -428,20 +426,40 @@ impl<'a> RunReverter<'a> {
         path: &WorkspacePath,
         old: &Original,
     ) -> StepResult {
-        let is_edited = |it: FileStatus| !it.is_directory() && !has_same_stamp(&it, &old.status);
-        if matches!(old.fate, OriginalFate::Kept(_)) && self.status(source)?.is_some_and(is_edited)
-        {
-            let path = path.display_from(&self.base);
-            self.report.skipped.push(format!(
-                "`{path}` is back, but has been edited through another hard link since the job"
-            ));
-        }
+        let source = match old.fate {
+            OriginalFate::Kept(_) => self.intact_version(source, &old.status)?.unwrap_or_else(|| {
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!("`{path}` is back, but has been edited since the job, through an open file or another hard link"));
+                source.clone()
+            }),
+            _ => source.clone(),
+        };
         if !self.simulate(path, Some(old.status)) {
-            self.tree.rename(source, path)?;
+            self.tree.rename(&source, path)?;
+            if old.status.links > 1 {
+                let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
+            }
         }
         self.note_return(old);
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// The original that is `kept`, or its copy if it has been edited through another hard link.
+    fn intact_version(
+        &mut self,
+        kept: &WorkspacePath,
+        original: &FileStatus,
+    ) -> io::Result<Option<WorkspacePath>> {
+        for candidate in [kept.clone(), spare_copy_path(kept)?] {
+            if self
+                .status(&candidate)?
+                .is_some_and(|it| it.is_directory() || has_same_stamp(&it, original))
+            {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
     }
 
     /// Records that an original is at its former path.
@@ -516,7 +534,7 @@ impl<'a> RunReverter<'a> {
     ) -> StepResult {
         let path = change.path;
         match current {
-            Some(current) if !current.is_directory() => return Err(SkipReason::Occupied(None)),
+            Some(current) if !current.is_directory() => return Err(SkipReason::Occupied),
             // The user has created it again, or it was never removed.
             Some(_) if change.entry.state == RecordState::Pending => return Ok(()),
             _ => {}
@@ -848,10 +866,14 @@ impl<'a> RunReverter<'a> {
         if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
             self.pinned_inodes.insert(old.status.inode);
         }
-        let in_trash = |kept: &WorkspacePath| format!("; the original is `{kept}`");
-        let original = match old.map(|old| &old.fate) {
-            Some(OriginalFate::Kept(kept)) if self.status(kept).is_ok_and(|it| it.is_some()) => {
-                in_trash(kept)
+        let original = match old {
+            Some(Original {
+                fate: OriginalFate::Kept(kept),
+                status,
+                ..
+            }) if self.status(kept).is_ok_and(|it| it.is_some()) => {
+                let intact = self.intact_version(kept, status).ok().flatten();
+                format!("; the original is `{}`", intact.as_ref().unwrap_or(kept))
             }
             _ => String::new(),
         };
@@ -862,8 +884,7 @@ impl<'a> RunReverter<'a> {
             SkipReason::Changed => {
                 format!("kept `{path}`, which changed after the job{original}")
             }
-            SkipReason::Occupied(kept) => {
-                let original = kept.as_ref().map(in_trash).unwrap_or_default();
+            SkipReason::Occupied => {
                 format!("kept `{path}`, which was created after the job{original}")
             }
             SkipReason::MovedAndChanged => {
