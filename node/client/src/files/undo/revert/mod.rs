@@ -44,8 +44,8 @@ pub(super) struct RunReverter<'a> {
     simulated: Option<HashMap<WorkspacePath, Option<FileStatus>>>,
     /// For each task that has been reached, whether one of its originals is gone.
     incomplete_tasks: HashMap<TaskResultId, bool>,
-    /// A temporary link in the trash for each file that a task has moved, by task and former path.
-    moved_files: HashMap<(TaskResultId, WorkspacePath), WorkspacePath>,
+    /// A temporary link in the trash for each file that a task has moved, by task, former path and inode.
+    moved_files: HashMap<(TaskResultId, WorkspacePath, u64), WorkspacePath>,
     /// The paths at which a change was not reversed, so that no earlier one can be.
     blocked_paths: HashSet<&'a WorkspacePath>,
     /// The directories whose ignore files could not be restored.
@@ -212,9 +212,11 @@ impl<'a> RunReverter<'a> {
             let is_in_place = change.written.is_none()
                 && current.is_some_and(|it| is_same_file(&it, &old.status));
             // Undoing a later run may bring the file back under its new name, for another attempt.
-            let is_linked = self
-                .moved_files
-                .contains_key(&(change.task, change.path.clone()));
+            let is_linked = self.moved_files.contains_key(&(
+                change.task,
+                change.path.clone(),
+                old.status.inode,
+            ));
             if matches!(old.fate, OriginalFate::Moved(_)) && !is_linked && !is_in_place {
                 self.unrestored_tasks.insert(change.task);
                 self.pinned_inodes.insert(old.status.inode);
@@ -402,7 +404,9 @@ impl<'a> RunReverter<'a> {
             OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
             OriginalFate::Kept(_) | OriginalFate::NotKept => Err(SkipReason::Consequence),
             OriginalFate::Moved(_) => {
-                let link = self.moved_files.get(&(change.task, change.path.clone()));
+                let link =
+                    self.moved_files
+                        .get(&(change.task, change.path.clone(), old.status.inode));
                 let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
                 self.check_new_names_are_removable(change, old)?;
                 // In a dry run, this is the file's new name, which may have been handled already.

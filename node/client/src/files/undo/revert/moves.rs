@@ -30,7 +30,7 @@ impl<'a> RunReverter<'a> {
         let is_file = |status: FileStatus| status.inode == old.status.inode;
         let mut holders = Vec::from_iter(candidates);
         holders.retain(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
-        let key = (change.task, change.path.clone());
+        let key = (change.task, change.path.clone(), old.status.inode);
         if self.is_dry_run() {
             self.moved_files
                 .extend(holders.first().map(|&holder| (key, holder.clone())));
@@ -122,7 +122,7 @@ impl<'a> RunReverter<'a> {
     /// Removes the links to moved files that did not go back. One without another name leaves the
     /// trash, where it would expire.
     pub(super) fn remove_temporary_links(&mut self) {
-        for ((_, path), link) in std::mem::take(&mut self.moved_files) {
+        for ((_, path, _), link) in std::mem::take(&mut self.moved_files) {
             match self.tree.status(&link) {
                 // The link count does not tell, since another link may be in the trash too.
                 Ok(Some(status))
