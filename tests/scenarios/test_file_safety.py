@@ -181,6 +181,12 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "`a`, which is not in the trash")
         assert list(machine.files()) == ["a.gz"]
 
+    def test_move_into_a_sealed_directory_is_undone(self, machine):
+        machine.write({"a": "text\n"})
+        machine.succeed("swarm run --once 'mkdir z; mv a z; chmod 0 z' && swarm undo")
+
+        assert machine.files() == {"a": "text\n"}
+
 
 class TestCaches:
     def test_they_follow_a_moved_directory(self, machine):

@@ -149,7 +149,10 @@ impl<'a> RunReverter<'a> {
         }
         let mut skipped = Vec::new();
         for change in changes.iter().rev() {
-            if let Some(changes_of_task) = by_task.remove(&change.task) {
+            // A directory must be searchable before the files that were moved into it can be found.
+            if !change.change.seals_directory()
+                && let Some(changes_of_task) = by_task.remove(&change.task)
+            {
                 self.prepare_task(&changes_of_task);
             }
             match self.revert(change) {
@@ -960,6 +963,10 @@ impl RecordedChange {
             Self::Appended { old, .. } => current.len != old.len,
             _ => false,
         }
+    }
+
+    fn seals_directory(&self) -> bool {
+        matches!(self, Self::Metadata { old, mode: Some(mode), .. } if old.is_directory() && *mode & 0o100 == 0)
     }
 
     const fn original(&self) -> Option<&Original> {
