@@ -187,6 +187,13 @@ class TestUndo:
 
         assert machine.files() == {"a": "text\n"}
 
+    def test_newer_outside_file_is_not_moved_into_the_project(self, machine):
+        machine.write({"d/__pycache__/a.pyc": "", "../out/b": ""})
+        machine.succeed("swarm run --once mv d ../out; touch ../out/d/__pycache__/new")
+
+        assert_failed(machine.run("swarm undo"), "changed after the job")
+        assert machine.path("../out/d/__pycache__/new").exists()
+
 
 class TestCaches:
     def test_they_follow_a_moved_directory(self, machine):

@@ -281,13 +281,7 @@ impl<'a> RunReverter<'a> {
                 inode,
                 stamps,
                 is_excluded,
-            } => self.move_directory(
-                change.path,
-                current,
-                from,
-                *inode,
-                stamps.filter(|_| *is_excluded),
-            ),
+            } => self.move_directory(change.path, current, from, *inode, *stamps, *is_excluded),
             RecordedChange::Appended { old, staged, .. } => {
                 self.revert_append(change, current, old, staged)
             }
@@ -566,7 +560,8 @@ impl<'a> RunReverter<'a> {
         current: Option<FileStatus>,
         from: &WorkspacePath,
         inode: u64,
-        excluded_stamps: Option<Hash>,
+        stamps: Option<Hash>,
+        is_excluded: bool,
     ) -> StepResult {
         if self.status(from)?.is_some_and(|it| it.inode == inode) {
             return Ok(());
@@ -581,8 +576,17 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::MissingIgnoreFile);
         }
+        let has_same_files = || stamps.is_some() && hash_stamps(path) == stamps;
+        let enters_project = self
+            .index
+            .working_directories
+            .iter()
+            .any(|it| from.starts_with(it) && !path.starts_with(it));
+        if enters_project && !has_same_files() {
+            return Err(SkipReason::Changed);
+        }
         // If the run itself has moved these very files out of sight, undoing that is no surprise.
-        let is_intended = excluded_stamps.is_some() && hash_stamps(path) == excluded_stamps;
+        let is_intended = is_excluded && has_same_files();
         if !is_intended && self.tree_loses_exclusion(path, from)? {
             return Err(SkipReason::NoLongerExcluded);
         }
