@@ -666,6 +666,14 @@ class TestLaterRuns:
             machine.run("swarm run ./plant ::: ../docs/a"), "`b.txt` was refused"
         )
 
+    def test_ignore_file_beside_the_project_is_not_changed_through_its_link(
+        self, machine
+    ):
+        machine.write({"rules": "secret\n", "../other/secret": "private\n"})
+        machine.succeed("ln -s $PWD/rules ../other/.swarmignore")
+
+        assert_failed(machine.run("swarm run --once 'echo > rules'"), "refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -12,7 +12,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath, WorkspaceTask,
+    DirectoryListing, EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
+    WorkspaceTask,
 };
 use swarm_workspace::selector::{
     FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_ignore_file, is_reserved_name,
@@ -62,15 +63,19 @@ impl PolicyContext {
             .keys()
             .filter(|it| is_ignore_file(it))
             .map(|it| as_std_path(it).to_owned());
-        let above = as_std_path(&manifest.working_directory)
+        let partly_listed = manifest.entries.iter().filter(|(_, entry)| {
+            entry.is_directory() && entry.kind != EntryKind::Directory(DirectoryListing::Complete)
+        });
+        let unlisted = as_std_path(&manifest.working_directory)
             .ancestors()
+            .chain(partly_listed.map(|(path, _)| as_std_path(path)))
             .map(|it| it.join(IGNORE_FILE_NAME));
         Self {
             reserved_paths: links
                 .chain(state_directory.and_then(|it| to_workspace_path(&it).ok()))
                 .collect(),
             ignore_files: listed
-                .chain(above)
+                .chain(unlisted)
                 .flat_map(|it| identities_behind(&it))
                 .collect(),
         }

@@ -145,9 +145,10 @@ impl RunReverter<'_> {
 /// Whether a file is the ignore file of its directory, or what that links to.
 pub(super) fn has_ignore_rules(path: &WorkspacePath) -> bool {
     let sibling = as_std_path(path).with_file_name(IGNORE_FILE_NAME);
-    is_ignore_file(path)
-        || (sibling.is_symlink()
-            && sibling
-                .canonicalize()
-                .is_ok_and(|it| it == as_std_path(path)))
+    let is_same_file = |rules: std::fs::Metadata| {
+        as_std_path(path)
+            .symlink_metadata()
+            .is_ok_and(|it| (it.dev(), it.ino()) == (rules.dev(), rules.ino()))
+    };
+    is_ignore_file(path) || sibling.metadata().is_ok_and(is_same_file)
 }
