@@ -3,9 +3,12 @@
 import contextlib
 import os
 import pathlib
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
+
+from tests.harness.paths import REPOSITORY
 
 MIRROR = "deb http://deb.debian.org/debian trixie main"
 PACKAGES = [
@@ -14,8 +17,10 @@ PACKAGES = [
     "busybox-static",
     "coreutils",
     "dash",
+    "grep",
     "libstdc++6",
     "linux-image-arm64-16k",
+    "python3",
 ]
 KERNEL_MODULES = ["failover", "net_failover", "virtio_net"]
 # QEMU's user networking maps this address to the host's loopback interface.
@@ -36,6 +41,7 @@ export PATH=/usr/bin:/usr/sbin
 busybox mount -t proc proc /proc
 busybox mount -t sysfs sys /sys
 busybox mount -t devtmpfs dev /dev
+ln -s /proc/self/fd /dev/fd
 for module in /modules/*; do busybox insmod "$module"; done
 busybox ip link set lo up
 busybox ip link set eth0 up
@@ -44,7 +50,7 @@ busybox ip route add default via {host}
 busybox grep -m 1 KernelPageSize /proc/self/smaps
 ulimit -v {address_space}
 chown pi /home/pi
-busybox setsid busybox su pi -c 'swarm start --name pi --slots 1 --bootstrap {invitation}'
+busybox setsid busybox su pi -c {command}
 """
 
 
@@ -52,7 +58,9 @@ def debian_root() -> pathlib.Path:
     """Return a directory with the unpacked arm64 packages, which are downloaded once."""
     cache = os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache"
     root = pathlib.Path(cache, "swarm-arm-machine")
-    if not root.exists():
+    package_list = root / "packages"
+    if not package_list.exists() or package_list.read_text().split() != PACKAGES:
+        shutil.rmtree(root, ignore_errors=True)
         partial = root.with_suffix(".partial")
         shutil.rmtree(partial, ignore_errors=True)
         partial.parent.mkdir(parents=True, exist_ok=True)
@@ -62,16 +70,17 @@ def debian_root() -> pathlib.Path:
         command = ["mmdebstrap", *options, include, "trixie", partial, MIRROR]
         subprocess.run(command, check=True)
         partial.rename(root)
+        package_list.write_text(" ".join(PACKAGES))
     return root
 
 
 @contextlib.contextmanager
 def running_machine(
-    root: pathlib.Path, package: pathlib.Path, invitation: str, work: pathlib.Path
+    root: pathlib.Path, package: pathlib.Path, user_command: str, work: pathlib.Path
 ) -> Iterator[subprocess.Popen]:
-    """Boot the machine, whose node runs unprivileged. Its console goes to `pi.log`."""
+    """Boot the machine, which runs `user_command` unprivileged. Its console goes to `pi.log`."""
     initramfs = work / "initramfs"
-    _write_system(root, package, invitation, initramfs / "system")
+    _write_system(root, package, user_command, initramfs / "system")
     shutil.copy(root / "usr/bin/busybox", initramfs)
     (initramfs / "init").write_text(INIT)
     (initramfs / "init").chmod(0o755)
@@ -94,7 +103,7 @@ def running_machine(
 
 
 def _write_system(
-    root: pathlib.Path, package: pathlib.Path, invitation: str, system: pathlib.Path
+    root: pathlib.Path, package: pathlib.Path, user_command: str, system: pathlib.Path
 ) -> None:
     unneeded = shutil.ignore_patterns("modules", "share", "linux-image-*")
     shutil.copytree(root / "usr", system / "usr", symlinks=True, ignore=unneeded)
@@ -103,6 +112,8 @@ def _write_system(
         (system / name).symlink_to(f"usr/{name}")
     for name in ["dev", "etc", "home/pi", "modules", "proc", "run", "sys", "tmp"]:
         (system / name).mkdir(parents=True)
+    for name in ["docs/site", "docs/tutorial"]:
+        shutil.copytree(REPOSITORY / name, system / "opt" / name)
     (system / "tmp").chmod(0o1777)
     (system / "etc/passwd").write_text("pi:x:1000:1000::/home/pi:/bin/sh\n")
     (system / "etc/group").write_text("pi:x:1000:\n")
@@ -112,6 +123,8 @@ def _write_system(
         for module in root.glob(f"usr/lib/modules/**/{name}.ko.xz"):
             shutil.copy(module, system / "modules")
     boot = BOOT.format(
-        host=HOST_ADDRESS, address_space=ADDRESS_SPACE_KIB, invitation=invitation
+        host=HOST_ADDRESS,
+        address_space=ADDRESS_SPACE_KIB,
+        command=shlex.quote(user_command),
     )
     (system / "boot.sh").write_text(boot)

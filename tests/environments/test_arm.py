@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import pathlib
 import re
 import shutil
@@ -31,8 +32,10 @@ class Client:
         self.directory = work / "project"
         self.directory.mkdir()
 
-    def run(self, *arguments: object) -> subprocess.CompletedProcess[str]:
-        """Run a command that must succeed."""
+    def run(
+        self, *arguments: object, exit_code: int = 0
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a command that must end with `exit_code`."""
         result = subprocess.run(
             [*self.command, *map(str, arguments)],
             cwd=self.directory,
@@ -41,7 +44,7 @@ class Client:
             text=True,
             timeout=TIMEOUT_SECONDS,
         )
-        assert result.returncode == 0, result
+        assert result.returncode == exit_code, result
         return result
 
     def live_architectures(self) -> list[str]:
@@ -83,7 +86,12 @@ def client(swarm_binary, package, debian_root, tmp_path_factory) -> Iterator[Cli
         invitation = client.run("invite", "-o", "id").stdout.strip()
         invitation = invitation.replace("127.0.0.1", arm_machine.HOST_ADDRESS)
         pi = stack.enter_context(
-            arm_machine.running_machine(debian_root, package, invitation, work)
+            arm_machine.running_machine(
+                debian_root,
+                package,
+                f"swarm start --name pi --slots 1 --bootstrap {invitation}",
+                work,
+            )
         )
         both = ["aarch64", "x86_64"]
         wait_until("pi has joined", lambda: client.live_architectures() == both, pi)
@@ -133,6 +141,27 @@ def test_native_command_runs_in_the_sandbox_on_arm(client: Client) -> None:
     output = client.run("run", *options, command, ":::", "arm").stdout
     assert output.split() == ["aarch64", "Seccomp:", "2"], output
     assert (client.directory / "from-arm.txt").read_text() == "arm\n"
+
+
+def test_tracer_on_arm_notices_what_a_task_misses(client: Client) -> None:
+    (client.directory / ".hidden").mkdir()
+    (client.directory / ".hidden/notes").write_text("found\n")
+    run = ["run", "--ship", "never", "--where", "arch = aarch64", "--once"]
+    assert client.run(*run, "cat $(printf .hid)den/*").stdout == "found\n"
+
+    # A placeholder would reveal that much, but only the tracer sees a test for a process.
+    result = client.run(*run, f"kill -0 {os.getpid()} || true", exit_code=3)
+    assert "which runs on this machine" in result.stderr
+
+
+def test_tutorial_runs_on_arm(package, debian_root, tmp_path) -> None:
+    pages = ["first-result.md", "second-machine.md", "pipeline.md"]
+    check = f"cd /opt/docs/tutorial; ../site/check-commands /usr/bin/swarm {' '.join(pages)}"
+    with arm_machine.running_machine(debian_root, package, check, tmp_path) as machine:
+        machine.wait(TIMEOUT_SECONDS)
+
+    console = (tmp_path / "pi.log").read_text()
+    assert all(f"{page}: ok" in console for page in pages), console
 
 
 def run_example(
