@@ -29,6 +29,9 @@ const CIRCUITS_MAX: usize = 16 << 10;
 /// The maximum duration of a relayed connection. Effectively unlimited, so that it lasts as long as
 /// both nodes run.
 const CIRCUIT_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// A reservation ends with its connection. It must not expire before: libp2p-relay 0.22 panics if that
+/// happens during a renewal, which any peer can stall.
+const RESERVATION_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// Builds the relay server behaviour. Only swarm members can reach it, so its limits allow
 /// long-lived connections, unlike libp2p's defaults for public relays.
@@ -36,13 +39,13 @@ pub(super) fn behaviour(me: PeerId) -> relay::Behaviour {
     let config = relay::Config {
         max_reservations: RELAY_CLIENTS_MAX,
         max_reservations_per_peer: RESERVATIONS_MAX,
+        reservation_duration: RESERVATION_DURATION,
         max_circuits: CIRCUITS_MAX,
         max_circuits_per_peer: RELAY_CLIENTS_MAX,
         max_circuit_duration: CIRCUIT_DURATION_MAX,
         max_circuit_bytes: 0, // no limit
         reservation_rate_limiters: Vec::new(),
         circuit_src_rate_limiters: Vec::new(),
-        ..relay::Config::default()
     };
     let mut relay = relay::Behaviour::new(me, config);
     // Enable the relay server permanently: if libp2p switched it on or off automatically later,
