@@ -19,7 +19,8 @@ const DAY_MS = 86_400_000;
 
 /** @param {HTMLElement} root @param {string[]} rest */
 export function job(root, rest) {
-  const [id] = rest;
+  // Any page can link here, and the id becomes part of the paths of requests.
+  const id = encodeURIComponent(rest[0]);
   /** @type {import('./api.js').JobDetail | null} */
   let jobDetail = null;
   /** @type {import('./api.js').Explanation | null} */
