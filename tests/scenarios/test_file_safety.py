@@ -674,6 +674,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once 'echo > rules'"), "refused")
 
+    @pytest.mark.parametrize("words", ["cat :::", "--once cat"])
+    @pytest.mark.parametrize("path", [".swarm-trash-1/a.pem.5f", ".swarm-tmp-5f-1"])
+    def test_trash_is_not_sent_although_it_is_named(self, machine, words, path):
+        machine.write({path: "private\n"})
+
+        assert_failed(machine.run(f"swarm run {words} {path}"), "never sent")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

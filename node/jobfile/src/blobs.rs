@@ -340,6 +340,7 @@ impl<'a> JobBlobLoader<'a> {
             NamedPath::Disguised { target, reason, .. } => Err(task_path.error(format!(
                 "leads through a symbolic link to `{target}`, which {reason}; name that path to send it"
             ))),
+            NamedPath::Trash => Err(task_path.error("is in swarm's trash, which is never sent")),
             NamedPath::Credential => {
                 self.warnings.insert(named_credential_warning(task_path.path()?));
                 Ok(())

@@ -39,8 +39,8 @@ pub enum CaptureError {
     MissingInclude(PathBuf),
     #[error("cannot send all of `{0}`")]
     ProtectedInclude(WorkspacePath),
-    #[error("the item `{0}` is in swarm's trash, which is never sent")]
-    ItemInTrash(WorkspacePath),
+    #[error("`{0}` is in swarm's trash, which is never sent")]
+    InTrash(WorkspacePath),
     #[error("the symbolic link `{link}` leads to `{target}`, which {reason}")]
     LinkToWithheldFile {
         reason: WithheldFileReason,
@@ -75,8 +75,8 @@ impl CaptureError {
                 "copy what the tasks need into the working directory"
             }
             Self::ProtectedInclude(_) => "name the files or subdirectories that the tasks need",
-            Self::ItemInTrash(_) => {
-                "leave out `*swarm-trash-*`, or empty the trash with `swarm prune --trash`"
+            Self::InTrash(_) => {
+                "leave out `*swarm-trash-*` and `.swarm-tmp-*`, or empty the trash with `swarm prune --trash`"
             }
             Self::IgnorePattern(_) => "patterns have the syntax of `.gitignore`",
             Self::LinkToWithheldFile { .. } | Self::MissingInclude(_) | Self::Read { .. } => {

@@ -6,7 +6,7 @@
 
 use std::os::unix::ffi::OsStrExt;
 
-use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
+use swarm_protocol::workspace::WorkspacePath;
 
 use super::CaptureError;
 use super::file_system::{DirectoryKind, ResolvedPath, is_kernel_path, names_with_prefix};
@@ -148,10 +148,6 @@ impl WorkspacePlanner<'_> {
         }
         if resolved.file.is_none() && resolved.link.is_none() {
             return Ok(());
-        }
-        // A list from `find` has the originals of earlier runs, under names that no pattern matches.
-        if resolved.path.components().any(is_trash_name) {
-            return Err(CaptureError::ItemInTrash(resolved.path));
         }
         if resolved.is_directory() && resolved.path.mount_point().is_none() {
             return Err(CaptureError::SystemDirectory(resolved.path));
@@ -307,6 +303,7 @@ impl WorkspacePlanner<'_> {
             return Ok(());
         }
         match self.classify(resolved)? {
+            NamedPath::Trash => return Err(CaptureError::InTrash(resolved.path.clone())),
             NamedPath::Credential
                 if is_sent && self.virtual_environment_of(&resolved.path).is_none() =>
             {

@@ -77,6 +77,9 @@ pub enum NamedPath {
     Ordinary,
     /// It is sent with a warning.
     Credential,
+    /// It is in the trash, or a temporary file of a delivery. A list from `find` has those, under
+    /// names that no pattern matches.
+    Trash,
     /// A link with a harmless name, such as one in a cloned repository, leads to a credential or
     /// an excluded file. For [`FileSelector::classify_named_path`], also an untrusted link.
     Disguised {
@@ -191,6 +194,9 @@ impl FileSelector {
         links: &[(WorkspacePath, WorkspacePath)],
         target: &WorkspacePath,
     ) -> Result<NamedPath, IgnorePatternError> {
+        if target.components().any(is_reserved_name) {
+            return Ok(NamedPath::Trash);
+        }
         let disguised = |link: &WorkspacePath, reason| NamedPath::Disguised {
             reason,
             link: link.clone(),
