@@ -681,6 +681,14 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"swarm run {words} {path}"), "never sent")
 
+    def test_directory_with_a_guarded_name_does_not_name_its_ignore_file(self, machine):
+        machine.write(
+            {".swarmignore": "secret\n", "wipe": "#!/bin/sh\n: > $1/.swarmignore\n"}
+        )
+        machine.succeed("mkdir -p out/cachedir.tag; ln .swarmignore out/cachedir.tag")
+
+        assert_failed(machine.run("swarm run ./wipe ::: out/*"), "refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -268,11 +268,11 @@ impl ResultPolicy<'_> {
     /// whole repository or directory.
     fn guard_of(&mut self, accepted: &AcceptedChange<'_>) -> Option<GuardedFile> {
         let (guard, owner) = guarded_file(&accepted.target)?;
-        let is_named = accepted
-            .change
-            .path
+        // Naming `.git/hooks` names each hook, but a task can give any directory a guarded name.
+        let path = &accepted.change.path;
+        let is_named = path
             .ancestors()
-            .any(|path| self.is_granted(&path) && guarded_file(&path).is_some());
+            .any(|it| self.is_granted(&it) && guarded_file(&it) == guarded_file(path));
         let mut exists = |path| self.tree.status(path).is_ok_and(|it| it.is_some());
         let is_harmless = match guard {
             // A new ignore file can only exclude more.
