@@ -689,6 +689,24 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run ./wipe ::: out/*"), "refused")
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "ln {} staged ::: secret",
+            "'cp {} copy; ln -sf copy {}' ::: secret",
+            "--once 'ln -s /dev/null hop; ln -s hop .env'",
+            "--once mv link private/link",
+            "--once ln secret .env",
+        ],
+    )
+    def test_withheld_name_gets_no_lasting_alias(self, machine, line):
+        machine.write(
+            {".swarmignore": "secret\nprivate\n", "secret": "1", "private/a": ""}
+        )
+        machine.succeed("touch public; ln -s $PWD/public link")
+
+        assert_failed(machine.run(f"swarm run {line}"), "a link between")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

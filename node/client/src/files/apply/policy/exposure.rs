@@ -79,13 +79,15 @@ impl ResultPolicy<'_> {
         let is_regular_file =
             matches!(self.changes.get(target), Some(FileChangeKind::Write { .. }))
                 || self.is_sent(target);
+        let is_target_private = match self.withheld_region(path, !is_regular_file) {
+            // Any other pattern may be one that a task has written, and that an undo takes away.
+            Some(region) => target.starts_with(&region) || self.is_within_credential(target),
+            None => self.is_never_sent(target),
+        };
         let is_private = self.is_within_credential(path)
             || self.is_withheld(path, !is_regular_file, None)
             || self.is_private_path(path);
-        let is_exposed = is_private
-            && !self.is_named(path)
-            && !self.is_private_by_location(target)
-            && !self.is_never_sent(target);
+        let is_exposed = is_private && !is_target_private && !self.is_private_by_location(target);
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
             false => Ok(()),
@@ -107,17 +109,17 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Checks that a credential which stays gets no harmless name, under which its next version would
-    /// be sent.
-    pub(super) fn check_link_to_credential(
+    /// Checks that a credential or an excluded file which stays gets no harmless name, under which its
+    /// next version would be sent.
+    pub(super) fn check_link_to_withheld_file(
         &mut self,
         path: &WorkspacePath,
         source: &WorkspacePath,
     ) -> Result<(), Refusal> {
         let is_exposed = !self.is_redirected
             && !self.is_removed(source)
-            && self.is_within_credential(source)
-            && !self.is_within_credential(path);
+            && self.withheld_region(source, false).is_some()
+            && self.withheld_region(path, false).is_none();
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
             false => Ok(()),
@@ -206,6 +208,19 @@ impl ResultPolicy<'_> {
             !self.task.items.contains(it) && self.is_withheld(it, is_directory, None)
         });
         withheld
+    }
+
+    /// The innermost of a path and the directories around it that a run withholds unless it names it.
+    fn withheld_region(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> Option<WorkspacePath> {
+        let working_directory = &self.manifest.working_directory;
+        path.ancestors()
+            .take_while(|it| !working_directory.starts_with(it))
+            .filter(|it| !it.file_name().is_some_and(is_version_control_name))
+            .find(|it| self.is_withheld(it, is_directory || it != path, None))
     }
 
     pub(super) fn is_sent(&self, path: &WorkspacePath) -> bool {

@@ -198,7 +198,7 @@ impl ResultPolicy<'_> {
                 if !self.is_renamed(source) {
                     self.check_alias(local, source)?;
                 }
-                self.check_link_to_credential(local, source)?;
+                self.check_link_to_withheld_file(local, source)?;
                 self.check_link_to_ignore_file(local, source)?;
                 self.check_link_to_git_file(local, source)?;
                 self.check_new_name(source, local)

@@ -49,6 +49,11 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AmbiguousLink);
         }
         self.check_alias(path, &destination)?;
+        // A later task could replace the next link on the way by a file.
+        self.check_alias(
+            path,
+            &first_hop(path, target).ok_or(Refusal::AmbiguousLink)?,
+        )?;
         self.check_link_in_pattern(path, &destination)?;
         self.check_link_to_ignore_file(path, &destination)?;
         // The task's other changes may conflict or go elsewhere, and leave the user's file behind the link.
@@ -160,8 +165,9 @@ impl ResultPolicy<'_> {
                         .withheld_ancestors(original)
                         .iter()
                         .all(|it| self.is_removed(it)));
-            let gets_private_name =
-                self.is_withheld(path, true, None) && !self.is_withheld(original, true, None);
+            let gets_private_name = (self.is_withheld(path, true, None)
+                && !self.is_withheld(original, true, None))
+                || (self.is_private_path(path) && !self.is_private_path(original));
             is_visible
                 && !gets_private_name
                 && self
@@ -228,6 +234,18 @@ impl ResultPolicy<'_> {
             _ => None,
         }
     }
+}
+
+/// Where a link at `path` would lead if no other link were on the way.
+fn first_hop(path: &WorkspacePath, target: &[u8]) -> Option<WorkspacePath> {
+    let start = match target.starts_with(b"/") {
+        true => WorkspacePath::root(),
+        false => path.parent()?,
+    };
+    components(target).try_fold(start, |position, name| match name {
+        b".." => Some(position.parent().unwrap_or(position)),
+        name => position.join(name).ok(),
+    })
 }
 
 fn components(target: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
