@@ -194,6 +194,15 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "changed after the job")
         assert machine.path("../out/d/__pycache__/new").exists()
 
+    def test_newer_credential_is_not_moved_to_a_public_name(self, machine):
+        machine.write({"d/__pycache__/a.pyc": ""})
+        machine.succeed(
+            "swarm run --once mv d .secrets; touch .secrets/__pycache__/key"
+        )
+
+        assert_failed(machine.run("swarm undo"), "did not restore")
+        assert machine.path(".secrets/__pycache__/key").exists()
+
 
 class TestCaches:
     def test_they_follow_a_moved_directory(self, machine):

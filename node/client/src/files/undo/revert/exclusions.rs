@@ -85,6 +85,13 @@ impl RunReverter<'_> {
             };
             let new = [to.as_bytes(), &old.as_bytes()[from.as_bytes().len()..]].concat();
             let new = WorkspacePath::new(new).map_err(io::Error::other)?;
+            // A moved file is unchanged, whereas a directory may have newer ones.
+            if entry.depth() > 0
+                && self.selector.is_within_credential(&old)
+                && !self.selector.is_within_credential(&new)
+            {
+                return Ok(true);
+            }
             if is_excluded && matches!(restored_rules.is_excluded(&new, is_directory), Ok(false)) {
                 return Ok(true);
             }

@@ -586,7 +586,8 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Changed);
         }
         // If the run itself has moved these very files out of sight, undoing that is no surprise.
-        let is_intended = is_excluded && has_same_files();
+        let is_intended =
+            (is_excluded || self.selector.is_within_credential(path)) && has_same_files();
         if !is_intended && self.tree_loses_exclusion(path, from)? {
             return Err(SkipReason::NoLongerExcluded);
         }
