@@ -270,6 +270,17 @@ fn moved_file_keeps_one_name_wherever_a_partial_undo_is_interrupted() {
 }
 
 #[test]
+fn overwritten_file_with_a_newer_link_stays() {
+    let run = TestRun::new().sent("a", "secret");
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    run.apply(&[&run.result(0).overwrite("a", "redacted")]);
+    fs::hard_link(run.local("a"), run.local("public")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert!(run.files().contains(&"public=redacted".to_owned()));
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

@@ -669,7 +669,10 @@ impl<'a> RunReverter<'a> {
             Some(written) => self.is_as_delivered(change, &current, written)?,
             None => self.continues_with(path, &current, 0, staged)?,
         };
-        if !(is_half_restored || is_from_run) {
+        // The original would also replace what the user has linked to another name since.
+        let has_new_link =
+            !self.is_dry_run() && change.written.is_some_and(|it| current.links > it.links);
+        if !(is_half_restored || is_from_run) || has_new_link {
             return Err(SkipReason::Changed);
         }
         if !self.simulate(path, Some(old.status)) {
