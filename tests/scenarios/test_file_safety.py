@@ -203,6 +203,13 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "did not restore")
         assert machine.path(".secrets/__pycache__/key").exists()
 
+    def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
+        machine.write({"a": "text\n"})
+        run = machine.succeed("swarm run --once cp a b && rm a && swarm undo")
+
+        directory = run.stderr.split("`")[-2]
+        assert machine.succeed(f"cat {directory}/b.*").stdout == "text\n"
+
 
 class TestCaches:
     def test_they_follow_a_moved_directory(self, machine):

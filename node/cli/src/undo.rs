@@ -41,6 +41,9 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
         stderr_line!("warning: {}", sanitize(warning));
     }
     stderr_line!("{jobs}: {}", summarize(&report, args.dry_run));
+    for directory in &report.trash_directories {
+        stderr_line!("the run's files are now in `{}`", sanitize(directory));
+    }
     if report.skipped.is_empty() {
         return Ok(());
     }

@@ -11,7 +11,7 @@ mod revert;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -59,6 +59,8 @@ pub struct UndoReport {
     /// A sentence for each change that was not reversed.
     pub skipped: Vec<String>,
     pub warnings: Vec<String>,
+    /// The directories that have received the files of the run, one for each mount.
+    pub trash_directories: BTreeSet<String>,
 }
 
 /// What an undo does to a file.

@@ -435,6 +435,14 @@ impl<'a> RunReverter<'a> {
             }),
             _ => source.clone(),
         };
+        if let OriginalFate::Kept(kept) = &old.fate
+            && *kept != source
+        {
+            let path = path.display_from(&self.base);
+            self.report.warnings.push(format!(
+                "the original `{path}` has been edited since the job; that version is `{kept}`"
+            ));
+        }
         if !self.simulate(path, Some(old.status)) {
             self.tree.rename(&source, path)?;
             if old.status.links > 1 {
@@ -497,7 +505,12 @@ impl<'a> RunReverter<'a> {
             return self.tree.remove_file(path);
         }
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
-        self.tree.replace(path, &kept.map_err(io::Error::other)?)
+        let kept = kept.map_err(io::Error::other)?;
+        self.tree.replace(path, &kept)?;
+        self.report
+            .trash_directories
+            .extend(kept.parent().map(|it| it.to_string()));
+        Ok(())
     }
 
     fn remove_directory(
