@@ -1,7 +1,7 @@
 //! Renders the `{{ }}` templates in a job's strings with a task's variables.
 //!
-//! Even for a malicious template, rendering does no I/O, terminates quickly and uses at most a few
-//! megabytes. There are no loops, assignments or macros, so the work is bounded by the expression's
+//! Even for a malicious template, rendering does no I/O, terminates quickly and uses a bounded amount of
+//! memory. There are no loops, assignments or macros, so the work is bounded by the expression's
 //! length. `*`, the only operator that could grow a string without bound, accepts only numbers.
 //!
 //! See also: `swarm_protocol::StageSpec`, which documents which strings are templates.
@@ -36,6 +36,9 @@ pub(super) const EXPRESSION_BYTES_MAX: usize = 1024;
 const FORMAT_DIGITS_MAX: usize = 3;
 /// Maximum nesting depth of an expression, far above what real templates use.
 const NESTING_MAX: usize = 64;
+/// Maximum nesting depth of lists, maps and argument lists. Converting a collection to text escapes
+/// its strings, so each level can double their size.
+const COLLECTION_NESTING_MAX: usize = 3;
 
 /// The variables available to one task's templates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -635,6 +638,11 @@ fn evaluate_with_jinja(
 ) -> Result<String, String> {
     let failure = |reason: String| format!("failed to evaluate `{fragment}`: {reason}");
     let code = mask_string_literals(expression);
+    if collection_depth(&code) > COLLECTION_NESTING_MAX {
+        return Err(failure(format!(
+            "lists are nested more than {COLLECTION_NESTING_MAX} levels deep"
+        )));
+    }
     let multiplies = code.contains('*');
     if let Some(c) = expression
         .chars()
@@ -702,6 +710,29 @@ fn mask_string_literals(expression: &str) -> String {
     expression.chars().map(mask).collect()
 }
 
+/// The nesting depth of brackets, braces, and parentheses with a comma, in code without strings.
+fn collection_depth(code: &str) -> usize {
+    // For the innermost bracket, whether it may be a collection, and the depth inside it.
+    let (mut is_collection, mut depth) = (false, 0);
+    let mut enclosing = Vec::new();
+    for character in code.chars() {
+        match character {
+            '(' | '[' | '{' => {
+                enclosing.push((is_collection, depth));
+                (is_collection, depth) = (character != '(', 0);
+            }
+            ',' => is_collection = true,
+            ')' | ']' | '}' => {
+                let closed_depth = depth + usize::from(is_collection);
+                (is_collection, depth) = enclosing.pop().unwrap_or_default();
+                depth = depth.max(closed_depth);
+            }
+            _ => {}
+        }
+    }
+    depth
+}
+
 /// Finds a string variable that is indexed, as in `item.1` or `item[1]`. That yields one character,
 /// but the author most likely meant a column.
 fn find_indexed_string<'a>(code: &'a str, context: &Value) -> Option<&'a str> {
@@ -744,22 +775,30 @@ static NUMERIC_ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     environment
 });
 
-/// The MiniJinja environment for expressions without `*`, which may use string filters. No filter
-/// returns more text than it is given, except `format` and `replace`, whose output is capped.
+/// The MiniJinja environment for expressions without `*`, which may use string filters. Those that
+/// can multiply their text, or return a collection, are capped.
 static STRING_ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     let mut environment = NUMERIC_ENVIRONMENT.clone();
     environment.add_filter("first", filters::first);
     environment.add_filter("last", filters::last);
     environment.add_filter("length", filters::length);
     environment.add_filter("lower", filters::lower);
-    environment.add_filter("split", filters::split);
+    environment.add_filter(
+        "split",
+        |text: &Value, separator: Option<Arc<str>>, count: Option<i64>| {
+            check_size("split", text.to_string().len())?;
+            filters::split(text, separator, count)
+        },
+    );
     environment.add_filter("trim", filters::trim);
     environment.add_filter("upper", filters::upper);
     environment.add_filter("basename", |path: Cow<'_, str>| {
         path_attribute(&path, "name")
     });
     environment.add_filter("dirname", |path: Cow<'_, str>| path_attribute(&path, "dir"));
-    environment.add_filter("splitext", splitext);
+    environment.add_filter("splitext", |path: Cow<'_, str>| {
+        check_size("splitext", path.len()).map(|()| splitext(path))
+    });
     environment.add_filter("format", format_bounded);
     environment.add_filter("replace", replace_bounded);
     environment
@@ -780,7 +819,26 @@ fn format_bounded(
             "format width must be a number of at most 3 digits",
         ));
     }
-    filters::format(state, pattern, values)
+    // Unlike a position, a name can repeat its value.
+    if text.replace("%%", "").contains("%(") {
+        return Err(Error::new(
+            ErrorKind::InvalidOperation,
+            "`format` takes only positional values, such as `%s`",
+        ));
+    }
+    let formatted = filters::format(state, pattern, values)?;
+    check_size("format", formatted.as_str().map_or(0, str::len))?;
+    Ok(formatted)
+}
+
+fn check_size(filter: &str, bytes: usize) -> Result<(), Error> {
+    if bytes > STRING_BYTES_MAX {
+        return Err(Error::new(
+            ErrorKind::InvalidOperation,
+            format!("the result of `{filter}` is too long: the limit is {STRING_BYTES_MAX} bytes"),
+        ));
+    }
+    Ok(())
 }
 
 fn replace_bounded(
@@ -789,18 +847,30 @@ fn replace_bounded(
     to: Cow<'_, str>,
 ) -> Result<String, Error> {
     let added = text.matches(&*from).count().saturating_mul(to.len());
-    if text.len().saturating_add(added) > STRING_BYTES_MAX {
-        return Err(Error::new(
-            ErrorKind::InvalidOperation,
-            "the result of `replace` is too long",
-        ));
-    }
+    check_size("replace", text.len().saturating_add(added))?;
     Ok(text.replace(&*from, &to))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn expression_cannot_grow_exponentially() {
+        let variables = TemplateVariables::from_params(&BTreeMap::new());
+        for (step, reason) in [
+            ("'%(a)s%(a)s'|format(a=X)", "positional"),
+            ("'%s'|format([X])", "nested"),
+            ("[X]~''", "nested"),
+            ("(X,)|trim", "nested"),
+            ("X|split|trim", "too long"),
+            ("X|splitext|upper", "too long"),
+        ] {
+            let expression = (0..20).fold(r"'\\'".to_owned(), |inner, _| step.replace('X', &inner));
+            let error = evaluate(&format!("({expression})|length"), &variables).unwrap_err();
+            assert!(error.to_string().contains(reason), "{step}: {error}");
+        }
+    }
 
     #[test]
     fn splitext_does_not_panic_on_unusual_paths() {
