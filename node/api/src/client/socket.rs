@@ -3,8 +3,10 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use rustix::process::geteuid;
 use tokio::net::UnixStream;
 
 /// Name of the socket in the data directory.
@@ -37,8 +39,34 @@ pub fn remote_node_of(node_dir: &Path) -> Option<String> {
 }
 
 /// Connects to the socket of the node with this data directory.
+///
+/// # Errors
+///
+/// Fails with `PermissionDenied` if another user has taken a part of the path in a directory such as
+/// `/var/tmp`, and could thereby pose as the user's node.
 pub async fn connect(data_dir: &Path) -> io::Result<UnixStream> {
-    UnixStream::connect(SocketDir::open(data_dir)?.path(SOCKET_NAME)).await
+    let stream = UnixStream::connect(SocketDir::open(data_dir)?.path(SOCKET_NAME)).await?;
+    if !stream
+        .peer_cred()
+        .is_ok_and(|it| it.uid() == geteuid().as_raw())
+    {
+        let socket = std::path::absolute(data_dir.join(SOCKET_NAME))?;
+        check_owners(&socket)?;
+        check_owners(&socket.canonicalize()?)?;
+    }
+    Ok(stream)
+}
+
+/// Applies the rule of Linux's `fs.protected_symlinks` to every component of an absolute path.
+fn check_owners(path: &Path) -> io::Result<()> {
+    for (entry, directory) in path.ancestors().zip(path.ancestors().skip(1)) {
+        let (owner, directory) = (entry.symlink_metadata()?.uid(), directory.metadata()?);
+        let is_world_writable = directory.mode() & 0o002 != 0;
+        if is_world_writable && ![0, geteuid().as_raw(), directory.uid()].contains(&owner) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+    }
+    Ok(())
 }
 
 /// A data directory, with socket paths that fit in `sockaddr_un` however long the directory's own

@@ -151,7 +151,9 @@ pub(crate) fn dir_for_all_users() -> Option<TestDir> {
         return None;
     }
     let dir = TestDir::closed();
-    fs::set_permissions(dir.path(""), fs::Permissions::from_mode(0o777)).unwrap();
+    // Clients would refuse another user's node in a world-writable directory.
+    std::os::unix::fs::chown(dir.path(""), None, Some(NOBODY)).unwrap();
+    fs::set_permissions(dir.path(""), fs::Permissions::from_mode(0o775)).unwrap();
     // Copy the binary, because other users may not have access to the build directory.
     let built = env!("CARGO_BIN_EXE_swarm");
     let copy = dir.path("swarm");

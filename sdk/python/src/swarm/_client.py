@@ -8,6 +8,7 @@ import json
 import math
 import os
 import socket
+import stat
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -56,6 +57,23 @@ class UnixConnection(http.client.HTTPConnection):
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self.timeout)
         self.sock.connect(self.path)
+        path = Path(self.path).absolute()
+        if is_taken_by_another_user(path) or is_taken_by_another_user(path.resolve()):
+            raise Error(
+                f"the node at {path.parent} belongs to another user\n"
+                "hint: set `SWARM_NODE` to a directory of your own"
+            )
+
+
+def is_taken_by_another_user(path: Path) -> bool:
+    """Whether a part of a path is another user's, in a directory such as ``/var/tmp``."""
+    for entry in (path, *path.parents):
+        owner = entry.lstat().st_uid
+        if owner not in (0, os.geteuid()):
+            directory = entry.parent.stat()
+            if directory.st_mode & stat.S_IWOTH and directory.st_uid != owner:
+                return True
+    return False
 
 
 class NodeClient:
