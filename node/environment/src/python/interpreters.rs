@@ -89,10 +89,28 @@ fn newest_first(directory: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Whether a shim has chosen one of its manager's installations, or a program in `PATH`. A cloned
+/// repository can extend beyond the working directory.
+fn is_installed_version(program: &Path, shim: &Path, shell: &UserShell) -> bool {
+    let manager_root = shim.ancestors().nth(2);
+    let is_managed = manager_root.is_some_and(|it| program.starts_with(it))
+        && !program.iter().any(|it| it == "..");
+    is_managed
+        || program
+            .parent()
+            .is_some_and(|it| shell.is_tool_directory(it))
+}
+
 /// `None` if the program is not a working Python, or must not run.
 fn probe(program: &Path, shell: &UserShell) -> Option<PythonInterpreter> {
     // A project's `.tool-versions` can make a shim run one of the project's files.
     let real = resolve_shim(program, shell).ok()?;
+    if real
+        .as_ref()
+        .is_some_and(|it| !is_installed_version(it, program, shell))
+    {
+        return None;
+    }
     let program = Some(real.as_deref().unwrap_or(program)).filter(|it| shell.may_run(it))?;
     let search_path = shell.tool_search_path();
     let mut command = Command::new(program);
