@@ -210,6 +210,16 @@ class TestUndo:
         directory = run.stderr.split("`")[-2]
         assert machine.succeed(f"cat {directory}/b.*").stdout == "text\n"
 
+    def test_repeated_interrupts_do_not_leave_files_half_moved(self, machine):
+        machine.succeed("touch f{1..500}")
+        job = machine.detach("--once 'mkdir moved; mv f* moved'")
+
+        machine.run(
+            f"set -m; swarm attach {job} & until [ -e moved/f1 ] || ! kill -0 $!; do :; done;"
+            " while kill -INT $!; do sleep 0.002; done"
+        )
+        assert set(machine.files()) == {f"moved/f{number}" for number in range(1, 501)}
+
 
 class TestCaches:
     def test_they_follow_a_moved_directory(self, machine):

@@ -14,6 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::interrupts::restore_terminal;
 use super::stdio;
+use swarm_client::files::apply::finish_commits;
 use swarm_executor::remove_tree;
 
 /// Signals that terminate the process: SIGHUP, SIGINT, SIGQUIT and SIGTERM.
@@ -29,6 +30,8 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 /// while a node running in this process is still writing to it.
 const REMOVAL_ATTEMPTS_MAX: usize = 100;
 const REMOVAL_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long an exit waits so as not to leave the user's files half moved.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Temporary files and directories to remove on exit.
 static TEMPORARY_PATHS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
@@ -84,6 +87,10 @@ pub(super) fn exit_process(code: u8) -> ! {
     // The lock is never released, so only one thread can exit the process.
     let paths = lock_temporary_paths();
     restore_terminal();
+    if !finish_commits(COMMIT_TIMEOUT) {
+        stderr_line!("warning: a task's changes to your files are only half applied");
+        stderr_line!("hint: before you use them, run `swarm attach @last` or `swarm undo`");
+    }
     stdio::close_stderr();
     paths.iter().for_each(|path| remove_with_retries(path));
     // SAFETY: `_exit` has no preconditions.

@@ -10,7 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::time::Duration;
 
+use parking_lot::RwLock;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::Hash;
@@ -30,6 +32,18 @@ use crate::files::trash::log::RecordedChange;
 use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, LocalFileKind, contains_at};
 
 const SETGID: u32 = 0o2000;
+
+/// Is shared by the commits of this process, and taken for good when that exits.
+static COMMIT_LOCK: RwLock<()> = RwLock::new(());
+
+/// Waits for the results that are half applied, and blocks all others. For a process that is about to
+/// exit. Returns whether they were finished within `timeout`.
+pub fn finish_commits(timeout: Duration) -> bool {
+    COMMIT_LOCK
+        .try_write_for(timeout)
+        .map(std::mem::forget)
+        .is_some()
+}
 
 /// The steps that apply one result, in the order in which they run. All paths are local.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -191,6 +205,7 @@ impl TaskPlan {
 impl ChangeApplier {
     /// Carries out new plans that touch different paths.
     pub(super) fn commit(&mut self, plans: &[TaskPlan]) -> Vec<ApplyOutcome> {
+        let _committing = COMMIT_LOCK.read();
         let mut states: Vec<_> = plans.iter().map(|_| Ok(())).collect();
         fail_all(&mut states, self.syncs.sync());
         advance(plans, &mut states, |plan| {
@@ -221,6 +236,7 @@ impl ChangeApplier {
 
     /// Finishes a plan that was interrupted, or that failed when it could no longer be undone.
     pub(super) fn resume(&mut self, plan: &TaskPlan) -> ApplyOutcome {
+        let _committing = COMMIT_LOCK.read();
         self.write_files(plan, &mut RollbackLog::default())?;
         let synced = self.sync_directories(std::slice::from_ref(plan));
         synced.map_err(ApplyError::Sync)?;

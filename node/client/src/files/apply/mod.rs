@@ -44,6 +44,7 @@ use swarm_protocol::workspace::{
 use swarm_workspace::selector::FileSelector;
 
 use self::commit::TaskPlan;
+pub use self::commit::finish_commits;
 pub use self::error::ApplyError;
 use self::inputs::InputMonitor;
 pub(super) use self::journal::mark_undone;
