@@ -178,6 +178,27 @@ impl TaskPlan {
             .chain(self.copied_files())
     }
 
+    /// The files that may lose their paths before all new names exist.
+    pub(super) fn displaced_files(&self) -> impl Iterator<Item = (&WorkspacePath, ObsoleteFile)> {
+        let replaced = self
+            .placements
+            .iter()
+            .filter_map(|step| Some((&step.path, step.replaces?)));
+        let evictions = self.preparations.iter().filter_map(|step| match step {
+            PreparationStep::Evict(removal) => Some(removal),
+            _ => None,
+        });
+        let early_removals = self
+            .removals
+            .iter()
+            .filter(|_| !self.late_placements.is_empty());
+        replaced.chain(
+            evictions
+                .chain(early_removals)
+                .map(|step| (&step.path, step.file)),
+        )
+    }
+
     /// The temporary files that are copied rather than renamed, and outlast their steps.
     fn copied_files(&self) -> impl Iterator<Item = &WorkspacePath> {
         let appended = self.appends.iter().map(|step| &step.staged);
@@ -283,6 +304,7 @@ impl ChangeApplier {
         for step in &plan.late_placements {
             self.place(context, step)?;
         }
+        self.remove_transit_links(context, plan);
         for step in plan.metadata.iter().rev() {
             self.set_metadata(context, step)?;
         }
@@ -525,6 +547,7 @@ impl ChangeApplier {
             is_excluded: self.is_excluded(path, &new),
         };
         self.log(context, path, change)?;
+        self.link_original_in_transit(context, path, &original);
         if self.keep_before_replacing(path, &original, file).is_err() {
             return Ok(Some(ConflictCause::TrashFailed));
         }
@@ -664,6 +687,7 @@ impl ChangeApplier {
         let removed = match self.plan_original(context, path, status, file) {
             Ok(original) => {
                 self.log(context, path, RecordedChange::Removed(original.clone()))?;
+                self.link_original_in_transit(context, path, &original);
                 self.remove_original(path, &original, file)
             }
             Err(cause) => Err(cause),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an original that exists nowhere else is given up only if the user turned the trash off.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 
 use rustix::fs::OFlags;
@@ -23,6 +23,8 @@ pub(super) struct PlanContext<'a> {
     id: TaskResultId,
     /// The temporary link of each original that is being moved.
     staged: HashMap<&'a WorkspacePath, &'a WorkspacePath>,
+    /// The steps that give each such original its new names.
+    new_names: HashMap<&'a WorkspacePath, Vec<&'a PlacementStep>>,
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
 }
 
@@ -50,12 +52,17 @@ impl ChangeApplier {
             .iter()
             .chain(&plan.late_placements)
             .filter(adds_name);
-        let placed = HashSet::<_>::from_iter(placements.map(|step| &step.staged));
+        let placed = HashMap::<_, _>::from_iter(placements.map(|step| (&step.staged, step)));
         let links = plan
             .link_sources
             .iter()
-            .filter(|(staged, _)| placed.contains(staged));
+            .filter(|(staged, _)| placed.contains_key(staged));
+        let mut new_names: HashMap<_, Vec<_>> = HashMap::new();
+        for (staged, source) in links.clone() {
+            new_names.entry(source).or_default().push(placed[staged]);
+        }
         PlanContext {
+            new_names,
             key: &plan.key,
             id: TaskResultId(id),
             staged: links.map(|(staged, source)| (source, staged)).collect(),
@@ -95,8 +102,10 @@ impl ChangeApplier {
         status: FileStatus,
         file: &ObsoleteFile,
     ) -> Result<Original, KeepError> {
-        // The user may have deleted the temporary link while the delivery was interrupted.
-        let staged = context.staged.get(path).filter(|_| status.links > 1);
+        // The user may have deleted the temporary link or the new name while the delivery was interrupted.
+        let staged = context.staged.get(path).filter(|staged| {
+            self.has_inode(staged, status.inode) || self.has_new_name(context, path)
+        });
         let fate = match staged {
             Some(staged) => OriginalFate::Moved((*staged).clone()),
             None => {
@@ -123,6 +132,61 @@ impl ChangeApplier {
             fate,
             was_excluded: self.is_excluded(path, &status),
         })
+    }
+
+    /// Whether the file that a task has moved away from `source` has reached a new name.
+    pub(super) fn has_new_name(
+        &mut self,
+        context: &PlanContext<'_>,
+        source: &WorkspacePath,
+    ) -> bool {
+        let mut steps = context.new_names.get(source).into_iter().flatten();
+        steps.any(|step| self.has_inode(&step.path, step.inode))
+    }
+
+    pub(super) fn has_inode(&mut self, path: &WorkspacePath, inode: u64) -> bool {
+        self.tree
+            .status(path)
+            .is_ok_and(|it| it.is_some_and(|it| it.inode == inode))
+    }
+
+    /// Links a moved original to the trash if it is about to have only a temporary name, which the user
+    /// may delete after an interruption. An undo looks for it there.
+    pub(super) fn link_original_in_transit(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        original: &Original,
+    ) {
+        if matches!(original.fate, OriginalFate::Moved(_))
+            && !self.has_new_name(context, path)
+            && let Some(link) = self.transit_link(context, path, &original.status)
+        {
+            let _may_exist_already = self.tree.hard_link(path, &link);
+        }
+    }
+
+    /// Removes those links for the files that have arrived.
+    pub(super) fn remove_transit_links(&mut self, context: &PlanContext<'_>, plan: &TaskPlan) {
+        for (path, file) in plan.displaced_files() {
+            if self.has_new_name(context, path)
+                && let Some(link) = self.transit_link(context, path, &file.status)
+            {
+                let _may_be_absent = self.tree.remove_file(&link);
+            }
+        }
+    }
+
+    fn transit_link(
+        &self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> Option<WorkspacePath> {
+        self.trash
+            .lock()
+            .allot(context.id, path, status, TrashPurpose::MovedOriginal)
+            .ok()
     }
 
     /// Copies an original that can still be edited through another hard link. The link is kept too,

@@ -281,6 +281,31 @@ fn overwritten_file_with_a_newer_link_stays() {
 }
 
 #[test]
+fn moved_original_survives_the_removal_of_temporary_files() {
+    for points in 0.. {
+        let run = TestRun::new().placeholder("a", "original");
+        let mut result = run.result(0).link("a.bak", "a").write("a", "new");
+        result.entries[0].0.modified = run.manifest.entries[&run.path("a")].modified;
+        if run_until_point(points, || run.apply(&[&result])) {
+            assert!(run.trashed_files().is_empty());
+            break;
+        }
+        for entry in fs::read_dir(run.local("")).unwrap().flatten() {
+            if entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(".swarm-tmp-")
+            {
+                fs::remove_file(entry.path()).unwrap();
+            }
+        }
+
+        let _may_have_no_change = try_undo(&run, None, false);
+        assert_eq!(run.files(), ["a=original"], "point {points}");
+    }
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);
