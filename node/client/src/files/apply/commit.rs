@@ -273,10 +273,34 @@ impl ChangeApplier {
         for step in &plan.appends {
             self.append(context, step, undo)?;
         }
+        let ignore_files = Vec::from_iter(
+            plan.placements
+                .iter()
+                .filter(|it| is_ignore_file(&it.path) && context.is_link(it)),
+        );
         for step in &plan.preparations {
+            if let PreparationStep::MoveCache { path, .. } = step
+                && !self.place_ignore_files(context, &ignore_files, path, undo)?
+            {
+                continue;
+            }
             self.prepare(context, step, undo)?;
         }
         for step in &plan.placements {
+            if context.is_link(step)
+                && !is_ignore_file(&step.path)
+                && !self.place_ignore_files(context, &ignore_files, &step.path, undo)?
+            {
+                // An original that has lost its path already must not lose its last name.
+                if self
+                    .tree
+                    .status(&step.staged)
+                    .is_ok_and(|it| it.is_some_and(|it| it.links > 1))
+                {
+                    self.discard([&step.staged]);
+                }
+                continue;
+            }
             // Once one file is replaced, a temporary hard link may be all that is left of it.
             undo.is_irreversible |= step.replaces.is_some();
             self.place(context, step)?;
@@ -296,6 +320,29 @@ impl ChangeApplier {
             self.summary.files_written += 1;
         }
         Ok(())
+    }
+
+    /// Places those of the moved `ignore_files` that apply to `path`. Returns `false` if one is lost or
+    /// in conflict, which is reported: what it has excluded must then stay behind.
+    fn place_ignore_files(
+        &mut self,
+        context: &PlanContext<'_>,
+        ignore_files: &[&PlacementStep],
+        path: &WorkspacePath,
+        undo: &mut RollbackLog<'_>,
+    ) -> Result<bool, ApplyError> {
+        let applies =
+            |step: &&&PlacementStep| step.path.parent().is_some_and(|it| path.starts_with(&it));
+        for step in ignore_files.iter().filter(applies) {
+            if self.has_inode(&step.staged, step.inode) {
+                undo.is_irreversible = true;
+                self.place(context, step)?;
+            }
+            if !self.has_inode(&step.path, step.inode) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {

@@ -34,6 +34,11 @@ impl PlanContext<'_> {
         self.staged.contains_key(path)
     }
 
+    /// Whether a step places a link, rather than content that a task has written.
+    pub(super) fn is_link(&self, step: &PlacementStep) -> bool {
+        self.content_hash(&step.staged).is_none()
+    }
+
     /// The hash of a temporary file, unless it is a link.
     pub(super) fn content_hash(&self, staged: &WorkspacePath) -> Option<Hash> {
         self.content_hashes.get(staged).copied()

@@ -213,6 +213,34 @@ fn excluded_file_does_not_move_if_its_ignore_file_cannot() {
 }
 
 #[test]
+fn resumed_move_does_not_go_on_without_its_ignore_file() {
+    for points in 0.. {
+        let run = TestRun::new()
+            .sent("d/.swarmignore", "secret")
+            .placeholder("d/secret", "1");
+        let mut result = run.result(0).directory("e").remove("d");
+        for name in [".swarmignore", "secret"] {
+            let source = format!("d/{name}");
+            result = result.link(&format!("e/{name}"), &source).remove(&source);
+        }
+        run_until_point(points, || run.apply(&[&result]));
+        if run.local("e/secret").exists() {
+            break;
+        }
+        let _may_be_absent = fs::remove_dir_all(run.local("e"));
+
+        run.apply(&[&result]);
+        let presence =
+            |directory| ["secret", ".swarmignore"].map(|it| run.local(directory).join(it).exists());
+        let (old, new) = (presence("d"), presence("e"));
+        assert!(
+            new == [true; 2] || (old == [true; 2] && !new[0]),
+            "point {points}"
+        );
+    }
+}
+
+#[test]
 fn directory_with_a_new_local_file_is_not_removed() {
     let run = TestRun::new().sent("d/a", "1");
     fs::write(run.local("d/own"), "2").unwrap();
