@@ -51,7 +51,13 @@ impl ChangeApplier {
         // Size and time do not tell, since a task may keep both.
         let has_begun = self.journal.has_begun_overwrite(context.key, path);
         let looks_unchanged = status.is_unchanged_since(&original.status);
-        if !has_begun && looks_unchanged {
+        // During an interruption, the user may have emptied the trash, or edited the file and kept both.
+        let is_original = looks_unchanged
+            && !(has_begun
+                && self
+                    .is_partly_overwritten(step, &status, &staged)
+                    .map_err(&at)?);
+        if is_original {
             let Ok(old) = self.copy_original(context, step, status) else {
                 return Ok(Some(ConflictCause::TrashFailed));
             };
