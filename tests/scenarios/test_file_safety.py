@@ -733,6 +733,19 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"swarm run {line}"), "a link between")
 
+    def test_link_in_shared_memory_is_not_the_systems(self, machine):
+        machine.write({"../.ssh/id_rsa": "private\n"})
+        plant = (
+            "d=$(mktemp -dp /dev/shm); trap 'rm -r $d' EXIT; ln -s ~/.ssh/id_rsa $d/f"
+        )
+
+        assert_failed(
+            machine.run(f"{plant}; swarm run echo :::: $d/f"), "may hold credentials"
+        )
+        assert_failed(
+            machine.run(f"{plant}; swarm run --joblog $d/f true ::: 1"), "not a job log"
+        )
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -111,7 +111,10 @@ fn check_is_no_alias(path: &Path) -> io::Result<()> {
     };
     let is_behind_link = entry.len() > 0 && path.ancestors().any(Path::is_symlink);
     let is_link = is_behind_link || (entry.is_file() && entry.nlink() > 1);
-    let is_stream = path.starts_with("/dev") || path.metadata().is_ok_and(|it| !it.is_file());
+    let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"]
+        .iter()
+        .any(|it| path.starts_with(it));
+    let is_stream = is_descriptor || path.metadata().is_ok_and(|it| !it.is_file());
     let is_job_log = || {
         let mut start = [0; HEADER.len()];
         let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));

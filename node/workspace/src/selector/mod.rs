@@ -208,7 +208,7 @@ impl FileSelector {
         };
         // A link's own name proves nothing, since wildcards match it too. But `~/.ssh` may be a link.
         let is_users_own = |link: &WorkspacePath| {
-            link.mount_point().is_none()
+            is_in_system_directory(link)
                 || (is_credential(link)
                     && self.is_hidden_in_home(link)
                     && !self.is_in_project(link))
@@ -239,7 +239,7 @@ impl FileSelector {
         }
         for (link, destination) in other_links
             .into_iter()
-            .filter(|(link, _)| link.mount_point().is_some())
+            .filter(|(link, _)| !is_in_system_directory(link))
         {
             // An excluded directory, such as `node_modules`, may have links among its own files.
             if self
@@ -592,9 +592,17 @@ fn disguising_link(
 ) -> Option<&WorkspacePath> {
     let mut own_links = links
         .iter()
-        .filter(|(link, _)| link.mount_point().is_some());
+        .filter(|(link, _)| !is_in_system_directory(link));
     own_links
         .find_map(|(link, target)| (!has_property(link) && has_property(target)).then_some(link))
+}
+
+/// Whether a link is in a system directory, apart from those in which every user can create one.
+fn is_in_system_directory(link: &WorkspacePath) -> bool {
+    let is_public = ["/dev/shm", "/run/lock"]
+        .iter()
+        .any(|it| local_path(link).starts_with(it));
+    link.mount_point().is_none() && !is_public
 }
 
 /// Whether a link is in `/` or a system directory, or belongs to root while the user is not root.
@@ -603,7 +611,7 @@ fn is_administrators_link(link: &WorkspacePath) -> bool {
         let metadata = local_path(link).symlink_metadata();
         metadata.is_ok_and(|it| it.uid() == 0)
     };
-    link.mount_point().is_none()
+    is_in_system_directory(link)
         || link.parent().is_some_and(|it| it.is_root())
         || (!rustix::process::geteuid().is_root() && belongs_to_root())
 }
