@@ -746,6 +746,13 @@ class TestLaterRuns:
             machine.run(f"{plant}; swarm run --joblog $d/f true ::: 1"), "not a job log"
         )
 
+    def test_job_log_is_not_created_through_a_link_to_settings(self, machine):
+        machine.succeed("mkdir ~/.bashrc.d; ln -s ~/.bashrc.d logs")
+
+        assert_failed(
+            machine.run("swarm run --joblog logs/a true ::: 1"), "programs or settings"
+        )
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

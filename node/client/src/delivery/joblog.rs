@@ -11,6 +11,7 @@ use swarm_protocol::workspace::{
     CommandReport, FileTime, JobLogTarget, WorkspaceCommand, WorkspaceReport, WorkspaceTask,
 };
 
+use crate::files::destination::resolve_destination;
 use crate::frontend::{OutputSink, OutputStream};
 
 const HEADER: &str = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n";
@@ -107,7 +108,8 @@ impl JobLogWriter {
 /// no undo covers the log.
 fn check_is_no_alias(path: &Path) -> io::Result<()> {
     let Ok(entry) = path.symlink_metadata() else {
-        return Ok(());
+        let directory = path.parent().filter(|it| it.is_dir());
+        return directory.map_or(Ok(()), |it| resolve_destination(it).map(drop));
     };
     let is_behind_link = entry.len() > 0 && path.ancestors().any(Path::is_symlink);
     let is_link = is_behind_link || (entry.is_file() && entry.nlink() > 1);
@@ -195,7 +197,7 @@ mod tests {
 
     #[test]
     fn log_does_not_replace_another_file_through_a_link() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = tempfile::TempDir::with_prefix("visible").unwrap();
         let path = |name: &str| dir.path().join(name);
         std::fs::create_dir(path("documents")).unwrap();
         std::fs::write(path("documents/tax"), "return").unwrap();

@@ -32,7 +32,7 @@ pub(crate) fn create_destination(path: &Path) -> io::Result<PathBuf> {
 ///
 /// If it does not exist, or if a link such as a cloned repository's `results` would let the
 /// results replace the user's programs, git hooks or settings.
-pub(super) fn resolve_destination(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn resolve_destination(path: &Path) -> io::Result<PathBuf> {
     let canonical = path.canonicalize()?;
     check_links(&std::path::absolute(path)?, &canonical)?;
     Ok(canonical)
