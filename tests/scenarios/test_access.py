@@ -407,7 +407,12 @@ class TestSharedFiles:
     def test_tasks_that_coordinate_through_files_conflict(self, machine, body):
         machine.write({"work": "item\n", "step.sh": script(body)})
 
-        assert_failed(machine.run("swarm run ./step.sh ::: a b"), "conflict", "`-j1`")
+        assert_failed(
+            machine.run("swarm run ./step.sh ::: a b"),
+            "conflict",
+            "`-j1`",
+            "`swarm undo` first",
+        )
 
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"

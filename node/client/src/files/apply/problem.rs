@@ -174,7 +174,7 @@ impl ApplyProblem {
             }
             ProblemKind::Conflict(ConflictCause::OtherTask | ConflictCause::UsedAsShared, _)
             | ProblemKind::StaleRead => {
-                "give each task its own files, for example with `{}` or `{#}`, or use `-j1` or a shared directory"
+                "give each task its own files, for example with `{}` or `{#}`, or use `-j1` or a shared directory; run `swarm undo` first, because other tasks' changes were applied"
             }
             ProblemKind::Conflict(_, ConflictResolution::NothingApplied) => {
                 "run the command again, or get the task's files with `swarm attach --to DIR`"
