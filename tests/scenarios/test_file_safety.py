@@ -268,7 +268,15 @@ class TestCaches:
         machine.write(CRATE)
 
         run = assert_succeeded(machine.run(f"swarm run '{command}' ::: p"))
-        assert "/target/baseline.json" in run.stdout and run.stderr == ""
+        assert "/target/baseline.json" in run.stdout
+        assert all("__pycache__" in line for line in run.stderr.splitlines())
+
+    @pytest.mark.parametrize("backup", ["tar cf a.tar a", "cp -r a b", "true"])
+    def test_cache_that_a_backup_lacks_is_reported(self, machine, backup):
+        machine.write({"a/x": "1", "a/__pycache__/x.pyc": "2"})
+
+        run = machine.succeed(f"swarm run '{backup} && rm -r {{}}' ::: a")
+        assert ("as empty" in run.stderr) == (backup != "true"), str(run)
 
 
 class TestDroppedHalves:

@@ -145,6 +145,7 @@ pub struct ChangeApplier {
     /// Knows the ignore files as they were when the batch first needed them.
     selector: FileSelector,
     warnings: Vec<String>,
+    has_reported_unseen_cache: bool,
     summary: ApplySummary,
 }
 
@@ -200,6 +201,7 @@ impl ChangeApplier {
             delivery,
             inputs: InputMonitor::default(),
             warnings: Vec::new(),
+            has_reported_unseen_cache: false,
             journal,
             tree: FileTree::default(),
             syncs: PendingSyncs::default(),
