@@ -4,8 +4,8 @@
 //! - Every step is idempotent, so an interrupted plan is finished by running all of it again.
 //! - A step checks that its path is as the plan found it, since the user may have changed it in the
 //!   meantime. A conflict is recorded before it is resolved.
-//! - A task's files are in place and durable before any of its removals, and after a problem only
-//!   the former names of moved files are removed.
+//! - A task's files are in place and durable before any of its removals, and after a problem nothing
+//!   is removed. A [move](super::moves) does not count as a removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -29,7 +29,7 @@ use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
-use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, LocalFileKind, contains_at};
+use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, FileTree, LocalFileKind, contains_at};
 
 const SETGID: u32 = 0o2000;
 
@@ -538,6 +538,12 @@ impl ChangeApplier {
                 self.report_lost(context.key, path)
             };
         };
+        if let Some(edited) = self.pending_move(context, staged).filter(|it| it.is_edited) {
+            let problem = ProblemKind::NotMoved("it has changed since the job".to_owned());
+            self.report(context.key, edited.source, problem)?;
+            self.discard([staged]);
+            return Ok(());
+        }
         let conflict = match (current, step.replaces) {
             (None, _) => self.create_from(context, staged, path).map(|()| None)?,
             // Renaming one hard link of a file to another does nothing.
@@ -572,7 +578,7 @@ impl ChangeApplier {
             is_excluded: self.is_excluded(path, &new),
         };
         self.log(context, path, change)?;
-        self.tree.rename(staged, path).map_err(&at)
+        self.rename_into_place(context, staged, path, FileTree::rename)
     }
 
     /// Renames the temporary file `new` over the file `old`, unless that has to stay.
@@ -598,9 +604,7 @@ impl ChangeApplier {
         if self.keep_before_replacing(path, &original, file).is_err() {
             return Ok(Some(ConflictCause::TrashFailed));
         }
-        self.tree
-            .replace(staged, path)
-            .map_err(ApplyError::at(path))?;
+        self.rename_into_place(context, staged, path, FileTree::replace)?;
         self.summary.files_replaced += 1;
         Ok(None)
     }
@@ -633,7 +637,7 @@ impl ChangeApplier {
         let mut ignore_files = BTreeMap::new();
         for (index, step) in steps.iter().enumerate() {
             if !self.journal.problems(context.key).is_empty() {
-                return self.finish_moves(context, &steps[index..]);
+                return self.skip_removals(context.key, &steps[index..]);
             }
             if is_ignore_file(&step.path)
                 && !step.file.status.is_directory()
@@ -653,34 +657,12 @@ impl ChangeApplier {
         Ok(())
     }
 
-    /// Skips all removals but those of moved files. With two names on one inode, the user would take
-    /// one for a copy, and overwrite both.
-    fn finish_moves(
-        &mut self,
-        context: &PlanContext<'_>,
-        steps: &[RemovalStep],
-    ) -> Result<(), ApplyError> {
-        let mut skipped = Vec::new();
-        for step in steps {
-            let is_linked = self
-                .tree
-                .status(&step.path)
-                .is_ok_and(|it| it.is_none_or(|it| it.links > 1));
-            // The files that stay still need their ignore file.
-            let has_rules =
-                is_ignore_file(&step.path) || self.policy_context.is_behind_ignore_file(&step.path);
-            if !(context.is_moved(&step.path) && is_linked) || has_rules {
-                skipped.push(&step.path);
-            } else if let Some(problem) = self.remove(context, step)? {
-                self.report(context.key, &step.path, problem)?;
-            }
-        }
+    /// Reports the removals that are not made because of an earlier problem.
+    fn skip_removals(&mut self, key: &ResultKey, steps: &[RemovalStep]) -> Result<(), ApplyError> {
+        let mut skipped = Vec::from_iter(steps.iter().map(|step| &step.path));
+        skipped.retain(|path| !matches!(self.tree.status(path), Ok(None)));
         match skipped.first() {
-            Some(first) => self.report(
-                context.key,
-                first,
-                ProblemKind::RemovalsSkipped(skipped.len()),
-            ),
+            Some(first) => self.report(key, first, ProblemKind::RemovalsSkipped(skipped.len())),
             None => Ok(()),
         }
     }

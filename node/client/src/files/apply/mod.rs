@@ -17,6 +17,7 @@ mod error;
 mod inputs;
 mod journal;
 mod layout;
+mod moves;
 mod originals;
 mod overwrite;
 mod plan;

@@ -25,13 +25,17 @@ pub(super) struct PlanContext<'a> {
     staged: HashMap<&'a WorkspacePath, &'a WorkspacePath>,
     /// The steps that give each such original its new names.
     new_names: HashMap<&'a WorkspacePath, Vec<&'a PlacementStep>>,
+    move_sources: HashMap<&'a WorkspacePath, (&'a WorkspacePath, FileStatus)>,
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
 }
 
-impl PlanContext<'_> {
-    /// Whether the plan gives the original at `path` a new name.
-    pub(super) fn is_moved(&self, path: &WorkspacePath) -> bool {
-        self.staged.contains_key(path)
+impl<'a> PlanContext<'a> {
+    /// The path and status of the file to which `staged` is a link, if the plan takes it from that path.
+    pub(super) fn move_source(
+        &self,
+        staged: &WorkspacePath,
+    ) -> Option<(&'a WorkspacePath, FileStatus)> {
+        self.move_sources.get(staged).copied()
     }
 
     /// Whether a step places a link, rather than content that a task has written.
@@ -66,7 +70,13 @@ impl ChangeApplier {
         for (staged, source) in links.clone() {
             new_names.entry(source).or_default().push(placed[staged]);
         }
+        let removed = plan.removals.iter().map(|step| (&step.path, step.file));
+        let obsolete = HashMap::<_, _>::from_iter(removed.chain(plan.displaced_files()));
+        let move_sources = links
+            .clone()
+            .filter_map(|(staged, source)| Some((staged, (source, obsolete.get(source)?.status))));
         PlanContext {
+            move_sources: move_sources.collect(),
             new_names,
             key: &plan.key,
             id: TaskResultId(id),

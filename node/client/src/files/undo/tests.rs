@@ -1,6 +1,6 @@
 //! Undoes deliveries into real directories.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -266,6 +266,104 @@ fn moved_file_keeps_one_name_wherever_a_partial_undo_is_interrupted() {
         if has_finished {
             break;
         }
+    }
+}
+
+/// Files for [`varied_moves`], whose contents all differ.
+fn files_to_move() -> TestRun {
+    let names = ["a", "b", "c", "left", "right", "log"];
+    names
+        .iter()
+        .fold(TestRun::new(), |run, name| run.sent(name, name))
+}
+
+/// A plain move, a rotation, a move over another file, and a swap.
+fn varied_moves(run: &TestRun) -> TestResult<'_> {
+    let moves = [
+        ("a", "a2"),
+        ("log", "archived"),
+        ("b", "c"),
+        ("right", "left"),
+        ("left", "right"),
+    ];
+    let mut result = run.result(0);
+    for (source, path) in moves {
+        result = result.link(path, source);
+        result.entries.last_mut().unwrap().0.modified =
+            run.manifest.entries[&run.path(source)].modified;
+    }
+    result.write("log", "new").remove("a").remove("b")
+}
+
+#[track_caller]
+fn assert_each_file_has_one_name(run: &TestRun) {
+    let mut files = run.files();
+    files.retain(|it| !it.starts_with(".swarm-tmp-"));
+    let contents = BTreeSet::from_iter(files.iter().map(|it| it.split_once('=').unwrap().1));
+    assert_eq!(contents.len(), files.len(), "{files:?}");
+}
+
+#[test]
+fn interrupted_delivery_leaves_no_file_under_two_names() {
+    for points in 0.. {
+        let run = files_to_move();
+        let result = varied_moves(&run);
+        let before = snapshot(&run);
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
+        assert_each_file_has_one_name(&run);
+
+        run.apply(&[&result]);
+        assert_eq!(
+            run.files(),
+            [
+                "a2=a",
+                "archived=log",
+                "c=b",
+                "left=right",
+                "log=new",
+                "right=left"
+            ]
+        );
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert_eq!(snapshot(&run), before, "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn interrupted_undo_leaves_no_file_under_two_names() {
+    for points in 0.. {
+        let run = files_to_move();
+        let result = varied_moves(&run);
+        let before = snapshot(&run);
+        run.apply(&[&result]);
+        let has_finished = run_until_point(points, || undo_latest(&run));
+        assert_each_file_has_one_name(&run);
+
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert_eq!(snapshot(&run), before, "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
+fn file_that_is_edited_before_its_move_is_resumed_stays() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1");
+        let result = run.result(0).link("b", "a").remove("a");
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
+        if !run.local("a").exists() {
+            break;
+        }
+        assert!(!has_finished);
+        fs::write(run.local("a"), "edited").unwrap();
+
+        assert_ne!(run.apply(&[&result]), NO_PROBLEMS, "point {points}");
+        assert_eq!(run.files(), ["a=edited"], "point {points}");
     }
 }
 

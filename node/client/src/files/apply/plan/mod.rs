@@ -18,7 +18,7 @@ use std::sync::Arc;
 use swarm_protocol::workspace::{
     FileChange, FileChangeKind, FileTime, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
 };
-use swarm_workspace::selector::IGNORE_FILE_NAME;
+use swarm_workspace::selector::is_ignore_file;
 
 use self::directories::DirectoryPlace;
 use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
@@ -190,13 +190,10 @@ impl TaskPlanner<'_> {
             let problem = self.applier.layout.problem(&path, ProblemKind::StaleRead);
             self.plan.problems.push(problem);
         }
-        // An ignore file arrives before what it excludes, and an undo takes it away afterwards.
-        self.plan
-            .placements
-            .sort_by_key(|step| step.path.file_name() != Some(IGNORE_FILE_NAME.as_bytes()));
+        self.order_placements();
         // An ignore file goes just before its directory, in case an excluded file cannot be removed.
         self.plan.removals.sort_by_cached_key(|step| {
-            let is_ignore_file = step.path.file_name() == Some(IGNORE_FILE_NAME.as_bytes());
+            let is_ignore_file = is_ignore_file(&step.path);
             let directory = step.path.parent().filter(|_| is_ignore_file);
             Reverse((
                 directory.unwrap_or_else(|| step.path.clone()),
@@ -213,6 +210,18 @@ impl TaskPlanner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// An ignore file arrives before what it excludes, and an undo takes it away afterwards. Moved files
+    /// arrive last, so that an undo knows whether they are back before it removes what was made of them.
+    fn order_placements(&mut self) {
+        let removed = BTreeSet::from_iter(self.plan.removals.iter().map(|step| &step.path));
+        let links = self.plan.link_sources.iter();
+        let moves = links.filter(|(_, source)| removed.contains(source));
+        let moves = BTreeSet::from_iter(moves.map(|(staged, _)| staged));
+        self.plan
+            .placements
+            .sort_by_cached_key(|step| (!is_ignore_file(&step.path), moves.contains(&step.staged)));
     }
 
     fn plan_change(

@@ -46,6 +46,8 @@ pub(super) struct RunReverter<'a> {
     incomplete_tasks: HashMap<TaskResultId, bool>,
     /// A temporary link in the trash for each file that a task has moved, by task, former path and inode.
     moved_files: HashMap<(TaskResultId, WorkspacePath, u64), WorkspacePath>,
+    /// The paths to which the task has moved the file behind each of those links.
+    new_names: HashMap<WorkspacePath, Vec<WorkspacePath>>,
     /// The paths at which a change was not reversed, so that no earlier one can be.
     blocked_paths: HashSet<&'a WorkspacePath>,
     /// The directories whose ignore files could not be restored.
@@ -133,6 +135,7 @@ impl<'a> RunReverter<'a> {
             simulated: is_dry_run.then(HashMap::new),
             incomplete_tasks: HashMap::new(),
             moved_files: HashMap::new(),
+            new_names: HashMap::new(),
             blocked_paths: HashSet::new(),
             unguarded_directories: Vec::new(),
             pinned_inodes: HashSet::new(),
@@ -444,7 +447,7 @@ impl<'a> RunReverter<'a> {
             ));
         }
         if !self.simulate(path, Some(old.status)) {
-            self.tree.rename(&source, path)?;
+            self.rename_back(&source, path, old.status.inode)?;
             if old.status.links > 1 {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }

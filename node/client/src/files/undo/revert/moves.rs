@@ -7,7 +7,7 @@ use std::io;
 
 use rustix::fs::{Access, OFlags};
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file};
+use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 
 use super::exclusions::has_ignore_rules;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
@@ -16,6 +16,7 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
 use crate::files::tree::{FileStatus, as_std_path};
+use crate::files::undo::UndoAction;
 
 /// Ends the name of the directory that takes an original whose path is occupied.
 const ORIGINAL_SUFFIX: &str = ".swarm-original";
@@ -43,6 +44,8 @@ impl<'a> RunReverter<'a> {
             TrashPurpose::MovedOriginal,
         );
         let link = allotted.map_err(io::Error::other)?;
+        self.new_names
+            .insert(link.clone(), holders.iter().copied().cloned().collect());
         while self.status(&link)?.is_none() {
             let Some(holder) = holders.pop() else {
                 return Ok(());
@@ -56,6 +59,34 @@ impl<'a> RunReverter<'a> {
         }
         self.moved_files.insert(key, link);
         Ok(())
+    }
+
+    /// Renames `source`, which is in the trash, to `path`. A moved file is taken from its new name instead,
+    /// so that an interruption never leaves it with both.
+    pub(super) fn rename_back(
+        &mut self,
+        source: &WorkspacePath,
+        path: &WorkspacePath,
+        inode: u64,
+    ) -> io::Result<()> {
+        for name in self.new_names.remove(source).unwrap_or_default() {
+            let is_there = self.status(&name)?.is_some_and(|it| it.inode == inode);
+            // An ignore file must stay until the files that it excludes have left.
+            if !is_there
+                || has_ignore_rules(&name)
+                || name.file_name().is_some_and(is_reserved_name)
+            {
+                continue;
+            }
+            match self.tree.rename(&name, path) {
+                // A file on another mount can have the same inode number.
+                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => continue,
+                renamed => renamed?,
+            }
+            self.note(&name, UndoAction::Removed);
+            return self.tree.remove_file(source);
+        }
+        self.tree.rename(source, path)
     }
 
     /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.

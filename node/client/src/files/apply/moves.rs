@@ -1,0 +1,70 @@
+//! Gives the files that a task has moved their new names.
+//!
+//! Invariant: such a file loses its former name in the rename that gives it the new one. With both
+//! names after an interruption, the user would take one for a copy, and overwrite both. Its temporary
+//! link only stands in if another file has taken the former name, as in a swap.
+
+use std::io;
+
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::is_ignore_file;
+
+use super::originals::PlanContext;
+use super::{ApplyError, ChangeApplier};
+use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
+use crate::files::tree::{FileStatus, FileTree};
+
+/// [`FileTree::rename`] or [`FileTree::replace`].
+type RenameOperation = fn(&mut FileTree, &WorkspacePath, &WorkspacePath) -> io::Result<()>;
+
+/// A file that a plan moves, and that still has its former name.
+pub(super) struct PendingMove<'a> {
+    pub(super) source: &'a WorkspacePath,
+    status: FileStatus,
+    /// Whether it has changed since the plan was made.
+    pub(super) is_edited: bool,
+}
+
+impl ChangeApplier {
+    /// The move for which `staged` is the temporary link, if any.
+    pub(super) fn pending_move<'a>(
+        &mut self,
+        context: &PlanContext<'a>,
+        staged: &WorkspacePath,
+    ) -> Option<PendingMove<'a>> {
+        let (source, planned) = context.move_source(staged)?;
+        // An ignore file must stay until the files that it excludes have left.
+        if is_ignore_file(source) || self.policy_context.is_behind_ignore_file(source) {
+            return None;
+        }
+        let status = self.tree.status(source).ok()??;
+        (status.inode == planned.inode).then(|| PendingMove {
+            source,
+            status,
+            is_edited: !status.is_unchanged_since(&planned),
+        })
+    }
+
+    /// Renames `staged` to `path`, or the moved file to which it is a link.
+    pub(super) fn rename_into_place(
+        &mut self,
+        context: &PlanContext<'_>,
+        staged: &WorkspacePath,
+        path: &WorkspacePath,
+        rename: RenameOperation,
+    ) -> Result<(), ApplyError> {
+        let at = ApplyError::at(path);
+        if let Some(PendingMove { source, status, .. }) = self.pending_move(context, staged) {
+            let original = Original {
+                status,
+                fate: OriginalFate::Moved(staged.clone()),
+                was_excluded: self.is_excluded(source, &status),
+            };
+            self.log(context, source, RecordedChange::Removed(original))?;
+            rename(&mut self.tree, source, path).map_err(ApplyError::at(source))?;
+            self.summary.files_removed += 1;
+            return self.tree.remove_file(staged).map_err(at);
+        }
+        rename(&mut self.tree, staged, path).map_err(at)
+    }
+}
