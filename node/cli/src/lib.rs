@@ -11,6 +11,7 @@
 mod stdio;
 
 mod admission;
+mod allocator;
 mod args;
 mod attach;
 mod background;
@@ -105,6 +106,7 @@ fn parse_and_run() -> Result<(), ApiError> {
             stdio::use_json_on_stderr();
         }
         invitation_flag::hide_invitation(start);
+        allocator::limit_retained_memory();
     }
     hints::choose_syntax(&cli.command);
     let _log = logging::init(&cli);

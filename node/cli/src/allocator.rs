@@ -1,0 +1,20 @@
+//! Keeps the memory of a long-running node close to what it uses.
+
+/// Makes the allocator return large free blocks to the system. Call it before starting threads.
+///
+/// By default, glibc raises its thresholds whenever a larger block is freed, until each of its arenas
+/// (eight per core) may keep 64 MiB unused. Setting them turns that off; see `mallopt(3)`.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "rustix lacks `mallopt`")]
+pub(super) fn limit_retained_memory() {
+    /// Above the size of the buffers for blobs and messages, which are allocated often.
+    const THRESHOLD_BYTES: libc::c_int = 512 << 10;
+
+    for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+        // SAFETY: the call takes no pointers, and no other thread is allocating.
+        unsafe { libc::mallopt(parameter, THRESHOLD_BYTES) };
+    }
+}
+
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+pub(super) const fn limit_retained_memory() {}
