@@ -808,6 +808,12 @@ class TestLaterRuns:
             machine.run("swarm run --joblog logs/a true ::: 1"), "programs or settings"
         )
 
+    def test_file_is_restored_although_its_other_name_was_moved(self, machine):
+        machine.succeed("echo old > a; ln a twin")
+
+        machine.succeed("swarm run --once 'mv a b; echo newer > twin' && swarm undo")
+        assert machine.files() == {"a": "old\n", "twin": "old\n"}
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

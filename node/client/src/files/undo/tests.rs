@@ -404,6 +404,16 @@ fn moved_original_survives_the_removal_of_temporary_files() {
 }
 
 #[test]
+fn appended_file_with_a_newer_link_stays() {
+    let run = TestRun::new().sent("log", "0");
+    run.apply(&[&run.result(0).append("log", "1")]);
+    fs::hard_link(run.local("log"), run.local("snapshot")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["log=01", "snapshot=01"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

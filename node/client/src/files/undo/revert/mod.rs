@@ -633,7 +633,10 @@ impl<'a> RunReverter<'a> {
                 current.len > old.len && self.continues_with(path, &current, old.len, staged)?
             }
         };
-        if current.kind != LocalFileKind::Regular || !(is_truncated || is_from_run) {
+        if current.kind != LocalFileKind::Regular
+            || !(is_truncated || is_from_run)
+            || self.has_new_link(change, &current)
+        {
             return Err(SkipReason::Changed);
         }
         if self.unrestored_tasks.contains(&change.task) {
@@ -685,10 +688,7 @@ impl<'a> RunReverter<'a> {
             Some(written) => self.is_as_delivered(change, &current, written)?,
             None => self.continues_with(path, &current, 0, staged)?,
         };
-        // The original would also replace what the user has linked to another name since.
-        let has_new_link =
-            !self.is_dry_run() && change.written.is_some_and(|it| current.links > it.links);
-        if !(is_half_restored || is_from_run) || has_new_link {
+        if !(is_half_restored || is_from_run) || self.has_new_link(change, &current) {
             return Err(SkipReason::Changed);
         }
         if !self.simulate(path, Some(old.status)) {
@@ -712,6 +712,20 @@ impl<'a> RunReverter<'a> {
         }
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// Whether the user has since linked a file to another name, whose content an undo would change too.
+    fn has_new_link(&mut self, change: &PendingChange<'_>, current: &FileStatus) -> bool {
+        let Some(written) = change
+            .written
+            .filter(|it| current.links > it.links && !self.is_dry_run())
+        else {
+            return false;
+        };
+        let own_links = self.moved_files.iter().filter(|((_, _, inode), link)| {
+            *inode == current.inode && self.tree.status(link).is_ok_and(|it| it.is_some())
+        });
+        current.links > written.links + own_links.count() as u64
     }
 
     /// Whether a file is as a change has left it. Its size and time do not tell, because tag editors
