@@ -414,6 +414,20 @@ fn appended_file_with_a_newer_link_stays() {
 }
 
 #[test]
+fn original_survives_an_edit_of_its_other_link_that_keeps_size_and_time() {
+    let run = TestRun::new().sent("a", "1");
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    run.apply(&[&run.result(0).remove("a")]);
+    let mut file = File::options().write(true).open(run.local("b")).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    file.write_all(b"2").unwrap();
+    file.set_modified(modified).unwrap();
+
+    undo_latest(&run);
+    assert_eq!(run.files(), ["a=1", "b=2"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

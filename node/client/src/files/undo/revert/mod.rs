@@ -463,15 +463,15 @@ impl<'a> RunReverter<'a> {
         kept: &WorkspacePath,
         original: &FileStatus,
     ) -> io::Result<Option<WorkspacePath>> {
-        for candidate in [kept.clone(), spare_copy_path(kept)?] {
-            if self
-                .status(&candidate)?
-                .is_some_and(|it| it.is_directory() || has_same_stamp(&it, original))
-            {
-                return Ok(Some(candidate));
-            }
+        let copy = spare_copy_path(kept)?;
+        let is_intact = |it: FileStatus| it.is_directory() || has_same_stamp(&it, original);
+        let seems_unedited = self.status(kept)?.is_some_and(is_intact);
+        if !self.status(&copy)?.is_some_and(is_intact) {
+            return Ok(seems_unedited.then(|| kept.clone()));
         }
-        Ok(None)
+        // Tag editors keep the size and the time.
+        let is_unedited = seems_unedited && self.continues_with(kept, original, 0, &copy)?;
+        Ok(Some(if is_unedited { kept.clone() } else { copy }))
     }
 
     /// Records that an original is at its former path.
