@@ -428,6 +428,14 @@ fn original_survives_an_edit_of_its_other_link_that_keeps_size_and_time() {
 }
 
 #[test]
+fn place_of_the_bytes_that_an_undo_cuts_off_is_reported() {
+    let run = TestRun::new().sent("log", "0");
+    run.apply(&[&run.result(0).append("log", "1")]);
+
+    assert_eq!(undo_latest(&run).trash_directories.len(), 1);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

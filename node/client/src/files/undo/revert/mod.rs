@@ -821,7 +821,13 @@ impl<'a> RunReverter<'a> {
                 self.report.warnings.push(warning);
                 Ok(())
             }
-            result => result,
+            Err(error) => Err(error),
+            Ok(()) => {
+                self.report
+                    .trash_directories
+                    .extend(kept.parent().map(|it| it.to_string()));
+                Ok(())
+            }
         }
     }
 
