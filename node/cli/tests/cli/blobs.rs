@@ -93,7 +93,7 @@ fn outputs_are_replicated_and_interrupted_get_resumes() {
         blake3::hash(&[blake3::hash(b"made\n").as_bytes(), &b"made.txt"[..]].concat()).to_hex();
     for partial_content in ["ma", "xx", "far too long"] {
         dir_b.write(
-            &format!("out/make/3/.swarm-{}.part", &part[..16]),
+            &format!("out/make/3/.swarm-tmp-{}.part", &part[..16]),
             partial_content,
         );
         let got = dir_b.swarm(&["get", id, "out"]).finish();

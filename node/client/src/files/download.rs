@@ -4,7 +4,7 @@
 //! - Nothing outside the directory is created, written or replaced, regardless of file names,
 //!   symbolic links or concurrent changes to the directory.
 //! - Symbolic links in the directory are never followed, even if they point inside it.
-//! - A file gets its final name only when complete. Until then it is `.swarm-….part`, which the
+//! - A file gets its final name only when complete. Until then it is `.swarm-tmp-….part`, which the
 //!   next attempt resumes.
 //! - An existing file is overwritten only on request.
 //!
@@ -20,6 +20,7 @@ use rustix::fs::OFlags;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::STAGING_PREFIX;
 
 use super::destination::{create_destination, resolve_destination};
 use super::tree::{FileStatus, FileTree, LocalFileKind};
@@ -69,7 +70,8 @@ impl DownloadDir {
         // The partial file's name depends on both name and content, so identical files in one
         // directory can be downloaded concurrently.
         let part = Hash::of(&[hash.as_bytes(), name.as_encoded_bytes()].concat()).to_hex();
-        let partial_name = format!(".swarm-{}.part", &part[..16]);
+        // No task may create a name with this prefix, such as a hard link to one of the user's files.
+        let partial_name = format!("{STAGING_PREFIX}{}.part", &part[..16]);
         DownloadTarget {
             directory: self.clone(),
             relative_path: path.into(),
