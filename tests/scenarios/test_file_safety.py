@@ -814,6 +814,30 @@ class TestLaterRuns:
         machine.succeed("swarm run --once 'mv a b; echo newer > twin' && swarm undo")
         assert machine.files() == {"a": "old\n", "twin": "old\n"}
 
+    @pytest.mark.parametrize("secret", ["secret", "deep/.env"])
+    @pytest.mark.parametrize("step", ["mv conf in", "ln -s conf in"])
+    def test_directory_with_a_withheld_file_gets_a_new_name_only_if_named(
+        self, machine, step, secret
+    ):
+        machine.write(
+            {
+                ".swarmignore": "secret\n",
+                f"conf/{secret}": "1",
+                "step": f"#!/bin/sh\n{step}\n",
+            }
+        )
+
+        assert_failed(machine.run("swarm run --once ./step"), "refused")
+        machine.succeed(f"swarm run --once ./step conf && [ -e in/{secret} ]")
+
+    def test_exclude_option_does_not_move_with_the_ignore_file(self, machine):
+        machine.write({".swarmignore": "*.tmp\n", "conf/db": "1"})
+        line = "mkdir x; ln .swarmignore x; mv conf x"
+
+        assert_failed(
+            machine.run(f"swarm run --exclude conf/db --once '{line}'"), "refused"
+        )
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

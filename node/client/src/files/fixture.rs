@@ -128,6 +128,12 @@ impl TestRun {
         self.file(name, text, FileContent::Sent(Hash::of(text.as_bytes())))
     }
 
+    /// Makes a directory an argument of the command.
+    pub(super) fn named(mut self, name: &str) -> Self {
+        self.manifest.named_paths.insert(self.path(name));
+        self
+    }
+
     pub(super) fn placeholder(self, name: &str, text: &str) -> Self {
         self.file(name, text, FileContent::Placeholder)
     }

@@ -149,7 +149,7 @@ impl ApplyProblem {
                 "if the change is intended, pass the path to the task as an argument"
             }
             ProblemKind::Refused(Refusal::ExposesWithheldFile) => {
-                "if that is intended, pass the original's path to the task as an item, or include it"
+                "if that is intended, pass the file or directory that is moved or linked to the task as an item"
             }
             ProblemKind::Refused(Refusal::LinkLeavesProject | Refusal::AliasOfGitFile) => {
                 "if that is intended, pass the original's path to the task as an argument"

@@ -200,7 +200,8 @@ fn chain_of_renames_with_a_missing_source_changes_nothing() {
 fn excluded_file_does_not_move_if_its_ignore_file_cannot() {
     let run = TestRun::new()
         .sent("d/.swarmignore", "secret")
-        .placeholder("d/secret", "1");
+        .placeholder("d/secret", "1")
+        .named("d");
     fs::write(run.local("d/.swarmignore"), "secret*").unwrap();
     let mut result = run.result(0).directory("e").remove("d");
     for name in [".swarmignore", "secret"] {
@@ -217,16 +218,18 @@ fn resumed_move_does_not_go_on_without_its_ignore_file() {
     for points in 0.. {
         let run = TestRun::new()
             .sent("d/.swarmignore", "secret")
-            .placeholder("d/secret", "1");
+            .placeholder("d/secret", "1")
+            .named("d");
         let mut result = run.result(0).directory("e").remove("d");
         for name in [".swarmignore", "secret"] {
             let source = format!("d/{name}");
             result = result.link(&format!("e/{name}"), &source).remove(&source);
         }
-        run_until_point(points, || run.apply(&[&result]));
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
         if run.local("e/secret").exists() {
             break;
         }
+        assert!(!has_finished);
         let _may_be_absent = fs::remove_dir_all(run.local("e"));
 
         run.apply(&[&result]);
@@ -715,7 +718,9 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
     let run = run
         .sent("g/.swarmignore", "/own")
         .placeholder("g/own", "7")
-        .placeholder("g/.env", "8");
+        .placeholder("g/.env", "8")
+        .placeholder("k/diary", "11");
+    let run = run.named("d").named("e").named("g");
     fs::write(run.root.join("private"), "4").unwrap();
     let start = || run.result(0);
     let private = run.root.join("private").display().to_string();
@@ -756,7 +761,7 @@ fn result_cannot_make_a_later_run_send_a_private_file() {
             .link("diary.d/diary", "d/diary")
             .remove("d")
             .remove("d/diary"),
-        start().write("d/pyvenv.cfg", ""),
+        start().write("k/pyvenv.cfg", ""),
         start()
             .directory("v")
             .write("v/pyvenv.cfg", "")

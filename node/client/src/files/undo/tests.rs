@@ -824,7 +824,8 @@ fn undo_does_not_separate_a_file_from_its_ignore_file() {
     ] {
         let run = TestRun::new()
             .sent("old/.swarmignore", "*.csv")
-            .placeholder("old/a.csv", "1");
+            .placeholder("old/a.csv", "1")
+            .named("old");
         let mut result = run.result(0).directory("new").remove("old");
         for name in [".swarmignore", "a.csv"] {
             let source = format!("old/{name}");

@@ -4,7 +4,8 @@
 //! withheld too.
 //!
 //! Invariant: a withheld file or directory changes its path only together with the directory that
-//! contains it, and only if it is still withheld afterwards.
+//! contains it, and only if it is still withheld afterwards. Unless it is a repository or a cache, the command must
+//! name that directory, since the new path may match the user's next wildcard.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -12,13 +13,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Component;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath,
+    EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath, is_cache_name,
 };
 use swarm_workspace::selector::{
     CONFLICT_INFIX, ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_ignore_file,
-    is_version_control_name,
+    is_reserved_name, is_version_control_name,
 };
-use walkdir::WalkDir;
+use walkdir::{DirEntry, WalkDir};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
@@ -47,6 +48,35 @@ impl ResultPolicy<'_> {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
         }
+    }
+
+    /// Checks that a link to `destination` gives no second path to a withheld file inside it.
+    pub(super) fn check_linked_directory(
+        &mut self,
+        destination: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let key = (destination.clone(), self.excludes.is_empty());
+        if !self.is_local_directory(destination)
+            || self.is_within_named(destination)
+            || self.context.linkable_directories.lock().contains(&key)
+        {
+            return Ok(());
+        }
+        let is_user_data = |entry: &DirEntry| {
+            let name = entry.file_name().as_bytes();
+            !(is_version_control_name(name) || is_cache_name(name) || is_reserved_name(name))
+        };
+        let entries = WalkDir::new(as_std_path(destination))
+            .min_depth(1)
+            .into_iter();
+        for entry in entries.filter_entry(is_user_data).flatten() {
+            let path = to_workspace_path(entry.path()).map_err(|_| Refusal::Unmappable)?;
+            if self.is_withheld(&path, entry.file_type().is_dir(), None) {
+                return Err(Refusal::ExposesWithheldFile);
+            }
+        }
+        self.context.linkable_directories.lock().insert(key);
+        Ok(())
     }
 
     /// Checks that a directory that becomes a virtual environment has no withheld files.
@@ -282,9 +312,7 @@ impl ResultPolicy<'_> {
 
     /// Outside the project, every file is private unless it is named.
     fn is_private_by_location(&mut self, path: &WorkspacePath) -> bool {
-        !(self.is_in_project(path)
-            || self.is_sent(path)
-            || path.ancestors().any(|it| self.is_named(&it)))
+        !(self.is_in_project(path) || self.is_sent(path) || self.is_within_named(path))
     }
 
     /// Whether `source` gets to `path` because the directory around `withheld` is moved.
@@ -299,6 +327,13 @@ impl ResultPolicy<'_> {
             return false;
         };
         if !self.is_removed(&parent) || new_path.file_name() != withheld.file_name() {
+            return false;
+        }
+        let is_repository = withheld.file_name().is_some_and(is_version_control_name);
+        let is_cache = withheld
+            .ancestors()
+            .any(|it| it.file_name().is_some_and(is_cache_name));
+        if !(is_repository || is_cache || self.is_within_named(&parent)) {
             return false;
         }
         let is_directory = withheld != source || self.is_local_directory(source);
@@ -330,6 +365,10 @@ impl ResultPolicy<'_> {
 
     /// Whether the ignore file of the directory `old` arrives in `new`.
     fn moves_ignore_file(&mut self, old: &WorkspacePath, new: &WorkspacePath) -> bool {
+        // The patterns of `--exclude` are anchored there too, and stay.
+        if *old == self.manifest.working_directory {
+            return false;
+        }
         // In an existing directory, it could become a conflict copy.
         if self.local_status(new).is_some() {
             return false;

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use parking_lot::Mutex;
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileChangeKind, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
     WorkspaceTask,
@@ -32,6 +33,8 @@ pub(super) struct PolicyContext {
     reserved_paths: Vec<WorkspacePath>,
     /// The devices and inodes of the ignore files, and of the links on the way to them.
     ignore_files: BTreeSet<(u64, u64)>,
+    /// The directories that were searched for withheld files in vain, and whether without the job's patterns.
+    linkable_directories: Mutex<BTreeSet<(WorkspacePath, bool)>>,
 }
 
 struct ResultPolicy<'a> {
@@ -74,6 +77,7 @@ impl PolicyContext {
             reserved_paths: links
                 .chain(state_directory.and_then(|it| to_workspace_path(&it).ok()))
                 .collect(),
+            linkable_directories: Mutex::default(),
             ignore_files: listed
                 .chain(unlisted)
                 .flat_map(|it| identities_behind(&it))
@@ -323,6 +327,10 @@ impl ResultPolicy<'_> {
     /// Whether an item or a word of the command is this very path.
     fn is_named(&self, path: &WorkspacePath) -> bool {
         self.task.items.contains(path) || self.manifest.named_paths.contains(path)
+    }
+
+    fn is_within_named(&self, path: &WorkspacePath) -> bool {
+        path.ancestors().any(|it| self.is_named(&it))
     }
 
     fn local_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {

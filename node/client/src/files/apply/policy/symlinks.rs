@@ -85,7 +85,7 @@ impl ResultPolicy<'_> {
         }
         if self.is_in_project(destination) {
             return match self.withheld_ancestors(destination).is_empty() {
-                true => Ok(()),
+                true => self.check_linked_directory(destination),
                 false => Err(Refusal::ExposesWithheldFile),
             };
         }
@@ -158,7 +158,7 @@ impl ResultPolicy<'_> {
             let has_private_target = destination
                 .is_some_and(|it| !(self.is_in_project(it) || self.is_sent(it) || is_software(it)));
             let is_in_reach = (self.is_in_project(original) && !has_private_target)
-                || original.ancestors().any(|it| self.is_named(&it));
+                || self.is_within_named(original);
             let is_visible = original == path
                 || (is_in_reach
                     && self
