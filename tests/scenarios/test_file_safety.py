@@ -10,6 +10,7 @@ from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.prerequisites import require_installed, skip_missing
 
+CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 CRATE = {
     "p/main.rs": "fn main() {}\n",
     "p/__pycache__/a.pyc": "bytecode\n",
@@ -837,6 +838,23 @@ class TestLaterRuns:
         assert_failed(
             machine.run(f"swarm run --exclude conf/db --once '{line}'"), "refused"
         )
+
+    @pytest.mark.parametrize("link", ["ln", "ln -s"])
+    @pytest.mark.parametrize("destination", [".aws", "conf"])
+    def test_link_gets_no_private_name_by_way_of_a_cache(
+        self, machine, link, destination
+    ):
+        machine.write(
+            {
+                ".swarmignore": "conf/token\n",
+                "public": "1",
+                "cache/CACHEDIR.TAG": CACHE_TAG,
+                "step": f"#!/bin/sh\nmv cache {destination}\n",
+            }
+        )
+        machine.succeed(f"{link} $PWD/public cache/token")
+
+        assert_failed(machine.run("swarm run --once ./step"), "a link between")
 
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"

@@ -210,6 +210,14 @@ impl ResultPolicy<'_> {
             if self.is_withheld(&old, entry.file_type().is_dir(), None) {
                 self.check_new_name(&old, &new)?;
             }
+            let is_hard_link = || {
+                entry
+                    .metadata()
+                    .is_ok_and(|it| it.is_file() && it.nlink() > 1)
+            };
+            if entry.path_is_symlink() || is_hard_link() {
+                self.check_moved_alias(&old, &new)?;
+            }
             // Only a link that climbs out of the cache changes its meaning.
             if entry.path_is_symlink()
                 && let Ok(target) = entry.path().read_link()
@@ -224,6 +232,24 @@ impl ResultPolicy<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that a link in a moved cache gets no name to which the user would write a secret.
+    fn check_moved_alias(
+        &mut self,
+        old: &WorkspacePath,
+        new: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        let mut is_private = |path| {
+            let is_in_pattern = self.selector().map(|it| it.is_directory_in_pattern(path));
+            !matches!(is_in_pattern, Some(Ok(false)))
+                || self.withheld_region(path, true).is_some()
+                || self.is_private_path(path)
+        };
+        match is_private(new) && !is_private(old) {
+            true => Err(Refusal::AliasOfSentFile),
+            false => Ok(()),
+        }
     }
 
     /// Those of a path and the directories around it whose content is sent only if they are named.
