@@ -201,7 +201,7 @@ class TestUndo:
             "swarm run --once mv d .secrets; touch .secrets/__pycache__/key"
         )
 
-        assert_failed(machine.run("swarm undo"), "did not restore")
+        assert_failed(machine.run("swarm undo"), "changed after the job")
         assert machine.path(".secrets/__pycache__/key").exists()
 
     def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
@@ -238,7 +238,7 @@ class TestCaches:
         machine.write({f"private/target/{name}": "private\n"})
 
         assert_failed(
-            machine.run("swarm undo"), "`private/target`", "would not exclude"
+            machine.run("swarm undo"), "`private/target`", "changed after the job"
         )
         assert "private\n" not in machine.files("p").values()
 
@@ -855,6 +855,19 @@ class TestLaterRuns:
         machine.succeed(f"{link} $PWD/public cache/token")
 
         assert_failed(machine.run("swarm run --once ./step"), "a link between")
+
+    def test_undo_does_not_redirect_a_newer_link_in_a_cache(self, machine):
+        machine.write(
+            {
+                "cache/CACHEDIR.TAG": CACHE_TAG,
+                "../tax": "1",
+                "step": "#!/bin/sh\nmkdir a; mv cache a\n",
+            }
+        )
+        machine.succeed("swarm run --once ./step && ln -s ../../tax a/cache/link")
+
+        assert_failed(machine.run("swarm undo"), "kept `a/cache`")
+        machine.succeed("! [ -e cache/link ]")
 
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"

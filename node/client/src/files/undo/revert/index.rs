@@ -10,7 +10,6 @@ use crate::files::trash::log::{LogEntry, RecordedChange, UndoRecord};
 #[derive(Default)]
 pub(super) struct UndoLogIndex<'a> {
     pub(super) staging_prefixes: HashSet<&'a str>,
-    pub(super) working_directories: HashSet<&'a WorkspacePath>,
     /// The paths at which the run has found nothing.
     pub(super) created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
@@ -29,7 +28,6 @@ impl<'a> UndoLogIndex<'a> {
         for entry in entries {
             match &entry.record {
                 UndoRecord::Delivery(delivery) => {
-                    index.working_directories.insert(&delivery.directory);
                     index.staging_prefixes.insert(&delivery.staging_prefix);
                 }
                 UndoRecord::Directory { path, modified, .. } => {

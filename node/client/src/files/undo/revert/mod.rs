@@ -592,18 +592,12 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::MissingIgnoreFile);
         }
-        let has_same_files = || stamps.is_some() && hash_stamps(path) == stamps;
-        let enters_project = self
-            .index
-            .working_directories
-            .iter()
-            .any(|it| from.starts_with(it) && !path.starts_with(it));
-        if enters_project && !has_same_files() {
+        // A newer file could enter the project, and a newer link could lead elsewhere.
+        if stamps.is_none() || hash_stamps(path) != stamps {
             return Err(SkipReason::Changed);
         }
-        // If the run itself has moved these very files out of sight, undoing that is no surprise.
-        let is_intended =
-            (is_excluded || self.selector.is_within_credential(path)) && has_same_files();
+        // If the run itself has moved these files out of sight, undoing that is no surprise.
+        let is_intended = is_excluded || self.selector.is_within_credential(path);
         if !is_intended && self.tree_loses_exclusion(path, from)? {
             return Err(SkipReason::NoLongerExcluded);
         }
