@@ -869,6 +869,21 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm undo"), "kept `a/cache`")
         machine.succeed("! [ -e cache/link ]")
 
+    def test_undo_restores_a_cache_only_with_the_patterns_for_its_files(self, machine):
+        machine.write(
+            {
+                ".swarmignore": "secret\n",
+                "cache/CACHEDIR.TAG": CACHE_TAG,
+                "cache/secret": "1",
+                "step": "#!/bin/sh\nmv cache /tmp || rm -r cache\n",
+            }
+        )
+        machine.succeed("swarm run --once ./step && mv .swarmignore ../rules")
+
+        assert_failed(machine.run("swarm undo"), "would not exclude")
+        machine.succeed("! [ -e cache/secret ]")
+        machine.succeed("mv ../rules .swarmignore && swarm undo && [ -e cache/secret ]")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -59,6 +59,7 @@ impl ChangeApplier {
                 status,
                 fate: OriginalFate::Moved(staged.clone()),
                 was_excluded: self.is_excluded(source, &status),
+                excluded_entry_count: 0,
             };
             self.log(context, source, RecordedChange::Removed(original))?;
             rename(&mut self.tree, source, path).map_err(ApplyError::at(source))?;

@@ -14,7 +14,7 @@ use super::commit::{ObsoleteFile, PlacementStep, TaskPlan};
 use super::journal::ResultKey;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
-use crate::files::trash::{KeepError, TrashPurpose, spare_copy_path};
+use crate::files::trash::{KeepError, TrashPurpose, count_excluded_entries, spare_copy_path};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 
 /// What the steps of one plan have in common.
@@ -146,6 +146,11 @@ impl ChangeApplier {
             status,
             fate,
             was_excluded: self.is_excluded(path, &status),
+            excluded_entry_count: if status.is_directory() {
+                count_excluded_entries(path, path)
+            } else {
+                0
+            },
         })
     }
 

@@ -126,6 +126,9 @@ pub(in crate::files) struct Original {
     /// Whether an ignore file matched it, or a directory around it.
     #[serde(default)]
     pub was_excluded: bool,
+    /// For a cache, how many of its entries the ignore files around it excluded.
+    #[serde(default)]
+    pub(in crate::files) excluded_entry_count: usize,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

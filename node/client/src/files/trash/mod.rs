@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use swarm_api::display::format_bytes;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath};
 use swarm_protocol::{Hash, codec};
+use swarm_workspace::selector::FileSelector;
 use swarm_workspace::selector::is_reserved_name;
 use walkdir::WalkDir;
 
@@ -395,6 +396,25 @@ pub(super) fn hash_names(tree: &mut FileTree, directory: &WorkspacePath) -> io::
     names.retain(|name| !is_reserved_name(name));
     names.sort_unstable();
     Ok(Hash::of(&names.join(&b'/')))
+}
+
+/// How many entries of the directory at `location` the ignore files around `path` would exclude there.
+pub(super) fn count_excluded_entries(location: &WorkspacePath, path: &WorkspacePath) -> usize {
+    let mut selector = FileSelector::without_project();
+    let outer_anchor = |entry: walkdir::DirEntry| {
+        let relative = entry.path().strip_prefix(as_std_path(location)).ok()?;
+        let entry_path = to_workspace_path(&as_std_path(path).join(relative)).ok()?;
+        let anchors = selector
+            .excluding_directories(&entry_path, entry.file_type().is_dir())
+            .ok()?;
+        anchors.into_iter().find(|it| !it.starts_with(path))
+    };
+    let entries = WalkDir::new(as_std_path(location)).min_depth(1);
+    entries
+        .into_iter()
+        .flatten()
+        .filter_map(outer_anchor)
+        .count()
 }
 
 /// Hashes the relative paths, sizes and times of the files below a directory, with the exceptions

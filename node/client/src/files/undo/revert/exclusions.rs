@@ -10,8 +10,8 @@ use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, 
 use walkdir::{DirEntry, WalkDir};
 
 use super::{RunReverter, SkipReason, StepResult};
-use crate::files::trash::hash_stamps;
-use crate::files::trash::log::{Original, RecordedChange};
+use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
+use crate::files::trash::{count_excluded_entries, hash_stamps};
 use crate::files::tree::{FileStatus, as_std_path, to_workspace_path};
 
 impl RunReverter<'_> {
@@ -51,6 +51,12 @@ impl RunReverter<'_> {
 
     /// Whether later runs would send an original that was excluded when it was taken from `path`.
     pub(super) fn has_lost_exclusion(&self, path: &WorkspacePath, old: &Original) -> bool {
+        if let OriginalFate::Kept(kept) = &old.fate
+            && old.excluded_entry_count > 0
+            && count_excluded_entries(kept, path) < old.excluded_entry_count
+        {
+            return !self.has_simulated_rules(path);
+        }
         if !old.was_excluded {
             return false;
         }
