@@ -884,6 +884,15 @@ class TestLaterRuns:
         machine.succeed("! [ -e cache/secret ]")
         machine.succeed("mv ../rules .swarmignore && swarm undo && [ -e cache/secret ]")
 
+    @pytest.mark.parametrize(
+        "line", ["mkdir new; ln -s ../tax new/link", "echo 2 > tax; ln -s tax link"]
+    )
+    def test_link_leads_to_no_other_file_of_the_destination(self, machine, line):
+        machine.write({"../other/tax": "1"})
+        machine.succeed(f"swarm run --detach --once '{line}'")
+
+        assert_failed(machine.run("swarm attach @last --to ../other"), "refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -24,6 +24,7 @@ use swarm_workspace::selector::{
 use super::overwrite::is_open_for_writing;
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::validate::AcceptedChange;
+use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
 use crate::files::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
 
@@ -46,6 +47,8 @@ struct ResultPolicy<'a> {
     new_name_counts: BTreeMap<&'a WorkspacePath, usize>,
     /// The caches that have been moved with everything in them.
     moved_caches: Vec<WorkspacePath>,
+    /// What the run's earlier results have done to each local path.
+    claims: &'a BTreeMap<WorkspacePath, PathClaim>,
     tree: &'a mut FileTree,
     /// Whether workspace paths are local paths, so that a result can draw on unsent files.
     is_in_place: bool,
@@ -116,6 +119,7 @@ impl ChangeApplier {
             changes: changes().map(|it| (&it.path, &it.kind)).collect(),
             new_name_counts,
             moved_caches: Vec::new(),
+            claims: self.journal.claims(),
             tree: &mut self.tree,
             is_in_place: self.layout.is_in_place(),
             is_redirected: !self.layout.is_in_place() || result.subdirectory.is_some(),

@@ -9,6 +9,7 @@ use swarm_workspace::selector::{SYMLINKS_MAX, is_installed_program};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
+use crate::files::apply::version::{ClaimedEffect, FileVersion};
 use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 /// The top-level directories that hold nothing but software.
@@ -122,11 +123,29 @@ impl ResultPolicy<'_> {
         if !self.is_redirected || target.starts_with(b"/") {
             return Ok(());
         }
+        // The link's own directory may not exist yet.
+        let actual = first_hop(local, target).ok_or(Refusal::AmbiguousLink)?;
+        if !as_std_path(&actual).exists() || self.tree.read_link(local).is_ok_and(|it| it == target)
+        {
+            return Ok(());
+        }
         let meant = self.resolve(path, target, TreeState::AfterResult);
-        let is_delivered =
-            meant.is_some_and(|it| self.is_sent(&it) || self.changes.contains_key(&it));
-        let actual = as_std_path(local).with_file_name(OsStr::from_bytes(target));
-        (is_delivered || !actual.exists())
+        let sent = meant
+            .filter(|it| self.is_sent(it))
+            .and_then(|it| self.manifest.entry(self.task, &it));
+        let is_copy_of_sent_file =
+            sent.zip(self.local_status(&actual))
+                .is_some_and(|(entry, status)| {
+                    matches!(
+                        FileVersion::of(entry).matches(self.tree, &actual, &status),
+                        Ok(true)
+                    )
+                });
+        let is_delivered = self
+            .claims
+            .get(&actual)
+            .is_some_and(|it| matches!(it.effect, ClaimedEffect::Wrote(_)));
+        (is_delivered || is_copy_of_sent_file)
             .then_some(())
             .ok_or(Refusal::LinkLeavesProject)
     }
