@@ -244,6 +244,18 @@ fn resumed_move_does_not_go_on_without_its_ignore_file() {
 }
 
 #[test]
+fn linked_ignore_file_is_guarded_after_an_editor_has_replaced_it() {
+    let run = TestRun::new().sent("rules", "secret");
+    std::os::unix::fs::symlink("rules", run.local(".swarmignore")).unwrap();
+    let mut applier = ChangeApplier::open(Arc::new(run.manifest.clone()), run.options()).unwrap();
+    fs::copy(run.local("rules"), run.local("saved")).unwrap();
+    fs::rename(run.local("saved"), run.local("rules")).unwrap();
+
+    applier.apply(vec![run.result(0).append("rules", "\n!secret").changes()]);
+    assert_eq!(fs::read(run.local("rules")).unwrap(), b"secret");
+}
+
+#[test]
 fn directory_with_a_new_local_file_is_not_removed() {
     let run = TestRun::new().sent("d/a", "1");
     fs::write(run.local("d/own"), "2").unwrap();

@@ -9,7 +9,7 @@ mod symlinks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
@@ -34,6 +34,8 @@ pub(super) struct PolicyContext {
     reserved_paths: Vec<WorkspacePath>,
     /// The devices and inodes of the ignore files, and of the links on the way to them.
     ignore_files: BTreeSet<(u64, u64)>,
+    /// Their real paths, since an editor that saves one gives it another inode.
+    ignore_file_paths: BTreeSet<PathBuf>,
     /// The directories that were searched for withheld files in vain, and whether without the job's patterns.
     linkable_directories: Mutex<BTreeSet<(WorkspacePath, bool)>>,
 }
@@ -76,20 +78,25 @@ impl PolicyContext {
             .ancestors()
             .chain(partly_listed.map(|(path, _)| as_std_path(path)))
             .map(|it| it.join(IGNORE_FILE_NAME));
+        let candidates = Vec::from_iter(listed.chain(unlisted));
         Self {
+            ignore_file_paths: candidates.iter().flat_map(|it| it.canonicalize()).collect(),
             reserved_paths: links
                 .chain(state_directory.and_then(|it| to_workspace_path(&it).ok()))
                 .collect(),
             linkable_directories: Mutex::default(),
-            ignore_files: listed
-                .chain(unlisted)
-                .flat_map(|it| identities_behind(&it))
+            ignore_files: candidates
+                .iter()
+                .flat_map(|it| identities_behind(it))
                 .collect(),
         }
     }
 
     /// Whether a local path is an ignore file under any name, or a link on the way to one.
     pub(super) fn is_behind_ignore_file(&self, path: &WorkspacePath) -> bool {
+        if self.ignore_file_paths.contains(as_std_path(path)) {
+            return true;
+        }
         !self.ignore_files.is_empty()
             && as_std_path(path)
                 .symlink_metadata()
