@@ -394,7 +394,9 @@ class TestSharedFiles:
         assert_failed(run, "conflict: `log`", "`-j1`")
 
     @pytest.mark.parametrize("lock", ["", "exec 9> lock; flock 9"])
-    @pytest.mark.parametrize("check", ["cmp -s a b", "[ -e a -a -e b ]"])
+    @pytest.mark.parametrize(
+        "check", ["cmp -s a b", "[ -e a -a -e b ]", "ls; [ -e a -a -e b ]"]
+    )
     def test_tasks_that_remove_duplicates_leave_a_copy(self, machine, lock, check):
         body = f"{lock}\n{check} && rm $1"
         machine.write({"a": "photo\n", "b": "photo\n", "dedupe.sh": script(body)})

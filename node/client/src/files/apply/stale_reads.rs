@@ -3,7 +3,7 @@
 //! Such tasks need not change the same path. Two that each remove a file because the other's is
 //! equal would leave no copy: the anomaly of snapshot isolation that is known as write skew.
 
-use swarm_protocol::workspace::{AccessKinds, WorkspacePath};
+use swarm_protocol::workspace::{AccessKinds, FileChangeKind, WorkspacePath};
 
 use super::version::{ClaimedEffect, FileVersion};
 use super::{ChangeApplier, TaskChanges};
@@ -29,9 +29,15 @@ impl ChangeApplier {
             .iter()
             .filter(|_| result.subdirectory.is_none());
         let decisive = AccessKinds::decisive(has_lock, &result.report.changes);
+        let creates_file = result.report.changes.iter().any(|it| {
+            matches!(
+                it.kind,
+                FileChangeKind::Write { .. } | FileChangeKind::Link { .. }
+            )
+        });
         log.flat_map(|it| &it.paths)
             .filter(|(_, kinds)| kinds.intersects(decisive))
-            .filter(|(path, kinds)| has_lock || !is_incidental(result, path, **kinds))
+            .filter(|(path, kinds)| has_lock || !is_incidental(result, path, **kinds, creates_file))
             .filter_map(|(path, kinds)| Some((self.layout.locate(path).ok()?, *kinds)))
             .collect()
     }
@@ -96,13 +102,19 @@ impl ChangeApplier {
     }
 }
 
-/// Whether a task has seen only the metadata of a path, as `ls -l` or `rm` do on their way.
-fn is_incidental(result: &TaskChanges<'_>, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+/// Whether a task has seen only the metadata of a path, as `ls -l` or `rm` do on their way. A listing
+/// is no excuse unless it `creates_file`, since nothing would be left of what it removes.
+fn is_incidental(
+    result: &TaskChanges<'_>,
+    path: &WorkspacePath,
+    kinds: AccessKinds,
+    creates_file: bool,
+) -> bool {
     let log = result.report.accesses.as_ref();
     let is_in_listing = log
         .zip(path.parent())
         .is_some_and(|(log, parent)| log.kinds(&parent).contains(AccessKinds::LISTED));
-    !is_used(kinds) && (is_in_listing || kinds.contains(AccessKinds::REMOVED))
+    !is_used(kinds) && ((is_in_listing && creates_file) || kinds.contains(AccessKinds::REMOVED))
 }
 
 const fn is_used(kinds: AccessKinds) -> bool {
