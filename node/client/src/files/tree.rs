@@ -263,6 +263,15 @@ impl FileTree {
         Ok(candidate)
     }
 
+    /// The device number of the nearest existing directory around `path`.
+    pub(super) fn device_around(&mut self, path: &WorkspacePath) -> Option<u64> {
+        let directory = path
+            .ancestors()
+            .skip(1)
+            .find_map(|it| self.directory(&it).ok())?;
+        Some(fs::fstat(directory).ok()?.st_dev as _)
+    }
+
     /// Whether the file system of `path` is known to keep inode numbers from one mount to the next.
     pub(super) fn has_stable_inodes(&mut self, path: &WorkspacePath) -> bool {
         let statistics = self

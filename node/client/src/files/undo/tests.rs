@@ -436,6 +436,34 @@ fn place_of_the_bytes_that_an_undo_cuts_off_is_reported() {
 }
 
 #[test]
+fn edited_file_survives_a_moved_one_with_its_inode_number_on_another_file_system() {
+    let mut run = TestRun::new();
+    let mounts = ["one", "two"].map(|name| {
+        fs::create_dir(run.local(name)).unwrap();
+        SmallFileSystem::mount(run.local(name))
+    });
+    if mounts.iter().any(Option::is_none) {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    }
+    // Each tmpfs numbers its inodes from 1.
+    let names = Vec::from_iter((0..20).map(|it| format!("one/{it}")));
+    run = names
+        .iter()
+        .fold(run, |run, name| run.sent(name, "1"))
+        .sent("two/other", "2");
+    let mut result = run.result(0).write("two/report", "3");
+    for name in &names {
+        result = result.link(&format!("{name}.done"), name).remove(name);
+    }
+    assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+    fs::write(run.local("two/report"), "edited").unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(fs::read(run.local("two/report")).unwrap(), b"edited");
+    assert!(names.iter().all(|name| run.local(name).exists()));
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

@@ -5,17 +5,27 @@ use std::collections::{HashMap, HashSet};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use crate::files::trash::log::{LogEntry, RecordedChange, UndoRecord};
+use crate::files::tree::{FileStatus, FileTree};
+
+/// Tells a file from one with the same inode number on another file system.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct FileIdentity {
+    device: Option<u64>,
+    pub(super) inode: u64,
+}
 
 /// Covers all records, including those that have been undone.
 #[derive(Default)]
 pub(super) struct UndoLogIndex<'a> {
+    /// The file system of each changed path. It is not logged, since a restart may renumber devices.
+    devices: HashMap<&'a WorkspacePath, Option<u64>>,
     pub(super) staging_prefixes: HashSet<&'a str>,
     /// The paths at which the run has found nothing.
     pub(super) created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
     pub(super) replaced_paths: HashSet<&'a WorkspacePath>,
     /// The paths to which the run has put each inode, or from which it has taken it.
-    pub(super) paths_by_inode: HashMap<u64, Vec<&'a WorkspacePath>>,
+    pub(super) paths_by_inode: HashMap<FileIdentity, Vec<&'a WorkspacePath>>,
     /// The last change that has renamed a file or cache to each path.
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
@@ -25,6 +35,7 @@ pub(super) struct UndoLogIndex<'a> {
 impl<'a> UndoLogIndex<'a> {
     pub(super) fn new(entries: &'a [LogEntry]) -> Self {
         let mut index = Self::default();
+        let mut tree = FileTree::default();
         for entry in entries {
             match &entry.record {
                 UndoRecord::Delivery(delivery) => {
@@ -38,25 +49,41 @@ impl<'a> UndoLogIndex<'a> {
                     .entry(path)
                     .or_default()
                     .push(status.modified),
-                UndoRecord::Change { path, change, .. } => index.add_change(path, change),
+                UndoRecord::Change { path, change, .. } => {
+                    index.devices.insert(path, tree.device_around(path));
+                    index.add_change(path, change);
+                }
             }
         }
         index
     }
 
+    /// The identity of a file that the run has found or left at `path`.
+    pub(super) fn identity(&self, path: &WorkspacePath, status: &FileStatus) -> FileIdentity {
+        FileIdentity {
+            device: self.devices.get(path).copied().flatten(),
+            inode: status.inode,
+        }
+    }
+
     fn add_change(&mut self, path: &'a WorkspacePath, change: &'a RecordedChange) {
+        let device = self.devices[path];
+        let identity = |inode| FileIdentity { device, inode };
         let times = self.logged_times.entry(path).or_default();
         if let Some(old) = change.original() {
             times.push(old.status.modified);
             self.paths_by_inode
-                .entry(old.status.inode)
+                .entry(identity(old.status.inode))
                 .or_default()
                 .push(path);
         }
         match change {
             RecordedChange::Placed { new, old, .. } => {
                 times.push(new.modified);
-                self.paths_by_inode.entry(new.inode).or_default().push(path);
+                self.paths_by_inode
+                    .entry(identity(new.inode))
+                    .or_default()
+                    .push(path);
                 self.latest_arrivals.insert(path, change);
                 match old {
                     Some(_) => self.replaced_paths.insert(path),

@@ -19,7 +19,7 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
 use self::exclusions::has_ignore_rules;
-use self::index::UndoLogIndex;
+use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{interruption_point, is_open_for_writing};
@@ -45,7 +45,7 @@ pub(super) struct RunReverter<'a> {
     /// For each task that has been reached, whether one of its originals is gone.
     incomplete_tasks: HashMap<TaskResultId, bool>,
     /// A temporary link in the trash for each file that a task has moved, by task, former path and inode.
-    moved_files: HashMap<(TaskResultId, WorkspacePath, u64), WorkspacePath>,
+    moved_files: HashMap<(TaskResultId, WorkspacePath, FileIdentity), WorkspacePath>,
     /// The paths to which the task has moved the file behind each of those links.
     new_names: HashMap<WorkspacePath, Vec<WorkspacePath>>,
     /// The paths at which a change was not reversed, so that no earlier one can be.
@@ -53,15 +53,15 @@ pub(super) struct RunReverter<'a> {
     /// The directories whose ignore files could not be restored.
     unguarded_directories: Vec<WorkspacePath>,
     /// The moved files that could not go back, and therefore keep their new names.
-    pinned_inodes: HashSet<u64>,
+    pinned_inodes: HashSet<FileIdentity>,
     /// The inodes of the files that each task has moved.
-    moved_inodes: HashSet<(TaskResultId, u64)>,
+    moved_inodes: HashSet<(TaskResultId, FileIdentity)>,
     /// The tasks that have removed or moved a file which could not go back.
     unrestored_tasks: HashSet<TaskResultId>,
     /// Knows each ignore file as it was when it was first needed.
     selector: FileSelector,
     /// The moved files that are back at their former paths.
-    returned_inodes: HashSet<u64>,
+    returned_inodes: HashSet<FileIdentity>,
     report: UndoReport,
 }
 
@@ -116,9 +116,10 @@ impl<'a> RunReverter<'a> {
         base: WorkspacePath,
         is_dry_run: bool,
     ) -> Self {
-        let undone_moves = undone_moves(entries);
+        let index = UndoLogIndex::new(entries);
+        let undone_moves = undone_moves(entries, &index);
         Self {
-            index: UndoLogIndex::new(entries),
+            index,
             delivered_at: rustix::fs::fstat(&log.file).map_or_else(
                 |_| FileTime::default(),
                 |it| FileStatus::from_stat(&it).modified,
@@ -185,10 +186,13 @@ impl<'a> RunReverter<'a> {
     /// Checks that a task's originals still exist, and gives each moved one a link in the trash. Swaps
     /// and chains of renames then need no particular order.
     fn prepare_task(&mut self, changes: &[PendingChange<'_>]) {
-        let mut new_paths: HashMap<u64, Vec<&WorkspacePath>> = HashMap::new();
+        let mut new_paths: HashMap<FileIdentity, Vec<&WorkspacePath>> = HashMap::new();
         for change in changes {
             if let RecordedChange::Placed { new, .. } = change.change {
-                new_paths.entry(new.inode).or_default().push(change.path);
+                new_paths
+                    .entry(self.index.identity(change.path, new))
+                    .or_default()
+                    .push(change.path);
             }
         }
         let mut is_incomplete = false;
@@ -196,12 +200,13 @@ impl<'a> RunReverter<'a> {
             let Some(old) = change.change.original() else {
                 continue;
             };
+            let identity = self.index.identity(change.path, &old.status);
             let is_available = match &old.fate {
                 OriginalFate::Kept(kept) => self.status(kept).is_ok_and(|it| it.is_some()),
                 OriginalFate::NotKept => false,
                 OriginalFate::Moved(staged) => {
-                    self.moved_inodes.insert((change.task, old.status.inode));
-                    let new_paths = new_paths.get(&old.status.inode).into_iter().flatten();
+                    self.moved_inodes.insert((change.task, identity));
+                    let new_paths = new_paths.get(&identity).into_iter().flatten();
                     let linked =
                         self.link_moved_file(change, old, new_paths.copied().chain([staged]));
                     if let Err(error) = linked {
@@ -218,14 +223,12 @@ impl<'a> RunReverter<'a> {
             let is_in_place = change.written.is_none()
                 && current.is_some_and(|it| is_same_file(&it, &old.status));
             // Undoing a later run may bring the file back under its new name, for another attempt.
-            let is_linked = self.moved_files.contains_key(&(
-                change.task,
-                change.path.clone(),
-                old.status.inode,
-            ));
+            let is_linked =
+                self.moved_files
+                    .contains_key(&(change.task, change.path.clone(), identity));
             if matches!(old.fate, OriginalFate::Moved(_)) && !is_linked && !is_in_place {
                 self.unrestored_tasks.insert(change.task);
-                self.pinned_inodes.insert(old.status.inode);
+                self.pinned_inodes.insert(identity);
             }
             if !is_available && !is_in_place {
                 is_incomplete = true;
@@ -253,7 +256,9 @@ impl<'a> RunReverter<'a> {
         }
         let current = self.status(change.path)?;
         if let RecordedChange::Metadata { old, .. } = change.change
-            && self.moved_inodes.contains(&(change.task, old.inode))
+            && self
+                .moved_inodes
+                .contains(&(change.task, self.index.identity(change.path, old)))
             && current.is_none_or(|it| it.inode != old.inode)
         {
             return Err(SkipReason::Consequence);
@@ -327,14 +332,15 @@ impl<'a> RunReverter<'a> {
         if let Some((current, old)) = current.zip(old)
             && is_same_file(&current, &old.status)
         {
-            self.note_return(old);
+            self.note_return(change.path, old);
             return self.remove_spare_link(old);
         }
-        if self.pinned_inodes.contains(&new.inode) {
+        let identity = self.index.identity(change.path, new);
+        if self.pinned_inodes.contains(&identity) {
             return Err(SkipReason::Consequence);
         }
         if let Some(current) = current {
-            let is_moved = self.moved_inodes.contains(&(change.task, new.inode));
+            let is_moved = self.moved_inodes.contains(&(change.task, identity));
             // An equal file in its place may be the only copy of something else.
             let is_copy = current.inode != new.inode
                 && (is_moved || self.tree.has_stable_inodes(change.path));
@@ -373,7 +379,7 @@ impl<'a> RunReverter<'a> {
     ) -> StepResult {
         match current {
             Some(current) if is_same_file(&current, &old.status) => {
-                self.note_return(old);
+                self.note_return(change.path, old);
                 Ok(())
             }
             Some(_) => Err(SkipReason::Occupied),
@@ -404,9 +410,10 @@ impl<'a> RunReverter<'a> {
             OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
             OriginalFate::Kept(_) | OriginalFate::NotKept => Err(SkipReason::Consequence),
             OriginalFate::Moved(_) => {
-                let link =
-                    self.moved_files
-                        .get(&(change.task, change.path.clone(), old.status.inode));
+                let identity = self.index.identity(change.path, &old.status);
+                let link = self
+                    .moved_files
+                    .get(&(change.task, change.path.clone(), identity));
                 let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
                 self.check_new_names_are_removable(change, old)?;
                 // In a dry run, this is the file's new name, which may have been handled already.
@@ -452,7 +459,7 @@ impl<'a> RunReverter<'a> {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }
         }
-        self.note_return(old);
+        self.note_return(path, old);
         self.note(path, UndoAction::Restored);
         Ok(())
     }
@@ -475,9 +482,10 @@ impl<'a> RunReverter<'a> {
     }
 
     /// Records that an original is at its former path.
-    fn note_return(&mut self, old: &Original) {
+    fn note_return(&mut self, path: &WorkspacePath, old: &Original) {
         if matches!(old.fate, OriginalFate::Moved(_)) {
-            self.returned_inodes.insert(old.status.inode);
+            self.returned_inodes
+                .insert(self.index.identity(path, &old.status));
         }
     }
 
@@ -716,8 +724,9 @@ impl<'a> RunReverter<'a> {
         else {
             return false;
         };
-        let own_links = self.moved_files.iter().filter(|((_, _, inode), link)| {
-            *inode == current.inode && self.tree.status(link).is_ok_and(|it| it.is_some())
+        let identity = self.index.identity(change.path, current);
+        let own_links = self.moved_files.iter().filter(|((_, _, moved), link)| {
+            *moved == identity && self.tree.status(link).is_ok_and(|it| it.is_some())
         });
         current.links > written.links + own_links.count() as u64
     }
@@ -909,7 +918,8 @@ impl<'a> RunReverter<'a> {
             self.unguarded_directories.extend(change.path.parent());
         }
         if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
-            self.pinned_inodes.insert(old.status.inode);
+            self.pinned_inodes
+                .insert(self.index.identity(change.path, &old.status));
         }
         let original = match old {
             Some(Original {

@@ -10,6 +10,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 
 use super::exclusions::has_ignore_rules;
+use super::index::{FileIdentity, UndoLogIndex};
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
@@ -31,7 +32,11 @@ impl<'a> RunReverter<'a> {
         let is_file = |status: FileStatus| status.inode == old.status.inode;
         let mut holders = Vec::from_iter(candidates);
         holders.retain(|path| self.status(path).is_ok_and(|it| it.is_some_and(is_file)));
-        let key = (change.task, change.path.clone(), old.status.inode);
+        let key = (
+            change.task,
+            change.path.clone(),
+            self.index.identity(change.path, &old.status),
+        );
         if self.is_dry_run() {
             self.moved_files
                 .extend(holders.first().map(|&holder| (key, holder.clone())));
@@ -46,16 +51,11 @@ impl<'a> RunReverter<'a> {
         let link = allotted.map_err(io::Error::other)?;
         self.new_names
             .insert(link.clone(), holders.iter().copied().cloned().collect());
-        while self.status(&link)?.is_none() {
-            let Some(holder) = holders.pop() else {
+        if self.status(&link)?.is_none() {
+            let Some(holder) = holders.last() else {
                 return Ok(());
             };
-            match self.tree.hard_link(holder, &link) {
-                // A file on another mount can have the same inode number.
-                Err(error)
-                    if error.kind() == io::ErrorKind::CrossesDevices && !holders.is_empty() => {}
-                linked => linked?,
-            }
+            self.tree.hard_link(holder, &link)?;
         }
         self.moved_files.insert(key, link);
         Ok(())
@@ -78,11 +78,7 @@ impl<'a> RunReverter<'a> {
             {
                 continue;
             }
-            match self.tree.rename(&name, path) {
-                // A file on another mount can have the same inode number.
-                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => continue,
-                renamed => renamed?,
-            }
+            self.tree.rename(&name, path)?;
             self.note(&name, UndoAction::Removed);
             return self.tree.remove_file(source);
         }
@@ -95,7 +91,7 @@ impl<'a> RunReverter<'a> {
         change: &PendingChange<'_>,
         old: &Original,
     ) -> StepResult {
-        for name in self.current_names(old.status.inode) {
+        for name in self.current_names(self.index.identity(change.path, &old.status)) {
             if self.blocked_paths.contains(name) {
                 return Err(SkipReason::MovedAndChanged);
             }
@@ -132,14 +128,16 @@ impl<'a> RunReverter<'a> {
             return Ok(());
         };
         let path = change.path;
-        let has_returned = self.returned_inodes.contains(&new.inode)
-            && self.moved_inodes.contains(&(change.task, new.inode));
-        let names = self.current_names(new.inode);
+        let identity = self.index.identity(path, new);
+        let has_returned = self.returned_inodes.contains(&identity)
+            && self.moved_inodes.contains(&(change.task, identity));
+        let names = self.current_names(identity);
         if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
             return Ok(());
         }
         if !has_ignore_rules(path) {
-            return self.tree.remove_file(path);
+            let current = self.status(path)?.ok_or(io::ErrorKind::NotFound)?;
+            return self.discard(change.task, path, &current);
         }
         let copy = self
             .trash
@@ -153,11 +151,11 @@ impl<'a> RunReverter<'a> {
     /// Removes the links to moved files that did not go back. One without another name leaves the
     /// trash, where it would expire.
     pub(super) fn remove_temporary_links(&mut self) {
-        for ((_, path, _), link) in std::mem::take(&mut self.moved_files) {
+        for ((_, path, identity), link) in std::mem::take(&mut self.moved_files) {
             match self.tree.status(&link) {
                 // The link count does not tell, since another link may be in the trash too.
                 Ok(Some(status))
-                    if status.links > 1 && !self.current_names(status.inode).is_empty() =>
+                    if status.links > 1 && !self.current_names(identity).is_empty() =>
                 {
                     drop(self.tree.remove_file(&link))
                 }
@@ -173,16 +171,16 @@ impl<'a> RunReverter<'a> {
     }
 
     /// Those of the run's paths at which an inode is now.
-    fn current_names(&mut self, inode: u64) -> Vec<&'a WorkspacePath> {
+    fn current_names(&mut self, identity: FileIdentity) -> Vec<&'a WorkspacePath> {
         let mut paths = self
             .index
             .paths_by_inode
-            .get(&inode)
+            .get(&identity)
             .cloned()
             .unwrap_or_default();
         paths.retain(|path| {
             self.status(path)
-                .is_ok_and(|it| it.is_some_and(|it| it.inode == inode))
+                .is_ok_and(|it| it.is_some_and(|it| it.inode == identity.inode))
         });
         paths
     }
@@ -203,15 +201,19 @@ impl<'a> RunReverter<'a> {
 }
 
 /// The tasks and inodes of the moved files that an earlier undo has taken back.
-pub(super) fn undone_moves(entries: &[LogEntry]) -> HashSet<(TaskResultId, u64)> {
+pub(super) fn undone_moves(
+    entries: &[LogEntry],
+    index: &UndoLogIndex<'_>,
+) -> HashSet<(TaskResultId, FileIdentity)> {
     let undone = entries.iter().filter(|it| it.state == RecordState::Undone);
     undone
         .filter_map(|entry| {
-            let UndoRecord::Change { task, change, .. } = &entry.record else {
+            let UndoRecord::Change { task, path, change } = &entry.record else {
                 return None;
             };
             let old = change.original()?;
-            matches!(old.fate, OriginalFate::Moved(_)).then_some((*task, old.status.inode))
+            matches!(old.fate, OriginalFate::Moved(_))
+                .then_some((*task, index.identity(path, &old.status)))
         })
         .collect()
 }
