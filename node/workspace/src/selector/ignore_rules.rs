@@ -38,6 +38,7 @@ pub(super) struct IgnoreRules {
     files: HashMap<WorkspacePath, Option<Gitignore>>,
     /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
     prefixes: HashMap<WorkspacePath, Gitignore>,
+    pub(super) has_met_invalid_file: bool,
 }
 
 impl IgnoreRules {
@@ -64,6 +65,7 @@ impl IgnoreRules {
             exclude_lines,
             files: HashMap::new(),
             prefixes: HashMap::new(),
+            has_met_invalid_file: false,
         })
     }
 
@@ -106,7 +108,8 @@ impl IgnoreRules {
         let mut directories = Vec::new();
         for directory in Vec::from_iter(path.ancestors().skip(1)).into_iter().rev() {
             if !self.files.contains_key(&directory) {
-                let patterns = read_ignore_file(&directory)?;
+                let patterns = read_ignore_file(&directory)
+                    .inspect_err(|_| self.has_met_invalid_file = true)?;
                 self.files.insert(directory.clone(), patterns);
             }
             let patterns = self.files[&directory].as_ref();

@@ -430,6 +430,11 @@ impl FileSelector {
         self.own_ancestors(path).any(|it| is_credential(&it))
     }
 
+    /// Whether any verdict so far has failed because an ignore file is invalid or unreadable.
+    pub const fn has_met_invalid_ignore_file(&self) -> bool {
+        self.ignore_rules.has_met_invalid_file
+    }
+
     /// The ignore files that have been looked for, whether or not they exist.
     pub(crate) fn examined_files(&self) -> impl Iterator<Item = WorkspacePath> {
         self.ignore_rules.examined_files()

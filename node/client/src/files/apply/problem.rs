@@ -92,6 +92,8 @@ pub(super) enum Refusal {
     LinkLeavesProject,
     #[error("later jobs would send a file under that name which stays on this machine now")]
     ExposesWithheldFile,
+    #[error("a `.swarmignore` that applies to it is invalid or unreadable")]
+    InvalidIgnoreFile,
     #[error("it is a link between a name that stays on this machine and one that is sent")]
     AliasOfSentFile,
     #[error(
@@ -147,6 +149,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::GitHook | Refusal::IgnoreFile) => {
                 "if the change is intended, pass the path to the task as an argument"
+            }
+            ProblemKind::Refused(Refusal::InvalidIgnoreFile) => {
+                "repair that file, and run the command again"
             }
             ProblemKind::Refused(Refusal::ExposesWithheldFile) => {
                 "if that is intended, pass the file or directory that is moved or linked to the task as an item"

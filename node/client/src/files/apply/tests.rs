@@ -256,6 +256,23 @@ fn linked_ignore_file_is_guarded_after_an_editor_has_replaced_it() {
 }
 
 #[test]
+fn excluded_file_does_not_move_while_an_ignore_file_is_invalid() {
+    let run = TestRun::new()
+        .sent(".swarmignore", "d/secret")
+        .placeholder("d/secret", "1")
+        .named("d");
+    fs::write(run.local(".swarmignore"), "d/secret\n{typo").unwrap();
+    let result = run
+        .result(0)
+        .directory("e")
+        .link("e/secret", "d/secret")
+        .remove("d/secret")
+        .remove("d");
+
+    assert!(run.apply(&[&result])[0].contains("invalid or unreadable"));
+}
+
+#[test]
 fn directory_with_a_new_local_file_is_not_removed() {
     let run = TestRun::new().sent("d/a", "1");
     fs::write(run.local("d/own"), "2").unwrap();

@@ -464,6 +464,17 @@ fn edited_file_survives_a_moved_one_with_its_inode_number_on_another_file_system
 }
 
 #[test]
+fn ignore_file_stays_while_another_one_is_invalid() {
+    let run = TestRun::new().sent("d/a", "1");
+    run.apply(&[&run.result(0).write(".swarmignore", "secret")]);
+    fs::write(run.local("d/.swarmignore"), "{typo").unwrap();
+    fs::write(run.local("d/secret"), "2").unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert!(run.local(".swarmignore").exists());
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

@@ -206,6 +206,17 @@ impl ResultPolicy<'_> {
     }
 
     fn check_exposure(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
+        let verdict = self.check_new_names(accepted);
+        // No guess about invalid patterns is safe for both the old name and the new one.
+        match &self.selector {
+            Some(selector) if selector.has_met_invalid_ignore_file() => {
+                Err(Refusal::InvalidIgnoreFile)
+            }
+            _ => verdict,
+        }
+    }
+
+    fn check_new_names(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, local) = (&accepted.change.path, &accepted.target);
         self.check_environment_marker(local)?;
         match &accepted.change.kind {

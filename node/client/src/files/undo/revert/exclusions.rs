@@ -38,7 +38,8 @@ impl RunReverter<'_> {
             let path = to_workspace_path(entry.path())?;
             let is_excluded = |it: WorkspacePath| {
                 let anchors = selector.excluding_directories(&it, it != path);
-                anchors.is_ok_and(|anchors| anchors.contains(&directory))
+                // An invalid ignore file hides what the others say.
+                anchors.map_or(true, |anchors| anchors.contains(&directory))
             };
             let is_newer = self.index.created_paths.contains(&directory)
                 || self.has_arrived_since(&path, &directory, written_at);
@@ -63,7 +64,7 @@ impl RunReverter<'_> {
         // Any step may restore an ignore file, so none is cached.
         let is_excluded =
             FileSelector::without_project().is_excluded(path, old.status.is_directory());
-        matches!(is_excluded, Ok(false)) && !self.has_simulated_rules(path)
+        !matches!(is_excluded, Ok(true)) && !self.has_simulated_rules(path)
     }
 
     /// Whether anything at or below `from` is excluded, and would not be if that were renamed to `to`.
@@ -84,9 +85,12 @@ impl RunReverter<'_> {
             let anchors = self
                 .selector
                 .excluding_directories(&old, is_directory)
-                .unwrap_or_default();
+                .map_err(io::Error::other)?;
             let is_excluded = match entry.depth() {
-                0 => matches!(self.selector.is_excluded(&old, is_directory), Ok(true)),
+                0 => self
+                    .selector
+                    .is_excluded(&old, is_directory)
+                    .map_err(io::Error::other)?,
                 _ => anchors.iter().any(|it| !it.starts_with(from)),
             };
             let new = [to.as_bytes(), &old.as_bytes()[from.as_bytes().len()..]].concat();
@@ -98,7 +102,11 @@ impl RunReverter<'_> {
             {
                 return Ok(true);
             }
-            if is_excluded && matches!(restored_rules.is_excluded(&new, is_directory), Ok(false)) {
+            if is_excluded
+                && !restored_rules
+                    .is_excluded(&new, is_directory)
+                    .map_err(io::Error::other)?
+            {
                 return Ok(true);
             }
         }
