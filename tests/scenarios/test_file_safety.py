@@ -893,6 +893,21 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm attach @last --to ../other"), "refused")
 
+    @pytest.mark.parametrize("target", ["../../other", "../conf"])
+    def test_directory_with_a_link_to_private_files_gets_no_second_name(
+        self, machine, target
+    ):
+        machine.write(
+            {
+                "../other/tax": "1",
+                "conf/.env": "2",
+                "step": "#!/bin/sh\nln -s d alias\n",
+            }
+        )
+        machine.succeed(f"mkdir d; ln -s {target} d/link")
+
+        assert_failed(machine.run("swarm run --once ./step"), "`alias` was refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -50,18 +50,28 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Checks that a link to `destination` gives no second path to a withheld file inside it.
+    /// Checks that a link to `destination` gives no second path to a private file inside it, or behind
+    /// one of its links.
     pub(super) fn check_linked_directory(
         &mut self,
         destination: &WorkspacePath,
     ) -> Result<(), Refusal> {
-        let key = (destination.clone(), self.excludes.is_empty());
-        if !self.is_local_directory(destination)
-            || self.is_within_named(destination)
-            || self.context.linkable_directories.lock().contains(&key)
+        if !self.is_local_directory(destination) || self.is_within_named(destination) {
+            return Ok(());
+        }
+        // It is recorded first, since its links may lead back to it.
+        let linkable = &self.context.linkable_directories;
+        if !linkable
+            .lock()
+            .insert((destination.clone(), self.excludes.is_empty()))
         {
             return Ok(());
         }
+        self.check_entries_are_public(destination)
+            .inspect_err(|_| linkable.lock().clear())
+    }
+
+    fn check_entries_are_public(&mut self, destination: &WorkspacePath) -> Result<(), Refusal> {
         let is_user_data = |entry: &DirEntry| {
             let name = entry.file_name().as_bytes();
             !(is_version_control_name(name) || is_cache_name(name) || is_reserved_name(name))
@@ -74,8 +84,16 @@ impl ResultPolicy<'_> {
             if self.is_withheld(&path, entry.file_type().is_dir(), None) {
                 return Err(Refusal::ExposesWithheldFile);
             }
+            if entry.path_is_symlink()
+                && let Ok(target) = entry
+                    .path()
+                    .canonicalize()
+                    .and_then(|it| to_workspace_path(&it))
+                && !target.starts_with(destination)
+            {
+                self.check_destination(&target)?;
+            }
         }
-        self.context.linkable_directories.lock().insert(key);
         Ok(())
     }
 

@@ -80,7 +80,7 @@ impl ResultPolicy<'_> {
     }
 
     /// Checks that a link may lead to a path of the user.
-    fn check_destination(&mut self, destination: &WorkspacePath) -> Result<(), Refusal> {
+    pub(super) fn check_destination(&mut self, destination: &WorkspacePath) -> Result<(), Refusal> {
         if self.is_sent(destination) || self.is_named(destination) {
             return Ok(());
         }
