@@ -908,6 +908,30 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./step"), "`alias` was refused")
 
+    @pytest.mark.parametrize(
+        ("mode", "step"),
+        [
+            ("600", "ln -s cache/sub/link/tax a"),
+            ("300", "ln -s cache a"),
+            ("600", "mv cache a"),
+        ],
+    )
+    def test_directory_without_permissions_hides_no_link(self, machine, mode, step):
+        machine.write(
+            {
+                "cache/CACHEDIR.TAG": CACHE_TAG,
+                "../other/tax": "1",
+                "step": f"#!/bin/sh\n{step}\n",
+            }
+        )
+        machine.succeed(
+            f"mkdir cache/sub; ln -s ../../../other cache/sub/link; chmod {mode} cache/sub"
+        )
+
+        run = machine.run("swarm run --once ./step")
+        machine.succeed("chmod -R u+rwX .")
+        assert_failed(run, "`a` was refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

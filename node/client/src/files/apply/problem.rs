@@ -94,6 +94,8 @@ pub(super) enum Refusal {
     ExposesWithheldFile,
     #[error("a `.swarmignore` that applies to it is invalid or unreadable")]
     InvalidIgnoreFile,
+    #[error("it moves or links a directory whose entries cannot all be examined")]
+    Unexaminable,
     #[error("it is a link between a name that stays on this machine and one that is sent")]
     AliasOfSentFile,
     #[error(
@@ -152,6 +154,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::InvalidIgnoreFile) => {
                 "repair that file, and run the command again"
+            }
+            ProblemKind::Refused(Refusal::Unexaminable) => {
+                "make them readable with `chmod -R u+rX`, and run the command again"
             }
             ProblemKind::Refused(Refusal::ExposesWithheldFile) => {
                 "if that is intended, pass the file or directory that is moved or linked to the task as an item"

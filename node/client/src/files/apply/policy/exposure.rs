@@ -79,7 +79,9 @@ impl ResultPolicy<'_> {
         let entries = WalkDir::new(as_std_path(destination))
             .min_depth(1)
             .into_iter();
-        for entry in entries.filter_entry(is_user_data).flatten() {
+        for entry in entries.filter_entry(is_user_data) {
+            let entry = entry.map_err(|_| Refusal::Unexaminable)?;
+            entry.metadata().map_err(|_| Refusal::Unexaminable)?;
             let path = to_workspace_path(entry.path()).map_err(|_| Refusal::Unmappable)?;
             if self.is_withheld(&path, entry.file_type().is_dir(), None) {
                 return Err(Refusal::ExposesWithheldFile);
@@ -219,8 +221,9 @@ impl ResultPolicy<'_> {
                 {
                     continue;
                 }
-                entry => entry.map_err(|_| Refusal::ExposesWithheldFile)?,
+                entry => entry.map_err(|_| Refusal::Unexaminable)?,
             };
+            let metadata = entry.metadata().map_err(|_| Refusal::Unexaminable)?;
             let moved = new_root.join(entry.path().strip_prefix(old_root).unwrap_or(entry.path()));
             let [old, new] = [entry.path(), &moved]
                 .map(|it| to_workspace_path(it).map_err(|_| Refusal::Unmappable));
@@ -228,12 +231,7 @@ impl ResultPolicy<'_> {
             if self.is_withheld(&old, entry.file_type().is_dir(), None) {
                 self.check_new_name(&old, &new)?;
             }
-            let is_hard_link = || {
-                entry
-                    .metadata()
-                    .is_ok_and(|it| it.is_file() && it.nlink() > 1)
-            };
-            if entry.path_is_symlink() || is_hard_link() {
+            if metadata.is_symlink() || (metadata.is_file() && metadata.nlink() > 1) {
                 self.check_moved_alias(&old, &new)?;
             }
             // Only a link that climbs out of the cache changes its meaning.

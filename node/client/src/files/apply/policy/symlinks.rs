@@ -1,6 +1,7 @@
 //! Checks where a task's symbolic links lead, since a later run that names one sends its target.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -197,7 +198,7 @@ impl ResultPolicy<'_> {
     }
 
     /// Where a link at `path` leads. `None` for a loop, for too long a path, and for a route through
-    /// `/proc`, which leads elsewhere for each process.
+    /// a directory that cannot be searched, or through `/proc`, which leads elsewhere for each process.
     fn resolve(
         &mut self,
         path: &WorkspacePath,
@@ -223,7 +224,12 @@ impl ResultPolicy<'_> {
                     continue;
                 }
                 let child = position.join(&name).ok()?;
-                if child.as_bytes() == b"/proc" {
+                let is_sealed = self.is_in_place
+                    && self
+                        .tree
+                        .status(&child)
+                        .is_err_and(|it| it.kind() == io::ErrorKind::PermissionDenied);
+                if is_sealed || child.as_bytes() == b"/proc" {
                     return None;
                 }
                 next_target = self.link_target(&child, state);
