@@ -932,6 +932,18 @@ class TestLaterRuns:
         machine.succeed("chmod -R u+rwX .")
         assert_failed(run, "`a` was refused")
 
+    def test_link_is_followed_through_a_moved_cache(self, machine):
+        machine.write(
+            {
+                "cache/CACHEDIR.TAG": CACHE_TAG,
+                "../other/tax": "1",
+                "step": "#!/bin/sh\nmv cache b; ln -s b/link/tax a\n",
+            }
+        )
+        machine.succeed("ln -s ~/other cache/link")
+
+        assert_failed(machine.run("swarm run --once ./step"), "`a` was refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -241,7 +241,24 @@ impl ResultPolicy<'_> {
         None
     }
 
+    /// Where an entry of a cache that the result moves is now.
+    fn path_before_cache_move(&self, path: &WorkspacePath) -> Option<WorkspacePath> {
+        path.ancestors().find_map(|directory| {
+            let FileChangeKind::MovedCache { source } = self.changes.get(&directory)? else {
+                return None;
+            };
+            let inner = &path.as_bytes()[directory.as_bytes().len()..];
+            WorkspacePath::new([source.as_bytes(), inner].concat()).ok()
+        })
+    }
+
     fn link_target(&mut self, path: &WorkspacePath, state: TreeState) -> Option<Vec<u8>> {
+        if state == TreeState::AfterResult
+            && !self.changes.contains_key(path)
+            && let Some(former) = self.path_before_cache_move(path)
+        {
+            return self.link_target(&former, TreeState::BeforeResult);
+        }
         match self
             .changes
             .get(path)
