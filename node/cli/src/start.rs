@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use swarm_api::view::{NodeStatus, STATUS_SCHEMA};
-use swarm_api::{ApiError, ErrorCode, RemoteNodeClient, display, format_error_chain};
+use swarm_api::{ApiError, ErrorCode, display, format_error_chain};
 use swarm_daemon::{
-    AllowCommandsFlag, ApiServerError, AvailabilityRules, BandwidthLimits, COPIED_KEY_FILE,
-    DataDirLockHolder, DrainOutcome, DrainRequest, FatalServiceError, HttpServerOptions,
-    JoinRefusal, NetworkStartError, NodeHandle, NodeIdentity, NodeKeyFileError, NodeRuntime,
-    NodeRuntimeOptions, NodeStartError, SCRUB_INTERVAL_MIN, SavedNodeSettings, archive_node_data,
+    AllowCommandsFlag, ApiServer, ApiServerError, AvailabilityRules, BandwidthLimits,
+    COPIED_KEY_FILE, DataDirLockHolder, DrainOutcome, DrainRequest, FatalServiceError,
+    HttpServerOptions, JoinRefusal, NetworkStartError, NodeHandle, NodeIdentity, NodeKeyFileError,
+    NodeRuntime, NodeRuntimeOptions, NodeStartError, SCRUB_INTERVAL_MIN, SavedNodeSettings,
+    archive_node_data,
 };
 use swarm_protocol::admission::{InvitationCode as Invitation, NodeAdmissionError, Role};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -126,7 +127,7 @@ async fn serve(
     let api = runtime.api().clone();
     let node = runtime.handle().clone();
     let duplicate_detected = runtime.duplicate_identity_detected();
-    announce_startup(output, &node, is_invited).await?;
+    announce_startup(output, &api, &node, is_invited).await?;
     tokio::select! {
         crash = runtime.crashed() => Err(crash_error(&crash, &node.data_dir)),
         () = api.drained() => Ok(NodeStopReason::Shutdown),
@@ -400,6 +401,7 @@ fn crash_error(crash: &FatalServiceError, data: &Path) -> ApiError {
 /// Prints the node's id, addresses and admission status at startup.
 async fn announce_startup(
     format: CliOutputFormat,
+    api: &ApiServer,
     node: &NodeHandle,
     is_invited: bool,
 ) -> Result<(), ApiError> {
@@ -408,7 +410,7 @@ async fn announce_startup(
             .await
             .is_ok();
     wait_for_addresses(node).await;
-    let status = RemoteNodeClient::new(&node.data_dir).status().await?;
+    let status = api.status().await?;
     tracing::info!(name = status.name, node = ?node.node(), version = env!("CARGO_PKG_VERSION"), "node started");
     let text = match format {
         CliOutputFormat::Table => format_startup_banner(&status),

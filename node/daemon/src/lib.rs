@@ -24,7 +24,7 @@ mod saved_settings;
 mod supervisor;
 mod worker_pools;
 
-pub use api::{ApiServerError, HttpServerOptions};
+pub use api::{ApiServer, ApiServerError, HttpServerOptions};
 pub use availability::{AvailabilityRules, ParseWorkingHoursError, WorkingHours};
 pub use blobs::collector::SCRUB_INTERVAL_MIN;
 pub use handle::NodeHandle;

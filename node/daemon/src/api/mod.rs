@@ -41,5 +41,5 @@ mod tokens;
 mod worker_pools;
 
 pub use auth::HttpServerOptions;
-pub(crate) use server::ApiServer;
+pub use server::ApiServer;
 pub use server::ApiServerError;

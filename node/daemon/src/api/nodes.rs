@@ -67,6 +67,10 @@ pub(super) fn routes() -> ApiRoutes {
 }
 
 async fn status(State(api): State<ApiState>) -> ApiResult<Json<NodeStatus>> {
+    node_status(&api).await.map(Json)
+}
+
+pub(super) async fn node_status(api: &ApiState) -> ApiResult<NodeStatus> {
     let node = &api.handle;
     let members = node.members();
     let alive = members
@@ -90,7 +94,7 @@ async fn status(State(api): State<ApiState>) -> ApiResult<Json<NodeStatus>> {
         lost,
     } = node.collector.scrub_stats();
     let transferred = node.network.counts();
-    Ok(Json(NodeStatus {
+    Ok(NodeStatus {
         node: node.node().to_hex(),
         name: node.name.clone(),
         data: node.data_dir.display().to_string(),
@@ -126,7 +130,7 @@ async fn status(State(api): State<ApiState>) -> ApiResult<Json<NodeStatus>> {
             .iter()
             .filter(|job| !job.status.state().is_terminal())
             .count(),
-    }))
+    })
 }
 
 fn saturating_u32(slots: usize) -> u32 {

@@ -13,6 +13,7 @@ use axum::response::Response;
 use axum::{Json, Router};
 use futures::future::try_join_all;
 use serde_json::Value;
+use swarm_api::view::NodeStatus;
 use swarm_api::{ApiError, ErrorCode, ProblemDetails, SOCKET_NAME};
 use swarm_protocol::JOB_SPEC_BYTES_MAX;
 use tokio::net::UnixListener;
@@ -139,6 +140,15 @@ impl ApiServer {
     pub async fn drained(&self) {
         let mut drained = self.api.drained.subscribe();
         drop(drained.wait_for(|drained| *drained).await);
+    }
+
+    /// Returns what `GET /v1/status` would, without a client's timeout.
+    ///
+    /// # Errors
+    ///
+    /// If the protocol core cannot list its jobs.
+    pub async fn status(&self) -> Result<NodeStatus, ApiError> {
+        super::nodes::node_status(&self.api).await
     }
 
     /// Gives in-flight requests a moment to finish, then removes the socket files.
