@@ -944,6 +944,14 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./step"), "`a` was refused")
 
+    def test_copied_link_gives_private_files_no_second_path(self, machine):
+        machine.write(
+            {"../other/tax": "1", "step": "#!/bin/sh\nmkdir x; cp -P current x\n"}
+        )
+        machine.succeed("mkdir v1; ln -s ../../other v1/data; ln -s $PWD/v1 current")
+
+        assert_failed(machine.run("swarm run --once ./step"), "`x/current` was refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -39,7 +39,11 @@ impl ResultPolicy<'_> {
                 .local_status(path)
                 .is_some_and(|it| it.kind == LocalFileKind::Symlink);
             let moved_to = destination.filter(|it| !was_link && self.is_in_project(it));
-            return moved_to.map_or(Ok(()), |it| self.check_link_in_pattern(path, &it));
+            return moved_to.map_or(Ok(()), |it| {
+                self.check_link_in_pattern(path, &it)?;
+                // It may complete a link that another task has left dangling.
+                self.check_linked_directory(&it)
+            });
         }
         // A later task could replace a directory by a link, which changes the meaning of `..` after it.
         let mut after_first_name = components(target).skip_while(|it| *it == b"..");
