@@ -952,6 +952,21 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./step"), "`x/current` was refused")
 
+    def test_pattern_for_the_project_does_not_replace_a_lost_exclusion(self, machine):
+        machine.write(
+            {
+                ".swarmignore": "/inner\n",
+                "inner/.swarmignore": "secret\n",
+                "inner/secret": "1",
+                "inner/public": "2",
+            }
+        )
+        machine.succeed("cd inner; swarm run rm ::: secret public; : > .swarmignore")
+
+        assert_failed(machine.run("cd inner; swarm undo"), "`secret`")
+        assert not machine.path("inner/secret").exists()
+        assert machine.read("inner/public") == "2"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -132,6 +132,12 @@ impl FileSelector {
         Self::in_directory(Path::new("/"), None)
     }
 
+    /// Like [`Self::without_project`], but as for a job in `working_directory`, to which a pattern
+    /// for that directory itself does not apply.
+    pub fn for_ignore_files(working_directory: &WorkspacePath) -> Self {
+        Self::new(working_directory, None, &[]).expect("there are no patterns")
+    }
+
     /// Adds directories that nodes share with tasks. Those that this machine lacks are ignored.
     pub fn add_shared_directories(&mut self, directories: &[PathBuf]) {
         let real_paths = directories.iter().filter_map(|it| real_path(it));

@@ -194,7 +194,7 @@ impl ChangeApplier {
         let policy_context = PolicyContext::new(&manifest, options.trash.lock().main_root());
         let mut applier = Self {
             policy_context,
-            selector: FileSelector::without_project(),
+            selector: FileSelector::for_ignore_files(&delivery.directory),
             manifest,
             layout,
             staging,
@@ -290,7 +290,7 @@ impl ChangeApplier {
     ) -> Vec<Result<AppliedChanges, ApplyError>> {
         // The user may have moved directories since the last call.
         self.tree.forget_directories();
-        self.selector = FileSelector::without_project();
+        self.selector = FileSelector::for_ignore_files(&self.delivery.directory);
         self.trash.lock().begin_batch(&self.delivery);
         let mut outcomes = BatchOutcomes::new();
         let mut group = CommitGroup::default();

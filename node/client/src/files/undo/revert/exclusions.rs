@@ -10,7 +10,7 @@ use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, 
 use walkdir::{DirEntry, WalkDir};
 
 use super::{RunReverter, SkipReason, StepResult};
-use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
+use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{count_excluded_entries, hash_stamps};
 use crate::files::tree::{FileStatus, as_std_path, to_workspace_path};
 
@@ -62,8 +62,8 @@ impl RunReverter<'_> {
             return false;
         }
         // Any step may restore an ignore file, so none is cached.
-        let is_excluded =
-            FileSelector::without_project().is_excluded(path, old.status.is_directory());
+        let is_excluded = FileSelector::for_ignore_files(&self.run_directory)
+            .is_excluded(path, old.status.is_directory());
         !matches!(is_excluded, Ok(true)) && !self.has_simulated_rules(path)
     }
 
@@ -76,7 +76,7 @@ impl RunReverter<'_> {
         if self.has_simulated_rules(to) {
             return Ok(false);
         }
-        let mut restored_rules = FileSelector::without_project();
+        let mut restored_rules = FileSelector::for_ignore_files(&self.run_directory);
         let entries = WalkDir::new(as_std_path(from)).follow_root_links(false);
         for entry in entries.into_iter().flatten() {
             let (old, is_directory) =
@@ -161,6 +161,19 @@ impl RunReverter<'_> {
             .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
             .any(|it| self.is_simulated(&it))
     }
+}
+
+/// The innermost directory that contains those of all jobs of a run.
+pub(super) fn run_directory(entries: &[LogEntry]) -> WorkspacePath {
+    let directories = Vec::from_iter(entries.iter().filter_map(|entry| match &entry.record {
+        UndoRecord::Delivery(delivery) => Some(&delivery.directory),
+        _ => None,
+    }));
+    let contains_all = |outer: &WorkspacePath| directories.iter().all(|it| it.starts_with(outer));
+    directories
+        .first()
+        .and_then(|first| first.ancestors().find(contains_all))
+        .unwrap_or_else(WorkspacePath::root)
 }
 
 /// Whether a file is the ignore file of its directory, or what that links to.

@@ -18,7 +18,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
-use self::exclusions::has_ignore_rules;
+use self::exclusions::{has_ignore_rules, run_directory};
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
@@ -60,6 +60,8 @@ pub(super) struct RunReverter<'a> {
     unrestored_tasks: HashSet<TaskResultId>,
     /// Knows each ignore file as it was when it was first needed.
     selector: FileSelector,
+    /// Exclusions are judged as for a later job in this directory.
+    run_directory: WorkspacePath,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<FileIdentity>,
     report: UndoReport,
@@ -118,13 +120,15 @@ impl<'a> RunReverter<'a> {
     ) -> Self {
         let index = UndoLogIndex::new(entries);
         let undone_moves = undone_moves(entries, &index);
+        let run_directory = run_directory(entries);
         Self {
             index,
             delivered_at: rustix::fs::fstat(&log.file).map_or_else(
                 |_| FileTime::default(),
                 |it| FileStatus::from_stat(&it).modified,
             ),
-            selector: FileSelector::without_project(),
+            selector: FileSelector::for_ignore_files(&run_directory),
+            run_directory,
             returned_inodes: undone_moves.iter().map(|(_, inode)| *inode).collect(),
             moved_inodes: undone_moves,
             unrestored_tasks: HashSet::new(),
