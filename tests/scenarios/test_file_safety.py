@@ -967,6 +967,13 @@ class TestLaterRuns:
         assert not machine.path("inner/secret").exists()
         assert machine.read("inner/public") == "2"
 
+    def test_links_through_a_linked_directory_are_followed(self, machine):
+        machine.write({"../disk/a": "1", "../disk/b": "2", "c": "3"})
+        machine.succeed("ln -s ~/disk data; ln -s data/a a.link")
+        machine.succeed("swarm run ln -s {} {/}.link ::: data/b c")
+
+        assert machine.succeed("swarm run -k cat ::: *.link").stdout == "123"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})
@@ -1004,13 +1011,21 @@ class TestPlantedLinks:
         NodeOptions("nas", slots=0, flags=("--allow-folder", "/srv:rw")),
     )
 
-    @pytest.fixture(params=["task", "another user"])
+    @pytest.fixture(params=["task", "another user", "diverted", "diverted by undo"])
     def link(self, request, machine):
         """A link to a file in the home directory that is neither hidden nor excluded."""
         machine.write({"../diary": "private\n"})
         if request.param == "task":
             machine.succeed("ln -s ~/diary /srv/link")
             return "/srv/link"
+        if request.param.startswith("diverted"):
+            machine.write({"plant": "ln -s data/diary link\n", "remove": "rm data\n"})
+            machine.succeed("ln -s ~ data")
+            job = machine.succeed("swarm run --detach --once sh remove").stdout.strip()
+            machine.succeed(f"swarm attach {job} && swarm run --once sh plant")
+            by_undo = request.param.endswith("undo")
+            machine.succeed(f"swarm undo {job}" if by_undo else "ln -s ~ data")
+            return "link"
         if os.geteuid() != 0:
             skip_missing("a link of another user", "needs root")
         machine.succeed("mkdir -m 1777 ../public; ln -s ~/diary ../public/link")

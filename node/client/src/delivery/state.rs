@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use etcetera::BaseStrategy;
 use rustix::process::geteuid;
 use swarm_api::replace_file_durably;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
+use swarm_workspace::selector::DELIVERED_LINKS_DIRECTORY;
+use swarm_workspace::state::{fallback_state_directory, preferred_state_directory};
 
 use super::WorkspaceJob;
 use crate::files::apply::{ApplyOptions, Destination};
@@ -107,6 +108,7 @@ impl LocalRunState {
         };
         write().map_err(|error| state_error(&records, &error))?;
         remove_expired_records(&records);
+        remove_expired_records(&self.directory.join(DELIVERED_LINKS_DIRECTORY));
         Ok(())
     }
 
@@ -161,14 +163,11 @@ fn directory_identity(job: &WorkspaceJob) -> io::Result<String> {
 /// Creates the state directory. Falls back to a temporary directory for a user without a writable
 /// home directory.
 pub(super) fn state_directory() -> Result<PathBuf, ApiError> {
-    let base = etcetera::choose_base_strategy().ok();
-    let preferred = base
-        .and_then(|base| base.state_dir())
-        .map(|directory| directory.join("swarm"));
+    let preferred = preferred_state_directory();
     if let Some(directory) = preferred.filter(|it| create_private_directory(it).is_ok()) {
         return Ok(directory);
     }
-    let fallback = std::env::temp_dir().join(format!("swarm-state-{}", geteuid().as_raw()));
+    let fallback = fallback_state_directory();
     create_private_directory(&fallback).map_err(|error| state_error(&fallback, &error))?;
     Ok(fallback)
 }

@@ -46,11 +46,11 @@ fn check_links(path: &Path, canonical: &Path) -> io::Result<()> {
     }
     let home = env::home_dir().and_then(|it| it.canonicalize().ok());
     let working_directory = env::current_dir().unwrap_or_default();
-    let selector = FileSelector::in_directory(&working_directory, home.as_deref());
+    let mut selector = FileSelector::in_directory(&working_directory, home.as_deref());
     let target = to_workspace_path(canonical)?;
     if selector.untrusted_link(&links, &target).is_some() {
         return Err(io::Error::other(format!(
-            "another user's symbolic link leads to `{}`; name that path to write there",
+            "a symbolic link of a task or another user leads to `{}`; name that path to write there",
             sanitize(&canonical.to_string_lossy())
         )));
     }

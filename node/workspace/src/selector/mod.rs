@@ -9,8 +9,9 @@
 //! | inside a named directory | unless it is excluded or a credential |
 //! | in the project | likewise, within a budget that `capture` keeps; if hidden or git-ignored, once a task needs it |
 //! | behind a link that leaves the project | only if the link or its target is named |
-//! | behind a link that leaves a shared directory, or another user's link | only if its target is named |
+//! | behind a link that leaves a shared directory, another user's link, or a task's link that has come to leave the project | only if its target is named |
 
+mod delivered_links;
 mod git_rules;
 mod ignore_rules;
 
@@ -24,6 +25,8 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
+use self::delivered_links::DivertedLinkFinder;
+pub use self::delivered_links::{DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
 use self::git_rules::GitIgnoreRules;
 use self::ignore_rules::IgnoreRules;
 pub use self::ignore_rules::{
@@ -52,6 +55,7 @@ pub struct FileSelector {
     git_rules: GitIgnoreRules,
     /// No delivery checks the links that tasks create in these.
     shared_directories: Vec<WorkspacePath>,
+    diverted_links: DivertedLinkFinder,
 }
 
 /// Why a file that the user has not named stays on this machine. Displayed as a predicate, such as
@@ -69,6 +73,8 @@ pub enum WithheldFileReason {
     BehindSharedLink,
     /// Another user's link in a directory such as `/tmp` leads to it.
     BehindForeignLink,
+    /// A task's link leads to it, but stayed in the project when it was delivered.
+    BehindDivertedLink,
 }
 
 /// What naming a path means.
@@ -116,6 +122,7 @@ impl FileSelector {
             working_directory: working_directory.clone(),
             home: home.cloned(),
             shared_directories: Vec::new(),
+            diverted_links: DivertedLinkFinder::default(),
         })
     }
 
@@ -281,10 +288,13 @@ impl FileSelector {
     /// The first of the `links` on the way to `target` that someone other than the user may have
     /// created unchecked.
     pub fn untrusted_link(
-        &self,
+        &mut self,
         links: &[(WorkspacePath, WorkspacePath)],
         target: &WorkspacePath,
     ) -> Option<(WorkspacePath, WithheldFileReason)> {
+        if let Some(link) = self.diverted_links.find(links, target) {
+            return Some((link.clone(), WithheldFileReason::BehindDivertedLink));
+        }
         let is_private = !self.is_in_project(target) && !is_public_system_path(target);
         let leaves_share = |link: &WorkspacePath| {
             let mut shares = self.shared_directories.iter();
@@ -506,6 +516,7 @@ impl fmt::Display for WithheldFileReason {
             Self::LinkLeavesProject => "is a link that leaves the project",
             Self::BehindSharedLink => "is outside the shared directory",
             Self::BehindForeignLink => "another user has chosen",
+            Self::BehindDivertedLink => "is not where it led when a task created it",
         })
     }
 }

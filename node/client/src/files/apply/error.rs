@@ -14,6 +14,8 @@ pub enum ApplyError {
     Undone,
     #[error("cannot write the undo log in the state directory")]
     UndoLog(#[source] io::Error),
+    #[error("cannot record the task's symbolic links in the state directory")]
+    LinkRecord(#[source] io::Error),
     #[error("cannot use the delivery journal `{}`", path.display())]
     Journal { path: PathBuf, source: io::Error },
     #[error("cannot deliver to `{}`", path.display())]
@@ -43,6 +45,7 @@ impl ApplyError {
             | Self::Destination { source, .. }
             | Self::File { source, .. }
             | Self::UndoLog(source)
+            | Self::LinkRecord(source)
             | Self::Sync(source) => match source.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     "free some disk space, then run `swarm attach` to deliver the rest"

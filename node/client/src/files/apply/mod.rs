@@ -42,7 +42,7 @@ use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask, is_cache_name,
 };
-use swarm_workspace::selector::FileSelector;
+use swarm_workspace::selector::{DeliveredLinks, FileSelector};
 
 use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
@@ -143,6 +143,7 @@ pub struct ChangeApplier {
     delivery: DeliveryRecord,
     inputs: InputMonitor,
     policy_context: PolicyContext,
+    delivered_links: DeliveredLinks,
     /// Knows the ignore files as they were when the batch first needed them.
     selector: FileSelector,
     warnings: Vec<String>,
@@ -191,9 +192,11 @@ impl ChangeApplier {
             staging_prefix: staging.prefix.clone(),
         };
         options.trash.lock().begin_batch(&delivery);
-        let policy_context = PolicyContext::new(&manifest, options.trash.lock().main_root());
+        let trash_root = options.trash.lock().main_root().to_owned();
+        let state_directory = trash_root.parent().unwrap_or(&trash_root);
         let mut applier = Self {
-            policy_context,
+            policy_context: PolicyContext::new(&manifest, &trash_root),
+            delivered_links: DeliveredLinks::new(state_directory, &delivery.directory),
             selector: FileSelector::for_ignore_files(&delivery.directory),
             manifest,
             layout,

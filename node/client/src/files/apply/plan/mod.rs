@@ -66,11 +66,11 @@ impl ChangeApplier {
             result,
         };
         let accepted = validator.validate().and_then(|changes| {
-            self.check_policy(&manifest, result, &changes)?;
-            Ok(changes)
+            let internal_links = self.check_policy(&manifest, result, &changes)?;
+            Ok((changes, internal_links))
         });
-        let changes = match accepted {
-            Ok(changes) => changes,
+        let (changes, internal_links) = match accepted {
+            Ok(accepted) => accepted,
             Err(refusal) => {
                 // A refusal is final, so it must not be the effect of a corrupted download.
                 io::copy(&mut content, &mut io::sink()).map_err(ApplyError::ReadArchive)?;
@@ -80,6 +80,9 @@ impl ChangeApplier {
         };
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         self.make_room(&changes);
+        self.delivered_links
+            .add(&internal_links)
+            .map_err(ApplyError::LinkRecord)?;
         let now = self.journal.file_time_now()?;
         // Tools such as `make` must see that the results are older than an input that was edited.
         let edited = self.check_inputs(result.task, result.report);

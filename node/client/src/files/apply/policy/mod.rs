@@ -60,6 +60,8 @@ struct ResultPolicy<'a> {
     excludes: &'a [String],
     /// Created when a change needs it.
     selector: Option<FileSelector>,
+    /// The texts of the result's symbolic links that stay in the directory of the delivery.
+    internal_links: Vec<Vec<u8>>,
 }
 
 impl PolicyContext {
@@ -105,13 +107,14 @@ impl PolicyContext {
 }
 
 impl ChangeApplier {
-    /// Returns the problem because of which none of the `accepted` changes may be applied.
+    /// Returns the texts of the new symbolic links that stay in the directory of the delivery, or
+    /// the problem because of which none of the `accepted` changes may be applied.
     pub(super) fn check_policy(
         &mut self,
         manifest: &WorkspaceManifest,
         result: &TaskChanges<'_>,
         accepted: &[Option<AcceptedChange<'_>>],
-    ) -> Result<(), ApplyProblem> {
+    ) -> Result<Vec<Vec<u8>>, ApplyProblem> {
         let changes = || result.report.changes.iter();
         let mut new_name_counts = BTreeMap::new();
         for change in changes() {
@@ -132,6 +135,7 @@ impl ChangeApplier {
             is_redirected: !self.layout.is_in_place() || result.subdirectory.is_some(),
             excludes: &[],
             selector: None,
+            internal_links: Vec::new(),
         };
         let mut warnings = Vec::new();
         for change in accepted.iter().flatten() {
@@ -164,7 +168,7 @@ impl ChangeApplier {
             }
         }
         self.warnings.append(&mut warnings);
-        Ok(())
+        Ok(policy.internal_links)
     }
 }
 

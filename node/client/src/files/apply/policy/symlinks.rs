@@ -33,6 +33,12 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AliasOfSentFile);
         }
         let destination = self.resolve(path, target, TreeState::AfterResult);
+        let is_internal = destination
+            .as_ref()
+            .is_some_and(|it| it.starts_with(&self.manifest.working_directory));
+        if is_internal {
+            self.internal_links.push(target.to_vec());
+        }
         if self.is_users_own_link(path, target, destination.as_ref()) {
             // An earlier task may have created it at another path.
             let was_link = self
