@@ -154,7 +154,8 @@ impl LocalFileSystem {
     }
 
     /// Follows `text` from the directory `base`. Missing components are taken as directories that a
-    /// task may create. Returns `None` for text that cannot be a path, and for a loop of links.
+    /// task may create. Returns `None` for text that cannot be a path, for a loop of links, and if
+    /// a link leads to a file where a directory is needed.
     pub(super) fn resolve(&mut self, base: &WorkspacePath, text: &[u8]) -> Option<ResolvedPath> {
         let mut resolved = ResolvedPath {
             path: base.clone(),
@@ -174,6 +175,11 @@ impl LocalFileSystem {
             let child = resolved.path.join(&name).ok()?;
             let file = self.file(&child).filter(|_| !is_kernel_path(&child));
             let Some(EntryKind::Symlink(target)) = file.as_ref().map(|it| &it.entry.kind) else {
+                // A link to a file must not open the directory around it, as `LINK/..` would.
+                let is_file = file.is_some_and(|it| !it.file_type.is_dir());
+                if is_file && links > 0 && !pending.is_empty() {
+                    return None;
+                }
                 resolved.path = child;
                 continue;
             };

@@ -39,9 +39,10 @@ impl WorkspacePlanner<'_> {
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let text = word.pattern.literal();
-        let start = self.working_directory.clone();
-        let after_cd = self.file_system.resolve(&start, &word.directory);
-        let base = after_cd.map_or_else(|| start.clone(), |it| it.path);
+        let base = match self.resolve_after_cd(b"", &word.directory) {
+            Some(_) => word.directory.as_slice(),
+            None => b"",
+        };
         // After `cd` to an unknown directory, a relative path is only a guess.
         let is_located = text.starts_with(b"/") || !word.directory.contains(&UNKNOWN);
         let role = if is_located {
@@ -51,7 +52,7 @@ impl WorkspacePlanner<'_> {
         };
 
         if word.role == WordRole::ShellScript {
-            if let Some(script) = self.file_system.resolve(&base, &text) {
+            if let Some(script) = self.resolve_after_cd(base, &text) {
                 self.report_program_file(&script);
                 self.check_script_variables(&script, ScriptKind::Shell)?;
                 self.add_script_directory(&script);
@@ -59,7 +60,7 @@ impl WorkspacePlanner<'_> {
             return Ok(());
         }
         if word.role == WordRole::InterpretedScript {
-            if let Some(script) = self.file_system.resolve(&base, &text) {
+            if let Some(script) = self.resolve_after_cd(base, &text) {
                 self.add_script_directory(&script);
             }
             return Ok(());
@@ -73,50 +74,58 @@ impl WorkspacePlanner<'_> {
                 true => PathUse::MeasuredTree,
                 false => PathUse::MeasuredChildren,
             };
-            for path in self.expand_glob(&base, &word.pattern, uses) {
-                let resolved = self.file_system.resolve(&base, &path);
+            for path in self.expand_glob(base, &word.pattern, uses) {
+                let resolved = self.resolve_after_cd(base, &path);
                 uses.extend(resolved.map(|it| (path_use, it.path)));
             }
             return Ok(());
         }
         if role != WordRole::Text && word.pattern.is_glob() && !text.contains(&UNKNOWN) {
-            let mut matches = self.expand_glob(&base, &word.pattern, uses);
+            let mut matches = self.expand_glob(base, &word.pattern, uses);
             if matches.is_empty() {
                 // The word may stand for new files, as in `for f in *.a; do x >../$f.b; done`.
                 matches.push(directory_part(&word.pattern.literal_prefix()).to_vec());
             }
             for path in matches {
-                self.add_path(&base, &path, role, uses)?;
+                self.add_path(base, &path, role, uses)?;
             }
         }
         // A cloned repository may have a link with the name of an option.
         let is_linked_option = text.starts_with(b"-")
             && role == WordRole::Argument
             && self
-                .file_system
-                .resolve(&base, &text)
+                .resolve_after_cd(base, &text)
                 .is_some_and(|it| it.link.is_some());
         if is_linked_option {
             return Ok(());
         }
-        self.add_path(&base, &text, role, uses)?;
-        if base != start {
-            self.add_path(&start, &text, WordRole::Text, uses)?;
+        self.add_path(base, &text, role, uses)?;
+        if !base.is_empty() {
+            self.add_path(b"", &text, WordRole::Text, uses)?;
         }
         let is_guess = |part: &&[u8]| !name_parts.iter().any(|it| it == part);
         let is_file_name = self
-            .file_system
-            .resolve(&base, &text)
+            .resolve_after_cd(base, &text)
             .is_some_and(|it| it.file.is_some());
         if matches!(word.role, WordRole::Argument | WordRole::Text) && !is_file_name {
             if let Some(value) = option_value(&text).filter(is_guess) {
-                self.add_guess(&base, value, role, uses)?;
+                self.add_guess(base, value, role, uses)?;
             }
             for token in path_tokens(&text).filter(is_guess) {
-                self.add_path(&base, token, WordRole::Text, uses)?;
+                self.add_path(base, token, WordRole::Text, uses)?;
             }
         }
         Ok(())
+    }
+
+    /// Follows `text` from the directory `base`, as the line's `cd` commands spell it. Both are
+    /// resolved together, so that the links in `base` are checked like those in `text`.
+    fn resolve_after_cd(&mut self, base: &[u8], text: &[u8]) -> Option<ResolvedPath> {
+        if base.is_empty() || text.is_empty() || text.starts_with(b"/") {
+            return self.file_system.resolve(&self.working_directory, text);
+        }
+        let joined = [base, b"/", text].concat();
+        self.file_system.resolve(&self.working_directory, &joined)
     }
 
     /// Sends the scripts beside one outside the project that a line runs, since it may load them.
@@ -372,7 +381,7 @@ impl WorkspacePlanner<'_> {
 
     fn add_path(
         &mut self,
-        base: &WorkspacePath,
+        base: &[u8],
         text: &[u8],
         role: WordRole,
         uses: &mut PathUses,
@@ -392,7 +401,7 @@ impl WorkspacePlanner<'_> {
     /// Adds text that may or may not be meant as a path. What is withheld becomes a placeholder.
     fn add_guess(
         &mut self,
-        base: &WorkspacePath,
+        base: &[u8],
         text: &[u8],
         role: WordRole,
         uses: &mut PathUses,
@@ -411,7 +420,7 @@ impl WorkspacePlanner<'_> {
 
     fn resolve_known_part(
         &mut self,
-        base: &WorkspacePath,
+        base: &[u8],
         text: &[u8],
         role: WordRole,
     ) -> Option<(ResolvedPath, WordRole)> {
@@ -424,7 +433,7 @@ impl WorkspacePlanner<'_> {
             Some(end) => (directory_part(&text[..end]), WordRole::Argument),
             None => (text, role),
         };
-        Some((self.file_system.resolve(base, text)?, role))
+        Some((self.resolve_after_cd(base, text)?, role))
     }
 
     fn send(&mut self, path: WorkspacePath, path_use: PathUse, uses: &mut PathUses) {
@@ -575,7 +584,7 @@ impl WorkspacePlanner<'_> {
     /// Returns the matches relative to `base`, and lists the directories that bash reads for them.
     fn expand_glob(
         &mut self,
-        base: &WorkspacePath,
+        base: &[u8],
         pattern: &ShellPattern,
         uses: &mut PathUses,
     ) -> Vec<Vec<u8>> {
@@ -595,7 +604,7 @@ impl WorkspacePlanner<'_> {
             matches = longer_matches;
         }
         matches.retain(|path| {
-            let resolved = self.file_system.resolve(base, path);
+            let resolved = self.resolve_after_cd(base, path);
             resolved.is_some_and(|it| it.file.is_some() || it.link.is_some())
         });
         matches
@@ -603,12 +612,12 @@ impl WorkspacePlanner<'_> {
 
     fn matching_names(
         &mut self,
-        base: &WorkspacePath,
+        base: &[u8],
         directory: &[u8],
         glob: &ShellPattern,
         uses: &mut PathUses,
     ) -> Vec<Vec<u8>> {
-        let resolved = self.file_system.resolve(base, directory);
+        let resolved = self.resolve_after_cd(base, directory);
         let Some(resolved) = resolved.filter(|it| it.is_directory() && !it.path.is_root()) else {
             return Vec::new();
         };

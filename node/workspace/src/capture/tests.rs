@@ -421,6 +421,46 @@ fn link_that_a_task_may_have_planted_opens_no_other_file() {
 }
 
 #[test]
+fn link_is_guarded_if_the_line_changes_into_it() {
+    let files = [
+        "../.bashrc",
+        "../bin/a",
+        "../other/.git/hooks/a",
+        "../data/x",
+    ];
+    for (target, written, is_allowed) in [
+        ("../.bashrc", "../.bashrc", false),
+        ("../.profile", "../.profile", false),
+        ("../bin", "../bin/ls", false),
+        ("../other/.git/hooks", "../other/.git/hooks/all", false),
+        ("../data", "../data/all", true),
+    ] {
+        let mut submitter = TestSubmitter::with_files(&files);
+        submitter.environment.variables =
+            vec![("PATH".parse().unwrap(), "../bin".parse().unwrap())];
+        symlink(target, submitter.local("build")).unwrap();
+        for line in [
+            "cd {} && tool . all",
+            "pushd build; tool --out=all * {}",
+            "cd {}; cd new; tool > ../all",
+        ] {
+            let scope = submitter.run(line, &["build"]).scope(written);
+            assert_eq!(scope == WriteScope::Result, is_allowed, "{target}: {line}");
+        }
+    }
+}
+
+#[test]
+fn link_to_a_file_does_not_open_the_directory_around_it() {
+    let submitter = TestSubmitter::with_files(&["../opt/bin/a"]);
+    symlink("../opt/bin/a", submitter.local("build")).unwrap();
+    for line in ["cd build && tool ..", "tool build/..", "tool build/../out"] {
+        let scope = submitter.run(line, &["1"]).scope("../opt/bin/b");
+        assert_ne!(scope, WriteScope::Result, "{line}");
+    }
+}
+
+#[test]
 fn cloned_link_opens_no_directory_of_programs() {
     let files = [
         "../.local/bin/a",
