@@ -3,16 +3,25 @@
 /// Makes the allocator return large free blocks to the system. Call it before starting threads.
 ///
 /// By default, glibc raises its thresholds whenever a larger block is freed, until each of its arenas
-/// (eight per core) may keep 64 MiB unused. Setting them turns that off; see `mallopt(3)`.
+/// (eight per core) may keep 64 MiB unused. Setting them turns that off. Arenas do not share
+/// their free blocks, so their number is limited to one per core. See `mallopt(3)`.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "rustix lacks `mallopt`")]
 pub(super) fn limit_retained_memory() {
     /// Above the size of the buffers for blobs and messages, which are allocated often.
     const THRESHOLD_BYTES: libc::c_int = 512 << 10;
 
-    for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    for (parameter, value) in [
+        (libc::M_MMAP_THRESHOLD, THRESHOLD_BYTES),
+        (libc::M_TRIM_THRESHOLD, THRESHOLD_BYTES),
+        (
+            libc::M_ARENA_MAX,
+            cores.try_into().unwrap_or(libc::c_int::MAX),
+        ),
+    ] {
         // SAFETY: the call takes no pointers, and no other thread is allocating.
-        unsafe { libc::mallopt(parameter, THRESHOLD_BYTES) };
+        unsafe { libc::mallopt(parameter, value) };
     }
 }
 

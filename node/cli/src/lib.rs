@@ -182,7 +182,12 @@ const fn needs_threads(command: &CliSubcommand) -> bool {
 }
 
 fn multi_thread_builder() -> tokio::runtime::Builder {
+    /// Idle blocking threads take turns, so with tokio's ten seconds a trickle of work keeps all
+    /// threads of the largest burst alive. Each holds up to 300 KiB of stack and allocator cache.
+    const BLOCKING_THREAD_KEEP_ALIVE: std::time::Duration = std::time::Duration::from_millis(200);
+
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE);
     // `TOKIO_WORKER_THREADS` takes precedence over the computed default.
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         runtime.worker_threads(worker_threads());
