@@ -16,6 +16,7 @@
 
 mod assemble;
 mod blob;
+mod derived;
 mod disk_usage;
 mod downloads;
 mod environment;

@@ -121,10 +121,7 @@ impl WorkspacePlanner<'_> {
     /// Follows `text` from the directory `base`, as the line's `cd` commands spell it. Both are
     /// resolved together, so that the links in `base` are checked like those in `text`.
     fn resolve_after_cd(&mut self, base: &[u8], text: &[u8]) -> Option<ResolvedPath> {
-        if base.is_empty() || text.is_empty() || text.starts_with(b"/") {
-            return self.file_system.resolve(&self.working_directory, text);
-        }
-        let joined = [base, b"/", text].concat();
+        let joined = join_after_cd(base, text);
         self.file_system.resolve(&self.working_directory, &joined)
     }
 
@@ -582,7 +579,7 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Returns the matches relative to `base`, and lists the directories that bash reads for them.
-    fn expand_glob(
+    pub(super) fn expand_glob(
         &mut self,
         base: &[u8],
         pattern: &ShellPattern,
@@ -729,7 +726,7 @@ pub(super) fn is_script(path: &WorkspacePath) -> bool {
 }
 
 /// The text up to and including its last `/`.
-fn directory_part(text: &[u8]) -> &[u8] {
+pub(super) fn directory_part(text: &[u8]) -> &[u8] {
     let slash = text.iter().rposition(|byte| *byte == b'/');
     &text[..slash.map_or(0, |slash| slash + 1)]
 }
@@ -740,4 +737,12 @@ fn descriptor_number(path: &WorkspacePath) -> Option<u32> {
     let (number, directory) = (from_end.next()?, from_end.next()?);
     let is_descriptor = directory == b"fd" && is_kernel_path(path);
     is_descriptor.then(|| str::from_utf8(number).ok()?.parse().ok())?
+}
+
+/// The text of a path from the working directory, if `text` is used after `cd` to `directory`.
+pub(super) fn join_after_cd(directory: &[u8], text: &[u8]) -> Vec<u8> {
+    match directory.is_empty() || text.is_empty() || text.starts_with(b"/") {
+        true => text.to_vec(),
+        false => [directory, b"/", text].concat(),
+    }
 }

@@ -79,7 +79,8 @@ impl WorkspacePlanner<'_> {
             CommandPart::Text(text) => text.as_slice(),
             CommandPart::SlotNumber => &[UNKNOWN],
         });
-        let analysis = shell::analyze(&Vec::from_iter(parts).concat(), environment);
+        let line = Vec::from_iter(parts).concat();
+        let analysis = shell::analyze(&line, environment);
         self.check_withheld(&analysis)?;
         self.task_variables
             .extend(analysis.task_variables.iter().cloned());
@@ -98,11 +99,22 @@ impl WorkspacePlanner<'_> {
         });
         let mut references = Vec::from_iter(items.chain(programs));
         let ambiguous_items = self.ambiguous_items(&command.items);
+        let bounds = match analysis.derives_words {
+            true => self.derived_word_bounds(&line, &command.items, environment),
+            false => None,
+        };
         for word in analysis.words {
-            if !self.is_withheld_by_item_stem(&word, &command.items)? {
-                let name_parts = parts_of_items(&word, &ambiguous_items);
-                references.push(FileReference::Word(word, name_parts));
+            if self.is_withheld_by_item_stem(&word, &command.items)? {
+                continue;
             }
+            let mut name_parts = parts_of_items(&word, &ambiguous_items);
+            if let Some(bounds) = bounds.as_ref().filter(|it| it.apply_to(&word)) {
+                if !self.is_word_in_bounds(&word, bounds)? {
+                    continue;
+                }
+                name_parts.extend(self.guesses_out_of_bounds(&word, bounds)?);
+            }
+            references.push(FileReference::Word(word, name_parts));
         }
         references.extend(command.values.iter().cloned().map(FileReference::Value));
         Ok(references)

@@ -461,6 +461,50 @@ fn link_to_a_file_does_not_open_the_directory_around_it() {
 }
 
 #[test]
+fn word_derived_from_a_file_name_opens_no_private_file() {
+    for (word, item, private) in [
+        (r#""${f// /}""#, " ../ .bashrc", "../.bashrc"),
+        (
+            r#""${f#raw_}""#,
+            "raw_../.aws/credentials",
+            "../.aws/credentials",
+        ),
+        (r#""${f#raw_}""#, "raw_.env", ".env"),
+        (r#"--in="${f#raw_}""#, "raw_../tax/a", "../tax/a"),
+        (r#""../out/${f#raw_}""#, "raw_../tax/a", "../tax/a"),
+        (r#"; cd "${f#raw_}"; tool a"#, "raw_../tax", "../tax/a"),
+        ("$f", "x .e* y", ".env"),
+        (r#"$(dirname "$f")/out"#, "x ../tax/a y/z", "../tax/a"),
+    ] {
+        let submitter = TestSubmitter::with_files(&[item, private, "../out/a"]);
+        let captured = submitter.run(&format!("f='{item}'; tool {word}"), &[item]);
+        if private.starts_with("..") {
+            captured.assert_sees(0, "absent", private);
+            assert_ne!(captured.scope(private), WriteScope::Result, "{word}");
+        } else {
+            captured.assert_sees(0, "placeholder", private);
+        }
+    }
+}
+
+#[test]
+fn word_derived_from_a_file_name_leads_where_the_line_says() {
+    for (word, item, meant) in [
+        ("../labels/${f%.jpg}.txt", "a.jpg", "../labels/a.txt"),
+        ("--in=../labels/x_$(basename $f)", "d/a", "../labels/x_a"),
+        ("${f/raw/clean}", "../raw/a", "../clean/a"),
+        ("${f%.crt}.pem", "a.crt", "a.pem"),
+        ("$(dirname $f)/.env", "d/a", "d/.env"),
+        ("; cd $(dirname $f); tool ../../ref/b", "d/a", "../ref/b"),
+        ("; r=../data/b.fa; tool ${r%.fa}.x", "a", "../data/b.x"),
+    ] {
+        let submitter = TestSubmitter::with_files(&[item, meant]);
+        let captured = submitter.run(&format!("f={item}; tool {word}"), &[item]);
+        captured.assert_sees(0, "sent", meant);
+    }
+}
+
+#[test]
 fn cloned_link_opens_no_directory_of_programs() {
     let files = [
         "../.local/bin/a",

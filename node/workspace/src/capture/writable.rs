@@ -88,7 +88,7 @@ impl WorkspacePlanner<'_> {
     }
 
     /// Whether naming `path` would open a directory of `PATH` that is outside the project.
-    fn is_near_search_path(&mut self, path: &WorkspacePath) -> bool {
+    pub(super) fn is_near_search_path(&mut self, path: &WorkspacePath) -> bool {
         let is_directory = self
             .file_system
             .file(path)

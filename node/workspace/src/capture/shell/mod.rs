@@ -49,6 +49,8 @@ pub(super) struct ShellEnvironment<'a> {
 #[derive(Debug, Default)]
 pub(super) struct LineAnalysis {
     pub words: Vec<ShellWord>,
+    /// Whether the line edits, splits or globs the value of an expansion.
+    pub derives_words: bool,
     /// The names that the line may look up in `PATH`.
     pub programs: BTreeSet<String>,
     /// The programs without which the line cannot work. A shell carries on after a missing program,
@@ -124,10 +126,22 @@ struct LineScanner<'a> {
     /// Whether the shell being scanned is bash, where `time` is a reserved word.
     is_bash: bool,
     function_calls: usize,
+    /// See [`analyze_without_deriving_from`].
+    opaque_texts: &'a [&'a [u8]],
 }
 
 /// Analyzes a line, in which [`UNKNOWN`] may stand for text that is not known yet.
-pub(super) fn analyze(mut line: &[u8], environment: &ShellEnvironment<'_>) -> LineAnalysis {
+pub(super) fn analyze(line: &[u8], environment: &ShellEnvironment<'_>) -> LineAnalysis {
+    analyze_without_deriving_from(line, environment, &[])
+}
+
+/// Like [`analyze`], but editing, splitting or globbing a value that contains one of the
+/// `opaque_texts` gives [`UNKNOWN`].
+pub(super) fn analyze_without_deriving_from(
+    mut line: &[u8],
+    environment: &ShellEnvironment<'_>,
+    opaque_texts: &[&[u8]],
+) -> LineAnalysis {
     let mut scanner = LineScanner {
         environment,
         analysis: LineAnalysis::default(),
@@ -138,6 +152,7 @@ pub(super) fn analyze(mut line: &[u8], environment: &ShellEnvironment<'_>) -> Li
         lookup_is_modified: false,
         is_bash: true,
         function_calls: 0,
+        opaque_texts,
     };
     let whole_line = line;
     while !line.is_empty() {

@@ -97,7 +97,7 @@ impl LineScanner<'_> {
                 b'$' if rest.starts_with(b"\"") => {}
                 b'$' | b'`' => {
                     let values = self.scan_expansion(next, rest, depth);
-                    word.append(&Vec::from_iter(values.iter().map(ShellPattern::unquoted)));
+                    word.append(&Vec::from_iter(values.iter().map(|it| self.unquote(it))));
                 }
                 b'~' if matches!(previous, None | Some(b'=' | b':'))
                     && rest.first().is_none_or(ends_tilde) =>
@@ -178,8 +178,8 @@ impl LineScanner<'_> {
         let output = match (name.to_text().as_str(), arguments) {
             ("pwd", []) => self.current_directory(),
             ("echo" | "realpath", [path]) => path.clone(),
-            ("dirname", [path]) => path.edit(|path| split_path(path).0.to_vec()),
-            ("basename", [path, suffix @ ..]) => path.edit(|path| {
+            ("dirname", [path]) => self.operand(path).edit(|path| split_path(path).0.to_vec()),
+            ("basename", [path, suffix @ ..]) => self.operand(path).edit(|path| {
                 let name = split_path(path).1;
                 let suffix = suffix.first().map(ShellPattern::literal);
                 let stem = suffix.and_then(|suffix| name.strip_suffix(suffix.as_slice()));
@@ -219,7 +219,34 @@ impl LineScanner<'_> {
             "//" => replace(text, pattern, &replacement, usize::MAX),
             _ => trim(text, pattern, operator).to_vec(),
         };
-        Some(values?.iter().map(|value| value.edit(edit)).collect())
+        Some(
+            values?
+                .iter()
+                .map(|value| self.operand(value).edit(edit))
+                .collect(),
+        )
+    }
+
+    /// Prepares a value for word splitting and globbing.
+    fn unquote(&mut self, value: &ShellPattern) -> ShellPattern {
+        let unquoted = value.unquoted();
+        match unquoted.is_glob() || value.literal().iter().any(u8::is_ascii_whitespace) {
+            true => self.operand(&unquoted),
+            false => unquoted,
+        }
+    }
+
+    /// Returns a value from which other text is about to be derived, unless it is opaque.
+    fn operand(&mut self, value: &ShellPattern) -> ShellPattern {
+        self.analysis.derives_words = true;
+        let text = value.literal();
+        let mut exported = self.environment.variables.values();
+        let is_opaque = self.opaque_texts.iter().any(|it| contains_word(&text, it))
+            && !exported.any(|it| it.as_bytes() == text);
+        match is_opaque {
+            true => ShellPattern::unknown(),
+            false => value.clone(),
+        }
     }
 
     pub(super) fn record_all(&mut self, words: Vec<ShellPattern>, role: WordRole) {
@@ -254,6 +281,19 @@ impl WordValues {
             })
         });
         self.0 = combinations.take(EXPANSIONS_MAX).collect();
+    }
+}
+
+/// Whether `text` contains `part`, other than by chance within a longer run of letters and digits.
+fn contains_word(text: &[u8], part: &[u8]) -> bool {
+    match part.iter().all(u8::is_ascii_alphanumeric) {
+        true => {
+            !part.is_empty()
+                && text
+                    .split(|it| !it.is_ascii_alphanumeric())
+                    .any(|it| it == part)
+        }
+        false => text.windows(part.len()).any(|it| it == part),
     }
 }
 
