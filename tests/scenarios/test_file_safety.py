@@ -1019,11 +1019,12 @@ class TestPlantedLinks:
             machine.succeed("ln -s ~/diary /srv/link")
             return "/srv/link"
         if request.param.startswith("diverted"):
-            machine.write({"plant": "ln -s data/diary link\n", "remove": "rm data\n"})
+            by_undo = request.param.endswith("undo")
+            removal = "ln -sfn /usr/share data\n" if by_undo else "rm data\n"
+            machine.write({"plant": "ln -s data/diary link\n", "remove": removal})
             machine.succeed("ln -s ~ data")
             job = machine.succeed("swarm run --detach --once sh remove").stdout.strip()
             machine.succeed(f"swarm attach {job} && swarm run --once sh plant")
-            by_undo = request.param.endswith("undo")
             machine.succeed(f"swarm undo {job}" if by_undo else "ln -s ~ data")
             return "link"
         if os.geteuid() != 0:

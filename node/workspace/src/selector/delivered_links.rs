@@ -1,9 +1,10 @@
-//! Remembers the symbolic links that tasks have left within a project (decision 0206).
+//! Remembers the symbolic links that tasks have created, and where they led (decision 0206).
 //!
 //! A delivery checks where a link leads, but another link that appears on its way can later take it
 //! out of the project. Links are known by their text, which survives moves and copies.
 //!
-//! Each project has one file in the state directory, with the hash of one text per line.
+//! Each project has one file in the state directory, with one hash per line: of a link's text, or of
+//! its text and destination.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -14,13 +15,20 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::{is_installed_program, is_public_system_path, local_path};
+use super::{is_installed_program, is_public_system_path, links_on_the_way, local_path};
 use crate::state::{fallback_state_directory, preferred_state_directory};
 
 /// The subdirectory of the state directory that has the records.
 pub const DELIVERED_LINKS_DIRECTORY: &str = "links";
 
-/// The links in one project that tasks have created, and that did not leave it at the time.
+/// A symbolic link that a delivery has accepted.
+pub struct ApprovedLink {
+    pub text: Vec<u8>,
+    /// Where it was found to lead.
+    pub destination: Option<WorkspacePath>,
+}
+
+/// The links that the tasks of one project have created.
 pub struct DeliveredLinks {
     path: PathBuf,
     /// Read when first needed.
@@ -43,17 +51,19 @@ impl DeliveredLinks {
         }
     }
 
-    /// Records the texts of links. Call it before creating them.
+    /// Records links. Call it before creating them.
     ///
     /// # Errors
     ///
     /// If the record cannot be read or written.
-    pub fn add(&mut self, texts: &[Vec<u8>]) -> io::Result<()> {
-        if texts.is_empty() {
+    pub fn add(&mut self, links: &[ApprovedLink]) -> io::Result<()> {
+        if links.is_empty() {
             return Ok(());
         }
         let known = self.hashes()?;
-        let hashes = texts.iter().map(|text| blake3::hash(text));
+        let hashes = links
+            .iter()
+            .flat_map(|link| [None, link.destination.as_ref()].map(|it| hash_link(&link.text, it)));
         let new: HashSet<_> = hashes.filter(|it| !known.contains(it)).collect();
         // The separator comes first, in case an earlier write was interrupted.
         let lines = Vec::from_iter(new.iter().map(|hash| format!("\n{hash}")));
@@ -68,10 +78,13 @@ impl DeliveredLinks {
         Ok(())
     }
 
-    /// An unreadable record may contain any text.
-    fn may_contain(&mut self, text: &[u8]) -> bool {
-        self.hashes()
-            .map_or(true, |hashes| hashes.contains(&blake3::hash(text)))
+    /// Whether a link with this text was delivered, but never with this destination. An unreadable
+    /// record may say so.
+    fn is_diverted(&mut self, text: &[u8], destination: &WorkspacePath) -> bool {
+        self.hashes().map_or(true, |hashes| {
+            hashes.contains(&hash_link(text, None))
+                && !hashes.contains(&hash_link(text, Some(destination)))
+        })
     }
 
     fn hashes(&mut self) -> io::Result<&mut HashSet<blake3::Hash>> {
@@ -85,8 +98,8 @@ impl DeliveredLinks {
 }
 
 impl DivertedLinkFinder {
-    /// Returns the first of the `links` on the way to `target` that a task has delivered to a project
-    /// which it now leaves through another of them. Each link is paired with its destination.
+    /// Returns the first of the `links` on the way to `target` that a task has created, and that another
+    /// link now takes to a new place outside the task's project. Each is paired with its destination.
     pub(super) fn find<'a>(
         &mut self,
         links: &'a [(WorkspacePath, WorkspacePath)],
@@ -95,30 +108,37 @@ impl DivertedLinkFinder {
         if links.len() < 2 || is_public_system_path(target) || is_installed_program(target) {
             return None;
         }
-        let (link, _) = links.iter().find(|(link, destination)| {
-            let is_left_through_another = |project: &WorkspacePath| {
-                links.iter().any(|(other, other_destination)| {
-                    other != link
-                        && other.starts_with(project)
-                        && !other_destination.starts_with(project)
-                })
-            };
-            link.ancestors()
-                .skip(1)
-                .take_while(|project| !destination.starts_with(project))
-                .filter(is_left_through_another)
-                .any(|project| self.was_delivered(link, project))
-        })?;
+        let (link, _) = links
+            .iter()
+            .find(|(link, destination)| self.is_diverted(link, destination))?;
         Some(link)
     }
 
-    fn was_delivered(&mut self, link: &WorkspacePath, project: WorkspacePath) -> bool {
-        let records = self.records.entry(project).or_insert_with_key(records_of);
-        local_path(link).read_link().is_ok_and(|text| {
-            let text = text.as_os_str().as_bytes();
-            records.iter_mut().any(|record| record.may_contain(text))
-        })
+    fn is_diverted(&mut self, link: &WorkspacePath, destination: &WorkspacePath) -> bool {
+        let chain = links_on_the_way(local_path(link));
+        let Some(text) = local_path(link)
+            .read_link()
+            .ok()
+            .filter(|_| chain.len() > 1)
+        else {
+            return false;
+        };
+        // A task may have put the link into a named directory outside its project.
+        let directories = chain.iter().flat_map(|(it, _)| it.ancestors().skip(1));
+        directories
+            .filter(|project| !destination.starts_with(project))
+            .any(|project| {
+                let records = self.records.entry(project).or_insert_with_key(records_of);
+                records
+                    .iter_mut()
+                    .any(|it| it.is_diverted(text.as_os_str().as_bytes(), destination))
+            })
     }
+}
+
+fn hash_link(text: &[u8], destination: Option<&WorkspacePath>) -> blake3::Hash {
+    let destination = destination.map(WorkspacePath::as_bytes).unwrap_or_default();
+    blake3::hash(&[text, b"\0", destination].concat())
 }
 
 /// The records of a project in each state directory that belongs to the user.

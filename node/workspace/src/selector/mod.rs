@@ -9,7 +9,7 @@
 //! | inside a named directory | unless it is excluded or a credential |
 //! | in the project | likewise, within a budget that `capture` keeps; if hidden or git-ignored, once a task needs it |
 //! | behind a link that leaves the project | only if the link or its target is named |
-//! | behind a link that leaves a shared directory, another user's link, or a task's link that has come to leave the project | only if its target is named |
+//! | behind a link that leaves a shared directory, another user's link, or a task's link that has been diverted | only if its target is named |
 
 mod delivered_links;
 mod git_rules;
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 
 use self::delivered_links::DivertedLinkFinder;
-pub use self::delivered_links::{DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
+pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
 use self::git_rules::GitIgnoreRules;
 use self::ignore_rules::IgnoreRules;
 pub use self::ignore_rules::{
@@ -73,7 +73,7 @@ pub enum WithheldFileReason {
     BehindSharedLink,
     /// Another user's link in a directory such as `/tmp` leads to it.
     BehindForeignLink,
-    /// A task's link leads to it, but stayed in the project when it was delivered.
+    /// A task's link leads to it, but led elsewhere when it was delivered.
     BehindDivertedLink,
 }
 

@@ -66,10 +66,10 @@ impl ChangeApplier {
             result,
         };
         let accepted = validator.validate().and_then(|changes| {
-            let internal_links = self.check_policy(&manifest, result, &changes)?;
-            Ok((changes, internal_links))
+            let approved_links = self.check_policy(&manifest, result, &changes)?;
+            Ok((changes, approved_links))
         });
-        let (changes, internal_links) = match accepted {
+        let (changes, approved_links) = match accepted {
             Ok(accepted) => accepted,
             Err(refusal) => {
                 // A refusal is final, so it must not be the effect of a corrupted download.
@@ -81,7 +81,7 @@ impl ChangeApplier {
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         self.make_room(&changes);
         self.delivered_links
-            .add(&internal_links)
+            .add(&approved_links)
             .map_err(ApplyError::LinkRecord)?;
         let now = self.journal.file_time_now()?;
         // Tools such as `make` must see that the results are older than an input that was edited.

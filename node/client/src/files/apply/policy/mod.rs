@@ -17,8 +17,8 @@ use swarm_protocol::workspace::{
     WorkspaceTask,
 };
 use swarm_workspace::selector::{
-    FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_ignore_file, is_reserved_name,
-    links_on_the_way,
+    ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_ignore_file,
+    is_reserved_name, links_on_the_way,
 };
 
 use super::overwrite::is_open_for_writing;
@@ -60,8 +60,7 @@ struct ResultPolicy<'a> {
     excludes: &'a [String],
     /// Created when a change needs it.
     selector: Option<FileSelector>,
-    /// The texts of the result's symbolic links that stay in the directory of the delivery.
-    internal_links: Vec<Vec<u8>>,
+    approved_links: Vec<ApprovedLink>,
 }
 
 impl PolicyContext {
@@ -107,14 +106,14 @@ impl PolicyContext {
 }
 
 impl ChangeApplier {
-    /// Returns the texts of the new symbolic links that stay in the directory of the delivery, or
-    /// the problem because of which none of the `accepted` changes may be applied.
+    /// Returns the new symbolic links, or the problem because of which none of the `accepted`
+    /// changes may be applied.
     pub(super) fn check_policy(
         &mut self,
         manifest: &WorkspaceManifest,
         result: &TaskChanges<'_>,
         accepted: &[Option<AcceptedChange<'_>>],
-    ) -> Result<Vec<Vec<u8>>, ApplyProblem> {
+    ) -> Result<Vec<ApprovedLink>, ApplyProblem> {
         let changes = || result.report.changes.iter();
         let mut new_name_counts = BTreeMap::new();
         for change in changes() {
@@ -135,7 +134,7 @@ impl ChangeApplier {
             is_redirected: !self.layout.is_in_place() || result.subdirectory.is_some(),
             excludes: &[],
             selector: None,
-            internal_links: Vec::new(),
+            approved_links: Vec::new(),
         };
         let mut warnings = Vec::new();
         for change in accepted.iter().flatten() {
@@ -168,7 +167,7 @@ impl ChangeApplier {
             }
         }
         self.warnings.append(&mut warnings);
-        Ok(policy.internal_links)
+        Ok(policy.approved_links)
     }
 }
 

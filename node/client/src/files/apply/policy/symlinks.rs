@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
-use swarm_workspace::selector::{SYMLINKS_MAX, is_installed_program};
+use swarm_workspace::selector::{ApprovedLink, SYMLINKS_MAX, is_installed_program};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
@@ -33,12 +33,10 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AliasOfSentFile);
         }
         let destination = self.resolve(path, target, TreeState::AfterResult);
-        let is_internal = destination
-            .as_ref()
-            .is_some_and(|it| it.starts_with(&self.manifest.working_directory));
-        if is_internal {
-            self.internal_links.push(target.to_vec());
-        }
+        self.approved_links.push(ApprovedLink {
+            text: target.to_vec(),
+            destination: destination.clone(),
+        });
         if self.is_users_own_link(path, target, destination.as_ref()) {
             // An earlier task may have created it at another path.
             let was_link = self
@@ -71,6 +69,10 @@ impl ResultPolicy<'_> {
         // The task's other changes may conflict or go elsewhere, and leave the user's file behind the link.
         if let Some(existing) = self.existing_destination(path, target) {
             self.check_destination(&existing)?;
+            self.approved_links.push(ApprovedLink {
+                text: target.to_vec(),
+                destination: Some(existing),
+            });
         }
         let is_new = matches!(
             self.changes.get(&destination),
