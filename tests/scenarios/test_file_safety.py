@@ -974,6 +974,23 @@ class TestLaterRuns:
 
         assert machine.succeed("swarm run -k cat ::: *.link").stdout == "123"
 
+    @pytest.mark.parametrize(
+        ("task", "user"),
+        [
+            ("ln -s rules .swarmignore", "echo old >> .swarmignore"),
+            ("echo d/ > .swarmignore; mkdir d", "mv -T ../private d"),
+            ("echo d/ > .swarmignore", "mv ../private d; chmod 0 d"),
+        ],
+    )
+    def test_undo_keeps_an_ignore_file_that_is_relied_on(self, machine, task, user):
+        machine.write({"step": task, "rules": "", "old": "1", "../private/a": "2"})
+        machine.succeed("swarm run --once sh step")
+        machine.succeed(user)
+
+        run = machine.run("swarm undo")
+        machine.succeed("chmod -R u+rwX .")
+        assert_failed(run, "kept `.swarmignore`")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -12,15 +12,23 @@ use walkdir::{DirEntry, WalkDir};
 use super::{RunReverter, SkipReason, StepResult};
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{count_excluded_entries, hash_stamps};
-use crate::files::tree::{FileStatus, as_std_path, to_workspace_path};
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
 
 impl RunReverter<'_> {
     /// A file that is newer than the run must not lose its exclusion.
     pub(super) fn check_ignore_file_is_unneeded(
         &self,
         ignore_file: &WorkspacePath,
-        written_at: FileTime,
+        status: &FileStatus,
     ) -> StepResult {
+        // A task may have dated it in the future, but cannot set its change time.
+        let changed_at = change_time(&as_std_path(ignore_file).symlink_metadata()?);
+        let written_at = status.modified.min(self.delivered_at).min(changed_at);
+        let has_edited_rules = rustix::fs::stat(as_std_path(ignore_file))
+            .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at);
+        if status.kind == LocalFileKind::Symlink && has_edited_rules {
+            return Err(SkipReason::Changed);
+        }
         let directory = ignore_file.parent().unwrap_or_else(WorkspacePath::root);
         if self
             .blocked_paths
@@ -37,13 +45,20 @@ impl RunReverter<'_> {
         {
             let path = to_workspace_path(entry.path())?;
             let is_excluded = |it: WorkspacePath| {
-                let anchors = selector.excluding_directories(&it, it != path);
+                let anchors =
+                    selector.excluding_directories(&it, it != path || entry.file_type().is_dir());
                 // An invalid ignore file hides what the others say.
                 anchors.map_or(true, |anchors| anchors.contains(&directory))
             };
-            let is_newer = self.index.created_paths.contains(&directory)
+            let mut parents = path
+                .ancestors()
+                .skip(1)
+                .take_while(|it| it.starts_with(&directory));
+            let is_newer = parents.any(|it| self.index.created_paths.contains(&it))
                 || self.has_arrived_since(&path, &directory, written_at);
-            if !entry.file_type().is_dir() && is_newer && path.ancestors().any(is_excluded) {
+            let may_be_or_hide_file =
+                !entry.file_type().is_dir() || entry.path().read_dir().is_err();
+            if may_be_or_hide_file && is_newer && path.ancestors().any(is_excluded) {
                 return Err(SkipReason::ExcludesNewerFile);
             }
         }
@@ -152,7 +167,7 @@ impl RunReverter<'_> {
             .take_while(|it| it != directory)
             .filter(|it| it == path || !self.index.logged_times.contains_key(it))
             .flat_map(|it| as_std_path(&it).symlink_metadata())
-            .any(|it| (it.ctime(), it.ctime_nsec()) >= (time.seconds, time.nanoseconds.into()))
+            .any(|it| change_time(&it) >= time)
     }
 
     /// Whether a dry run has pretended to change an ignore file that applies to `path`.
@@ -160,6 +175,13 @@ impl RunReverter<'_> {
         path.ancestors()
             .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
             .any(|it| self.is_simulated(&it))
+    }
+}
+
+fn change_time(metadata: &std::fs::Metadata) -> FileTime {
+    FileTime {
+        seconds: metadata.ctime(),
+        nanoseconds: metadata.ctime_nsec().try_into().unwrap_or_default(),
     }
 }
 

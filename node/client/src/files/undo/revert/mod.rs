@@ -273,11 +273,7 @@ impl<'a> RunReverter<'a> {
         if has_ignore_rules(change.path)
             && let Some(current) = current.filter(|it| change.change.may_have_written(it))
         {
-            // A task may have dated it in the future.
-            self.check_ignore_file_is_unneeded(
-                change.path,
-                current.modified.min(self.delivered_at),
-            )?;
+            self.check_ignore_file_is_unneeded(change.path, &current)?;
         }
         match change.change {
             RecordedChange::Placed { new, old, .. } => {
