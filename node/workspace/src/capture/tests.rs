@@ -505,6 +505,26 @@ fn word_derived_from_a_file_name_leads_where_the_line_says() {
 }
 
 #[test]
+fn linked_directory_does_not_send_its_credentials() {
+    let submitter = TestSubmitter::with_files(&["../node/identity.key", "../node/a"]);
+    symlink("../node", submitter.local("data")).unwrap();
+    for (line, item) in [
+        ("cat {}", "data/identity.key"),
+        ("cat data/*", "1"),
+        ("cd data; cat *", "1"),
+    ] {
+        let error = submitter.capture(line, &[item]).unwrap_err();
+        assert!(
+            matches!(error, CaptureError::LinkToWithheldFile { .. }),
+            "{line}: {error}"
+        );
+    }
+    submitter
+        .run("cat {}", &["data/a"])
+        .assert_sees(0, "sent", "../node/a");
+}
+
+#[test]
 fn cloned_link_opens_no_directory_of_programs() {
     let files = [
         "../.local/bin/a",

@@ -226,8 +226,10 @@ impl FileSelector {
                     && self.is_hidden_in_home(link)
                     && !self.is_in_project(link))
         };
-        let planted = links.iter().find(|(link, destination)| {
-            is_credential(destination)
+        let planted = links.iter().find(|pair @ (link, destination)| {
+            // A link to an ordinary directory lets a wildcard match the credentials in it.
+            let chooses_directory = self.may_be_planted(pair) && !self.is_in_project(target);
+            (is_credential(destination) || chooses_directory)
                 && !is_users_own(link)
                 && !self.share_a_credential_directory(link, destination)
         });
