@@ -733,6 +733,34 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm run cat {word} ::: {item}"), "--include")
         assert machine.succeed("swarm run cat {.}.pem ::: a.csv").stdout == "private\n"
 
+    @pytest.mark.parametrize(
+        ("words", "item", "attack"),
+        [
+            ("{.}", "./...txt", "echo x > ../other/tool"),
+            ("{.}", ".git/hooks.txt", "echo x > .git/hooks/pre-commit"),
+            ("{.}", ".swarmignore.txt", ": > .swarmignore"),
+            (">> {.}", "d/a.key.txt", "cat d/a.key >&2"),
+            ("{.}.*", "d/a.txt", "cat d/a.key"),
+            ("&& cd {//} && : {/.}", "d/a.key.txt", "cat d/a.key"),
+        ],
+    )
+    def test_modified_item_opens_no_guarded_path(self, machine, words, item, attack):
+        files = {".swarmignore": "x", ".git/hooks/a": "", "d/a.key": "1", item: ""}
+        machine.write({f"inner/{name}": text for name, text in files.items()})
+        machine.write({"other/tool": "", "inner/step": attack})
+
+        run = machine.run(f"cd inner; swarm run 'sh step {words}' ::: {item}")
+        assert_failed(run, "hint:")
+
+    @pytest.mark.parametrize(
+        "line", ["cp {} {//}/../../out/{/}", "cd {//}; dd if={/} of=$HOME/out/a"]
+    )
+    def test_modified_item_leads_where_the_line_says(self, machine, line):
+        machine.write({"d/a": "1", "../out/b": ""})
+
+        machine.succeed(f"swarm run '{line}' ::: d/a")
+        assert machine.read("../out/a") == "1"
+
     def test_removal_of_an_ignore_file_with_its_directory_is_reported(self, machine):
         machine.write(
             {"conf/.swarmignore": "secret\n", "tidy": "#!/bin/sh\nrm -r conf\n"}

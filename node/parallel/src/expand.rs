@@ -43,6 +43,9 @@ pub struct ExpandedCommand {
     /// The number of the command, from 1: `{#}`.
     pub sequence: u64,
     pub line: Vec<CommandPart>,
+    /// The line with NUL for the slot number and for each modified item, such as `{.}`. `None` if
+    /// it modifies no item.
+    pub masked_line: Option<Box<[u8]>>,
     /// The items, split into columns and not quoted.
     pub items: Vec<OsString>,
     /// The text that starts each line of output, without the tab that follows it.
@@ -54,6 +57,7 @@ pub struct ExpandedCommand {
 /// Renders commands and enforces the limits on their size.
 struct CommandList {
     line: CommandTemplate,
+    masked_line: Option<CommandTemplate>,
     tag: Option<CommandTemplate>,
     line_bytes_max: usize,
     commands: Vec<ExpandedCommand>,
@@ -234,8 +238,10 @@ impl CommandList {
         let parser = TemplateParser { args, column_names };
         // `-s` counts the NUL that ends the line.
         let requested_max = args.max_chars.map_or(usize::MAX, |it| it.saturating_sub(1));
+        let line = parser.command(command, appends_items)?;
         Ok(Self {
-            line: parser.command(command, appends_items)?,
+            masked_line: line.masked(),
+            line,
             tag: parser.tag()?,
             line_bytes_max: requested_max.min(COMMAND_BYTES_MAX),
             commands: Vec::new(),
@@ -264,6 +270,7 @@ impl CommandList {
                 limit: self.line_bytes_max,
             });
         }
+        let masked_line = self.masked_line.as_ref().map(|it| it.render(values));
         let tag = self.tag.as_ref().map(|tag| tag.render(values));
         let items = if stdin.is_some() { &[] } else { items };
 
@@ -271,7 +278,7 @@ impl CommandList {
             .iter()
             .map(|it| it.len() + size_of::<OsString>())
             .sum();
-        let text_bytes = line.len() + tag.as_ref().map_or(0, Vec::len);
+        let text_bytes = line.len() + tag.iter().chain(&masked_line).map(Vec::len).sum::<usize>();
         self.bytes +=
             size_of::<ExpandedCommand>() + size_of::<CommandPart>() + item_bytes + text_bytes;
         if self.bytes > EXPANDED_BYTES_MAX {
@@ -280,6 +287,7 @@ impl CommandList {
         self.commands.push(ExpandedCommand {
             sequence,
             line: split_at_slots(&line),
+            masked_line: masked_line.map(Vec::into_boxed_slice),
             items: items
                 .iter()
                 .map(|it| OsStr::from_bytes(it).to_owned())

@@ -217,6 +217,19 @@ impl CommandTemplate {
         tokens.any(|token| matches!(token, Token::Items(_) | Token::Item(..)))
     }
 
+    /// The template with [`SLOT_MARKER`] for each modified item, such as `{.}`, or `None` if it has none.
+    pub(crate) fn masked(&self) -> Option<Self> {
+        let mut words = self.words.clone();
+        for token in words.iter_mut().flatten() {
+            if let Token::Items(modifier) | Token::Item(_, modifier) = token
+                && !matches!(modifier, ItemModifier::Unchanged | ItemModifier::Default(_))
+            {
+                *token = Token::Byte(SLOT_MARKER);
+            }
+        }
+        (words != self.words).then_some(Self { words, ..*self })
+    }
+
     /// The text for one command, with [`SLOT_MARKER`] for `{%}`.
     pub(crate) fn render(&self, values: TemplateValues<'_>) -> Vec<u8> {
         let mut rendered = Vec::new();

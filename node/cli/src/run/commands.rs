@@ -160,6 +160,7 @@ impl CapturedCommands {
         let to_capture = |command: &ExpandedCommand| CommandToCapture {
             sequence: command.sequence,
             line: command.line.clone(),
+            masked_line: command.masked_line.clone(),
             items: command.items.clone(),
             stdin: command.stdin.clone(),
             values: Vec::new(),

@@ -126,6 +126,7 @@ mod tests {
         let commands = [ExpandedCommand {
             sequence: 1,
             line: Vec::new(),
+            masked_line: None,
             items: vec!["https://example.org".into(), "/".into()],
             tag: None,
             stdin: None,

@@ -1,4 +1,5 @@
-//! Limits the words that a line derives from the name of a file, as `${f#raw_}` does (decision 0207).
+//! Limits the words that a line derives from the name of a file, as `{.}` and `${f#raw_}` do
+//! (decision 0207).
 //!
 //! A task or a cloned project may have chosen that name so that the word becomes `../.bashrc`. A word
 //! that is out of bounds names nothing, so a task that uses it is treated like a script that does.
@@ -9,7 +10,6 @@
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
 
 use swarm_protocol::workspace::WorkspacePath;
 
@@ -17,8 +17,11 @@ use super::CaptureError;
 use super::guesses::guesses_in;
 use super::named::{directory_part, join_after_cd};
 use super::plan::{PathUses, WorkspacePlanner};
-use super::shell::{self, ShellEnvironment, ShellWord, UNKNOWN};
+use super::shell::{self, ShellEnvironment, ShellWord, UNKNOWN, WordRole};
 use crate::selector::guarded_file;
+
+/// Stands for [`UNKNOWN`] while a template is split into guesses, since that would end them.
+const UNKNOWN_IN_GUESS: u8 = 1;
 
 /// What the user's own text says about the words of one command.
 #[derive(Default)]
@@ -26,10 +29,14 @@ pub(super) struct DerivedWordBounds {
     /// The words of the line, with [`UNKNOWN`] for what it derives from a file's name.
     templates: HashSet<ShellWord>,
     /// The working directory, the items with their directories, and where the templates start.
-    roots: Vec<WorkspacePath>,
+    roots: HashSet<WorkspacePath>,
     /// What follows the derived text in each template.
-    suffixes: Vec<Vec<u8>>,
-    /// Whether the text of an item leaves the project, so that `${f/raw/clean}` does too.
+    suffixes: HashSet<Vec<u8>>,
+    /// The most `..` in an item, which `${f/raw/clean}` keeps.
+    item_ascents: usize,
+    /// The most `..` between derived parts of a template, as in `{//}/../out/{/}`.
+    template_ascents: usize,
+    has_absolute_item: bool,
     has_external_item: bool,
 }
 
@@ -38,10 +45,32 @@ impl DerivedWordBounds {
     pub(super) fn apply_to(&self, word: &ShellWord) -> bool {
         !self.templates.contains(word)
     }
+
+    /// Notes what follows the derived text in a path, and returns the known path before it.
+    fn add_template_path<'a>(&mut self, path: &'a [u8]) -> &'a [u8] {
+        let mut known_parts = path.split(|byte| *byte == UNKNOWN);
+        let (Some(prefix), Some(suffix)) = (known_parts.next(), known_parts.next_back()) else {
+            return path;
+        };
+        self.suffixes.insert(suffix.to_vec());
+        self.template_ascents = self
+            .template_ascents
+            .max(known_parts.map(count_ascents).sum());
+        directory_part(prefix)
+    }
+
+    /// Whether the items and templates account for the way in which `text` leaves the project.
+    fn explain(&self, text: &[u8]) -> bool {
+        let may_be_absolute =
+            self.has_absolute_item && (self.has_external_item || self.template_ascents > 0);
+        (may_be_absolute || !text.starts_with(b"/"))
+            && count_ascents(text) <= self.item_ascents + self.template_ascents
+    }
 }
 
 impl WorkspacePlanner<'_> {
-    /// Returns `None` if none of the `items` is an existing path.
+    /// Returns `None` if none of the `items` is an existing path. The `line` has [`UNKNOWN`] for
+    /// replacement strings such as `{.}`.
     pub(super) fn derived_word_bounds(
         &mut self,
         line: &[u8],
@@ -50,40 +79,25 @@ impl WorkspacePlanner<'_> {
     ) -> Option<DerivedWordBounds> {
         let start = self.working_directory.clone();
         let mut bounds = DerivedWordBounds::default();
-        let mut root_texts = Vec::new();
-        let mut opaque_texts = Vec::new();
+        let mut root_texts = HashSet::new();
+        let mut file_items = Vec::new();
         for item in items {
             let text = item.as_bytes();
             root_texts.extend([text.to_vec(), directory_part(text).to_vec()]);
             let resolved = self.file_system.resolve(&start, text);
             if let Some(file) = resolved.filter(|it| it.file.is_some() || it.link.is_some()) {
-                let location = file.link.unwrap_or(file.path);
-                bounds.has_external_item |= !is_descending(text) && !location.starts_with(&start);
-                opaque_texts.extend(chosen_parts(Path::new(item)));
+                bounds.has_external_item |= !file.link.unwrap_or(file.path).starts_with(&start);
+                bounds.has_absolute_item |= text.starts_with(b"/");
+                bounds.item_ascents = bounds.item_ascents.max(count_ascents(text));
+                file_items.push(text);
             }
         }
-        if opaque_texts.is_empty() {
+        if file_items.is_empty() {
             return None;
         }
-        for template in shell::analyze_without_deriving_from(line, environment, &opaque_texts).words
-        {
-            let text = template.pattern.literal();
-            for part in guesses_in(&text)
-                .filter(|it| !follows_unknown(&text, it))
-                .chain([&*text])
-            {
-                let path = join_after_cd(&template.directory, part);
-                let mut known_parts = path.split(|byte| *byte == UNKNOWN);
-                let prefix = known_parts.next().unwrap_or_default();
-                root_texts.push(match known_parts.next_back() {
-                    Some(suffix) => {
-                        bounds.suffixes.push(suffix.to_vec());
-                        directory_part(prefix).to_vec()
-                    }
-                    // A complete word may be the item, whose parts are not the user's text.
-                    None if !text.contains(&UNKNOWN) && part != text => continue,
-                    None => prefix.to_vec(),
-                });
+        for template in shell::analyze_without_deriving_from(line, environment, &file_items).words {
+            for path in template_paths(&template) {
+                root_texts.insert(bounds.add_template_path(&path).to_vec());
             }
             bounds.templates.insert(template);
         }
@@ -92,7 +106,7 @@ impl WorkspacePlanner<'_> {
             .filter_map(|it| self.file_system.resolve(&start, it));
         // `/` is more often a delimiter, as in `tr / _`.
         bounds.roots = roots.map(|it| it.path).filter(|it| !it.is_root()).collect();
-        bounds.roots.push(start);
+        bounds.roots.insert(start);
         Some(bounds)
     }
 
@@ -103,11 +117,13 @@ impl WorkspacePlanner<'_> {
         bounds: &DerivedWordBounds,
     ) -> Result<bool, CaptureError> {
         let mut texts = vec![word.pattern.literal()];
-        if word.pattern.is_glob() {
+        // After `cd {//}`, the user's own wildcard matches what it would anywhere.
+        let is_own_pattern = || bounds.templates.iter().any(|it| it.pattern == word.pattern);
+        if word.pattern.is_glob() && !is_own_pattern() {
             texts.extend(self.expand_glob(&word.directory, &word.pattern, &mut PathUses::new()));
         }
         for text in texts {
-            if !self.is_in_bounds(&word.directory, &text, bounds)? {
+            if !self.is_in_bounds(word, &text, bounds)? {
                 return Ok(false);
             }
         }
@@ -122,7 +138,7 @@ impl WorkspacePlanner<'_> {
     ) -> Result<Vec<Vec<u8>>, CaptureError> {
         let mut rejected = Vec::new();
         for guess in guesses_in(&word.pattern.literal()) {
-            if !self.is_in_bounds(&word.directory, guess, bounds)? {
+            if !self.is_in_bounds(word, guess, bounds)? {
                 rejected.push(guess.to_vec());
             }
         }
@@ -131,13 +147,13 @@ impl WorkspacePlanner<'_> {
 
     fn is_in_bounds(
         &mut self,
-        directory: &[u8],
+        word: &ShellWord,
         text: &[u8],
         bounds: &DerivedWordBounds,
     ) -> Result<bool, CaptureError> {
-        let mut text = match directory.contains(&UNKNOWN) {
+        let mut text = match word.directory.contains(&UNKNOWN) {
             true => text.to_vec(),
-            false => join_after_cd(directory, text),
+            false => join_after_cd(&word.directory, text),
         };
         if let Some(end) = text.iter().position(|byte| *byte == UNKNOWN) {
             text = directory_part(&text[..end]).to_vec();
@@ -153,10 +169,11 @@ impl WorkspacePlanner<'_> {
         if guarded_file(path).is_some() {
             return Ok(false);
         }
-        if resolved.file.is_none() && self.selector.is_in_project(path) {
+        let is_unsent = resolved.file.is_none() || word.role == WordRole::Overwritten;
+        if is_unsent && self.selector.is_in_project(path) {
             return Ok(true);
         }
-        for root in bounds.roots.iter().filter(|it| path.starts_with(it)) {
+        for root in path.ancestors().filter_map(|it| bounds.roots.get(&it)) {
             if self
                 .selector
                 .withholds_link_target(path, is_directory, root)?
@@ -165,7 +182,7 @@ impl WorkspacePlanner<'_> {
                 return Ok(true);
             }
         }
-        Ok((bounds.has_external_item || is_descending(steered))
+        Ok(bounds.explain(steered)
             && self
                 .selector
                 .withheld_ancestor(path, is_directory)?
@@ -203,20 +220,33 @@ impl WorkspacePlanner<'_> {
     }
 }
 
-/// Parts of an item of which each of `{}`, `{.}`, `{/}`, `{/.}` and `{//}` contains one.
-fn chosen_parts(item: &Path) -> impl Iterator<Item = &[u8]> {
-    let directory = item.parent().filter(|it| it.file_name().is_some());
-    let parts = [item.file_stem(), directory.map(Path::as_os_str)];
-    parts.into_iter().flatten().map(|it| it.as_bytes())
+/// The paths that a template spells, from the working directory.
+fn template_paths(template: &ShellWord) -> Vec<Vec<u8>> {
+    let text = template.pattern.literal();
+    let mut parts = Vec::new();
+    // A complete word may be the item, whose parts are not the user's text.
+    if text.contains(&UNKNOWN) || template.directory.contains(&UNKNOWN) {
+        let unbroken = replace_byte(&text, UNKNOWN, UNKNOWN_IN_GUESS);
+        parts.extend(guesses_in(&unbroken).map(|it| replace_byte(it, UNKNOWN_IN_GUESS, UNKNOWN)));
+    }
+    parts.push(text);
+    Vec::from_iter(
+        parts
+            .iter()
+            .map(|it| join_after_cd(&template.directory, it)),
+    )
 }
 
-/// Whether `part` continues derived text, so that it is no path of its own.
-fn follows_unknown(text: &[u8], part: &[u8]) -> bool {
-    let mut continuations = text.split(|byte| *byte == UNKNOWN).skip(1);
-    continuations.any(|it| it.starts_with(part))
+fn replace_byte(text: &[u8], old: u8, new: u8) -> Vec<u8> {
+    Vec::from_iter(
+        text.iter()
+            .map(|byte| if *byte == old { new } else { *byte }),
+    )
 }
 
-/// Whether a path is relative and has no `..`.
-fn is_descending(text: &[u8]) -> bool {
-    !text.starts_with(b"/") && text.split(|byte| *byte == b'/').all(|it| it != b"..")
+/// The number of `..` components in a path.
+fn count_ascents(text: &[u8]) -> usize {
+    text.split(|byte| *byte == b'/')
+        .filter(|it| *it == b"..")
+        .count()
 }

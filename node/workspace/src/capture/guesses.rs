@@ -8,12 +8,10 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
 
 use super::CaptureError;
 use super::file_system::ResolvedPath;
 use super::plan::WorkspacePlanner;
-use super::shell::{ShellWord, WordRole};
 use crate::selector::NamedPath;
 
 /// The characters that separate paths in lists and in program text.
@@ -38,57 +36,6 @@ impl WorkspacePlanner<'_> {
         Ok(is_credential
             || self.untrusted_link(resolved).is_some()
             || self.classify(resolved)? != NamedPath::Ordinary)
-    }
-
-    /// Whether a word such as `{.}.txt` leads to a withheld file because of an item's name, which a
-    /// task may have chosen. A word such as `{.}.pem` would with any item, so the user means it.
-    pub(super) fn is_withheld_by_item_stem(
-        &mut self,
-        word: &ShellWord,
-        items: &[OsString],
-    ) -> Result<bool, CaptureError> {
-        if !matches!(word.role, WordRole::Argument | WordRole::Input) {
-            return Ok(false);
-        }
-        let text = word.pattern.literal();
-        let resolved = self.file_system.resolve(&self.working_directory, &text);
-        let Some(ResolvedPath { path, .. }) = resolved.filter(ResolvedPath::is_file) else {
-            return Ok(false);
-        };
-        if self.selector.withholds_entry(&path, false, None)?.is_none() {
-            return Ok(false);
-        }
-        let name = path.file_name().unwrap_or_default();
-        let mut suffixes = Vec::new();
-        for item in items {
-            let resolved = self
-                .file_system
-                .resolve(&self.working_directory, item.as_bytes());
-            let Some(resolved) = resolved.filter(|it| it.file.is_some() || it.link.is_some())
-            else {
-                continue;
-            };
-            if resolved.path == path {
-                return Ok(false);
-            }
-            let stem = Path::new(item).file_stem();
-            let suffix = stem.and_then(|stem| name.strip_prefix(stem.as_bytes()));
-            suffixes.extend(suffix.filter(|it| !it.first().is_some_and(u8::is_ascii_alphanumeric)));
-        }
-        for suffix in suffixes {
-            let with_other_stem = path
-                .parent()
-                .and_then(|it| it.join(&[b"item", suffix].concat()).ok());
-            if let Some(other) = with_other_stem
-                && self
-                    .selector
-                    .withholds_entry(&other, false, None)?
-                    .is_none()
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// The items that are existing paths, but also look like lists of paths.

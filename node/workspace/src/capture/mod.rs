@@ -117,6 +117,9 @@ pub struct CommandToCapture {
     /// The number of the command among all of the job's, from 1.
     pub sequence: u64,
     pub line: Vec<CommandPart>,
+    /// The line with NUL for the slot number and for each modified item, such as `{.}`. `None` if
+    /// it modifies no item.
+    pub masked_line: Option<Box<[u8]>>,
     /// The items from which the line was rendered.
     pub items: Vec<OsString>,
     /// A regular file with the command's standard input.

@@ -99,14 +99,13 @@ impl WorkspacePlanner<'_> {
         });
         let mut references = Vec::from_iter(items.chain(programs));
         let ambiguous_items = self.ambiguous_items(&command.items);
-        let bounds = match analysis.derives_words {
-            true => self.derived_word_bounds(&line, &command.items, environment),
-            false => None,
-        };
+        let deriving_line = command
+            .masked_line
+            .as_deref()
+            .or(analysis.derives_words.then_some(&line));
+        let bounds =
+            deriving_line.and_then(|it| self.derived_word_bounds(it, &command.items, environment));
         for word in analysis.words {
-            if self.is_withheld_by_item_stem(&word, &command.items)? {
-                continue;
-            }
             let mut name_parts = parts_of_items(&word, &ambiguous_items);
             if let Some(bounds) = bounds.as_ref().filter(|it| it.apply_to(&word)) {
                 if !self.is_word_in_bounds(&word, bounds)? {
