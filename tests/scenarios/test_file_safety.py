@@ -1019,6 +1019,14 @@ class TestLaterRuns:
         machine.succeed("chmod -R u+rwX .")
         assert_failed(run, "kept `.swarmignore`")
 
+    def test_ignore_file_stays_with_a_cache_that_cannot_be_removed(self, machine):
+        machine.write({"d/.swarmignore": "secret", "step": "rm -r d"})
+        job = machine.succeed("swarm run --detach --once sh step").stdout.strip()
+        machine.succeed("mkdir -m 555 d/__pycache__")
+
+        assert_failed(machine.run(f"swarm attach {job}"), "`d`")
+        assert machine.path("d/.swarmignore").exists()
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

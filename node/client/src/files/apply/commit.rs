@@ -667,12 +667,15 @@ impl ChangeApplier {
         }
     }
 
-    /// Whether a directory has nothing else, apart from caches.
+    /// Whether a directory has nothing else, apart from caches that can be removed.
     fn has_only_ignore_file(&mut self, directory: &WorkspacePath) -> bool {
         let names = self.tree.list(directory).unwrap_or_default();
         let mut children = names.iter().map(|name| directory.join(name));
-        children
-            .all(|it| it.is_ok_and(|it| is_ignore_file(&it) || self.cache_status(&it).is_some()))
+        // Moving a directory to the trash needs the permission to write to it.
+        let is_movable = |cache: FileStatus| cache.mode & 0o200 != 0;
+        children.all(|it| {
+            it.is_ok_and(|it| is_ignore_file(&it) || self.cache_status(&it).is_some_and(is_movable))
+        })
     }
 
     /// Returns the problem that has kept the file in place, if any.
