@@ -1027,6 +1027,20 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm attach {job}"), "`d`")
         assert machine.path("d/.swarmignore").exists()
 
+    @pytest.mark.parametrize("key", ["../.aws/credentials", "../other/a.key"])
+    def test_split_file_name_sends_no_credential(self, machine, key):
+        machine.write({key: "private", f"a/x\n{key}": "", f"b/x {key}.gz": ""})
+
+        for line in [
+            "find a -type f | swarm run cat",
+            "swarm run cat {.} ::: $(find b -type f)",
+        ]:
+            run = machine.run(line)
+            assert_failed(run, "--include")
+            assert "private" not in run.stdout
+        run = machine.succeed(f"swarm run --include {key} cat ::: {key}")
+        assert run.stdout == "private"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -20,9 +20,8 @@ pub fn capture_error(error: &CaptureError) -> ApiError {
         CaptureError::Withheld { name, reason, .. } if reason.can_be_passed() => {
             Some(Remedy::PassVariable(name.clone()))
         }
-        CaptureError::LinkToWithheldFile { target, .. } => {
-            Some(Remedy::Include(target.to_string()))
-        }
+        CaptureError::LinkToWithheldFile { target, .. }
+        | CaptureError::ExternalCredential(target) => Some(Remedy::Include(target.to_string())),
         CaptureError::UnsentDiskUsage(directory) => Some(Remedy::Include(directory.clone())),
         _ => None,
     };

@@ -14,6 +14,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::CaptureError;
+use super::file_system::ResolvedPath;
 use super::guesses::guesses_in;
 use super::named::{directory_part, join_after_cd};
 use super::plan::{PathUses, WorkspacePlanner};
@@ -69,8 +70,8 @@ impl DerivedWordBounds {
 }
 
 impl WorkspacePlanner<'_> {
-    /// Returns `None` if none of the `items` is an existing path. The `line` has [`UNKNOWN`] for
-    /// replacement strings such as `{.}`.
+    /// Returns `None` if none of the `items` exists or leaves the working directory. The `line` has
+    /// [`UNKNOWN`] for replacement strings such as `{.}`.
     pub(super) fn derived_word_bounds(
         &mut self,
         line: &[u8],
@@ -85,7 +86,10 @@ impl WorkspacePlanner<'_> {
             let text = item.as_bytes();
             root_texts.extend([text.to_vec(), directory_part(text).to_vec()]);
             let resolved = self.file_system.resolve(&start, text);
-            if let Some(file) = resolved.filter(|it| it.file.is_some() || it.link.is_some()) {
+            let is_path = |it: &ResolvedPath| {
+                it.file.is_some() || it.link.is_some() || !it.path.starts_with(&start)
+            };
+            if let Some(file) = resolved.filter(is_path) {
                 bounds.has_external_item |= !file.link.unwrap_or(file.path).starts_with(&start);
                 bounds.has_absolute_item |= text.starts_with(b"/");
                 bounds.item_ascents = bounds.item_ascents.max(count_ascents(text));

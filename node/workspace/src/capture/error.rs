@@ -43,6 +43,8 @@ pub enum CaptureError {
     ProtectedInclude(WorkspacePath),
     #[error("`{0}` is in swarm's trash, which is never sent")]
     InTrash(WorkspacePath),
+    #[error("an item names `{0}`, which is outside the working directory and may hold credentials")]
+    ExternalCredential(WorkspacePath),
     #[error("the symbolic link `{link}` leads to `{target}`, which {reason}")]
     LinkToWithheldFile {
         reason: WithheldFileReason,
@@ -82,7 +84,10 @@ impl CaptureError {
                 "leave out `*swarm-trash-*` and `.swarm-tmp-*`, or empty the trash with `swarm prune --trash`"
             }
             Self::IgnorePattern(_) => "patterns have the syntax of `.gitignore`",
-            Self::LinkToWithheldFile { .. } | Self::MissingInclude(_) | Self::Read { .. } => {
+            Self::LinkToWithheldFile { .. }
+            | Self::ExternalCredential(_)
+            | Self::MissingInclude(_)
+            | Self::Read { .. } => {
                 return None;
             }
         };

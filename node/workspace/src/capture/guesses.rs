@@ -38,6 +38,41 @@ impl WorkspacePlanner<'_> {
             || self.classify(resolved)? != NamedPath::Ordinary)
     }
 
+    /// Fails if an item is or lies in a credential outside the working directory that is not included.
+    /// A planted file name with a newline or a space can put any path into the output of `find`.
+    pub(super) fn reject_external_credential(&mut self, item: &[u8]) -> Result<(), CaptureError> {
+        let Some(resolved) = self.file_system.resolve(&self.working_directory, item) else {
+            return Ok(());
+        };
+        let path = &resolved.path;
+        if path.starts_with(&self.working_directory)
+            || self.leaves_missing_directory(&resolved)
+            || self.offered_share_of(path).is_some()
+            || self.classify(&resolved)? != NamedPath::Credential
+        {
+            return Ok(());
+        }
+        // `{.}` can turn a missing path in `~/.aws` into an existing one.
+        let existing = path
+            .ancestors()
+            .find(|it| self.file_system.file(it).is_some());
+        let Some(credential) =
+            existing.filter(|it| it == path || self.selector.is_within_credential(it))
+        else {
+            return Ok(());
+        };
+        let is_included = self.request.includes.iter().any(|include| {
+            let included = self
+                .file_system
+                .resolve(&self.working_directory, include.as_os_str().as_bytes());
+            included.is_some_and(|it| it.path == credential || credential.parent() == Some(it.path))
+        });
+        match is_included {
+            true => Ok(()),
+            false => Err(CaptureError::ExternalCredential(credential)),
+        }
+    }
+
     /// The items that are existing paths, but also look like lists of paths.
     pub(super) fn ambiguous_items<'a>(&mut self, items: &'a [OsString]) -> Vec<&'a [u8]> {
         let items = items.iter().map(|item| item.as_bytes());

@@ -147,7 +147,10 @@ impl WorkspacePlanner<'_> {
         let mut uses = PathUses::new();
         match &reference {
             FileReference::Word(word, name_parts) => self.add_word(word, name_parts, &mut uses)?,
-            FileReference::Item(item) => self.add_item(item, &mut uses)?,
+            FileReference::Item(item) => {
+                self.reject_external_credential(item)?;
+                self.add_item(item, &mut uses)?;
+            }
             FileReference::Value(value) => self.add_value(value, &mut uses)?,
             FileReference::Program { name, is_required } => {
                 self.add_program(name, *is_required, &mut uses)?;
