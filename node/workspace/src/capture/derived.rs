@@ -1,13 +1,13 @@
-//! Limits the words that a line derives from the name of a file, as `{.}` and `${f#raw_}` do
+//! Limits the words that a line derives from an item, as `{.}` and `${f#raw_}` do
 //! (decision 0207).
 //!
-//! A task or a cloned project may have chosen that name so that the word becomes `../.bashrc`. A word
+//! A task or a cloned project may have named a file so that the word becomes `../.bashrc`. A word
 //! that is out of bounds names nothing, so a task that uses it is treated like a script that does.
 //!
 //! Invariant: only the user's own text takes a derived word to a withheld or guarded file, or out of
 //! a project that contains the items.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 
@@ -29,8 +29,9 @@ const UNKNOWN_IN_GUESS: u8 = 1;
 pub(super) struct DerivedWordBounds {
     /// The words of the line, with [`UNKNOWN`] for what it derives from a file's name.
     templates: HashSet<ShellWord>,
-    /// The working directory, the items with their directories, and where the templates start.
-    roots: HashSet<WorkspacePath>,
+    /// The working directory, the items with their directories, and where the templates start. Each
+    /// has the symbolic links of every route to it.
+    roots: HashMap<WorkspacePath, Vec<Vec<WorkspacePath>>>,
     /// What follows the derived text in each template.
     suffixes: HashSet<Vec<u8>>,
     /// The most `..` in an item, which `${f/raw/clean}` keeps.
@@ -45,6 +46,13 @@ impl DerivedWordBounds {
     /// Whether a word is derived from a file's name.
     pub(super) fn apply_to(&self, word: &ShellWord) -> bool {
         !self.templates.contains(word)
+    }
+
+    /// Whether `path` is a root that `word` reaches through the same links. A planted link must not
+    /// vouch for a word that bypasses it, and with it the checks on links.
+    fn is_root_of(&self, path: &WorkspacePath, word: &ResolvedPath) -> bool {
+        let mut routes = self.roots.get(path).into_iter().flatten();
+        routes.any(|links| links.iter().all(|link| word.detours.contains(link)))
     }
 
     /// Notes what follows the derived text in a path, and returns the known path before it.
@@ -70,20 +78,18 @@ impl DerivedWordBounds {
 }
 
 impl WorkspacePlanner<'_> {
-    /// Returns `None` if none of the `items` exists or leaves the working directory. The `line` has
-    /// [`UNKNOWN`] for replacement strings such as `{.}`.
+    /// The `line` has [`UNKNOWN`] for replacement strings such as `{.}`.
     pub(super) fn derived_word_bounds(
         &mut self,
         line: &[u8],
         items: &[OsString],
         environment: &ShellEnvironment<'_>,
-    ) -> Option<DerivedWordBounds> {
+    ) -> DerivedWordBounds {
         let start = self.working_directory.clone();
         let mut bounds = DerivedWordBounds::default();
         let mut root_texts = HashSet::new();
-        let mut file_items = Vec::new();
-        for item in items {
-            let text = item.as_bytes();
+        let item_texts = Vec::from_iter(items.iter().map(|it| it.as_bytes()));
+        for text in item_texts.iter().copied() {
             root_texts.extend([text.to_vec(), directory_part(text).to_vec()]);
             let resolved = self.file_system.resolve(&start, text);
             let is_path = |it: &ResolvedPath| {
@@ -93,25 +99,28 @@ impl WorkspacePlanner<'_> {
                 bounds.has_external_item |= !file.link.unwrap_or(file.path).starts_with(&start);
                 bounds.has_absolute_item |= text.starts_with(b"/");
                 bounds.item_ascents = bounds.item_ascents.max(count_ascents(text));
-                file_items.push(text);
             }
         }
-        if file_items.is_empty() {
-            return None;
-        }
-        for template in shell::analyze_without_deriving_from(line, environment, &file_items).words {
+        for template in shell::analyze_without_deriving_from(line, environment, &item_texts).words {
             for path in template_paths(&template) {
                 root_texts.insert(bounds.add_template_path(&path).to_vec());
             }
             bounds.templates.insert(template);
         }
-        let roots = root_texts
-            .iter()
-            .filter_map(|it| self.file_system.resolve(&start, it));
-        // `/` is more often a delimiter, as in `tr / _`.
-        bounds.roots = roots.map(|it| it.path).filter(|it| !it.is_root()).collect();
-        bounds.roots.insert(start);
-        Some(bounds)
+        root_texts.insert(b".".to_vec());
+        for text in root_texts {
+            // `/` is more often a delimiter, as in `tr / _`.
+            if let Some(root) = self
+                .file_system
+                .resolve(&start, &text)
+                .filter(|it| !it.path.is_root())
+            {
+                let links = self.file_system.links_of(&root).into_iter();
+                let route = links.map(|(link, _)| link).collect();
+                bounds.roots.entry(root.path).or_default().push(route);
+            }
+        }
+        bounds
     }
 
     /// Whether a derived word and all that it matches are in bounds.
@@ -167,7 +176,7 @@ impl WorkspacePlanner<'_> {
             return Ok(true);
         };
         let (path, is_directory) = (&resolved.path, resolved.is_directory());
-        if bounds.roots.contains(path) {
+        if bounds.is_root_of(path, &resolved) {
             return Ok(true);
         }
         if guarded_file(path).is_some() {
@@ -177,10 +186,13 @@ impl WorkspacePlanner<'_> {
         if is_unsent && self.selector.is_in_project(path) {
             return Ok(true);
         }
-        for root in path.ancestors().filter_map(|it| bounds.roots.get(&it)) {
+        for root in path
+            .ancestors()
+            .filter(|it| bounds.is_root_of(it, &resolved))
+        {
             if self
                 .selector
-                .withholds_link_target(path, is_directory, root)?
+                .withholds_link_target(path, is_directory, &root)?
                 .is_none()
             {
                 return Ok(true);

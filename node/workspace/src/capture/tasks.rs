@@ -104,7 +104,7 @@ impl WorkspacePlanner<'_> {
             .as_deref()
             .or(analysis.derives_words.then_some(&line));
         let bounds =
-            deriving_line.and_then(|it| self.derived_word_bounds(it, &command.items, environment));
+            deriving_line.map(|it| self.derived_word_bounds(it, &command.items, environment));
         for word in analysis.words {
             let mut name_parts = parts_of_items(&word, &ambiguous_items);
             if let Some(bounds) = bounds.as_ref().filter(|it| it.apply_to(&word)) {

@@ -525,6 +525,16 @@ fn linked_directory_does_not_send_its_credentials() {
 }
 
 #[test]
+fn derived_word_is_limited_if_its_item_is_a_link_or_no_file() {
+    let submitter = TestSubmitter::with_files(&["../.bashrc", "../.profile", "raw_../a"]);
+    symlink("../../.bashrc", submitter.local("raw_../.bashrc")).unwrap();
+    for private in ["../.bashrc", "../.profile"] {
+        let captured = submitter.run("f={}; tool ${f#raw_}", &[&format!("raw_{private}")]);
+        assert_ne!(captured.scope(private), WriteScope::Result, "{private}");
+    }
+}
+
+#[test]
 fn cloned_link_opens_no_directory_of_programs() {
     let files = [
         "../.local/bin/a",
