@@ -137,10 +137,29 @@ impl WorkspacePlanner<'_> {
         }
         for text in texts {
             if !self.is_in_bounds(word, &text, bounds)? {
+                self.warn_about_unnamed_file(&join_after_cd(&word.directory, &text));
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Not every lookup in the home directory's hidden files fails a task, since programs probe them.
+    /// The warning names the outermost of them, so that many items cause only one.
+    fn warn_about_unnamed_file(&mut self, text: &[u8]) {
+        let resolved = self.file_system.resolve(&self.working_directory, text);
+        let hidden = resolved.and_then(|it| {
+            it.path
+                .ancestors()
+                .filter(|it| self.selector.is_hidden_in_home(it))
+                .last()
+        });
+        if let Some(hidden) = hidden.filter(|it| !self.working_directory.starts_with(it)) {
+            let shown = hidden.display_from(&self.working_directory);
+            self.warnings.insert(format!(
+                "a word that is derived from an item leads to `{shown}`; tasks can use it only if the command spells it out"
+            ));
+        }
     }
 
     /// The parts of a derived word that must not be taken for paths.

@@ -531,6 +531,13 @@ fn derived_word_is_limited_if_its_item_is_a_link_or_no_file() {
     for private in ["../.bashrc", "../.profile"] {
         let captured = submitter.run("f={}; tool ${f#raw_}", &[&format!("raw_{private}")]);
         assert_ne!(captured.scope(private), WriteScope::Result, "{private}");
+        let warnings = captured.workspace.warnings;
+        assert!(
+            warnings
+                .iter()
+                .any(|it| it.contains("derived from an item")),
+            "{warnings:?}"
+        );
     }
 }
 
