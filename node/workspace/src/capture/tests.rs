@@ -542,6 +542,16 @@ fn derived_word_is_limited_if_its_item_is_a_link_or_no_file() {
 }
 
 #[test]
+fn linked_program_is_guarded_like_a_regular_one() {
+    let mut submitter = TestSubmitter::with_files(&["../bin/a", "../src/tool"]);
+    submitter.environment.variables = vec![("PATH".parse().unwrap(), "../bin".parse().unwrap())];
+    symlink("../src/tool", submitter.local("../bin/tool")).unwrap();
+    symlink("../bin/tool", submitter.local("1")).unwrap();
+    let scope = submitter.run("true {}", &["1"]).scope("../src/tool");
+    assert_ne!(scope, WriteScope::Result);
+}
+
+#[test]
 fn cloned_link_opens_no_directory_of_programs() {
     let files = [
         "../.local/bin/a",

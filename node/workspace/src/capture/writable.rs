@@ -72,12 +72,11 @@ impl WorkspacePlanner<'_> {
         let Some(planted) = links.iter().position(|it| self.selector.may_be_planted(it)) else {
             return false;
         };
-        // `~/.profile` may itself be a link, to a file that is not hidden.
+        // `~/.profile` or `~/bin/tool` may itself be a link, to an ordinary file.
         let later_links = links[planted + 1..].iter().map(|(link, _)| link);
         later_links
             .chain([path])
-            .any(|it| self.selector.is_hidden_in_home(it))
-            || self.is_near_search_path(path)
+            .any(|it| self.selector.is_hidden_in_home(it) || self.is_near_search_path(it))
     }
 
     /// The outermost of a path and the directories around it that does not exist.
