@@ -1041,6 +1041,24 @@ class TestLaterRuns:
         run = machine.succeed(f"swarm run --include {key} cat ::: {key}")
         assert run.stdout == "private"
 
+    @pytest.mark.parametrize(
+        "plant",
+        [
+            "touch x=../tool; chmod 600 x=..",
+            "ln -s ../step/x x=../tool",
+            "ln -s x x=../tool",
+        ],
+    )
+    def test_file_name_that_leads_nowhere_is_not_split(self, machine, plant):
+        machine.write({"../tool": "1", "step": "echo 2 > ../tool"})
+        machine.succeed(f"mkdir x=..; {plant}")
+
+        as_item = machine.run("swarm run sh step ::: */*")
+        as_word = machine.run("swarm run -q --once sh step */*")
+        machine.succeed("chmod 700 x=..")
+        assert_failed(as_item, "not named")
+        assert_failed(as_word, "not named")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

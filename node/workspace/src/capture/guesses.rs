@@ -6,11 +6,12 @@
 //! - A guess never sends a credential or makes it writable.
 //! - A part of a file's name is no guess, since anybody may have chosen that name.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 
 use super::CaptureError;
-use super::file_system::ResolvedPath;
+use super::file_system::{ResolvedPath, local_path};
 use super::plan::WorkspacePlanner;
 use crate::selector::NamedPath;
 
@@ -74,14 +75,22 @@ impl WorkspacePlanner<'_> {
     }
 
     /// The items that are existing paths, but also look like lists of paths.
-    pub(super) fn ambiguous_items<'a>(&mut self, items: &'a [OsString]) -> Vec<&'a [u8]> {
+    pub(super) fn ambiguous_items<'a>(&self, items: &'a [OsString]) -> Vec<&'a [u8]> {
         let items = items.iter().map(|item| item.as_bytes());
         let has_parts = |item: &&[u8]| guesses_in(item).next().is_some();
-        let exists = |item: &&[u8]| {
-            let resolved = self.file_system.resolve(&self.working_directory, item);
-            resolved.is_some_and(|it| it.file.is_some() || it.link.is_some())
-        };
-        items.filter(has_parts).filter(exists).collect()
+        items
+            .filter(has_parts)
+            .filter(|item| self.may_be_file_name(item))
+            .collect()
+    }
+
+    /// Whether a wildcard or `find` can have produced `text`. They also list links that lead nowhere,
+    /// and the entries of a directory that cannot be searched.
+    pub(super) fn may_be_file_name(&self, text: &[u8]) -> bool {
+        let path = local_path(&self.working_directory).join(OsStr::from_bytes(text));
+        path.symlink_metadata()
+            .err()
+            .is_none_or(|it| it.kind() == io::ErrorKind::PermissionDenied)
     }
 }
 

@@ -10,7 +10,7 @@ use swarm_protocol::workspace::{WorkspacePath, is_cache_name};
 
 use super::CaptureError;
 use super::file_system::{DirectoryKind, ResolvedPath, is_kernel_path, names_with_prefix};
-use super::guesses::{option_value, path_tokens};
+use super::guesses::{guesses_in, option_value, path_tokens};
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::scripts::ScriptKind;
 use super::shell::{SUBSTITUTED_DESCRIPTOR_MIN, ShellPattern, ShellWord, UNKNOWN, WordRole};
@@ -104,10 +104,9 @@ impl WorkspacePlanner<'_> {
             self.add_path(b"", &text, WordRole::Text, uses)?;
         }
         let is_guess = |part: &&[u8]| !name_parts.iter().any(|it| it == part);
-        let is_file_name = self
-            .resolve_after_cd(base, &text)
-            .is_some_and(|it| it.file.is_some());
-        if matches!(word.role, WordRole::Argument | WordRole::Text) && !is_file_name {
+        let has_guesses = matches!(word.role, WordRole::Argument | WordRole::Text)
+            && guesses_in(&text).next().is_some();
+        if has_guesses && !self.may_be_file_name(&join_after_cd(base, &text)) {
             if let Some(value) = option_value(&text).filter(is_guess) {
                 self.add_guess(base, value, role, uses)?;
             }
