@@ -57,6 +57,8 @@ def pytest_generate_tests(metafunc):
             for number, case in cases
         ]
         metafunc.parametrize("case", parameters)
+    elif "seed" not in metafunc.fixturenames:
+        return
     elif file or seeds:
         metafunc.parametrize("seed", seeds or [])
     else:
@@ -125,6 +127,15 @@ def test_seed_is_undone(seed, oracle, request):
     events = assert_undone(oracle, case, *kills)
     has_changes = "the run changed files" in events
     UNDO_QUOTA.record(request, "changed files" if has_changes else "changed nothing")
+
+
+def test_unfinished_move_is_undone_by_a_repeated_undo(oracle):
+    """The delivery is killed between logging a rename and making it."""
+    case = render(choose_recipe(2665728442))
+    assert "mv {} out/" in case.line
+
+    events = assert_undone(oracle, case, "renameat2:3", "renameat2:1")
+    assert {"killed the delivery", "killed the undo"} <= set(events)
 
 
 def assert_undone(oracle, case, kill_delivery="-", kill_undo="-"):

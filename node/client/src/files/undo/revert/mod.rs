@@ -333,6 +333,7 @@ impl<'a> RunReverter<'a> {
             && is_same_file(&current, &old.status)
         {
             self.note_return(change.path, old);
+            self.remove_unneeded_link(change, old)?;
             return self.remove_spare_link(old);
         }
         let identity = self.index.identity(change.path, new);
@@ -380,7 +381,7 @@ impl<'a> RunReverter<'a> {
         match current {
             Some(current) if is_same_file(&current, &old.status) => {
                 self.note_return(change.path, old);
-                Ok(())
+                Ok(self.remove_unneeded_link(change, old)?)
             }
             Some(_) => Err(SkipReason::Occupied),
             None if self

@@ -61,6 +61,25 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
+    /// Removes the temporary link to a moved file that is at its former path already. Once the change
+    /// is marked as undone, a repeated undo no longer knows that link.
+    pub(super) fn remove_unneeded_link(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+    ) -> io::Result<()> {
+        let identity = self.index.identity(change.path, &old.status);
+        let key = (change.task, change.path.clone(), identity);
+        // A dry run has no links, and remembers the file's new name instead.
+        if !self.is_dry_run()
+            && let Some(link) = self.moved_files.remove(&key)
+            && self.status(&link)?.is_some()
+        {
+            self.tree.remove_file(&link)?;
+        }
+        Ok(())
+    }
+
     /// Renames `source`, which is in the trash, to `path`. A moved file is taken from its new name instead,
     /// so that an interruption never leaves it with both.
     pub(super) fn rename_back(
