@@ -21,6 +21,7 @@ pub fn capture_error(error: &CaptureError) -> ApiError {
             Some(Remedy::PassVariable(name.clone()))
         }
         CaptureError::LinkToWithheldFile { target, .. }
+        | CaptureError::DerivedHiddenPath(target)
         | CaptureError::ExternalCredential(target) => Some(Remedy::Include(target.to_string())),
         CaptureError::UnsentDiskUsage(directory) => Some(Remedy::Include(directory.clone())),
         _ => None,

@@ -137,29 +137,42 @@ impl WorkspacePlanner<'_> {
         }
         for text in texts {
             if !self.is_in_bounds(word, &text, bounds)? {
-                self.warn_about_unnamed_file(&join_after_cd(&word.directory, &text));
+                self.reject_hidden_path(word, &text)?;
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Not every lookup in the home directory's hidden files fails a task, since programs probe them.
-    /// The warning names the outermost of them, so that many items cause only one.
-    fn warn_about_unnamed_file(&mut self, text: &[u8]) {
-        let resolved = self.file_system.resolve(&self.working_directory, text);
-        let hidden = resolved.and_then(|it| {
-            it.path
-                .ancestors()
-                .filter(|it| self.selector.is_hidden_in_home(it))
-                .last()
-        });
-        if let Some(hidden) = hidden.filter(|it| !self.working_directory.starts_with(it)) {
-            let shown = hidden.display_from(&self.working_directory);
-            self.warnings.insert(format!(
-                "a word that is derived from an item leads to `{shown}`; tasks can use it only if the command spells it out"
-            ));
+    /// A lookup in the home directory's hidden files need not fail a task, since programs probe them.
+    /// So a path there that is out of bounds would silently seem to be missing.
+    fn reject_hidden_path(&mut self, word: &ShellWord, text: &[u8]) -> Result<(), CaptureError> {
+        let mut resolve = |text: &[u8]| self.file_system.resolve(&self.working_directory, text);
+        let Some(ResolvedPath { path, .. }) = resolve(&known_path(word, text)) else {
+            return Ok(());
+        };
+        let outermost_hidden = path
+            .ancestors()
+            .filter(|it| self.selector.is_hidden_in_home(it))
+            .last();
+        let Some(hidden) = outermost_hidden.filter(|it| !self.working_directory.starts_with(it))
+        else {
+            return Ok(());
+        };
+        let is_included = self
+            .request
+            .includes
+            .iter()
+            .filter_map(|it| resolve(it.as_os_str().as_bytes()))
+            .any(|it| it.path.starts_with(&hidden) && path.starts_with(&it.path));
+        if is_included {
+            return Ok(());
         }
+        let existing = path
+            .ancestors()
+            .take_while(|it| it.starts_with(&hidden))
+            .find(|it| self.file_system.file(it).is_some());
+        Err(CaptureError::DerivedHiddenPath(existing.unwrap_or(hidden)))
     }
 
     /// The parts of a derived word that must not be taken for paths.
@@ -171,6 +184,7 @@ impl WorkspacePlanner<'_> {
         let mut rejected = Vec::new();
         for guess in guesses_in(&word.pattern.literal()) {
             if !self.is_in_bounds(word, guess, bounds)? {
+                self.reject_hidden_path(word, guess)?;
                 rejected.push(guess.to_vec());
             }
         }
@@ -183,13 +197,7 @@ impl WorkspacePlanner<'_> {
         text: &[u8],
         bounds: &DerivedWordBounds,
     ) -> Result<bool, CaptureError> {
-        let mut text = match word.directory.contains(&UNKNOWN) {
-            true => text.to_vec(),
-            false => join_after_cd(&word.directory, text),
-        };
-        if let Some(end) = text.iter().position(|byte| *byte == UNKNOWN) {
-            text = directory_part(&text[..end]).to_vec();
-        }
+        let text = known_path(word, text);
         let steered = self.steered_part(&text, bounds)?;
         let Some(resolved) = self.file_system.resolve(&self.working_directory, steered) else {
             return Ok(true);
@@ -252,6 +260,18 @@ impl WorkspacePlanner<'_> {
             _ => false,
         };
         Ok(if is_always_withheld { directory } else { text })
+    }
+}
+
+/// The path that `text` spells from the directory of `word`, as far as it is known.
+fn known_path(word: &ShellWord, text: &[u8]) -> Vec<u8> {
+    let path = match word.directory.contains(&UNKNOWN) {
+        true => text.to_vec(),
+        false => join_after_cd(&word.directory, text),
+    };
+    match path.iter().position(|byte| *byte == UNKNOWN) {
+        Some(end) => directory_part(&path[..end]).to_vec(),
+        None => path,
     }
 }
 

@@ -45,6 +45,10 @@ pub enum CaptureError {
     InTrash(WorkspacePath),
     #[error("an item names `{0}`, which is outside the working directory and may hold credentials")]
     ExternalCredential(WorkspacePath),
+    #[error(
+        "a word that is derived from an item leads to `{0}`, which is hidden in the home directory"
+    )]
+    DerivedHiddenPath(WorkspacePath),
     #[error("the symbolic link `{link}` leads to `{target}`, which {reason}")]
     LinkToWithheldFile {
         reason: WithheldFileReason,
@@ -82,6 +86,9 @@ impl CaptureError {
             Self::ProtectedInclude(_) => "name the files or subdirectories that the tasks need",
             Self::InTrash(_) => {
                 "leave out `*swarm-trash-*` and `.swarm-tmp-*`, or empty the trash with `swarm prune --trash`"
+            }
+            Self::DerivedHiddenPath(_) => {
+                "check the items; if that path is meant, spell it out in the command"
             }
             Self::IgnorePattern(_) => "patterns have the syntax of `.gitignore`",
             Self::LinkToWithheldFile { .. }

@@ -463,12 +463,7 @@ fn link_to_a_file_does_not_open_the_directory_around_it() {
 #[test]
 fn word_derived_from_a_file_name_opens_no_private_file() {
     for (word, item, private) in [
-        (r#""${f// /}""#, " ../ .bashrc", "../.bashrc"),
-        (
-            r#""${f#raw_}""#,
-            "raw_../.aws/credentials",
-            "../.aws/credentials",
-        ),
+        (r#""${f// /}""#, " ../ tax/a", "../tax/a"),
         (r#""${f#raw_}""#, "raw_.env", ".env"),
         (r#"--in="${f#raw_}""#, "raw_../tax/a", "../tax/a"),
         (r#""../out/${f#raw_}""#, "raw_../tax/a", "../tax/a"),
@@ -525,19 +520,23 @@ fn linked_directory_does_not_send_its_credentials() {
 }
 
 #[test]
-fn derived_word_is_limited_if_its_item_is_a_link_or_no_file() {
-    let submitter = TestSubmitter::with_files(&["../.bashrc", "../.profile", "raw_../a"]);
-    symlink("../../.bashrc", submitter.local("raw_../.bashrc")).unwrap();
-    for private in ["../.bashrc", "../.profile"] {
-        let captured = submitter.run("f={}; tool ${f#raw_}", &[&format!("raw_{private}")]);
-        assert_ne!(captured.scope(private), WriteScope::Result, "{private}");
-        let warnings = captured.workspace.warnings;
-        assert!(
-            warnings
-                .iter()
-                .any(|it| it.contains("derived from an item")),
-            "{warnings:?}"
-        );
+fn derived_word_that_leads_to_a_hidden_file_needs_an_include() {
+    // The items are a file, a symbolic link, and no file.
+    let hidden_files = ["../.aws/credentials", "../.bashrc", "../.profile"];
+    for hidden in hidden_files {
+        for line in ["f={}; tool ${f#raw_}", "f={}; tool --in=${f#raw_}"] {
+            let mut submitter = TestSubmitter::with_files(&[hidden, "raw_../.aws/credentials"]);
+            symlink("../../.bashrc", submitter.local("raw_../.bashrc")).unwrap();
+            let item = format!("raw_{hidden}");
+            let error = submitter.capture(line, &[&item]).unwrap_err();
+            assert!(
+                matches!(error, CaptureError::DerivedHiddenPath(_)),
+                "{line}: {error}"
+            );
+
+            submitter.includes.push(hidden.into());
+            submitter.run(line, &[&item]).assert_sees(0, "sent", hidden);
+        }
     }
 }
 
