@@ -27,18 +27,18 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
         library_error(code, &error, error.hint())
     })?;
     let jobs = sanitize(&abbreviate_list(&report.jobs));
+    if args.dry_run {
+        print_actions(&report)?;
+    }
+    for warning in report.warnings.iter().chain(&report.skipped) {
+        stderr_line!("warning: {}", sanitize(warning));
+    }
     if report.was_undone {
         stderr_line!("{jobs}: already undone");
         if let Some(earlier) = &report.earlier_job {
             stderr_line!("hint: `swarm undo {earlier}` undoes the run before it");
         }
         return Ok(());
-    }
-    if args.dry_run {
-        print_actions(&report)?;
-    }
-    for warning in report.warnings.iter().chain(&report.skipped) {
-        stderr_line!("warning: {}", sanitize(warning));
     }
     stderr_line!("{jobs}: {}", summarize(&report, args.dry_run));
     for directory in &report.trash_directories {

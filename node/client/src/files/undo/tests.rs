@@ -475,6 +475,24 @@ fn ignore_file_stays_while_another_one_is_invalid() {
 }
 
 #[test]
+fn repeated_undo_names_an_edit_that_is_only_in_the_trash() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1").sent("b", "2");
+        fs::hard_link(run.local("b"), run.local("twin")).unwrap();
+        run.apply(&[&run.result(0).remove("a").remove("b")]);
+        fs::write(run.local("twin"), "edited").unwrap();
+        fs::remove_file(run.local("twin")).unwrap();
+        if run_until_point(points, || undo_latest(&run)) {
+            break;
+        }
+
+        let warnings = undo_latest(&run).warnings.concat();
+        assert!(warnings.contains("`b` has been edited"), "point {points}");
+        assert_eq!(run.files(), ["a=1", "b=2"]);
+    }
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

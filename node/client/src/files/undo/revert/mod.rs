@@ -150,6 +150,7 @@ impl<'a> RunReverter<'a> {
 
     /// Fails only if the log cannot be written.
     pub(super) fn run(mut self) -> io::Result<UndoReport> {
+        self.repeat_warnings_about_edits();
         let changes = pending_changes(self.entries);
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
         for change in &changes {
@@ -449,10 +450,7 @@ impl<'a> RunReverter<'a> {
         if let OriginalFate::Kept(kept) = &old.fate
             && *kept != source
         {
-            let path = path.display_from(&self.base);
-            self.report.warnings.push(format!(
-                "the original `{path}` has been edited since the job; that version is `{kept}`"
-            ));
+            self.warn_about_edited_original(path, kept);
         }
         if !self.simulate(path, Some(old.status)) {
             self.rename_back(&source, path, old.status.inode)?;
@@ -463,6 +461,32 @@ impl<'a> RunReverter<'a> {
         self.note_return(path, old);
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    fn warn_about_edited_original(&mut self, path: &WorkspacePath, kept: &WorkspacePath) {
+        let path = path.display_from(&self.base);
+        self.report.warnings.push(format!(
+            "the original `{path}` has been edited since the job; that version is `{kept}`"
+        ));
+    }
+
+    /// Names the edited originals whose copies an earlier undo has restored. It may have been killed
+    /// before it could.
+    fn repeat_warnings_about_edits(&mut self) {
+        for entry in self.entries {
+            if let UndoRecord::Change { path, change, .. } = &entry.record
+                && let Some(old) = change.original().filter(|it| it.status.links > 1)
+                && let OriginalFate::Kept(kept) = &old.fate
+                && let (Ok(Some(in_trash)), Ok(Some(current))) =
+                    (self.status(kept), self.status(path))
+                && in_trash.inode == old.status.inode
+                && current.inode != old.status.inode
+                && has_same_stamp(&current, &old.status)
+                && (entry.state == RecordState::Undone || !has_same_stamp(&in_trash, &old.status))
+            {
+                self.warn_about_edited_original(path, kept);
+            }
+        }
     }
 
     /// The original that is `kept`, or its copy if it has been edited through another hard link.
