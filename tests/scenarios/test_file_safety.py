@@ -1059,6 +1059,14 @@ class TestLaterRuns:
         assert_failed(as_item, "not named")
         assert_failed(as_word, "not named")
 
+    def test_undo_keeps_the_target_of_an_ignore_file(self, machine):
+        step = "mkdir d; echo secret > d/rules; ln -s d/rules .swarmignore"
+        machine.write({"step": step})
+        machine.succeed("swarm run --once sh step; echo 1 > secret")
+
+        assert_failed(machine.run("swarm undo"), "excludes newer files")
+        assert machine.path(".swarmignore").read_text() == "secret\n"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

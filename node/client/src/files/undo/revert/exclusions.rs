@@ -2,6 +2,7 @@
 //!
 //! A file that only the run itself has excluded does not count: it could be sent before the run too.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
@@ -15,11 +16,37 @@ use crate::files::trash::{count_excluded_entries, hash_stamps};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
 
 impl RunReverter<'_> {
+    /// The directories whose ignore file is the file at `path`, or links to it.
+    pub(super) fn directories_with_rules_in(
+        &self,
+        path: &WorkspacePath,
+    ) -> BTreeSet<WorkspacePath> {
+        let identity = |it: std::fs::Metadata| (it.dev(), it.ino());
+        let leads_to_path = |link: &&WorkspacePath| {
+            let rules = as_std_path(link).metadata().map(identity);
+            let file = as_std_path(path).symlink_metadata().map(identity);
+            matches!((rules, file), (Ok(rules), Ok(file)) if rules == file)
+        };
+        // The undo may have restored this link since the index was built.
+        let sibling = path
+            .parent()
+            .and_then(|it| it.join(IGNORE_FILE_NAME.as_bytes()).ok());
+        let linked = self
+            .index
+            .linked_ignore_files
+            .iter()
+            .chain(&sibling)
+            .filter(leads_to_path);
+        let ignore_files = linked.chain(is_ignore_file(path).then_some(path));
+        ignore_files.filter_map(WorkspacePath::parent).collect()
+    }
+
     /// A file that is newer than the run must not lose its exclusion.
     pub(super) fn check_ignore_file_is_unneeded(
         &self,
         ignore_file: &WorkspacePath,
         status: &FileStatus,
+        directory: &WorkspacePath,
     ) -> StepResult {
         // A task may have dated it in the future, but cannot set its change time.
         let changed_at = change_time(&as_std_path(ignore_file).symlink_metadata()?);
@@ -29,16 +56,15 @@ impl RunReverter<'_> {
         if status.kind == LocalFileKind::Symlink && has_edited_rules {
             return Err(SkipReason::Changed);
         }
-        let directory = ignore_file.parent().unwrap_or_else(WorkspacePath::root);
         if self
             .blocked_paths
             .iter()
-            .any(|it| it.starts_with(&directory))
+            .any(|it| it.starts_with(directory))
         {
             return Err(SkipReason::Consequence);
         }
         let mut selector = FileSelector::without_project();
-        let entries = WalkDir::new(as_std_path(&directory)).into_iter();
+        let entries = WalkDir::new(as_std_path(directory)).into_iter();
         for entry in entries
             .filter_entry(|it| !self.is_known(it, written_at))
             .flatten()
@@ -48,14 +74,14 @@ impl RunReverter<'_> {
                 let anchors =
                     selector.excluding_directories(&it, it != path || entry.file_type().is_dir());
                 // An invalid ignore file hides what the others say.
-                anchors.map_or(true, |anchors| anchors.contains(&directory))
+                anchors.map_or(true, |anchors| anchors.contains(directory))
             };
             let mut parents = path
                 .ancestors()
                 .skip(1)
-                .take_while(|it| it.starts_with(&directory));
+                .take_while(|it| it.starts_with(directory));
             let is_newer = parents.any(|it| self.index.created_paths.contains(&it))
-                || self.has_arrived_since(&path, &directory, written_at);
+                || self.has_arrived_since(&path, directory, written_at);
             let may_be_or_hide_file =
                 !entry.file_type().is_dir() || entry.path().read_dir().is_err();
             if may_be_or_hide_file && is_newer && path.ancestors().any(is_excluded) {
@@ -196,15 +222,4 @@ pub(super) fn run_directory(entries: &[LogEntry]) -> WorkspacePath {
         .first()
         .and_then(|first| first.ancestors().find(contains_all))
         .unwrap_or_else(WorkspacePath::root)
-}
-
-/// Whether a file is the ignore file of its directory, or what that links to.
-pub(super) fn has_ignore_rules(path: &WorkspacePath) -> bool {
-    let sibling = as_std_path(path).with_file_name(IGNORE_FILE_NAME);
-    let is_same_file = |rules: std::fs::Metadata| {
-        as_std_path(path)
-            .symlink_metadata()
-            .is_ok_and(|it| (it.dev(), it.ino()) == (rules.dev(), rules.ino()))
-    };
-    is_ignore_file(path) || sibling.metadata().is_ok_and(is_same_file)
 }

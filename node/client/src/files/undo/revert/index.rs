@@ -3,9 +3,10 @@
 use std::collections::{HashMap, HashSet};
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_workspace::selector::IGNORE_FILE_NAME;
 
 use crate::files::trash::log::{LogEntry, RecordedChange, UndoRecord};
-use crate::files::tree::{FileStatus, FileTree};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// Tells a file from one with the same inode number on another file system.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -30,6 +31,8 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
     pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
+    /// The ignore files around the changed paths that are symbolic or hard links.
+    pub(super) linked_ignore_files: Vec<WorkspacePath>,
 }
 
 impl<'a> UndoLogIndex<'a> {
@@ -55,6 +58,17 @@ impl<'a> UndoLogIndex<'a> {
                 }
             }
         }
+        let directories: HashSet<_> = index
+            .devices
+            .keys()
+            .flat_map(|it| it.ancestors().skip(1))
+            .collect();
+        let is_link = |it: FileStatus| it.kind == LocalFileKind::Symlink || it.links > 1;
+        index.linked_ignore_files = directories
+            .iter()
+            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()))
+            .filter(|it| tree.status(it).ok().flatten().is_some_and(is_link))
+            .collect();
         index
     }
 

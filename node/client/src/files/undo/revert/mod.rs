@@ -18,7 +18,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
-use self::exclusions::{has_ignore_rules, run_directory};
+use self::exclusions::run_directory;
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
@@ -271,10 +271,10 @@ impl<'a> RunReverter<'a> {
         if current.is_none() && self.has_vanished(change)? {
             return Err(SkipReason::Missing);
         }
-        if has_ignore_rules(change.path)
-            && let Some(current) = current.filter(|it| change.change.may_have_written(it))
-        {
-            self.check_ignore_file_is_unneeded(change.path, &current)?;
+        if let Some(current) = current.filter(|it| change.change.may_have_written(it)) {
+            for directory in self.directories_with_rules_in(change.path) {
+                self.check_ignore_file_is_unneeded(change.path, &current, &directory)?;
+            }
         }
         match change.change {
             RecordedChange::Placed { new, old, .. } => {

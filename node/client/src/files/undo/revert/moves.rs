@@ -9,7 +9,6 @@ use rustix::fs::{Access, OFlags};
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 
-use super::exclusions::has_ignore_rules;
 use super::index::{FileIdentity, UndoLogIndex};
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::trash::TrashPurpose;
@@ -92,7 +91,7 @@ impl<'a> RunReverter<'a> {
             let is_there = self.status(&name)?.is_some_and(|it| it.inode == inode);
             // An ignore file must stay until the files that it excludes have left.
             if !is_there
-                || has_ignore_rules(&name)
+                || !self.directories_with_rules_in(&name).is_empty()
                 || name.file_name().is_some_and(is_reserved_name)
             {
                 continue;
@@ -154,7 +153,7 @@ impl<'a> RunReverter<'a> {
         if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
             return Ok(());
         }
-        if !has_ignore_rules(path) {
+        if self.directories_with_rules_in(path).is_empty() {
             let current = self.status(path)?.ok_or(io::ErrorKind::NotFound)?;
             return self.discard(change.task, path, &current);
         }
