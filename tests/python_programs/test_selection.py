@@ -112,3 +112,22 @@ def test_previews_list_what_would_be_sent(workstations):
             listing = workstation.succeed(line).stdout
             assert "  d/a (1B)" in listing
             assert ".env" not in listing
+
+
+def test_undo_keeps_the_exclusion_of_a_file_that_arrived_between_jobs(workstations):
+    program = """import os, swarm
+list(swarm.map(os.system, ["sh ignore.sh"]))
+os.system("cp -p ../secret .")
+list(swarm.map(os.system, ["sh protect.sh"]))
+"""
+    files = {
+        "main.py": program,
+        "ignore.sh": "echo secret > .swarmignore",
+        "protect.sh": "chmod 600 secret",
+        "../secret": SECRET,
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("python main.py")
+
+        assert "kept `.swarmignore`" in workstation.run("swarm undo").stderr

@@ -66,7 +66,7 @@ impl RunReverter<'_> {
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(directory)).into_iter();
         for entry in entries
-            .filter_entry(|it| !self.is_known(it, written_at))
+            .filter_entry(|it| !self.is_known(it, ignore_file, written_at))
             .flatten()
         {
             let path = to_workspace_path(entry.path())?;
@@ -155,8 +155,13 @@ impl RunReverter<'_> {
     }
 
     /// Whether an entry is a file or cache in a state that the run has left, or that it has found and
-    /// that is older than `written_at`.
-    fn is_known(&self, entry: &DirEntry, written_at: FileTime) -> bool {
+    /// that is older than the `ignore_file`.
+    fn is_known(
+        &self,
+        entry: &DirEntry,
+        ignore_file: &WorkspacePath,
+        written_at: FileTime,
+    ) -> bool {
         let (Ok(path), Ok(stat)) = (
             to_workspace_path(entry.path()),
             rustix::fs::lstat(entry.path()),
@@ -174,9 +179,12 @@ impl RunReverter<'_> {
             .logged_times
             .get(&path)
             .filter(|_| !status.is_directory());
-        // A Python program may write a file between two of its jobs.
+        // A Python program may write a file between two of its jobs, with any modification time.
+        let deliveries = &self.index.first_deliveries;
+        let is_from_later_job = deliveries.get(&path) > deliveries.get(ignore_file);
         let is_found_later = |times: &[FileTime]| {
-            !self.index.created_paths.contains(&path) && times.first() > Some(&written_at)
+            !self.index.created_paths.contains(&path)
+                && (is_from_later_job || times.first() > Some(&written_at))
         };
         times.is_some_and(|it| it.contains(&status.modified) && !is_found_later(it))
             || path.file_name().is_some_and(is_reserved_name)

@@ -31,6 +31,8 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
     pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
+    /// How many deliveries had started when the run first changed each path.
+    pub(super) first_deliveries: HashMap<&'a WorkspacePath, usize>,
     /// The ignore files around the changed paths that are symbolic or hard links.
     pub(super) linked_ignore_files: Vec<WorkspacePath>,
 }
@@ -54,6 +56,10 @@ impl<'a> UndoLogIndex<'a> {
                     .push(status.modified),
                 UndoRecord::Change { path, change, .. } => {
                     index.devices.insert(path, tree.device_around(path));
+                    index
+                        .first_deliveries
+                        .entry(path)
+                        .or_insert(index.staging_prefixes.len());
                     index.add_change(path, change);
                 }
             }
