@@ -1067,6 +1067,13 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm undo"), "excludes newer files")
         assert machine.path(".swarmignore").read_text() == "secret\n"
 
+    @pytest.mark.parametrize("step", ["echo 2 > n/tokens.json", "rm n/db/CURRENT"])
+    def test_data_directory_of_a_node_is_not_changed(self, machine, step):
+        machine.write({"n/identity.key": "1", "n/db/CURRENT": "1", "step": step})
+
+        assert_failed(machine.run("swarm run --once sh step"), "`n/")
+        machine.succeed("test ! -e n/tokens.json && test -e n/db/CURRENT")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -110,7 +110,7 @@ pub(super) enum Refusal {
         "its name has a newline or starts with `:::`, so a later list of files could name other paths"
     )]
     SeparatorInName,
-    #[error("swarm keeps its trash or its journals there")]
+    #[error("swarm keeps its trash, its journals or a node's data there")]
     ReservedPath,
 }
 

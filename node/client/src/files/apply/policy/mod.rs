@@ -28,6 +28,9 @@ use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
 use crate::files::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
 
+/// The files that every node has in its data directory.
+const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
+
 /// What the checks of all results of a run have in common.
 pub(super) struct PolicyContext {
     /// The directory with the journals and the main root of the trash, and the links on the way to it.
@@ -189,7 +192,10 @@ impl ResultPolicy<'_> {
         // Removing a directory removes the temporary files that a task has seen in it.
         let has_reserved_name = accepted.change.kind != FileChangeKind::Remove
             && target.components().any(is_reserved_name);
-        if has_reserved_name || self.context.reserved_paths.iter().any(is_affected) {
+        if has_reserved_name
+            || self.is_in_data_directory(target)
+            || self.context.reserved_paths.iter().any(is_affected)
+        {
             return Err(Refusal::ReservedPath);
         }
         match self.guard_of(accepted) {
@@ -312,6 +318,21 @@ impl ResultPolicy<'_> {
             GuardedFile::CacheTag | GuardedFile::GitConfiguration => false,
         };
         (exists(&owner) && !(is_named || is_harmless || self.is_removed(&owner))).then_some(guard)
+    }
+
+    /// Whether a local path belongs to a node whose data directory is among the user's files. A task
+    /// could otherwise give itself an API token there.
+    fn is_in_data_directory(&self, target: &WorkspacePath) -> bool {
+        let is_data_directory = |directory: WorkspacePath| {
+            DATA_DIRECTORY_MARKERS
+                .iter()
+                .all(|it| as_std_path(&directory).join(it).exists())
+        };
+        target
+            .ancestors()
+            .skip(1)
+            .take_while(|it| !self.manifest.working_directory.starts_with(it))
+            .any(is_data_directory)
     }
 
     /// Whether an ignore file is a link to the changed file, as to `.gitignore`.
