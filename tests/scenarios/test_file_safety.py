@@ -1059,8 +1059,10 @@ class TestLaterRuns:
         assert_failed(as_item, "not named")
         assert_failed(as_word, "not named")
 
-    def test_undo_keeps_the_target_of_an_ignore_file(self, machine):
-        step = "mkdir d; echo secret > d/rules; ln -s d/rules .swarmignore"
+    @pytest.mark.parametrize("target", ["d/rules", "m", "n/rules"])
+    def test_undo_keeps_the_target_of_an_ignore_file(self, machine, target):
+        links = f"ln -s d/rules m; ln -s d n; ln -s {target} .swarmignore"
+        step = f"mkdir d; echo secret > d/rules; {links}"
         machine.write({"step": step})
         machine.succeed("swarm run --once sh step; echo 1 > secret")
 

@@ -385,7 +385,7 @@ impl ResultPolicy<'_> {
 }
 
 /// The device and inode of the file that `path` leads to, and of each symbolic link on the way.
-fn identities_behind(path: &Path) -> Vec<(u64, u64)> {
+pub(in crate::files) fn identities_behind(path: &Path) -> Vec<(u64, u64)> {
     let links = links_on_the_way(path).into_iter();
     let links = links.map(|(link, _)| as_std_path(&link).symlink_metadata());
     let all = links.chain([path.metadata()]).flatten();

@@ -11,21 +11,22 @@ use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, 
 use walkdir::{DirEntry, WalkDir};
 
 use super::{RunReverter, SkipReason, StepResult};
+use crate::files::apply::identities_behind;
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{count_excluded_entries, hash_stamps};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
 
 impl RunReverter<'_> {
-    /// The directories whose ignore file is the file at `path`, or links to it.
+    /// The directories whose ignore file is the file at `path`, or links to or through it.
     pub(super) fn directories_with_rules_in(
         &self,
         path: &WorkspacePath,
     ) -> BTreeSet<WorkspacePath> {
         let identity = |it: std::fs::Metadata| (it.dev(), it.ino());
         let leads_to_path = |link: &&WorkspacePath| {
-            let rules = as_std_path(link).metadata().map(identity);
             let file = as_std_path(path).symlink_metadata().map(identity);
-            matches!((rules, file), (Ok(rules), Ok(file)) if rules == file)
+            let link = as_std_path(link);
+            link.exists() && file.is_ok_and(|it| identities_behind(link).contains(&it))
         };
         // The undo may have restored this link since the index was built.
         let sibling = path
