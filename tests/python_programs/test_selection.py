@@ -114,17 +114,29 @@ def test_previews_list_what_would_be_sent(workstations):
             assert ".env" not in listing
 
 
-def test_undo_keeps_the_exclusion_of_a_file_that_arrived_between_jobs(workstations):
-    program = """import os, swarm
+@pytest.mark.parametrize(
+    ("first", "between", "second"),
+    [
+        ("", "cp -p ../d/secret .", "chmod 600 secret"),
+        ("touch secret", "echo 1 > secret", "chmod 600 secret"),
+        ("", "mv ../d .", "touch d/out"),
+    ],
+)
+def test_undo_keeps_the_exclusion_of_a_file_that_arrived_between_jobs(
+    workstations, first, between, second
+):
+    program = f"""import os, swarm
+list(swarm.map(os.system, ["sh first.sh"]))
 list(swarm.map(os.system, ["sh ignore.sh"]))
-os.system("cp -p ../secret .")
-list(swarm.map(os.system, ["sh protect.sh"]))
+os.system("{between}")
+list(swarm.map(os.system, ["sh second.sh"]))
 """
     files = {
         "main.py": program,
+        "first.sh": first,
         "ignore.sh": "echo secret > .swarmignore",
-        "protect.sh": "chmod 600 secret",
-        "../secret": SECRET,
+        "second.sh": second,
+        "../d/secret": SECRET,
     }
     with workstations.create() as workstation:
         workstation.write(files)

@@ -1008,11 +1008,12 @@ class TestLaterRuns:
             ("ln -s rules .swarmignore", "echo old >> .swarmignore"),
             ("echo d/ > .swarmignore; mkdir d", "mv -T ../private d"),
             ("echo d/ > .swarmignore", "mv ../private d; chmod 0 d"),
+            ("echo e/ > .swarmignore; touch e/b", "rm -r e; mv ../private e"),
         ],
     )
     def test_undo_keeps_an_ignore_file_that_is_relied_on(self, machine, task, user):
         machine.write({"step": task, "rules": "", "old": "1", "../private/a": "2"})
-        machine.succeed("swarm run --once sh step")
+        machine.succeed("mkdir e; swarm run --once sh step")
         machine.succeed(user)
 
         run = machine.run("swarm undo")

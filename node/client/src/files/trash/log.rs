@@ -30,6 +30,8 @@ pub(in crate::files) enum UndoRecord {
         modified: FileTime,
         /// See [`hash_names`](super::hash_names).
         names: Hash,
+        #[serde(default)]
+        inode: Option<u64>,
     },
     /// A change that may or may not have been made.
     Change {

@@ -183,6 +183,7 @@ impl RunTrash {
                 path: path.clone(),
                 modified: status.modified,
                 names,
+                inode: Some(status.inode),
             })?;
         }
         self.logged_directories.insert(path.clone());

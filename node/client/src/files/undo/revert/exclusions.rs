@@ -82,7 +82,7 @@ impl RunReverter<'_> {
                 .skip(1)
                 .take_while(|it| it.starts_with(directory));
             let is_newer = parents.any(|it| self.index.created_paths.contains(&it))
-                || self.has_arrived_since(&path, directory, written_at);
+                || self.has_arrived_since(&path, directory, ignore_file, written_at);
             let may_be_or_hide_file =
                 !entry.file_type().is_dir() || entry.path().read_dir().is_err();
             if may_be_or_hide_file && is_newer && path.ancestors().any(is_excluded) {
@@ -180,12 +180,9 @@ impl RunReverter<'_> {
             .logged_times
             .get(&path)
             .filter(|_| !status.is_directory());
-        // A Python program may write a file between two of its jobs, with any modification time.
-        let deliveries = &self.index.first_deliveries;
-        let is_from_later_job = deliveries.get(&path) > deliveries.get(ignore_file);
         let is_found_later = |times: &[FileTime]| {
-            !self.index.created_paths.contains(&path)
-                && (is_from_later_job || times.first() > Some(&written_at))
+            self.index.is_logged_after(&path, ignore_file)
+                || (!self.index.created_paths.contains(&path) && times.first() > Some(&written_at))
         };
         times.is_some_and(|it| it.contains(&status.modified) && !is_found_later(it))
             || path.file_name().is_some_and(is_reserved_name)
@@ -196,11 +193,19 @@ impl RunReverter<'_> {
         &self,
         path: &WorkspacePath,
         directory: &WorkspacePath,
+        ignore_file: &WorkspacePath,
         time: FileTime,
     ) -> bool {
+        let is_changed_by_run = |parent: &WorkspacePath| {
+            let inode = self.index.directory_inodes.get(parent);
+            as_std_path(parent)
+                .symlink_metadata()
+                .is_ok_and(|it| Some(&it.ino()) == inode)
+                && !self.index.is_logged_after(parent, ignore_file)
+        };
         path.ancestors()
             .take_while(|it| it != directory)
-            .filter(|it| it == path || !self.index.logged_times.contains_key(it))
+            .filter(|it| it == path || !is_changed_by_run(it))
             .flat_map(|it| as_std_path(&it).symlink_metadata())
             .any(|it| change_time(&it) >= time)
     }

@@ -31,8 +31,10 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
     pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
-    /// How many deliveries had started when the run first changed each path.
-    pub(super) first_deliveries: HashMap<&'a WorkspacePath, usize>,
+    /// How many deliveries had started when the run first and last logged each path.
+    deliveries: HashMap<&'a WorkspacePath, (usize, usize)>,
+    /// The inodes of the directories whose entries the run has changed.
+    pub(super) directory_inodes: HashMap<&'a WorkspacePath, u64>,
     /// The ignore files around the changed paths that are symbolic or hard links.
     pub(super) linked_ignore_files: Vec<WorkspacePath>,
 }
@@ -46,7 +48,14 @@ impl<'a> UndoLogIndex<'a> {
                 UndoRecord::Delivery(delivery) => {
                     index.staging_prefixes.insert(&delivery.staging_prefix);
                 }
-                UndoRecord::Directory { path, modified, .. } => {
+                UndoRecord::Directory {
+                    path,
+                    modified,
+                    inode,
+                    ..
+                } => {
+                    index.note_delivery(path);
+                    index.directory_inodes.extend(inode.map(|it| (path, it)));
                     index.logged_times.entry(path).or_default().push(*modified)
                 }
                 UndoRecord::Written { path, status } => index
@@ -56,10 +65,7 @@ impl<'a> UndoLogIndex<'a> {
                     .push(status.modified),
                 UndoRecord::Change { path, change, .. } => {
                     index.devices.insert(path, tree.device_around(path));
-                    index
-                        .first_deliveries
-                        .entry(path)
-                        .or_insert(index.staging_prefixes.len());
+                    index.note_delivery(path);
                     index.add_change(path, change);
                 }
             }
@@ -84,6 +90,19 @@ impl<'a> UndoLogIndex<'a> {
             device: self.devices.get(path).copied().flatten(),
             inode: status.inode,
         }
+    }
+
+    /// Whether `path` was logged in a later job than the first one that changed `other`. A Python
+    /// program may have put anything there in between, with any modification time.
+    pub(super) fn is_logged_after(&self, path: &WorkspacePath, other: &WorkspacePath) -> bool {
+        let last = self.deliveries.get(path).map(|(_, last)| last);
+        last > self.deliveries.get(other).map(|(first, _)| first)
+    }
+
+    fn note_delivery(&mut self, path: &'a WorkspacePath) {
+        let current = self.staging_prefixes.len();
+        let (_, last) = self.deliveries.entry(path).or_insert((current, current));
+        *last = current;
     }
 
     fn add_change(&mut self, path: &'a WorkspacePath, change: &'a RecordedChange) {

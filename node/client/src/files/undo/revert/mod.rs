@@ -905,6 +905,7 @@ impl<'a> RunReverter<'a> {
                 path,
                 modified,
                 names,
+                ..
             } = &entry.record
             else {
                 continue;
