@@ -493,6 +493,22 @@ fn repeated_undo_names_an_edit_that_is_only_in_the_trash() {
 }
 
 #[test]
+fn edited_original_is_named_although_its_path_is_occupied() {
+    let run = TestRun::new().sent("a", "1");
+    fs::hard_link(run.local("a"), run.local("twin")).unwrap();
+    run.apply(&[&run.result(0).remove("a")]);
+    fs::write(run.local("twin"), "edited").unwrap();
+    fs::write(run.local("a"), "new").unwrap();
+
+    assert!(
+        undo_latest(&run)
+            .warnings
+            .concat()
+            .contains("`a` has been edited")
+    );
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

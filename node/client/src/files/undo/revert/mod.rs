@@ -954,6 +954,9 @@ impl<'a> RunReverter<'a> {
                 ..
             }) if self.status(kept).is_ok_and(|it| it.is_some()) => {
                 let intact = self.intact_version(kept, status).ok().flatten();
+                if intact.as_ref().is_some_and(|it| it != kept) {
+                    self.warn_about_edited_original(change.path, kept);
+                }
                 format!("; the original is `{}`", intact.as_ref().unwrap_or(kept))
             }
             _ => String::new(),
