@@ -1070,11 +1070,13 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm undo"), "excludes newer files")
         assert machine.path(".swarmignore").read_text() == "secret\n"
 
-    @pytest.mark.parametrize("step", ["echo 2 > n/tokens.json", "rm n/db/CURRENT"])
+    @pytest.mark.parametrize(
+        "step", ["echo 2 > n/tokens.json", "rm n/db/CURRENT", "ln n/db/CURRENT x"]
+    )
     def test_data_directory_of_a_node_is_not_changed(self, machine, step):
         machine.write({"n/identity.key": "1", "n/db/CURRENT": "1", "step": step})
 
-        assert_failed(machine.run("swarm run --once sh step"), "`n/")
+        assert_failed(machine.run("swarm run --once sh step"), "a node's data")
         machine.succeed("test ! -e n/tokens.json && test -e n/db/CURRENT")
 
     def test_hook_is_installed_only_if_it_is_named(self, machine):

@@ -192,7 +192,9 @@ impl ResultPolicy<'_> {
         // Removing a directory removes the temporary files that a task has seen in it.
         let has_reserved_name = accepted.change.kind != FileChangeKind::Remove
             && target.components().any(is_reserved_name);
+        let links_to_node_data = matches!(&accepted.change.kind, FileChangeKind::Link { source } if self.is_in_data_directory(source));
         if has_reserved_name
+            || links_to_node_data
             || self.is_in_data_directory(target)
             || self.context.reserved_paths.iter().any(is_affected)
         {
