@@ -1079,6 +1079,16 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once sh step"), "a node's data")
         machine.succeed("test ! -e n/tokens.json && test -e n/db/CURRENT")
 
+    @pytest.mark.parametrize("name", [".swarmignore", "rules"])
+    def test_forced_download_replaces_no_ignore_file(self, machine, name):
+        job = f'name = "j"\n[task.t]\ncommand = ["touch", "{name}"]\n'
+        machine.write({"job.toml": job, "t/.swarmignore": "a", "t/rules": "a"})
+        machine.succeed("ln -s t/rules .swarmignore")
+
+        run = machine.run("swarm submit job.toml --get . --force")
+        assert_failed(run, "may not replace an ignore file")
+        assert machine.read(f"t/{name}") == "a"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})
