@@ -1089,6 +1089,14 @@ class TestLaterRuns:
         assert_failed(run, "may not replace an ignore file")
         assert machine.read(f"t/{name}") == "a"
 
+    @pytest.mark.parametrize("archive", ["rows.csv.gz", "rows/data"])
+    def test_file_is_not_archived_into_the_cache_directory(self, machine, archive):
+        step = f"mkdir -p ~/.cache/rows; gzip < $1 > ~/.cache/{archive} && rm $1"
+        machine.write({"rows.csv": "1", "step": step})
+
+        assert_failed(machine.run("swarm run sh step ::: rows.csv"), "not delivered")
+        assert machine.read("rows.csv") == "1"
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -76,11 +76,14 @@ impl WorkspaceScanner<'_> {
             return;
         }
         let manifest = &self.tree.definition.manifest;
+        // Scripts also keep archives in `~/.cache`, under the names of their sources.
+        let is_cache_entry = |path: &WorkspacePath| {
+            let mut sources = displaced.values().flatten();
+            path.ancestors().any(|it| manifest.is_cache(&it))
+                || (manifest.is_rebuilt(path) && !sources.any(|it| is_named_after(path, &it.path)))
+        };
         let may_be_result = |(path, status): &&(WorkspacePath, EntryStatus)| {
-            status.len > 0
-                && self.run_time.contains(&status.modified)
-                && !manifest.is_rebuilt(path)
-                && !path.ancestors().any(|it| manifest.is_cache(&it))
+            status.len > 0 && self.run_time.contains(&status.modified) && !is_cache_entry(path)
         };
         let written = scratch_files.iter().filter(may_be_result);
         let largest = written.max_by_key(|(_, status)| status.len);
