@@ -191,6 +191,9 @@ async function checkJobShowsItsTasks(page) {
   const items = ['a.png', 'b.png', 'c.png', 'rotten.png', 'huge.png'];
   const task = { command: ['sh', '-c', script, '{{ item }}'], each: { items } };
   writeFileSync(join(work, 'photos.json'), JSON.stringify({ name: 'photos', task: { resize: task } }));
+  // Whether a node merges short tasks into one run depends on its speed, unless the resolution is coarse.
+  const timelineUrl = /\/v1\/runs\?/;
+  await page.route(timelineUrl, (route) => route.continue({ url: route.request().url().replace(/step_ms=\d+/, 'step_ms=600000') }));
   run(0, 'submit', join(work, 'photos.json'));
   await page.evaluate((job) => { location.hash = `#/jobs/${job}`; }, list(0, 'ls')[0].job);
   await page.getByText(/3 of 5 tasks done, 1 failed; about .* left/).waitFor({ timeout: STEP_TIMEOUT_MS });
@@ -200,6 +203,7 @@ async function checkJobShowsItsTasks(page) {
   await page.getByRole('region', { name: 'Selected task' }).getByText('broken header').waitFor({ timeout: STEP_TIMEOUT_MS });
   await page.evaluate(() => { location.hash = '#/'; });
   run(0, 'rm', '--force', '@last');
+  await page.unroute(timelineUrl);
   report('a job shows its remaining time and its straggler, and names its tasks by their items, failed ones first');
 }
 

@@ -164,11 +164,19 @@ export function job(root, rest) {
     return `; about ${formatDuration(remainingMs)} left${detail.stages.length > 1 ? ` for ${detail.stages[stageIndex].name}` : ''}`;
   }
 
-  /** Summarizes the median and the longest task durations. */
+  /** Summarizes the median and the longest task durations. Tasks that a node has merged into one run count with their mean. */
   function slowest() {
-    const durationMs = (/** @type {import('./timeline.js').TimelineRun} */ run) => (run.ended ?? Date.now()) - run.began;
-    const single = [...timeline.runHistory.nodes.values()].flat().filter((run) => run.tasks === 1 && !run.lost).sort((a, b) => durationMs(b) - durationMs(a));
-    return single.length > 3 && h('p.quiet.below', null, `Median task duration: ${formatDuration(durationMs(single[single.length >> 1]))}. Slowest: `,
+    const durationMs = (/** @type {import('./timeline.js').TimelineRun} */ run) => (run.tasks > 1 ? run.busy_ms / run.tasks : (run.ended ?? Date.now()) - run.began);
+    const runs = [...timeline.runHistory.nodes.values()].flat().filter((run) => !run.lost).sort((a, b) => durationMs(b) - durationMs(a));
+    const taskCount = runs.reduce((sum, run) => sum + run.tasks, 0);
+    let slowerCount = 0;
+    const median = runs.find((run) => {
+      slowerCount += run.tasks;
+      return slowerCount > taskCount / 2;
+    });
+    const single = runs.filter((run) => run.tasks === 1);
+    if (!median || taskCount <= 3 || single.length === 0) return null;
+    return h('p.quiet.below', null, `Median task duration: ${formatDuration(durationMs(median))}. Slowest: `,
       single.slice(0, 3).map((run, position) => [position > 0 && ', ', h('a', { href: link(run.stage, run.first) }, title(run.stage, run.first)), ` ${formatDuration(durationMs(run))} on ${live.nodeName(run.node)}`]), '.');
   }
 
