@@ -43,21 +43,26 @@ CLIENT_TIMEOUT_SECONDS = 600
 GROWTH_MAX = 1.15
 # Caches fill for several minutes, so a shorter soak only prints its usage.
 LEVELING_MINUTES = 30
+# A job takes memory until it expires, so usage can level off only if jobs do.
+RETENTION = "10m"
+RUN_DETACHED = ("swarm", "run", "--detach", "--keep", RETENTION)
 
-MODULE_JOB = """
+MODULE_JOB = f"""
 name = "module"
+keep = "{RETENTION}"
 [task.count]
 wasm = "count.wasm"
-each = { files = "*.txt" }
-stdin = { item = true }
+each.files = "*.txt"
+stdin.item = true
 outputs = ["counts.txt"]
 """
-PYTHON_SUBMIT = """
+PYTHON_SUBMIT = f"""
 import hashlib, pathlib, time, swarm
 def digest(path):
     time.sleep(0.3)
     return hashlib.sha256(path.read_bytes()).hexdigest()
-print(swarm.map(digest, sorted(pathlib.Path().glob("*.txt")), detach=True).id)
+paths = sorted(pathlib.Path().glob("*.txt"))
+print(swarm.map(digest, paths, detach=True, keep="{RETENTION}").id)
 """
 PYTHON_COLLECT = "import sys, swarm; print(*swarm.job(sys.argv[1]))"
 
@@ -115,7 +120,7 @@ def run_commands(clients: Clients, texts: list[str]) -> None:
     names = [f"{number}.txt" for number in range(len(texts))]
     line = "sleep 0.3; tr a-z A-Z < {} > {.}.upper"
     with clients.project(texts) as project:
-        job = clients.run(["swarm", "run", "--detach", line, ":::", *names], project)
+        job = clients.run([*RUN_DETACHED, line, ":::", *names], project)
     with clients.project([]) as results:
         clients.run(["swarm", "attach", job, "--to", "."], results)
         found = [path.read_text() for path in sorted(results.iterdir())]
@@ -125,7 +130,7 @@ def run_commands(clients: Clients, texts: list[str]) -> None:
 def run_and_undo(clients: Clients, texts: list[str]) -> None:
     names = [f"{number}.txt" for number in range(len(texts))]
     with clients.project(texts) as project:
-        job = clients.run(["swarm", "run", "--detach", "gzip", ":::", *names], project)
+        job = clients.run([*RUN_DETACHED, "gzip", ":::", *names], project)
         clients.run(["swarm", "attach", job], project)
         check(
             job,
