@@ -1071,7 +1071,13 @@ class TestLaterRuns:
         assert machine.path(".swarmignore").read_text() == "secret\n"
 
     @pytest.mark.parametrize(
-        "step", ["echo 2 > n/tokens.json", "rm n/db/CURRENT", "ln n/db/CURRENT x"]
+        "step",
+        [
+            "echo 2 > n/tokens.json",
+            "rm n/db/CURRENT",
+            "ln n/db/CURRENT x",
+            "chmod 777 n",
+        ],
     )
     def test_data_directory_of_a_node_is_not_changed(self, machine, step):
         machine.write({"n/identity.key": "1", "n/db/CURRENT": "1", "step": step})
@@ -1096,6 +1102,27 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run sh step ::: rows.csv"), "not delivered")
         assert machine.read("rows.csv") == "1"
+
+    @pytest.mark.parametrize(
+        ("directory", "step"),
+        [
+            (".", "chmod 644 .e*"),
+            (".", "chmod 755 p*"),
+            (".", "chmod 644 .e*; mv .e* .env.old"),
+            ("~", "chmod 777 ."),
+        ],
+    )
+    def test_private_file_is_not_opened_to_other_users(self, machine, directory, step):
+        machine.write(
+            {".env": "1", "private/a": "2", ".swarmignore": "private", "step": step}
+        )
+        show_modes = "stat -c %a .env private ~"
+        modes = machine.succeed(f"chmod go= .env private; {show_modes}").stdout
+
+        run = machine.run(f"cd {directory}; swarm run --once sh ~/project/step")
+        assert_failed(run, "to other users")
+        assert machine.succeed(show_modes).stdout == modes
+        machine.succeed("swarm run --once chmod 644 .env")
 
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"

@@ -112,6 +112,8 @@ pub(super) enum Refusal {
     SeparatorInName,
     #[error("swarm keeps its trash, its journals or a node's data there")]
     ReservedPath,
+    #[error("its new mode would open a private file or directory to other users")]
+    WidenedMode,
 }
 
 impl ApplyProblem {
@@ -166,6 +168,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::AliasOfSentFile) => {
                 "have the task make a copy, or pass the directory of a new link to it as an argument"
+            }
+            ProblemKind::Refused(Refusal::WidenedMode) => {
+                "if that is intended, run `chmod` without swarm"
             }
             ProblemKind::Refused(Refusal::LinkInPattern) => {
                 "write the pattern for the link's target instead"

@@ -13,7 +13,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Component;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath, is_cache_name,
+    EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceEntry, WorkspacePath,
+    is_cache_name,
 };
 use swarm_workspace::selector::{
     CONFLICT_INFIX, ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_ignore_file,
@@ -172,6 +173,34 @@ impl ResultPolicy<'_> {
             && self.withheld_region(path, false).is_none();
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks that other local users get no access to a private file that is withheld from tasks, and no
+    /// more access to the home directory, unless that is an item.
+    pub(super) fn check_new_mode(&mut self, change: &FileChange) -> Result<(), Refusal> {
+        const GROUP_AND_OTHERS: u32 = 0o077;
+
+        let path = match &change.kind {
+            FileChangeKind::Metadata => &change.path,
+            FileChangeKind::Link { source } => source,
+            _ => return Ok(()),
+        };
+        let Some(entry) = self.manifest.entry(self.task, path) else {
+            return Ok(());
+        };
+        let (old_mode, new_mode) = (entry.mode, change.mode);
+        if new_mode & !old_mode & GROUP_AND_OTHERS == 0 || self.task.items.contains(path) {
+            return Ok(());
+        }
+        let is_private = old_mode & GROUP_AND_OTHERS == 0
+            && !self.is_sent(path)
+            && self
+                .withheld_region(path, entry.is_directory())
+                .is_some_and(|it| !self.is_named(&it) && !self.is_named(path));
+        match is_private || self.manifest.home.as_ref() == Some(path) {
+            true => Err(Refusal::WidenedMode),
             false => Ok(()),
         }
     }

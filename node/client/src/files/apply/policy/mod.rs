@@ -213,6 +213,7 @@ impl ResultPolicy<'_> {
         if accepted.baseline.is_none() && self.introduces_separator(path) {
             return Err(Refusal::SeparatorInName);
         }
+        self.check_new_mode(accepted.change)?;
         self.check_exposure(accepted)
     }
 
@@ -332,7 +333,6 @@ impl ResultPolicy<'_> {
         };
         target
             .ancestors()
-            .skip(1)
             .take_while(|it| !self.manifest.working_directory.starts_with(it))
             .any(is_data_directory)
     }
