@@ -587,6 +587,16 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./peek"), f"{name}.swarm-conflict-")
 
+    @pytest.mark.parametrize(
+        "name", ["x" * 245 + ".pem", "é" * 122 + ".csv"], ids=["credential", "excluded"]
+    )
+    def test_conflict_copy_with_a_truncated_name_is_withheld(self, machine, name):
+        machine.write({".swarmignore": "*.csv\n", name: "private\n"})
+        machine.write({"peek": "#!/bin/sh\ncat *conflict*\n"})
+        assert_failed(machine.run(f"swarm run sed -i s/$/{{}}/ {name} ::: 1 2"))
+
+        assert_failed(machine.run("swarm run --once ./peek"), "may hold credentials")
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

@@ -14,6 +14,8 @@ pub const IGNORE_FILE_NAME: &str = ".swarmignore";
 pub const CONFLICT_INFIX: &str = ".swarm-conflict-";
 /// The same for a file with the bytes that a task could not append.
 pub const APPENDED_INFIX: &str = ".swarm-appended-";
+/// The name of a copy is cut to 255 bytes, or by up to three more to end with a whole character.
+const TRUNCATED_NAME_BYTES_MIN: usize = 252;
 /// Files and directories that usually hold credentials.
 const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-credentials .gnupg \
     .htpasswd .kube .my.cnf .netrc .npmrc .pgpass .pypirc .Renviron .s3cfg .secrets .ssh \
@@ -185,14 +187,16 @@ fn directory_prefixes(line: &str) -> Vec<String> {
         .collect()
 }
 
-/// Whether a file or directory with this name usually holds credentials.
+/// Whether a file or directory with this name usually holds credentials. That includes a conflict
+/// copy whose name may have been truncated, since its original is unknown.
 pub fn is_credential(path: &WorkspacePath) -> bool {
     let name = path.file_name().unwrap_or_default();
     let has_suffix = |suffix: &&str| name.ends_with(suffix.as_bytes());
     CREDENTIAL_NAMES.split(' ').any(|it| it.as_bytes() == name)
         || CREDENTIAL_SUFFIXES.iter().any(has_suffix)
         || name.starts_with(b".env.")
-        || original_of_copy(path).is_some_and(|it| is_credential(&it))
+        || original_of_copy(path)
+            .is_some_and(|it| name.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
 }
 
 /// The path whose conflict has left a copy at `path`. The copy is as private as that.

@@ -130,8 +130,9 @@ pub(in crate::files) fn with_suffix(
 ) -> io::Result<WorkspacePath> {
     let name = path.file_name().unwrap_or_default();
     let mut len = name.len().min(NAME_BYTES_MAX - suffix.len());
-    // Some file systems refuse a name that ends within a UTF-8 sequence.
-    while len > 0 && name.get(len).is_some_and(|byte| byte & 0xc0 == 0x80) {
+    // Some file systems refuse a name that ends within a UTF-8 sequence, which has up to 4 bytes.
+    let len_min = len.saturating_sub(3);
+    while len > len_min && name.get(len).is_some_and(|byte| byte & 0xc0 == 0x80) {
         len -= 1;
     }
     let parent = path.parent().unwrap_or_else(WorkspacePath::root);
