@@ -990,6 +990,18 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./step"), "`x/current` was refused")
 
+    @pytest.mark.parametrize("change", ["rm secret", "echo new > secret"])
+    def test_file_returns_only_with_the_pattern_for_its_project(self, machine, change):
+        machine.write({".swarmignore": "/inner\n", "inner/secret": "private\n"})
+        machine.succeed(
+            f"cd inner; swarm run --once '{change}'; mv ../.swarmignore ../old"
+        )
+
+        assert_failed(machine.run("cd inner; swarm undo"), "would not exclude it")
+        assert "private\n" not in machine.files().values()
+        machine.succeed("mv old .swarmignore; cd inner; swarm undo")
+        assert machine.read("inner/secret") == "private\n"
+
     def test_pattern_for_the_project_does_not_replace_a_lost_exclusion(self, machine):
         machine.write(
             {

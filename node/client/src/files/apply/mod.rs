@@ -186,9 +186,12 @@ impl ChangeApplier {
         let layout = DestinationLayout::new(&manifest.working_directory, &options.destination)?;
         let journal = Journal::open(&options.journal, layout.root(), options.redo)?;
         let staging = StagingArea::new(journal.id());
+        let directory = layout.root().unwrap_or(&manifest.working_directory);
+        let is_excluded = FileSelector::without_project().is_excluded(directory, true);
         let delivery = DeliveryRecord {
             job: options.job.clone(),
-            directory: layout.root().unwrap_or(&manifest.working_directory).clone(),
+            directory: directory.clone(),
+            is_directory_excluded: matches!(is_excluded, Ok(true)),
             journal: to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?,
             staging_prefix: staging.prefix.clone(),
         };

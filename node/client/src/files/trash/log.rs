@@ -52,6 +52,9 @@ pub(in crate::files) struct DeliveryRecord {
     pub job: DeliveredJob,
     /// The working directory, or the directory that stands for it.
     pub directory: WorkspacePath,
+    /// Whether an ignore file kept that directory from the jobs that run outside it.
+    #[serde(default)]
+    pub is_directory_excluded: bool,
     pub journal: WorkspacePath,
     /// Starts the names of the delivery's temporary files.
     pub staging_prefix: String,

@@ -100,13 +100,17 @@ impl RunReverter<'_> {
         {
             return !self.has_simulated_rules(path);
         }
-        if !old.was_excluded {
-            return false;
-        }
         // Any step may restore an ignore file, so none is cached.
-        let is_excluded = FileSelector::for_ignore_files(&self.run_directory)
-            .is_excluded(path, old.status.is_directory());
-        !matches!(is_excluded, Ok(true)) && !self.has_simulated_rules(path)
+        let is_sent_from = |directory: &WorkspacePath| {
+            let is_excluded = FileSelector::for_ignore_files(directory)
+                .is_excluded(path, old.status.is_directory());
+            !matches!(is_excluded, Ok(true)) && !self.has_simulated_rules(path)
+        };
+        let mut excluded_directories = self.index.excluded_directories.iter();
+        let was_in_excluded_directory = matches!(old.fate, OriginalFate::Kept(_))
+            && excluded_directories.any(|it| path.starts_with(it));
+        (old.was_excluded && is_sent_from(&self.run_directory))
+            || (was_in_excluded_directory && is_sent_from(&WorkspacePath::root()))
     }
 
     /// Whether anything at or below `from` is excluded, and would not be if that were renamed to `to`.

@@ -21,6 +21,8 @@ pub(super) struct UndoLogIndex<'a> {
     /// The file system of each changed path. It is not logged, since a restart may renumber devices.
     devices: HashMap<&'a WorkspacePath, Option<u64>>,
     pub(super) staging_prefixes: HashSet<&'a str>,
+    /// The working directories that were excluded from the jobs outside them.
+    pub(super) excluded_directories: HashSet<&'a WorkspacePath>,
     /// The paths at which the run has found nothing.
     pub(super) created_paths: HashSet<&'a WorkspacePath>,
     /// The paths at which it has replaced or overwritten a file.
@@ -47,6 +49,9 @@ impl<'a> UndoLogIndex<'a> {
             match &entry.record {
                 UndoRecord::Delivery(delivery) => {
                     index.staging_prefixes.insert(&delivery.staging_prefix);
+                    if delivery.is_directory_excluded {
+                        index.excluded_directories.insert(&delivery.directory);
+                    }
                 }
                 UndoRecord::Directory {
                     path,
