@@ -125,6 +125,14 @@ class TestUndo:
         machine.succeed("rm secret; swarm undo")
         assert machine.files() == {}
 
+    @pytest.mark.parametrize("change", ["chmod 600 a", "touch a"])
+    def test_pattern_stays_for_an_edit_that_keeps_size_and_time(self, machine, change):
+        machine.write({"a": "1\n"})
+        machine.succeed(f"swarm run --once '{change}; echo a > .swarmignore'")
+        machine.succeed("touch -r a ../time; echo 3 > a; touch -r ../time a")
+
+        assert_failed(machine.run("swarm undo"), "kept `.swarmignore`")
+
     def test_pattern_for_older_files_is_undone(self, machine):
         files = {".swarmignore": "a\n", "a": "", "d/b": "", "d/c": "", "d/e": ""}
         machine.write(files)

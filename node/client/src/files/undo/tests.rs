@@ -509,6 +509,22 @@ fn edited_original_is_named_although_its_path_is_occupied() {
 }
 
 #[test]
+fn ignore_file_stays_for_an_earlier_result_that_was_edited_in_place() {
+    let run = TestRun::new();
+    run.apply(&[
+        &run.result(0).write("a", "1"),
+        &run.result(1).write(".swarmignore", "a"),
+    ]);
+    let modified = run.local("a").metadata().unwrap().modified().unwrap();
+    let mut file = File::create(run.local("a")).unwrap();
+    file.write_all(b"2").unwrap();
+    file.set_modified(modified).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 2);
+    assert_eq!(run.files(), [".swarmignore=a", "a=2"]);
+}
+
+#[test]
 fn path_that_has_changed_is_named_and_restored_once_it_is_free() {
     let run = TestRun::new().sent("a", "1").sent("b", "2").sent("c", "3");
     run.apply(&[&run.result(0).write("a", "x").remove("b").remove("c")]);

@@ -3,6 +3,7 @@
 //! A file that only the run itself has excluded does not count: it could be sent before the run too.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
@@ -10,7 +11,7 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 use walkdir::{DirEntry, WalkDir};
 
-use super::{RunReverter, SkipReason, StepResult};
+use super::{RunReverter, SkipReason, StepResult, has_hash};
 use crate::files::apply::identities_behind;
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{count_excluded_entries, hash_stamps};
@@ -179,6 +180,18 @@ impl RunReverter<'_> {
             return hash_stamps(&path) == *stamps;
         }
         let status = FileStatus::from_stat(&stat);
+        if let Some(RecordedChange::Placed {
+            new,
+            content: Some(content),
+            ..
+        }) = self.index.latest_arrivals.get(&path)
+            && status.is_unchanged_since(new)
+            && !File::open(entry.path())
+                .and_then(|it| has_hash(it, content))
+                .unwrap_or(false)
+        {
+            return false;
+        }
         let times = self
             .index
             .logged_times

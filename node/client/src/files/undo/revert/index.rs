@@ -144,6 +144,8 @@ impl<'a> UndoLogIndex<'a> {
                 self.latest_arrivals.insert(path, change);
             }
             RecordedChange::Appended { old, .. } => times.push(old.modified),
+            // The run knows nothing about the content of such a file.
+            RecordedChange::Metadata { .. } if times.is_empty() => {}
             RecordedChange::Metadata { old, modified, .. } => {
                 times.push(old.modified);
                 times.extend(*modified);

@@ -782,8 +782,7 @@ impl<'a> RunReverter<'a> {
             opened => opened?,
         };
         file.seek(SeekFrom::Start(offset))?;
-        let actual = blake3::Hasher::new().update_reader(file)?.finalize();
-        Ok(actual.as_bytes() == expected.as_bytes())
+        has_hash(file, &expected)
     }
 
     /// A task may have kept the size and the time of a file that it has overwritten.
@@ -1096,6 +1095,12 @@ fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepRe
         return Err(SkipReason::Changed);
     }
     Ok(file.set_len(len)?)
+}
+
+/// Whether the rest of a file has the `expected` hash.
+fn has_hash(file: File, expected: &Hash) -> io::Result<bool> {
+    let actual = blake3::Hasher::new().update_reader(file)?.finalize();
+    Ok(actual.as_bytes() == expected.as_bytes())
 }
 
 fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {
