@@ -1,7 +1,8 @@
 """Finds the variables of an imported script that a call uses, and pickles them after it.
 
 The script's functions and classes are sent by name, so their pickles have no variables. A
-variable is a global one, or an attribute of one of the script's classes.
+variable is a global one, an attribute of one of the script's classes, or a default value that
+is the same object as a global one.
 
 See also: `_worker.script` assigns those that differ from the worker's.
 """
@@ -134,7 +135,7 @@ class ScriptVariables:
         return _wire.UnsentVariable(unsent.reason, digest, copy)
 
     def _namespace(self, key: _wire.VariableKey) -> Any:
-        return vars(key.owner) if key.owner else self.script.namespace
+        return key.namespace(self.script.namespace)
 
     def _add_those_of_function(self, function: types.FunctionType) -> None:
         if function.__globals__ is self.script.namespace:
@@ -143,6 +144,18 @@ class ScriptVariables:
             self.constants += [*needs.strings, *wrapped_objects(function)]
             for name in cloudpickle_internals._extract_code_globals(function.__code__):
                 self.add(_wire.VariableKey(None, name))
+            if is_defined_by_import(self.script, function):
+                self._add_shared_defaults(function)
+
+    def _add_shared_defaults(self, function: types.FunctionType) -> None:
+        """Keep the two names in `def f(config=CONFIG)` bound to one object."""
+        for parameter, value in _wire.default_values(function).items():
+            if type(value) in PLAIN_TYPES:
+                continue
+            for name in sorted(self.script.constant_names):
+                if self.script.namespace.get(name) is value:
+                    self.add(_wire.VariableKey(None, name))
+                    self.add(_wire.VariableKey(function, parameter))
 
     def _add_those_of_class(self, cls: type) -> None:
         if not is_defined_by_import(self.script, cls):

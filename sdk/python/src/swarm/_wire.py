@@ -12,7 +12,8 @@ import itertools
 import json
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Sequence
+import types
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 # Identifies this format in a job's labels, for `swarm.job`.
@@ -116,10 +117,16 @@ class Startup(NamedTuple):
 
 
 class VariableKey(NamedTuple):
-    """An attribute of one of the script's classes or, without an owner, a global variable."""
+    """An attribute of a class, a default value of a function or, without an owner, a global."""
 
-    owner: type | None
+    owner: type | types.FunctionType | None
     name: str
+
+    def namespace(self, global_variables: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the variables among which this one is, by their names."""
+        if isinstance(self.owner, types.FunctionType):
+            return default_values(self.owner)
+        return vars(self.owner) if self.owner else global_variables
 
 
 class Variable(NamedTuple):
@@ -426,6 +433,14 @@ class PayloadUnpickler(pickle.Unpickler):
 def reference(key: int) -> Any:
     """Stand in for an object in another payload of the call. The worker replaces this."""
     raise pickle.UnpicklingError("only a worker can unpickle a call")
+
+
+def default_values(function: types.FunctionType) -> dict[str, Any]:
+    """Return the default values of a function's parameters, the positional ones first."""
+    code = function.__code__
+    values = function.__defaults__ or ()
+    names = code.co_varnames[code.co_argcount - len(values) : code.co_argcount]
+    return dict(zip(names, values, strict=False)) | (function.__kwdefaults__ or {})
 
 
 def script_namespace() -> dict[str, Any]:

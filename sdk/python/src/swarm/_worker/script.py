@@ -148,7 +148,10 @@ class ImportedScript:
                 with contextlib.suppress(Exception):
                     variable.value = copy.deepcopy(variable.value, kept_objects)
             owner, name = variable.key
-            setattr(owner or self._module, name, variable.value)
+            if isinstance(owner, types.FunctionType):
+                set_default_value(owner, name, variable.value)
+            else:
+                setattr(owner or self._module, name, variable.value)
             self._digests[variable.key] = variable.digest
         for variable, own in kept:
             if variable.key in compared:
@@ -204,7 +207,16 @@ class ImportedScript:
         return VariablePickler(set()).digest_or_unique(namespace[key.name])
 
     def _namespace(self, key: _wire.VariableKey) -> Mapping[str, Any]:
-        return vars(key.owner or self._module)
+        return key.namespace(vars(self._module))
+
+
+def set_default_value(function: types.FunctionType, parameter: str, value: Any) -> None:
+    if function.__kwdefaults__ and parameter in function.__kwdefaults__:
+        function.__kwdefaults__[parameter] = value
+        return
+    values = _wire.default_values(function) | {parameter: value}
+    positional_count = len(function.__defaults__ or ())
+    function.__defaults__ = tuple(values.values())[:positional_count]
 
 
 def is_about_stand_in(error: BaseException) -> bool:
