@@ -240,6 +240,10 @@ class DependencyPickler(cloudpickle.Pickler):
         if type(value) is PendingVariable:
             is_random = is_random_generator(variables.value(value.key))
             return variables.reduce_variable(value.key, is_random)
+        # An argument loses its identity in a local pool too.
+        if type(value) is object and variables.current:
+            attributes = variables.module_sentinels.get(value)
+            return attributes and (_wire.module_sentinel, (tuple(attributes),))
         if is_wrapper(value) and is_defined_by_import(variables.script, value):
             return self.reduce_definition(value)
         return None

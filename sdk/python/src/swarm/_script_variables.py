@@ -23,7 +23,7 @@ from cloudpickle import cloudpickle as cloudpickle_internals
 from . import _wire
 from ._machine_local import MachineLocalStateError, reject_shared_object
 from ._main_script import MainScript, needs_of_function
-from ._module_state import digest_deeply
+from ._module_state import digest_deeply, imported_modules
 from ._partial_copy import partial_copy
 from ._stand_ins import Original, UnsentObject
 
@@ -123,6 +123,16 @@ class ScriptVariables:
     def value(self, key: _wire.VariableKey) -> Any:
         """Return the current value of a variable."""
         return self._namespace(key)[key.name]
+
+    @functools.cached_property
+    def module_sentinels(self) -> dict[object, list[tuple[str, str]]]:
+        """The module and name of each `MISSING = object()` in the packages that the script imports."""
+        sentinels: dict[object, list[tuple[str, str]]] = {}
+        for module_name, module in imported_modules(self.script.modules):
+            for name, value in list(vars(module).items()):
+                if type(value) is object:
+                    sentinels.setdefault(value, []).append((module_name, name))
+        return sentinels
 
     def _describe_unsent(
         self, key: _wire.VariableKey, unsent: UnsentValue

@@ -443,6 +443,15 @@ def default_values(function: types.FunctionType) -> dict[str, Any]:
     return dict(zip(names, values, strict=False)) | (function.__kwdefaults__ or {})
 
 
+def module_sentinel(attributes: Sequence[tuple[str, str]]) -> object:
+    """Return the plain `object` at the first of some module attributes that has one, or a new one."""
+    for module, name in attributes:
+        value = getattr(sys.modules.get(module), name, None)
+        if type(value) is object:
+            return value
+    return object()
+
+
 def script_namespace() -> dict[str, Any]:
     """Return the global variables of the script that this worker has imported."""
     return vars(sys.modules[SCRIPT_MODULE])
