@@ -298,9 +298,25 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
         handler.handle(record)
     elif not event.is_handled:
-        logger.handle(record)
+        without_filters(logger, event.applied_filters).handle(record)
     elif logging.root.handlers:
         logging.root.callHandlers(record)
+
+
+def without_filters(logger: logging.Logger, names: Sequence[str]) -> logging.Logger:
+    """Return an equal logger that lacks one filter for each of the names."""
+    if not names:
+        return logger
+    # `copy.copy` would return the logger itself, which other threads may be using.
+    duplicate = object.__new__(type(logger))
+    vars(duplicate).update(vars(logger), filters=[])
+    remaining = list(names)
+    for log_filter in logger.filters:
+        if (name := _wire.filter_name(log_filter)) in remaining:
+            remaining.remove(name)
+        else:
+            duplicate.addFilter(log_filter)
+    return duplicate
 
 
 def own_level(logger: logging.Logger) -> int:

@@ -261,10 +261,12 @@ class LogRecord(NamedTuple):
     Attributes:
         fields: The input of `logging.makeLogRecord`.
         is_handled: Whether a handler of a logger other than the root has emitted it.
+        applied_filters: The `filter_name` of each filter of its logger that it has passed.
     """
 
     fields: dict[str, Any]
     is_handled: bool
+    applied_filters: Sequence[str] = ()
 
 
 class MissedImport(NamedTuple):
@@ -460,6 +462,11 @@ def script_namespace() -> dict[str, Any]:
 def script_definition(qualified_name: str) -> Any:
     """Return a function or class of that script. The worker replaces this."""
     raise pickle.UnpicklingError("only a worker can unpickle a call")
+
+
+def filter_name(log_filter: object) -> str:
+    """Return the name of a log filter's function or class."""
+    return str(getattr(log_filter, "__qualname__", type(log_filter).__qualname__))
 
 
 def encode_live_event(event: LiveEvent) -> bytes:

@@ -328,7 +328,10 @@ class LogForwarder(logging.Handler):
         # The message comes first, for those who read `swarm logs`.
         del fields["msg"]
         fields = {"msg": fields.pop("message"), **fields}
-        self.writer.write(_wire.LogRecord(fields, has_own_handler(record.name)))
+        filters = list(map(_wire.filter_name, logging.getLogger(record.name).filters))
+        self.writer.write(
+            _wire.LogRecord(fields, has_own_handler(record.name), filters)
+        )
 
 
 def survives_json(value: Any, depth_max: int = 8) -> bool:
