@@ -56,6 +56,8 @@ pub(crate) enum SimObservation<'a> {
     Cancelled { node: NodeId, job: JobId },
     /// All nodes are linked to each other, on a network without delay faults.
     FullyLinked { nodes: usize },
+    /// All nodes are linked to each other, on a network with delay faults or slow links.
+    FullyLinkedWithDelays,
     /// Links drop or reorder messages in this run, which real links never do.
     UnreliableLinks,
     /// A node crashed, stalled or became unreachable.
@@ -547,6 +549,8 @@ pub(crate) struct SimObservationHistory {
     pub(crate) settled: bool,
     /// When all nodes were first linked to each other, and the number of nodes.
     pub(crate) linked: Option<(Time, usize)>,
+    /// The same time, but also on a network with delays.
+    pub(crate) full_mesh_at: Option<Time>,
     /// Whether any node has ever crashed, stalled or been unreachable.
     pub(crate) disrupted: bool,
     /// Whether links drop or reorder messages in this run.
@@ -596,8 +600,10 @@ impl SimObservationHistory {
             }
             SimObservation::UnreliableLinks => self.unreliable_links = true,
             SimObservation::FullyLinked { nodes } => {
-                self.linked = self.linked.or(Some((at, *nodes)))
+                self.linked = self.linked.or(Some((at, *nodes)));
+                self.full_mesh_at.get_or_insert(at);
             }
+            SimObservation::FullyLinkedWithDelays => _ = self.full_mesh_at.get_or_insert(at),
             SimObservation::AttemptFinished {
                 lease,
                 task,

@@ -100,11 +100,13 @@ impl SimWorld {
             self.deliver_event(node, self.machines[node].boot, Event::LinkUp(peer));
         }
         let nodes = self.index_by_id.len();
-        if self.network.is_full_mesh(nodes)
-            && !self.faults.is_enabled(FaultKind::Delay)
-            && !(self.scenario.slow_links && self.bandwidth.is_some())
-        {
-            self.observe(&SimObservation::FullyLinked { nodes });
+        if self.network.is_full_mesh(nodes) {
+            let has_delays = self.faults.is_enabled(FaultKind::Delay)
+                || (self.scenario.slow_links && self.bandwidth.is_some());
+            self.observe(&match has_delays {
+                true => SimObservation::FullyLinkedWithDelays,
+                false => SimObservation::FullyLinked { nodes },
+            });
         }
     }
 

@@ -40,7 +40,7 @@ impl LatestAttemptWinsInvariant {
         } else {
             // A node that has yet to join runs its jobs alone, as in a partition.
             let submitted = history.jobs[&task.0.job].submitted;
-            let is_early = history.linked.is_some_and(|(at, _)| submitted < at);
+            let is_early = history.full_mesh_at.is_some_and(|at| submitted < at);
             history.disrupted || history.unreliable_links || is_early
         };
         if *reported != outcome.attempt && !may_change {
@@ -128,6 +128,19 @@ mod tests {
         reported(&job)
             .answers_shard(2, job.shard(), &[job.done(0)])
             .assert_violation("without an attempt ID");
+    }
+
+    #[test]
+    fn delays_excuse_only_a_job_from_before_all_nodes_were_linked() {
+        let job = TestJob::with_commands(1);
+        let changes_if_linked_after = |seconds| {
+            reported(&job)
+                .after_secs(seconds)
+                .observe(&SimObservation::FullyLinkedWithDelays)
+                .answers_shard(2, job.shard(), &[done(&job, 3)])
+        };
+        changes_if_linked_after(10).assert_holds();
+        changes_if_linked_after(0).assert_violation("then");
     }
 
     #[test]
