@@ -232,8 +232,8 @@ pub(crate) struct SimProcess {
     pub(crate) checkpointer: SimCheckpointer,
     /// The disk usage that the core was last told.
     pub(crate) reported_usage: DiskUsage,
-    /// The numbers of the core's fetches that have neither ended nor been cancelled.
-    pub(crate) fetches: BTreeSet<u64>,
+    /// The blobs of the core's fetches that have neither ended nor been cancelled, by fetch number.
+    pub(crate) fetches: BTreeMap<u64, Vec<Hash>>,
     /// A hash of each peer's stored addresses, to skip redundant writes.
     pub(crate) address_hashes: HashMap<NodeId, u64>,
 }
@@ -303,7 +303,7 @@ impl SimProcess {
             slots: SimTaskSlots::new(slots as usize),
             checkpointer: SimCheckpointer::default(),
             reported_usage,
-            fetches: BTreeSet::new(),
+            fetches: BTreeMap::new(),
             address_hashes: HashMap::new(),
         }
     }

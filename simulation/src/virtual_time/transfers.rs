@@ -78,7 +78,7 @@ impl SimWorld {
             progressed_at: self.now(),
         };
         if let Some(process) = &mut self.machines[node].process {
-            process.fetches.insert(number);
+            process.fetches.insert(number, fetch.wanted.clone());
         }
         let boot = self.machines[node].boot;
         let wait = self.network.draw_latency() * 2;
@@ -94,7 +94,7 @@ impl SimWorld {
 
     pub(crate) fn on_fetch(&mut self, node: usize, boot: u64, mut fetch: SimBlobFetch) {
         let process = self.machines[node].process.as_ref();
-        let is_running = process.is_some_and(|it| it.fetches.contains(&fetch.number));
+        let is_running = process.is_some_and(|it| it.fetches.contains_key(&fetch.number));
         if !is_running || !self.is_current_boot(node, boot) {
             return;
         }

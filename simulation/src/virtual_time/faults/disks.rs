@@ -335,12 +335,29 @@ impl SimWorld {
             .chain(self.recorded_blobs.iter().copied())
             .filter(|blob| self.machines[node].blobs.contains(blob));
         // A copy counts only if its node knows that the blob is in use. Otherwise it may be evicted.
-        let copies: BTreeSet<_> = others.iter().flat_map(|it| self.kept_blobs(*it)).collect();
+        let copies: BTreeSet<_> = others
+            .iter()
+            .flat_map(|it| self.durable_blobs(*it))
+            .collect();
         let in_use = |it: &usize| self.blobs_in_use(*it, CacheRetention::Evict);
         let in_use: BTreeSet<_> = others.iter().chain([&node]).flat_map(in_use).collect();
         needed
             .find(|blob| !copies.contains(blob) && in_use.contains(blob))
             .map(|blob| format!("blob {blob}"))
+    }
+
+    /// The blobs that a node keeps, except for those of incomplete fetches, which it may drop if the
+    /// rest does not arrive.
+    fn durable_blobs(&self, node: usize) -> BTreeSet<Hash> {
+        let machine = &self.machines[node];
+        let fetches = machine.process.iter().flat_map(|it| it.fetches.values());
+        let incomplete =
+            fetches.filter(|wanted| !wanted.iter().all(|it| machine.blobs.contains(it)));
+        let mut durable = self.kept_blobs(node);
+        for blob in incomplete.flatten() {
+            durable.remove(blob);
+        }
+        durable
     }
 
     /// The bundled blobs that jobs need which are acknowledged, or may be at any moment.
