@@ -276,17 +276,24 @@ impl RunTrash {
         )?)
     }
 
-    /// Frees space in the trash if the disk of `directory` has less than `bytes` available. Of this
-    /// run, only originals that the swarm has are given up. Returns whether any were.
+    /// Frees space in the trash if the disk of `directory` has less than `bytes` available, and
+    /// that makes them fit. Of this run, only originals that the swarm has are given up. Returns whether
+    /// any were.
     pub(super) fn give_way(&mut self, directory: &WorkspacePath, bytes: u64) -> bool {
-        let is_short =
-            || DiskSpace::of(as_std_path(directory)).is_ok_and(|it| it.available < bytes);
+        let missing_bytes = || {
+            DiskSpace::of(as_std_path(directory)).map_or(0, |it| bytes.saturating_sub(it.available))
+        };
+        let is_short = || missing_bytes() > 0;
         if !is_short() {
             return false;
         }
         let Ok(account) = self.account(directory) else {
             return false;
         };
+        let own_sent_bytes = roots::disk_usage(&account.own.path.join(SENT_DIRECTORY));
+        if account.others_bytes + own_sent_bytes < missing_bytes() {
+            return false;
+        }
         while is_short() && account.evict_oldest() {}
         if !is_short() {
             return false;

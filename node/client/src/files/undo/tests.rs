@@ -964,6 +964,22 @@ fn trash_gives_way_to_results() {
 }
 
 #[test]
+fn trash_does_not_give_way_to_a_result_that_cannot_fit() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let mut run = run.placeholder("earlier", "1").sent("own", "2");
+    run.apply(&[&run.result(0).remove("earlier")]);
+    run.number = 1;
+    run.apply(&[&run.result(0).remove("own")]);
+
+    let result = run.result(1).write("large", &"l".repeat(2 << 20));
+    assert!(run.open().apply(vec![result.changes()])[0].is_err());
+    assert_eq!(run.trashed_files(), ["earlier=1", "own=2"]);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
