@@ -230,6 +230,78 @@ class TestUndo:
         assert set(machine.files()) == {f"moved/f{number}" for number in range(1, 501)}
 
 
+class TestDatabasesAndRepositories:
+    # With a third argument, it leaves its changes in the write-ahead log.
+    SQL = """#!/usr/bin/python3
+import os, sqlite3, sys
+connection = sqlite3.connect(sys.argv[1], isolation_level=None)
+connection.execute("pragma journal_mode=wal")
+for statement in sys.argv[2].split(";"):
+    for row in connection.execute(statement):
+        print(*row, flush=True)
+os._exit(0) if sys.argv[3:] else connection.close()
+"""
+    SCHEMA = "create table junk(a); create table t(a); drop table junk"
+    COMMIT = "git -c user.name=a -c user.email=a@b commit --allow-empty -qm"
+
+    @pytest.fixture
+    def database(self, machine):
+        require_installed("SQLite", ["python3"])
+        machine.write({"sql": self.SQL})
+        machine.succeed(f"./sql a '{self.SCHEMA}'")
+
+    @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize(
+        ("command", "name"), [("./sql a vacuum", "a"), ("cp a b", "b"), ("mv a b", "b")]
+    )
+    def test_undo_keeps_a_database_with_a_newer_log(self, machine, command, name):
+        machine.succeed(f"swarm run --once {command}")
+        machine.succeed(f"./sql {name} 'insert into t values (7)' crash")
+
+        assert_failed(machine.run("swarm undo"), f"`{name}-wal` is newer")
+        assert machine.succeed(f"./sql {name} 'select a from t'").stdout == "7\n"
+
+    @pytest.mark.usefixtures("database")
+    def test_old_log_does_not_return_beside_a_newer_database(self, machine):
+        machine.succeed("./sql a 'insert into t values (1)' crash")
+        machine.succeed("swarm run --once ./sql a vacuum; ./sql a 'update t set a = 7'")
+
+        assert_failed(machine.run("swarm undo"), "`a` is newer")
+        assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
+
+    @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("command", ["./sql a vacuum", "gzip a"])
+    def test_delivery_keeps_a_database_with_a_newer_log(self, machine, command):
+        job = machine.detach(f"--once {command}")
+        machine.succeed("./sql a 'insert into t values (7)' crash")
+
+        assert_failed(machine.run(f"swarm attach {job}"), "the current `a-wal`")
+        assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
+
+    @pytest.mark.parametrize(
+        ("command", "repository"),
+        [
+            (f"cd a; {COMMIT} two", "a"),
+            ("git clone -q --bare --no-local a b", "b"),
+            ("mv a b", "b"),
+        ],
+    )
+    def test_undo_keeps_the_objects_of_a_newer_tag(self, machine, command, repository):
+        machine.succeed(f"git init -q a; cd a; {self.COMMIT} one")
+        machine.succeed(f"swarm run --once '{command}' && git -C {repository} tag v1")
+
+        assert_failed(machine.run("swarm undo"), "kept what the job added to")
+        machine.succeed(f"cd {repository}; git fsck && git log v1")
+
+    def test_commits_are_undone_in_reverse_order(self, machine):
+        machine.succeed(f"git init -q; {self.COMMIT} one")
+        for name in ["two", "three"]:
+            machine.succeed(f"swarm run --name {name} --once {self.COMMIT} {name}")
+
+        machine.succeed("swarm undo three && swarm undo two")
+        assert machine.succeed("git fsck; git log --format=%s").stdout == "one\n"
+
+
 class TestCaches:
     def test_they_follow_a_moved_directory(self, machine):
         machine.write(CRATE)

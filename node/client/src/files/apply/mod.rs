@@ -192,6 +192,7 @@ impl ChangeApplier {
             job: options.job.clone(),
             directory: directory.clone(),
             is_directory_excluded: matches!(is_excluded, Ok(true)),
+            started_at: Some(journal.file_time_now()?),
             journal: to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?,
             staging_prefix: staging.prefix.clone(),
         };

@@ -28,6 +28,9 @@ pub(super) enum ProblemKind {
     NotMoved(String),
     /// The task removed a file to which a local process writes, so none of its changes were applied.
     OpenForWriting,
+    /// The task changed a database or its journal, and something else has changed the other one, which
+    /// has this path. None of the task's changes were applied.
+    DatabaseChanged(String),
     /// The task has relied on a file that another task has changed.
     StaleRead,
     /// This many removals, starting with the path, were skipped because of another problem.
@@ -140,7 +143,10 @@ impl ApplyProblem {
     pub const fn is_conflict(&self) -> bool {
         matches!(
             self.kind,
-            ProblemKind::Conflict(..) | ProblemKind::OpenForWriting | ProblemKind::StaleRead
+            ProblemKind::Conflict(..)
+                | ProblemKind::OpenForWriting
+                | ProblemKind::DatabaseChanged(_)
+                | ProblemKind::StaleRead
         )
     }
 
@@ -181,7 +187,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::SeparatorInName | Refusal::ReservedPath) => {
                 "have the task use another name"
             }
-            ProblemKind::OpenForWriting => {
+            ProblemKind::OpenForWriting | ProblemKind::DatabaseChanged(_) => {
                 "stop the program that uses the file and run the command again, or get the task's files with `swarm attach --to DIR`"
             }
             ProblemKind::Refused(_) => {
@@ -233,6 +239,10 @@ impl fmt::Display for ApplyProblem {
             ProblemKind::OpenForWriting => write!(
                 f,
                 "conflict: the task removed `{path}`, which a program here has open for writing; none of its changes were applied"
+            ),
+            ProblemKind::DatabaseChanged(companion) => write!(
+                f,
+                "conflict: the task changed `{path}` without the current `{companion}`, which would corrupt a database; none of its changes were applied"
             ),
             ProblemKind::StaleRead => write!(
                 f,

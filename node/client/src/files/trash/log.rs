@@ -55,6 +55,9 @@ pub(in crate::files) struct DeliveryRecord {
     /// Whether an ignore file kept that directory from the jobs that run outside it.
     #[serde(default)]
     pub is_directory_excluded: bool,
+    /// A time before the delivery's first change.
+    #[serde(default)]
+    pub started_at: Option<FileTime>,
     pub journal: WorkspacePath,
     /// Starts the names of the delivery's temporary files.
     pub staging_prefix: String,

@@ -26,7 +26,8 @@ use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::validate::AcceptedChange;
 use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
-use crate::files::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
+use crate::files::compound::database_companions;
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, to_workspace_path};
 
 /// The files that every node has in its data directory.
 const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
@@ -144,6 +145,11 @@ impl ChangeApplier {
             let problem = |kind| self.layout.problem(&change.target, kind);
             if policy.removes_file_being_written(change) {
                 return Err(problem(ProblemKind::OpenForWriting));
+            }
+            if let Some(companion) = policy.changed_database_companion(change) {
+                return Err(problem(ProblemKind::DatabaseChanged(
+                    self.layout.display(&companion),
+                )));
             }
             policy
                 .check(change)
@@ -290,6 +296,34 @@ impl ResultPolicy<'_> {
                 .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
             && !self.new_name_counts.contains_key(&accepted.change.path)
             && is_open_for_writing(self.tree, &accepted.target)
+    }
+
+    /// The journal of a changed database, or the database of a changed journal, if a local program has
+    /// written to that since the submission.
+    fn changed_database_companion(
+        &mut self,
+        accepted: &AcceptedChange<'_>,
+    ) -> Option<WorkspacePath> {
+        if self.is_redirected || accepted.change.kind == FileChangeKind::Metadata {
+            return None;
+        }
+        database_companions(&accepted.target)
+            .into_iter()
+            .find(|companion| {
+                let Some(status) = self.local_status(companion) else {
+                    return false;
+                };
+                let is_newer = match self.manifest.entry(self.task, companion) {
+                    Some(entry) => status.modified != entry.modified,
+                    // Its directory may not have been listed.
+                    None => accepted
+                        .baseline
+                        .is_some_and(|it| status.modified >= it.modified),
+                };
+                is_newer
+                    && status.kind == LocalFileKind::Regular
+                    && !self.claims.contains_key(companion)
+            })
     }
 
     /// Whether an ignore file goes with its directory. Another task may

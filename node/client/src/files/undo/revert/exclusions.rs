@@ -235,7 +235,7 @@ impl RunReverter<'_> {
     }
 }
 
-fn change_time(metadata: &std::fs::Metadata) -> FileTime {
+pub(super) fn change_time(metadata: &std::fs::Metadata) -> FileTime {
     FileTime {
         seconds: metadata.ctime(),
         nanoseconds: metadata.ctime_nsec().try_into().unwrap_or_default(),

@@ -3,8 +3,10 @@
 //! A record may describe a change that was never made, or that an interrupted undo has half
 //! reversed. So each step looks at the file, and does what is still missing.
 //!
-//! See also: `moves` handles renamed files, and `exclusions` protects excluded ones.
+//! See also: `moves` handles renamed files, `exclusions` protects excluded ones, and `dependents`
+//! databases and repositories.
 
+mod dependents;
 mod exclusions;
 mod index;
 mod moves;
@@ -18,6 +20,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
+use self::dependents::DependentFileFinder;
 use self::exclusions::run_directory;
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
@@ -34,6 +37,7 @@ pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
     entries: &'a [LogEntry],
     index: UndoLogIndex<'a>,
+    dependents: DependentFileFinder<'a>,
     /// When the log was last written to.
     delivered_at: FileTime,
     trash: RunTrash,
@@ -76,6 +80,8 @@ struct PendingChange<'a> {
     change: &'a RecordedChange,
     /// The file after an append or an overwrite, if that was completed.
     written: Option<&'a FileStatus>,
+    /// When the delivery that made the change began.
+    delivery_start: FileTime,
 }
 
 /// Why a change is not reversed.
@@ -91,6 +97,10 @@ enum SkipReason {
     MayBeLastCopy,
     NotEmpty,
     OpenForWriting,
+    /// It is a database or its journal, and the other one, which has this path, is newer than the run.
+    DatabaseChanged(WorkspacePath),
+    /// It is in this repository, whose newer files may refer to it.
+    RepositoryChanged(WorkspacePath),
     /// It is an ignore file that the user has come to rely on.
     ExcludesNewerFile,
     /// The ignore file of a directory around it could not be restored.
@@ -123,6 +133,7 @@ impl<'a> RunReverter<'a> {
         let run_directory = run_directory(entries);
         Self {
             index,
+            dependents: DependentFileFinder::default(),
             delivered_at: rustix::fs::fstat(&log.file).map_or_else(
                 |_| FileTime::default(),
                 |it| FileStatus::from_stat(&it).modified,
@@ -151,7 +162,8 @@ impl<'a> RunReverter<'a> {
     /// Fails only if the log cannot be written.
     pub(super) fn run(mut self) -> io::Result<UndoReport> {
         self.repeat_warnings_about_edits();
-        let changes = pending_changes(self.entries);
+        let changes = pending_changes(self.entries, self.delivered_at);
+        self.dependents = DependentFileFinder::new(&changes, &self.index);
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
         for change in &changes {
             by_task.entry(change.task).or_default().push(*change);
@@ -276,6 +288,7 @@ impl<'a> RunReverter<'a> {
                 self.check_ignore_file_is_unneeded(change.path, &current, &directory)?;
             }
         }
+        self.dependents.check_change(change, &self.index)?;
         match change.change {
             RecordedChange::Placed { new, old, .. } => {
                 self.revert_placement(change, current, new, old.as_ref())
@@ -961,7 +974,7 @@ impl<'a> RunReverter<'a> {
             _ => String::new(),
         };
         let path = change.path.display_from(&self.base);
-        self.report.skipped.push(match reason {
+        let message = match reason {
             SkipReason::Consequence if original.is_empty() => return,
             SkipReason::Consequence => format!("did not restore `{path}`{original}"),
             SkipReason::Changed => {
@@ -976,7 +989,9 @@ impl<'a> RunReverter<'a> {
                 )
             }
             SkipReason::Missing => {
-                format!("cannot undo the change to `{path}`, because it or its directory is no longer there{original}")
+                format!(
+                    "cannot undo the change to `{path}`, because it or its directory is no longer there{original}"
+                )
             }
             SkipReason::MayBeLastCopy => {
                 format!("kept `{path}`, which may be all that is left of another file{original}")
@@ -985,15 +1000,38 @@ impl<'a> RunReverter<'a> {
             SkipReason::OpenForWriting => {
                 format!("kept `{path}`, which a program has open for writing{original}")
             }
-            SkipReason::ExcludesNewerFile => format!("kept `{path}`, which excludes newer files{original}"),
+            SkipReason::DatabaseChanged(companion) => {
+                let companion = companion.display_from(&self.base);
+                format!(
+                    "did not undo the change to `{path}`, because `{companion}` is newer, and a database needs both{original}"
+                )
+            }
+            SkipReason::RepositoryChanged(repository) => {
+                let repository = repository.display_from(&self.base);
+                let message = format!(
+                    "kept what the job added to `{repository}`, since later changes there may refer to it"
+                );
+                if self.report.skipped.contains(&message) {
+                    return;
+                }
+                message
+            }
+            SkipReason::ExcludesNewerFile => {
+                format!("kept `{path}`, which excludes newer files{original}")
+            }
             SkipReason::MissingIgnoreFile => {
-                format!("cannot restore `{path}` without the ignore file of its directory{original}")
+                format!(
+                    "cannot restore `{path}` without the ignore file of its directory{original}"
+                )
             }
             SkipReason::NoLongerExcluded => {
-                format!("did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}")
+                format!(
+                    "did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}"
+                )
             }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
-        });
+        };
+        self.report.skipped.push(message);
     }
 
     fn note(&mut self, path: &WorkspacePath, action: UndoAction) {
@@ -1054,10 +1092,11 @@ impl RecordedChange {
     }
 }
 
-/// The changes that have not been undone, in order.
-fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
+/// The changes that have not been undone, in order. `delivered_at` stands in for times that the log lacks.
+fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingChange<'_>> {
     let mut changes: Vec<PendingChange<'_>> = Vec::new();
     let mut latest_writes = HashMap::new();
+    let mut delivery_start = delivered_at;
     for entry in entries {
         match &entry.record {
             UndoRecord::Change { task, path, change } => {
@@ -1073,6 +1112,7 @@ fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
                     path,
                     change,
                     written: None,
+                    delivery_start,
                 });
             }
             UndoRecord::Written { path, status } => {
@@ -1081,7 +1121,10 @@ fn pending_changes(entries: &[LogEntry]) -> Vec<PendingChange<'_>> {
                     changes[*position].written.get_or_insert(status);
                 }
             }
-            UndoRecord::Delivery(_) | UndoRecord::Directory { .. } => {}
+            UndoRecord::Delivery(delivery) => {
+                delivery_start = delivery.started_at.unwrap_or(delivered_at)
+            }
+            UndoRecord::Directory { .. } => {}
         }
     }
     changes.retain(|change| change.entry.state != RecordState::Undone);

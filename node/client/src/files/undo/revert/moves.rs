@@ -113,6 +113,8 @@ impl<'a> RunReverter<'a> {
             if self.blocked_paths.contains(name) {
                 return Err(SkipReason::MovedAndChanged);
             }
+            self.dependents
+                .check_removal(name, change.delivery_start, &self.index)?;
             let was_public = matches!(
                 self.index.latest_arrivals.get(name),
                 Some(RecordedChange::Placed {

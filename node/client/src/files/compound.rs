@@ -1,0 +1,34 @@
+//! Recognizes the files that are consistent only together: a database with its journal, and a
+//! repository. A program can change such a file's meaning without writing to it.
+
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::is_version_control_name;
+
+use super::tree::as_std_path;
+
+/// What SQLite and DuckDB add to the name of a database for its write-ahead log or rollback journal.
+const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
+/// The entries by which git recognizes a bare repository.
+const BARE_REPOSITORY_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
+
+/// The database if `path` is named like a journal, and otherwise the paths that its journals would have.
+pub(super) fn database_companions(path: &WorkspacePath) -> Vec<WorkspacePath> {
+    let path = path.as_bytes();
+    match JOURNAL_SUFFIXES
+        .iter()
+        .find_map(|it| path.strip_suffix(*it))
+    {
+        Some(database) => Vec::from_iter(WorkspacePath::new(database)),
+        None => JOURNAL_SUFFIXES
+            .iter()
+            .flat_map(|suffix| WorkspacePath::new([path, suffix].concat()))
+            .collect(),
+    }
+}
+
+/// Whether a local directory is one such as `.git`, or a bare git repository.
+pub(super) fn is_repository(directory: &WorkspacePath) -> bool {
+    let has_entry = |name: &&str| as_std_path(directory).join(name).exists();
+    directory.file_name().is_some_and(is_version_control_name)
+        || BARE_REPOSITORY_ENTRIES.iter().all(has_entry)
+}
