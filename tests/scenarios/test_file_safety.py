@@ -163,6 +163,16 @@ class TestUndo:
             "secret\n",
         )
 
+    @pytest.mark.parametrize("name", [".env", "secret", "../data/a"])
+    def test_withheld_name_does_not_return_with_a_newer_link(self, machine, name):
+        machine.write({".swarmignore": "secret\n", name: "old\n"})
+        machine.succeed(f"swarm run mv {{}} x ::: {name}; ln x y")
+
+        assert_failed(machine.run("swarm undo"), "linked")
+        assert not machine.path(name).exists()
+        machine.succeed("rm y; swarm undo")
+        assert machine.read(name) == "old\n"
+
     def test_directory_moves_back_with_its_ignore_file(self, machine):
         files = {**CRATE, "p/.swarmignore": "target\nsecret\n", "p/secret": "private\n"}
         machine.write(files)

@@ -29,6 +29,8 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) replaced_paths: HashSet<&'a WorkspacePath>,
     /// The paths to which the run has put each inode, or from which it has taken it.
     pub(super) paths_by_inode: HashMap<FileIdentity, Vec<&'a WorkspacePath>>,
+    /// The highest link count with which the run has placed each inode, including its temporary links.
+    pub(super) link_counts: HashMap<FileIdentity, u64>,
     /// The last change that has renamed a file or cache to each path.
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
@@ -124,6 +126,8 @@ impl<'a> UndoLogIndex<'a> {
         match change {
             RecordedChange::Placed { new, old, .. } => {
                 times.push(new.modified);
+                let link_count = self.link_counts.entry(identity(new.inode)).or_default();
+                *link_count = new.links.max(*link_count);
                 self.paths_by_inode
                     .entry(identity(new.inode))
                     .or_default()

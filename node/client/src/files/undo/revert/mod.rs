@@ -89,7 +89,7 @@ enum SkipReason {
     Changed,
     /// Another file has taken the original's place.
     Occupied,
-    /// The file was moved, and has been edited, replaced or removed under its new name.
+    /// The file was moved, and has been edited, linked, replaced or removed under its new name.
     MovedAndChanged,
     /// The user has moved or removed the file or its directory.
     Missing,
@@ -431,6 +431,9 @@ impl<'a> RunReverter<'a> {
                     .get(&(change.task, change.path.clone(), identity));
                 let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
                 self.check_new_names_are_removable(change, old)?;
+                if self.would_alias_withheld_path(change.path, old, &link)? {
+                    return Err(SkipReason::MovedAndChanged);
+                }
                 // In a dry run, this is the file's new name, which may have been handled already.
                 match self.status(&link)? {
                     Some(status)
@@ -985,7 +988,7 @@ impl<'a> RunReverter<'a> {
             }
             SkipReason::MovedAndChanged => {
                 format!(
-                    "cannot restore `{path}`, which was moved and has changed under its new name"
+                    "cannot restore `{path}`, which was moved, and then changed, linked or removed under its new name"
                 )
             }
             SkipReason::Missing => {

@@ -141,6 +141,35 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
+    /// Whether a moved file would return to a withheld path with a hard link that it has gained since.
+    /// The user's next secret would be sent under that name. `link` is its temporary link.
+    pub(super) fn would_alias_withheld_path(
+        &mut self,
+        path: &WorkspacePath,
+        old: &Original,
+        link: &WorkspacePath,
+    ) -> io::Result<bool> {
+        let identity = self.index.identity(path, &old.status);
+        let Some((status, logged_count)) = self
+            .status(link)?
+            .zip(self.index.link_counts.get(&identity))
+        else {
+            return Ok(false);
+        };
+        let holders = self.new_names.get(link).into_iter().flatten();
+        let staged_count = holders
+            .filter(|it| it.file_name().is_some_and(is_reserved_name))
+            .count();
+        // The temporary link takes the place of the delivery's, but a dry run has none.
+        let current_count = status.links + u64::from(self.is_dry_run());
+        Ok(
+            current_count > old.status.links.max(*logged_count) + staged_count as u64
+                && (self.selector.is_within_credential(path)
+                    || !self.selector.is_in_project(path)
+                    || !matches!(self.selector.is_excluded(path, false), Ok(false))),
+        )
+    }
+
     /// Takes the new name from a moved file that has gone back, although the change at that name was
     /// skipped. Writing to one name would destroy both.
     pub(super) fn unlink_returned_file(&mut self, change: &PendingChange<'_>) -> io::Result<()> {
