@@ -101,6 +101,51 @@ def test_selection(name, run, workstations):
         assert case.is_sent or command.stderr or is_omission_expected, str(command)
 
 
+EGG_INFO = (
+    "mkdir lab.egg-info; cd lab.egg-info; echo Name: lab > PKG-INFO; "
+    "echo lab | tee top_level.txt > SOURCES.txt"
+)
+
+
+@pytest.mark.parametrize(
+    ("secret", "setup", "is_shipped"),
+    [
+        ("lab/a", "true", True),
+        ("lab/by-option", "true", False),
+        ("private.py", "echo import private > lab/unused.py", False),
+        ("private/__init__.py", f"{EGG_INFO}; echo private >> top_level.txt", False),
+        ("notes/a", "echo import notes > lab/unused.py", False),
+        ("a.key", "ln -s a.key key.py; echo import key > lab/unused.py", False),
+        ("d/.env", f"{EGG_INFO}; ln -s ../d d", False),
+        ("private", f"{EGG_INFO}; ln -s ../private WHEEL", False),
+    ],
+)
+def test_shipped_modules(workstations, secret, setup, is_shipped):
+    package = """import subprocess
+def dump(_):
+    return subprocess.getoutput("grep -rh ^can /run/swarm-python/modules")
+"""
+    main = "import lab, swarm\nprint(*swarm.map(lab.dump, [1], exclude=['by-*']))\n"
+    files = {"lab/__init__.py": package, "main.py": main, ".swarmignore": "private*"}
+    with workstations.create() as workstation:
+        workstation.write({**files, secret: SECRET})
+        workstation.succeed(setup)
+
+        assert (SECRET in workstation.succeed("python main.py").stdout) == is_shipped
+
+
+def test_excluded_module_is_imported_only_if_it_is_included(workstations):
+    main = """import sys, private, swarm
+print(*swarm.map(lambda _: private.KEY, [1], include=sys.argv[1:]))
+"""
+    files = {"private.py": "KEY = 7", "main.py": main, ".swarmignore": "private*"}
+    with workstations.create() as workstation:
+        workstation.write(files)
+
+        assert "include=" in workstation.run("python main.py").stderr
+        assert workstation.succeed("python main.py private.py").stdout == "7\n"
+
+
 def test_previews_list_what_would_be_sent(workstations):
     job = 'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a = { dir = "d" }\n'
     with workstations.create() as workstation:

@@ -263,7 +263,8 @@ pub(super) enum CliSubcommand {
     /// `interpreter` is a Python to ship without its packages. `layers` lists further files, each as
     /// {"name": NAME, "files": {DESTINATION: SOURCE}}, and `mounts` the paths at which they appear.
     /// A layer of your own code also has a `source_root`, the directory that its files are from; those
-    /// that may hold credentials are left out with a warning. `portable` has the `programs`,
+    /// that may hold credentials, or match a `.swarmignore` or a pattern in `exclude`, are left out
+    /// with a warning. `portable` has the `programs`,
     /// `layers`, `mounts` and `variables` for nodes that use their own programs instead.
     #[command(after_help = examples!(r#"echo '{"programs": ["sort"]}' | swarm pack"#))]
     Pack,

@@ -185,8 +185,7 @@ impl CapturedCommands {
         let state = checkpoint
             .filter(|path| path.file_name().is_some() && working_directory.join(path).exists());
         let includes = Vec::from_iter(args.includes.iter().cloned().chain(state));
-        let user_shell = shell.user_shell();
-        let is_installed = |program: &Path| is_in_installation(program, &user_shell);
+        let is_installed = |program: &Path| is_in_installation(program, &shell.user_shell);
         let record = ProjectRecord::open(working_directory, &commands.program_name(args))?;
         let adjustments = record.adjustments(&resolve_without(working_directory, &args.without)?);
         let progress_bar = OnceCell::new();

@@ -54,7 +54,7 @@ fn python_for(script: &str, args: &RunArgs, shell: &SubmitterShell) -> Result<St
     let on_start = |message: &str| terminal::frontend().progress(sanitize(message));
     let python = script_interpreter(
         script.as_ref(),
-        &shell.user_shell(),
+        &shell.user_shell,
         may_install,
         cache_directory(&*terminal::frontend())?,
         &on_start,

@@ -12,6 +12,7 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_client::environment::{
     BuiltEnvironment, ImageRequest, ImageShell, LocalSoftwareRequest, activate_conda,
 };
+use swarm_client::library_error;
 use swarm_environment::{CondaActivation, EnvironmentPreview, ExtraFiles, ShipPolicy, UserShell};
 use swarm_jobfile::ImageSelection;
 use swarm_protocol::{PlacementConstraint, StageSpec};
@@ -32,6 +33,7 @@ pub(super) struct SubmitterShell {
     pub(super) working_directory: PathBuf,
     /// The exported variables, after `conda` has been activated.
     pub(super) variables: Vec<(OsString, OsString)>,
+    pub(super) user_shell: UserShell,
     conda: Option<CondaActivation>,
 }
 
@@ -62,13 +64,12 @@ impl SubmitterShell {
         });
         Ok(Self {
             conda: conda.transpose()?,
+            user_shell: UserShell::new(&working_directory, &variables)
+                .with_excludes(&args.exclude)
+                .map_err(|error| library_error(ErrorCode::Usage, &error, None))?,
             working_directory,
             variables,
         })
-    }
-
-    pub(super) fn user_shell(&self) -> UserShell {
-        UserShell::new(&self.working_directory, &self.variables)
     }
 }
 
@@ -177,7 +178,7 @@ fn with_request<T>(
         extra: ExtraFiles::default(),
         variables: &variables,
         working_directory: &captured.shell.working_directory,
-        shell: &captured.shell.user_shell(),
+        shell: &captured.shell.user_shell,
         for_volunteers: false,
         has_workspace: true,
         ship: args.ship.unwrap_or_default(),

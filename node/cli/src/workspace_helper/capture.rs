@@ -61,6 +61,7 @@ struct CallStrings {
     arguments: Vec<ByteString>,
     mentions: Vec<ByteString>,
     search_directories: Vec<ByteString>,
+    modules: Vec<ByteString>,
 }
 
 #[derive(Serialize)]
@@ -229,6 +230,7 @@ impl CallStrings {
         };
         values(self.arguments, PathValue::Argument)
             .chain(values(self.mentions, PathValue::Mention))
+            .chain(values(self.modules, PathValue::Module))
             .chain(values(self.search_directories, PathValue::SearchDirectory))
             .collect()
     }

@@ -20,9 +20,9 @@ use super::{
     BuiltEnvironment, ImageRequest, LocalSoftwareRequest, activate_conda, blob_reference,
     node_platforms, upload_job_blobs,
 };
-use crate::SwarmClient;
 use crate::frontend::Frontend;
 use crate::upload::FileGrowthPolicy;
+use crate::{SwarmClient, library_error};
 
 /// The process on whose behalf an environment is built.
 #[derive(Debug)]
@@ -38,6 +38,7 @@ pub struct PackContext {
 pub struct PackRequest {
     programs: Vec<String>,
     with: Vec<String>,
+    exclude: Vec<String>,
     conda: Option<PathBuf>,
     image: Option<PackImage>,
     ship: Option<String>,
@@ -173,7 +174,9 @@ impl PackRequest {
         for name in &self.programs {
             programs.insert(name, true);
         }
-        let shell = UserShell::new(&working_directory, &variables);
+        let shell = UserShell::new(&working_directory, &variables)
+            .with_excludes(&self.exclude)
+            .map_err(|error| library_error(ErrorCode::Usage, &error, None))?;
         let mut withheld = BTreeSet::new();
         let (mut mounts, other_mounts): (Vec<_>, Vec<_>) =
             self.mounts.into_iter().partition(|mount| {

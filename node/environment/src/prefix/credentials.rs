@@ -34,6 +34,12 @@ pub fn withhold_files(
     shell: &UserShell,
 ) -> Vec<(PathBuf, WithheldFileReason)> {
     let mut selector = shell.selector();
+    if let Some(root) = source_root
+        && let Some(reason) = withholds_module(&mut selector, root)
+    {
+        layer.entries.clear();
+        return vec![(root.to_owned(), reason)];
+    }
     let mut withheld = Vec::new();
     layer.entries.retain(|destination, entry| {
         let LayerEntry::Local(source) = entry else {
@@ -41,7 +47,11 @@ pub fn withhold_files(
         };
         let reason = match source_root {
             Some(_) if has_credential_name(destination) => Some(WithheldFileReason::Credential),
-            Some(root) => withholds_source(&mut selector, source, root),
+            Some(root) => {
+                // An entry of `sys.path` may lead through a link.
+                let location = source.canonicalize();
+                withholds_source(&mut selector, location.as_ref().unwrap_or(source), root)
+            }
             None => {
                 let is_linked = source != destination
                     && is_within_credential(source)
@@ -55,6 +65,25 @@ pub fn withhold_files(
         reason.is_none()
     });
     withheld
+}
+
+/// Why a whole module or package of the user is not shipped. An `import` does not name it, since that
+/// may be in any file. `root` has no links.
+fn withholds_module(selector: &mut FileSelector, root: &Path) -> Option<WithheldFileReason> {
+    // Virtual environments are often excluded, and have modules that no package lists.
+    if root
+        .ancestors()
+        .skip(1)
+        .any(|it| InstallationPrefix::at(it).is_some() && root.starts_with(it.join("lib")))
+    {
+        return None;
+    }
+    let path = WorkspacePath::new(root.as_os_str().as_bytes()).ok()?;
+    if selector.is_within_credential(&path) {
+        return Some(WithheldFileReason::Credential);
+    }
+    let is_excluded = selector.is_excluded(&path, root.is_dir()).unwrap_or(true);
+    is_excluded.then_some(WithheldFileReason::Excluded)
 }
 
 /// Why a file or directory is not shipped with the user's package in `root`. Neither path has links.

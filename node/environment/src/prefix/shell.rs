@@ -7,7 +7,7 @@ use std::env;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-use swarm_workspace::selector::FileSelector;
+use swarm_workspace::selector::{FileSelector, IgnorePatternError};
 
 /// The variables that name the active environments.
 const ACTIVATION_VARIABLES: [&str; 2] = ["CONDA_PREFIX", "VIRTUAL_ENV"];
@@ -23,6 +23,8 @@ pub struct UserShell {
     active_prefixes: Vec<PathBuf>,
     /// The absolute entries of `PATH`.
     search_path: Vec<PathBuf>,
+    /// The job's own patterns, which are valid.
+    excludes: Vec<String>,
 }
 
 impl UserShell {
@@ -45,12 +47,26 @@ impl UserShell {
                 .filter_map(directory)
                 .collect(),
             search_path: search_path.filter(|it| it.is_absolute()).collect(),
+            excludes: Vec::new(),
         }
+    }
+
+    /// Applies the patterns of `--exclude` wherever those of a `.swarmignore` apply.
+    ///
+    /// # Errors
+    ///
+    /// If one of them lacks the syntax of `.gitignore`.
+    pub fn with_excludes(mut self, excludes: &[String]) -> Result<Self, IgnorePatternError> {
+        self.selector().with_excludes(excludes)?;
+        self.excludes = excludes.to_vec();
+        Ok(self)
     }
 
     /// The rules for the user's own files.
     pub(crate) fn selector(&self) -> FileSelector {
         FileSelector::in_directory(&self.working_directory, self.home.as_deref())
+            .with_excludes(&self.excludes)
+            .expect("the patterns have been checked")
     }
 
     /// Whether the user has activated the environment at this path, which has no links.

@@ -22,6 +22,8 @@ pub enum PathValue {
     /// Any other string, such as a constant of the function. A directory is only listed, and its
     /// smallest files are sent.
     Mention(OsString),
+    /// The file or directory of one of the user's modules. Unlike a mention, it overrides no pattern.
+    Module(OsString),
     /// A directory that the interpreter lists in order to find modules.
     SearchDirectory(OsString),
 }
@@ -47,7 +49,10 @@ impl PathValue {
     }
 
     fn text(&self) -> &OsStr {
-        let (Self::Argument(text) | Self::Mention(text) | Self::SearchDirectory(text)) = self;
+        let (Self::Argument(text)
+        | Self::Mention(text)
+        | Self::Module(text)
+        | Self::SearchDirectory(text)) = self;
         text
     }
 }
@@ -67,7 +72,11 @@ impl WorkspacePlanner<'_> {
         if self.leaves_missing_directory(&resolved) || (!is_argument && is_system_path) {
             return Ok(());
         }
-        if self.needs_own_name(&resolved)? {
+        let is_excluded_module = matches!(value, PathValue::Module(_))
+            && self
+                .selector
+                .is_excluded(&resolved.path, resolved.is_directory())?;
+        if is_excluded_module || self.needs_own_name(&resolved)? {
             if resolved.file.is_some() {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             }
@@ -76,7 +85,9 @@ impl WorkspacePlanner<'_> {
         match value {
             PathValue::Argument(_) => self.add_argument(&resolved, uses),
             PathValue::Mention(_) if resolved.is_fifo() => Ok(()),
-            PathValue::Mention(_) => self.add_resolved(&resolved, WordRole::Argument, uses),
+            PathValue::Mention(_) | PathValue::Module(_) => {
+                self.add_resolved(&resolved, WordRole::Argument, uses)
+            }
             PathValue::SearchDirectory(_) => {
                 if resolved.is_directory() {
                     self.parent_directories.insert(resolved.path.clone());

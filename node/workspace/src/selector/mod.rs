@@ -145,6 +145,16 @@ impl FileSelector {
         Self::new(working_directory, None, &[]).expect("there are no patterns")
     }
 
+    /// Replaces the job's own patterns.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::new`].
+    pub fn with_excludes(mut self, excludes: &[String]) -> Result<Self, IgnorePatternError> {
+        self.ignore_rules = IgnoreRules::new(&self.working_directory, excludes)?;
+        Ok(self)
+    }
+
     /// Adds directories that nodes share with tasks. Those that this machine lacks are ignored.
     pub fn add_shared_directories(&mut self, directories: &[PathBuf]) {
         let real_paths = directories.iter().filter_map(|it| real_path(it));

@@ -71,6 +71,8 @@ class SoftwareOptions(NamedTuple):
     # The names of programs, and paths.
     extra: tuple[str, ...]
     ship: str
+    # Patterns for the files of the user's modules that are left out.
+    exclude: tuple[str, ...] = ()
 
 
 class Environment(NamedTuple):
@@ -158,7 +160,9 @@ def prepare(
     client = connection.client
     models = _models.directories(model_names)
     extra = (*as_strings(job_options.with_), *models)
-    options = SoftwareOptions(extra, job_options.ship)
+    options = SoftwareOptions(
+        extra, job_options.ship, tuple(as_strings(job_options.exclude))
+    )
     nodes = client.list_nodes()
     with cache.lock:
         selection = _packages.select(modules)
@@ -240,6 +244,7 @@ def pack_request(selection: Selection, options: SoftwareOptions) -> dict[str, An
     request: dict[str, Any] = {
         "with": options.extra,
         "ship": options.ship,
+        "exclude": options.exclude,
     }
     if sys.platform == "linux":
         request |= native_files(selection)

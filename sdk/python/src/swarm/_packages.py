@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from . import _managers
 from ._installation import (
+    NATIVE_FILE,
     SITE_ENTRY,
     Files,
     Installation,
@@ -160,7 +161,12 @@ class Selector:
         self.selection.own_locations.setdefault(name, location)
         is_package = os.path.isdir(location)
         found: set[Node] = set()
+        has_data = not may_be_plain_directory(name, location)
         for path, source in tree_files(location).items():
+            if not (
+                has_data or path.endswith((".py", ".pyc")) or NATIVE_FILE.search(path)
+            ):
+                continue
             # An editable install or `importlib` may import a path under another name.
             if is_package:
                 renamed = f"{name}/{path.partition('/')[2]}"
@@ -181,7 +187,7 @@ class Selector:
         installation = self.installation
         if installation.source_directory(name):
             # Many packages read their version from their metadata.
-            metadata_files = installation.metadata_files(name)
+            metadata_files = installation.editable_metadata_files(name)
             self.selection.own_modules[f"{name} (metadata)"] = metadata_files
             return set(map(ModuleName, self.editable_modules(name)))
         if owners := installation.owners_of_distribution(name):
@@ -228,6 +234,15 @@ def transitive_closure(roots: set[T], successors: Callable[[T], set[T]]) -> set[
         visited |= frontier
         frontier = set().union(*map(successors, frontier)) - visited
     return visited
+
+
+def may_be_plain_directory(name: str, location: str) -> bool:
+    """Return whether a module is a namespace package that this process has not imported.
+
+    Any directory is one, so an `import` that has not run may match it by chance.
+    """
+    is_regular = os.path.isfile(location) or os.path.exists(f"{location}/__init__.py")
+    return not is_regular and name not in sys.modules
 
 
 def is_standard(name: str) -> bool:

@@ -264,8 +264,11 @@ class JobSubmitter:
         if self._script:
             common.add(self._script.paths)
         # Tracebacks open the user's modules, and these open the files beside them.
-        sources = frozenset(environment.module_files.values())
-        common.add(_paths.CallPaths(mentions=sources))
+        sources = [
+            location
+            for module, location in environment.module_files.items()
+            if not _packages.may_be_plain_directory(module, location)
+        ]
         tasks = [paths_of(batch) | common for batch in batches]
         if self.dynamic:
             # A spawned call may use any path that its parent has.
@@ -277,6 +280,7 @@ class JobSubmitter:
             self.options,
             tasks,
             search_directories={entry for path in search_paths for entry in path},
+            modules=sources,
             name=name,
             reuse=self.reuse,
             is_new_pool=self.is_new_pool,

@@ -111,6 +111,7 @@ def capture(
     tasks: Sequence[set[CallPaths]],
     search_directories: Collection[str],
     *,
+    modules: Collection[str],
     name: str,
     reuse: bool,
     is_new_pool: bool,
@@ -123,6 +124,7 @@ def capture(
         options: The job's options.
         tasks: The strings of each task. There is at least one.
         search_directories: Where the calls look for modules.
+        modules: The files and directories of the user's modules.
         name: The job's name, under which the files that its calls have needed are remembered.
         reuse: Whether later jobs may reuse the results.
         is_new_pool: Whether workers must not remember files that have changed since.
@@ -140,6 +142,7 @@ def capture(
         "umask": inherited.umask,
         "common": {
             **describe(common),
+            "modules": encode_all(modules),
             # An empty entry is the working directory, under whose path its finder is cached.
             "search_directories": [
                 encode(it) or inherited.working_directory for it in search_directories
