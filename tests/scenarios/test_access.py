@@ -343,6 +343,16 @@ class TestStateOfTheMachine:
         run = machine.run("flock job.lock swarm run --once ./once.sh")
         assert_failed(run, "a process on this machine holds that lock")
 
+    @pytest.mark.parametrize("test", ["-atime +30", "-ctime +30", "-links +1"])
+    def test_metadata_that_is_not_sent_removes_no_file(self, machine, test):
+        prune = f"find d -type f {test} -delete"
+        machine.write({"d/a": "1\n", "prune.sh": script(prune)})
+        machine.succeed("touch -m -d 2020-01-01 d/a")
+
+        assert_failed(machine.run(f"swarm run --once {prune}"), "tests metadata")
+        assert "tests metadata" in machine.succeed("swarm run --once ./prune.sh").stderr
+        assert machine.read("d/a") == "1\n"
+
 
 class TestWithheldVariables:
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])

@@ -316,7 +316,11 @@ fn timestamps(modified: FileTime) -> Timestamps {
         tv_nsec: modified.nanoseconds.into(),
     };
     Timestamps {
-        last_access: time,
+        // The original's is unknown, and a cleanup must not take the file for unused.
+        last_access: Timespec {
+            tv_sec: 0,
+            tv_nsec: rustix::fs::UTIME_NOW,
+        },
         last_modification: time,
     }
 }

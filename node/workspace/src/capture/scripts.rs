@@ -64,6 +64,10 @@ impl WorkspacePlanner<'_> {
                 CaptureError::SecureErasure(program)
             ));
         }
+        if let Some(test) = analysis.unpreserved_tests.first() {
+            let error = CaptureError::UnpreservedMetadata(test.clone());
+            self.warnings.insert(format!("in {user}, {error}"));
+        }
         for name in &analysis.unset_variables {
             match self.request.environment.withheld.get(name) {
                 Some(

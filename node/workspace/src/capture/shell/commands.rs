@@ -22,6 +22,9 @@ const BUILTINS: &str = ". : [ alias bg bind break builtin caller cd command comp
 /// Programs that run their first operand as a script, without their version numbers.
 const INTERPRETERS: &str = "awk bun deno gawk julia lua mawk node nodejs octave perl php pypy python \
     R Rscript ruby tclsh uv zsh";
+/// The tests of `find` for access and change times, hard links and owners.
+const UNPRESERVED_FIND_TESTS: &str = "-amin -anewer -atime -cmin -cnewer -ctime -gid -group -inum \
+    -links -newerat -newerct -nogroup -nouser -samefile -uid -used -user";
 
 /// A command that runs another command given in its arguments, such as `env` or `timeout`.
 struct WrapperCommand {
@@ -149,6 +152,10 @@ impl LineScanner<'_> {
                 }
             }
             "find" => {
+                let tests = texts
+                    .iter()
+                    .filter(|it| is_listed(it, UNPRESERVED_FIND_TESTS));
+                self.analysis.unpreserved_tests.extend(tests.cloned());
                 let is_action = |it: &ShellPattern| is_listed(&it.to_text(), "-exec -execdir");
                 for action in arguments.split(is_action).skip(1) {
                     self.on_command(action, depth + 1);
