@@ -464,6 +464,26 @@ class TestDroppedHalves:
 
         assert "`/tmp/result-a`" in machine.succeed("swarm run ./put ::: a").stderr
 
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "t=$(mktemp); cp a $t; echo $t",
+            "t=$(mktemp -d); cp a $t; echo in $t",
+            "cp a /dev/shm",
+        ],
+    )
+    def test_printed_paths_and_shared_memory_get_the_warning(self, machine, body):
+        machine.write({"a": "1\n", "s": f"#!/bin/sh\n{body}\n"})
+
+        assert "not delivered" in machine.succeed("swarm run --once ./s").stderr
+
+    @pytest.mark.parametrize("body", ["mv a /dev/shm", "gzip < a > /dev/shm/b; rm a"])
+    def test_move_to_shared_memory_is_refused(self, machine, body):
+        machine.write({"a": "1\n", "s": f"#!/bin/sh\n{body}\n"})
+
+        assert_failed(machine.run("swarm run --once ./s"), "removed `a`", "/dev/shm")
+        assert machine.read("a") == "1\n"
+
     def test_temporary_files_and_caches_get_no_warning(self, machine):
         script = "mkdir -p ~/.cache; date | tee $(mktemp) $(mktemp -d)/a ~/.cache/a /tmp/a; rm /tmp/a"
         machine.write({"work": f"#!/bin/sh\n{script}; flock /tmp/guard true\n"})

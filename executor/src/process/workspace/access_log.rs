@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use swarm_protocol::workspace::{
-    AccessKinds, AccessLog, FileChange, WorkspaceEntry, WorkspacePath, WorkspaceTask, WriteScope,
+    AccessKinds, AccessLog, FileChange, FileChangeKind, WorkspaceEntry, WorkspacePath,
+    WorkspaceTask, WriteScope,
 };
 
 use super::tree::WorkspaceTree;
@@ -52,11 +53,12 @@ impl WorkspaceTree {
         })
     }
 
-    /// The log for the report of a task that has made these changes.
+    /// The log for the report of a task that has made these changes, and printed `output`.
     pub(super) fn access_log(
         &mut self,
         changes: &[FileChange],
         has_failed: bool,
+        output: &[u8],
     ) -> Option<AccessLog> {
         let definition = &self.definition;
         let is_changed =
@@ -76,7 +78,7 @@ impl WorkspaceTree {
         if !has_failed {
             log.missing_software.clear();
         }
-        log.discarded_file = self.find_discarded_file();
+        log.discarded_file = self.find_discarded_file(output);
         Some(log)
     }
 
@@ -167,8 +169,9 @@ impl WorkspaceTree {
         paths.find(|path| self.root.status(path).is_ok_and(|it| it.is_some()))
     }
 
-    /// A file that the task has left in scratch space, and that may be meant to last.
-    pub(super) fn find_discarded_file(&mut self) -> Option<WorkspacePath> {
+    /// A file that the task has left in scratch space, and that may be meant to last. One of
+    /// `mktemp` counts if the task's `output` names it.
+    pub(super) fn find_discarded_file(&mut self, output: &[u8]) -> Option<WorkspacePath> {
         let manifest = &self.definition.manifest;
         let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
             kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
@@ -179,7 +182,23 @@ impl WorkspaceTree {
                     .any(|it| manifest.is_cache(&it) || manifest.without.contains(&it))
         };
         let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
-        paths.find(|path| self.may_be_result(path) && !self.is_from_mktemp(path))
+        paths.find(|path| self.may_be_result(path) && !self.is_private_temporary(path, output))
+    }
+
+    /// A file that the task has read and removed, if it has written none that could have the content.
+    pub(super) fn find_consumed_file(&self, changes: &[FileChange]) -> Option<WorkspacePath> {
+        let is_new_content = |it: &FileChange| {
+            it.content_len() > 0 && !self.kinds(&it.path).contains(AccessKinds::APPENDED)
+                || matches!(it.kind, FileChangeKind::Link { .. })
+        };
+        let is_consumed = |it: &&FileChange| {
+            it.kind == FileChangeKind::Remove
+                && self
+                    .kinds(&it.path)
+                    .intersects(AccessKinds::READ | AccessKinds::MOVED)
+        };
+        let consumed = changes.iter().find(is_consumed)?;
+        (!changes.iter().any(is_new_content)).then(|| consumed.path.clone())
     }
 
     fn may_be_result(&mut self, path: &WorkspacePath) -> bool {
@@ -196,8 +215,9 @@ impl WorkspaceTree {
         status.file_type.is_symlink() || (status.file_type.is_file() && !is_lock_file)
     }
 
-    /// Whether a path is or lies in an entry of `/tmp` that was created as `mkstemp` and `mkdtemp` do.
-    fn is_from_mktemp(&mut self, path: &WorkspacePath) -> bool {
+    /// Whether a path is or lies in an entry of `/tmp` that was created as `mkstemp` and `mkdtemp` do,
+    /// and that `output` does not name.
+    fn is_private_temporary(&mut self, path: &WorkspacePath, output: &[u8]) -> bool {
         let is_top = |it: &WorkspacePath| it.parent().is_some_and(|it| it.is_temporary_directory());
         path.ancestors().find(is_top).is_some_and(|top| {
             let status = self.root.status(&top).ok().flatten();
@@ -205,6 +225,7 @@ impl WorkspaceTree {
             kinds.contains(AccessKinds::EXCLUSIVE)
                 && !kinds.contains(AccessKinds::RENAMED_TO)
                 && status.is_some_and(|it| it.mode & 0o077 == 0)
+                && !String::from_utf8_lossy(output).contains(&top.to_string())
         })
     }
 

@@ -5,7 +5,8 @@
 #
 # A request on standard input has three fields, each ended by NUL: quoted assignments of
 # variables, the file to pipe to the command (or nothing) and the line. The response on descriptor 3 is
-# the exit status, plus 256 if background processes had to be killed.
+# the exit status, plus 256 if background processes had to be killed, plus 512 if the command left
+# data in /dev/shm.
 #
 # bash runs with -p, so the job's exported functions and options reach its commands without
 # affecting this script. Variable names have a prefix, since the job's variables are exported.
@@ -52,6 +53,9 @@ while IFS= read -r -d '' __swarm_variables &&
         command -p sleep 0.001
     done
     if compgen -G '/dev/shm/*' >/dev/null || compgen -G '/dev/shm/.[!.]*' >/dev/null; then
+        if [[ $(command -p find /dev/shm -type f -size +0 ! -name 'sem.*' ! -name '__KMP_*') ]]; then
+            ((__swarm_status += 512))
+        fi
         command -p find /dev/shm -mindepth 1 -delete
     fi
     echo "$__swarm_status" >&3

@@ -38,6 +38,10 @@ use crate::{CheckpointOptions, link_temporarily};
 
 /// What the launcher adds to the exit status if it had to kill background processes.
 const BACKGROUND_PROCESSES_FLAG: i32 = 256;
+/// What it adds if it has deleted files in `/dev/shm`, other than semaphores and OpenMP's.
+const SHARED_MEMORY_FLAG: i32 = 512;
+/// How much of a task's output is searched for the paths of its temporary files.
+const SEARCHED_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// How much of a failed sandbox's standard error is quoted in the error.
 const STARTUP_MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -73,6 +77,8 @@ pub(super) struct CommandLog {
     pub(super) violations: BTreeSet<WorkspaceViolation>,
     /// Whether a persistent worker has failed the task.
     pub(super) has_failed: bool,
+    /// Set if a command has left files there.
+    pub(super) shared_memory_directory: Option<WorkspacePath>,
 }
 
 impl WorkspaceTaskRunner<'_> {
@@ -231,7 +237,8 @@ impl WorkspaceTaskRunner<'_> {
             recorder.check_file_list_limit()?;
         }
         let is_cancelled = || self.attempt.is_stopped();
-        let has_output = self.output[0].metadata()?.len() > 0;
+        let output_len = self.output[0].metadata()?.len();
+        let has_output = output_len > 0;
         let scanned = scan(
             &mut state.tree,
             started..=finished,
@@ -244,7 +251,16 @@ impl WorkspaceTaskRunner<'_> {
             .extend(discarded.map(WorkspaceViolation::ForbiddenWrite));
         let root = state.tree.root.try_clone()?;
         let has_failed = log.has_failed || log.reports.iter().any(|it| !it.status.is_success());
-        let accesses = state.tree.access_log(&scanned.changes, has_failed);
+        let mut output = vec![0; output_len.min(SEARCHED_OUTPUT_BYTES_MAX) as usize];
+        self.output[0].read_exact_at(&mut output, 0)?;
+        let mut accesses = state.tree.access_log(&scanned.changes, has_failed, &output);
+        if let Some((destination, accesses)) = log.shared_memory_directory.zip(accesses.as_mut()) {
+            accesses.discarded_file = Some(destination.clone());
+            if let Some(path) = state.tree.find_consumed_file(&scanned.changes) {
+                log.violations
+                    .insert(WorkspaceViolation::ConvertedToScratch { path, destination });
+            }
+        }
         if accesses.as_ref().is_some_and(|it| it.is_incomplete) {
             log.violations
                 .insert(WorkspaceViolation::IncompleteAccessLog);
@@ -381,8 +397,14 @@ impl WorkspaceTaskRunner<'_> {
             self.start_launcher(state)?;
             finished = self.send_command(&request, state)?;
         }
-        let finished =
+        let mut finished =
             finished.ok_or_else(|| WorkspaceError::Startup("the shell exited early".to_owned()))?;
+        if let AttemptStatus::Exited(code) = &mut finished.status
+            && *code >= SHARED_MEMORY_FLAG
+        {
+            *code -= SHARED_MEMORY_FLAG;
+            log.shared_memory_directory = WorkspacePath::new("/dev/shm").ok();
+        }
         let finished = fail_if_program_missing(finished, &self.worker.dirs)?;
         if let Some(status) = self.truncation_status(&finished) {
             return Ok(status);
