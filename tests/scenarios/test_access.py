@@ -353,6 +353,12 @@ class TestStateOfTheMachine:
         assert "tests metadata" in machine.succeed("swarm run --once ./prune.sh").stderr
         assert machine.read("d/a") == "1\n"
 
+    def test_settings_in_another_directory_are_missed(self, machine):
+        machine.write({"../dotfiles/git/config": "[a]\nb = 1\n"})
+
+        run = machine.run("XDG_CONFIG_HOME=~/dotfiles swarm run --once git config -l")
+        assert_failed(run, "dotfiles/git/config")
+
 
 class TestWithheldVariables:
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])

@@ -29,6 +29,8 @@ const LOCAL_VARIABLES: &str = "\
     LD_AUDIT LD_PRELOAD LISTEN_FDS LISTEN_PID NOTIFY_SOCKET PARALLEL PARALLEL_* PULSE_SERVER \
     SESSION_MANAGER SSH_* STY SWAYSOCK TERM_SESSION_ID TMUX* VSCODE_* WAYLAND_DISPLAY WINDOWID \
     WSL_INTEROP XAUTHORITY XDG_* XPC_* __CF*";
+/// Exceptions to those. Without them, a program would not even look for the user's settings.
+const USER_DIRECTORY_VARIABLES: &str = "XDG_CONFIG_HOME XDG_DATA_HOME";
 /// Those of the local variables that load code into programs, and so may change what they compute.
 const PRELOAD_VARIABLES: &str = "BASH_ENV LD_AUDIT LD_PRELOAD";
 const GPU_VARIABLES: &str = "\
@@ -221,7 +223,8 @@ fn withheld_reason(name: &str, value: &str) -> Option<WithheldReason> {
     // `ENV` is either a shell's startup file or a word such as `production`.
     let is_startup_file = name == "ENV" && value.contains('/');
     let is_function = function_name(name).is_some();
-    if is_listed(LOCAL_VARIABLES, name) || is_startup_file || name.parse::<EnvName>().is_err() {
+    let is_local = is_listed(LOCAL_VARIABLES, name) && !is_listed(USER_DIRECTORY_VARIABLES, name);
+    if is_local || is_startup_file || name.parse::<EnvName>().is_err() {
         Some(WithheldReason::Local)
     } else if is_listed(GPU_VARIABLES, name) {
         Some(WithheldReason::GpuSelection)
