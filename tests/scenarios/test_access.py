@@ -426,6 +426,8 @@ class TestSharedFiles:
             "exec 9> lock; flock 9; n=$(cat n); echo $((n + 1)) > n",
             "exec 9<> n; flock 9; read -u 9 n; echo $((n + 1)) > n",
             "exec 9> /tmp/lock; flock 9; [ -e done ] || touch done first.$1",
+            "mkdir n.lock; n=$(cat n); echo $((n + 1)) > n; rmdir n.lock",
+            "(set -C; : > LOCK); [ -e done ] || touch done first.$1; rm LOCK",
             "mv work claimed.$1",
             "exec 9> lock; python3 -c 'import fcntl; fcntl.lockf(9, fcntl.LOCK_EX)'; cat n; echo 1 > n",
         ],

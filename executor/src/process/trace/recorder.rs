@@ -220,6 +220,12 @@ impl AccessRecorder {
         }
         let state = &mut *self.state.lock();
         if let Some(known) = state.paths.get_mut(&path) {
+            if known.kinds.contains(AccessKinds::EXCLUSIVE)
+                && access.kinds.contains(AccessKinds::REMOVED)
+                && has_lock_name(&path)
+            {
+                known.kinds |= AccessKinds::LOCKED | AccessKinds::MUTEX;
+            }
             // A new directory may stand for one that the user has, with other entries, and a
             // truncated file keeps its locks.
             known.kinds |= match known.replaces {
@@ -290,6 +296,15 @@ impl PathAccess {
             replaces: false,
         }
     }
+}
+
+/// Whether a path that is created exclusively and then removed is a lock rather than a temporary file.
+/// git's own locks protect single files, whose conflicts are found anyway.
+fn has_lock_name(path: &WorkspacePath) -> bool {
+    let name = path.file_name().unwrap_or_default().to_ascii_lowercase();
+    let mut words = name.split(|byte| !byte.is_ascii_alphabetic());
+    words.any(|it| matches!(it, b"lck" | b"lock" | b"lockdir" | b"lockfile" | b"mutex"))
+        && !path.components().any(|it| it.ends_with(b".git"))
 }
 
 #[cfg(test)]
