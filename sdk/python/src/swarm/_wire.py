@@ -300,13 +300,11 @@ class WorkerIdentity(NamedTuple):
         token: Unique among all workers.
         pid: Its `os.getpid`.
         number: The number in the name of its `multiprocessing.current_process`.
-        sandbox: Equal for workers that have replaced each other on purpose.
     """
 
     token: str
     pid: int
     number: int
-    sandbox: str
 
 
 # What a call reports on standard error, as it happens.

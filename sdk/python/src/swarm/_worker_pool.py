@@ -41,7 +41,7 @@ class WorkerPool:
         self.id = uuid.uuid4().hex
         self.preferred_node: str | None = None
         self._is_single = is_single
-        self._sandbox: str | None = None
+        self._single_token: str | None = None
         self._tokens: dict[tuple[str, int], str] = {}
         self._warnings: set[str] = set()
         self._closed = threading.Event()
@@ -86,13 +86,13 @@ class WorkerPool:
                 )
 
     def _check_same(self, worker: _wire.WorkerIdentity) -> None:
-        if self._sandbox not in (None, worker.sandbox):
+        if self._single_token not in (None, worker.token):
             self._warn_once(
                 "the pool's only worker was replaced, so later calls do not see the variables "
                 "that earlier ones have changed\nhint: if calls depend on them, return the "
                 "state, and pass it to the next call"
             )
-        self._sandbox = worker.sandbox
+        self._single_token = worker.token
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warnings:

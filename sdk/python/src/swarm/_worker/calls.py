@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -26,7 +26,13 @@ import cloudpickle
 from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
-from .files import WorkspaceObserver, flush_streams, has_busy_thread, has_open_file
+from .files import (
+    TruncationGuard,
+    WorkspaceObserver,
+    flush_streams,
+    has_busy_thread,
+    open_result_files,
+)
 from .identity import become_worker, refuse_breakpoint
 from .import_effects import (
     OpenFile,
@@ -91,11 +97,13 @@ class RequestFinished(NamedTuple):
 
     Attributes:
         must_exit: Whether a file may lack data until the process exits.
+        open_files: The paths of the results that it has open for writing.
         has_changed_environment: Whether calls have changed the directory or a variable.
         is_stale: Whether the remaining calls need a new process.
     """
 
     must_exit: bool
+    open_files: set[str]
     has_changed_environment: bool
     is_stale: bool
 
@@ -156,7 +164,9 @@ current: RunningCall | None = None
 class CallRunner:
     """Keeps the state that the calls of one process share."""
 
-    def __init__(self, connection: Connection, worker_number: int) -> None:
+    def __init__(
+        self, connection: Connection, worker_number: int, closed_files: Set[str]
+    ) -> None:
         become_worker(worker_number)
         if os.environ.get("PYTHONBREAKPOINT") != "0":
             sys.breakpointhook = refuse_breakpoint
@@ -164,6 +174,7 @@ class CallRunner:
         self.modules = ModuleChecker()
         self.context = InheritedContext(self.modules.record_import)
         self.workspace = WorkspaceObserver()
+        self.truncation_guard = TruncationGuard(closed_files)
         self.loader = CallLoader()
         self.startup_payload: _wire.Payload | None = None
         self.library_settings: dict[str, bytes] = {}
@@ -202,6 +213,8 @@ class CallRunner:
             if startup.library_settings != self.library_settings:
                 self.library_settings = self.pending_settings = startup.library_settings
         if settings.pool_id != self.pool_id:
+            if self.pool_id is not None:
+                self.truncation_guard.paths.clear()
             self.pool_id = settings.pool_id
             self.loader.begin_pool()
 
@@ -248,10 +261,13 @@ class CallRunner:
         except StaleProcessError:
             is_stale = True
         # A thread may open a file just before it ends, so threads are examined first.
-        may_write_later = has_busy_thread(threads) or has_open_file()
+        is_busy = has_busy_thread(threads)
+        open_files = open_result_files()
+        may_write_later = is_busy or bool(open_files)
         return RequestFinished(
             must_exit=may_write_later or self.workspace.exit_handlers.has_any,
             has_changed_environment=self.workspace.has_changed_environment(),
+            open_files=open_files,
             is_stale=is_stale,
         )
 
@@ -297,7 +313,11 @@ class CallRunner:
         started_at = time.monotonic()
         try:
             self.context.apply(call.context)
-            with self.workspace.checking_variables(), _stand_ins.failing_on_use():
+            with (
+                self.workspace.checking_variables(),
+                _stand_ins.failing_on_use(),
+                self.truncation_guard,
+            ):
                 with keep_warning_filters():
                     _settings.write_all(self.pending_settings)
                     self.pending_settings = {}

@@ -172,10 +172,57 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
         raise self.read_error
 
 
-def has_open_file() -> bool:
-    """Return whether this process has a file open for writing that may be a result."""
-    writable = writable_descriptors()
-    return bool(writable and writable - log_descriptors())
+class TruncationGuard:
+    """Fails a block that would empty a file which a local worker would still have open.
+
+    Attributes:
+        paths: The files that were closed because an earlier process of the pool had to exit.
+    """
+
+    def __init__(self, paths: Set[str]) -> None:
+        scratch = (*TEMPORARY_DIRECTORIES, os.path.expanduser("~/."))
+        project = os.path.join(os.getcwd(), "")
+        self.paths = {
+            it for it in paths if it.startswith(project) or not it.startswith(scratch)
+        }
+        self._is_active = False
+        self._error: WorkspaceError | None = None
+        if self.paths:
+            sys.addaudithook(self._check)
+
+    def __enter__(self) -> None:
+        self._is_active, self._error = True, None
+
+    def __exit__(self, *_: object) -> None:
+        self._is_active = False
+        if self._error:  # even if the block has caught it
+            raise self._error
+
+    def _check(self, event: str, args: tuple[Any, ...]) -> None:
+        if not self._is_active or event != "open":
+            return
+        name, _mode, flags = args
+        if isinstance(name, int) or not flags & os.O_TRUNC:
+            return
+        directory, entry = os.path.split(os.fsdecode(name))
+        path = os.path.join(os.path.realpath(directory), entry)
+        if path in self.paths and os.path.exists(path) and os.path.getsize(path):
+            self._error = WorkspaceError(
+                f"opening `{path}` again would erase what earlier calls have written; their "
+                "worker had to exit, so that the open file could be delivered\n"
+                'hint: open it with mode "a", or return the data and write it in your program'
+            )
+            raise self._error
+
+
+def open_result_files() -> set[str]:
+    """Return the files that this process has open for writing, and that may be results."""
+    paths = set()
+    if writable := writable_descriptors():
+        for descriptor in writable - log_descriptors():
+            with contextlib.suppress(OSError):  # a thread has closed it
+                paths.add(descriptor_path(descriptor))
+    return paths
 
 
 def has_busy_thread(earlier: Set[threading.Thread]) -> bool:

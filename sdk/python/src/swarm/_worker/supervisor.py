@@ -18,7 +18,7 @@ import sys
 import time
 import traceback
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import NoReturn
@@ -50,15 +50,15 @@ CLOSE_TIMEOUT_SECONDS = 60
 # Spawned calls are grouped into tasks of about this duration.
 TARGET_TASK_SECONDS = 0.2
 
-SANDBOX_ID = uuid.uuid4().hex
-
 ChildMessage = CallStarted | CallFinished | ImportFinished | RequestFinished
 
 
 class CallProcess:
     """A child process that runs calls, with the processes that they start."""
 
-    def __init__(self, private_fds: list[int], number: int | None) -> None:
+    def __init__(
+        self, private_fds: list[int], number: int | None, closed_files: Set[str]
+    ) -> None:
         """Start the child. Its `number` defaults to its process id."""
         self.connection, child_connection = Pipe()
         self.call_count = 0
@@ -69,10 +69,10 @@ class CallProcess:
             self.connection.close()
             for fd in private_fds:
                 os.close(fd)
-            run_child(child_connection, number or os.getpid())
+            run_child(child_connection, number or os.getpid(), closed_files)
         child_connection.close()
         self.identity = _wire.WorkerIdentity(
-            uuid.uuid4().hex, self.pid, number or self.pid, SANDBOX_ID
+            uuid.uuid4().hex, self.pid, number or self.pid
         )
 
     def receive(self, deadline: float) -> ChildMessage:
@@ -121,6 +121,8 @@ class Supervisor:
         self.pool_id = ""
         self.function: object = None
         self.used_number = 0
+        # What the pool's processes had open when they were made to exit.
+        self.closed_files: set[str] = set()
 
     def run_task(self, path: Path, reset_files: Callable[[], None]) -> bool:
         """Run a task's calls and write its outputs. Returns whether the task succeeded.
@@ -178,6 +180,7 @@ class Supervisor:
                 self.process.has_changed_environment or may_lack_memory
             ):
                 self.retire_process(grace_seconds=0)
+            self.closed_files.clear()
             self.pool_id, self.function = settings.pool_id, function
 
     def start_process(
@@ -189,7 +192,7 @@ class Supervisor:
         is_unique = number != self.used_number and not task.settings.dynamic
         self.used_number = number
         process = self.process = CallProcess(
-            self.private_fds, number if is_unique else None
+            self.private_fds, number if is_unique else None, self.closed_files
         )
         if not (script := task.read_startup().script):
             return None
@@ -240,6 +243,9 @@ class Supervisor:
         process.call_count += len(results)
         process.has_changed_environment = message.has_changed_environment
         if message.must_exit:
+            # A local pool would replace a process that has reached its limit too.
+            if process.call_count < calls_max:
+                self.closed_files |= message.open_files
             # The node collects the task's files next, and never sees a later write.
             if self.retire_process(CLOSE_TIMEOUT_SECONDS) != 0:
                 return [left_file_open()] * len(results)
@@ -276,11 +282,11 @@ def main() -> None:
         os.write(status_fd, b"0\n" if succeeded else b"1\n")
 
 
-def run_child(connection: Connection, number: int) -> NoReturn:
+def run_child(connection: Connection, number: int, closed_files: Set[str]) -> NoReturn:
     """Serve the supervisor in a forked process, and exit normally, with flushes and handlers."""
     try:
         os.setpgid(0, 0)
-        CallRunner(connection, number).serve()
+        CallRunner(connection, number, closed_files).serve()
     except BaseException:
         traceback.print_exc()
         os._exit(1)
