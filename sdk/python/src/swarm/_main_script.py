@@ -47,6 +47,7 @@ class MainScript:
         modules: The top-level modules that its import may need.
         paths: The strings of that code which may name files.
         constant_names: The variables that the import assigns, and nothing else does.
+        guarded_names: The names that the guarded block uses, such as `main`.
         fingerprint: Changes with the code that the import may run, but not with line numbers.
     """
 
@@ -55,6 +56,7 @@ class MainScript:
     modules: frozenset[str]
     paths: _paths.CallPaths
     constant_names: frozenset[str]
+    guarded_names: frozenset[str]
     fingerprint: list[tuple[str, Any]]
 
 
@@ -137,6 +139,9 @@ def analyze(main: types.ModuleType, code: types.CodeType) -> MainScript | None:
         modules=frozenset(modules),
         paths=_paths.in_pickled([path, *strings]),
         constant_names=frozenset(assigned - reassigned),
+        guarded_names=frozenset(
+            it.argval for it in guarded if it.opname == "LOAD_NAME"
+        ),
         fingerprint=fingerprint(unguarded, reachable),
     )
 

@@ -14,15 +14,16 @@ import contextlib
 import enum
 import functools
 import operator
+import re
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from cloudpickle import cloudpickle as cloudpickle_internals
 
 from . import _wire
 from ._machine_local import MachineLocalStateError, reject_shared_object
-from ._main_script import MainScript, needs_of_function
+from ._main_script import MainScript, needs_of_function, nested_code, uses_reflection
 from ._module_state import digest_deeply, imported_modules
 from ._partial_copy import partial_copy
 from ._stand_ins import Original, UnsentObject
@@ -30,6 +31,8 @@ from ._stand_ins import Original, UnsentObject
 # Other metaclasses, as of an ORM, keep their own objects in a class.
 ORDINARY_METACLASSES = (type, abc.ABCMeta)
 PLAIN_TYPES = (bool, bytes, float, int, str, types.NoneType)
+# How `DataFrame.query` refers to a variable of its caller.
+QUERY_VARIABLE = re.compile(r"(?<!\w)@(\w+)")
 # The attributes in which descriptors and wrappers of the standard library keep a function.
 FUNCTION_HOLDERS = {
     classmethod: ["__func__"],
@@ -154,8 +157,22 @@ class ScriptVariables:
             self.constants += [*needs.strings, *wrapped_objects(function)]
             for name in cloudpickle_internals._extract_code_globals(function.__code__):
                 self.add(_wire.VariableKey(None, name))
+            self._add_those_found_by_name(function.__code__, needs.strings)
             if is_defined_by_import(self.script, function):
                 self._add_shared_defaults(function)
+
+    def _add_those_found_by_name(
+        self, code: types.CodeType, strings: Iterable[str]
+    ) -> None:
+        """Add what some code may look up through a string."""
+        text = " ".join(sorted(strings))
+        is_reflective = may_look_up_names(code)
+        for name in re.findall(r"\w+" if is_reflective else QUERY_VARIABLE, text):
+            self.add(_wire.VariableKey(None, name))
+        if is_reflective:
+            for name in sorted(self.script.constant_names - self.script.guarded_names):
+                if callable(value := self.script.namespace.get(name)):
+                    self.add_those_of(value)
 
     def _add_shared_defaults(self, function: types.FunctionType) -> None:
         """Keep the two names in `def f(config=CONFIG)` bound to one object."""
@@ -214,6 +231,11 @@ def is_defined_by_import(script: MainScript, definition: Any) -> bool:
     for name in inner:
         found = getattr(found, name, None)
     return found is definition and outermost in script.constant_names
+
+
+@functools.lru_cache(maxsize=4096)
+def may_look_up_names(code: types.CodeType) -> bool:
+    return any(map(uses_reflection, [code, *nested_code(code)]))
 
 
 def is_wrapper(value: Any) -> bool:
