@@ -1,4 +1,4 @@
-"""Summarizes the public attributes of the user's modules, to compare them between processes.
+"""Summarizes the attributes of the user's modules, to compare them between processes.
 
 A program that was written for `fork` may assign to them at any time, but workers have only
 what the import assigns. No user code runs here, and the cost of each attribute is bounded.
@@ -13,6 +13,7 @@ import hashlib
 import io
 import logging
 import pathlib
+import re
 import sys
 import types
 from collections.abc import Container, Iterable, Iterator, Mapping
@@ -28,6 +29,8 @@ DEPTH_MAX = 6
 CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
 SCALAR_TYPES = (bool, complex, float, range, types.NoneType)
+SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath)
+PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
 # Each process has its own, which lead to most other objects.
 SINGLETON_TYPES = (logging.Logger, type, types.FunctionType, types.ModuleType)
@@ -44,7 +47,12 @@ def imported_modules(
 
 def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleDigests:
     """Return the digests of a module's attributes. `packages` are the user's modules."""
-    digests = {}
+    # A private container or object is more often a cache than a setting.
+    digests = {
+        name: digest(value, packages)
+        for name, value in list(vars(module).items())
+        if type(value) in SETTING_TYPES and PRIVATE_NAME.match(name)
+    }
     for name, value in public_data(vars(module)):
         if not issubclass(type(value), type):
             digests[name] = digest(value, packages)
