@@ -268,15 +268,17 @@ os._exit(0) if sys.argv[3:] else connection.close()
         machine.succeed(f"swarm run --once {command}")
         machine.succeed(f"./sql {name} 'insert into t values (7)' crash")
 
-        assert_failed(machine.run("swarm undo"), f"`{name}-wal` is newer")
+        assert_failed(machine.run("swarm undo"), f"`{name}-wal` has changed")
         assert machine.succeed(f"./sql {name} 'select a from t'").stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
-    def test_old_log_does_not_return_beside_a_newer_database(self, machine):
+    @pytest.mark.parametrize("command", ["./sql a vacuum", "rm a-wal a-shm"])
+    def test_old_log_does_not_return_beside_another_database(self, machine, command):
+        machine.succeed("cp a ../backup; ./sql ../backup 'insert into t values (7)'")
         machine.succeed("./sql a 'insert into t values (1)' crash")
-        machine.succeed("swarm run --once ./sql a vacuum; ./sql a 'update t set a = 7'")
+        machine.succeed(f"swarm run --once {command}; mv ../backup a")
 
-        assert_failed(machine.run("swarm undo"), "`a` is newer")
+        assert_failed(machine.run("swarm undo"), "`a` has changed")
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
@@ -300,8 +302,22 @@ os._exit(0) if sys.argv[3:] else connection.close()
         machine.succeed(f"git init -q a; cd a; {self.COMMIT} one")
         machine.succeed(f"swarm run --once '{command}' && git -C {repository} tag v1")
 
-        assert_failed(machine.run("swarm undo"), "kept what the job added to")
+        assert_failed(machine.run("swarm undo"), "changes to the repository")
         machine.succeed(f"cd {repository}; git fsck && git log v1")
+
+    def test_old_reference_does_not_hide_a_newer_commit(self, machine):
+        machine.succeed(f"git init -q; {self.COMMIT} one; swarm run --once git gc -q")
+        machine.succeed(f"{self.COMMIT} two; git gc -q")
+
+        assert_failed(machine.run("swarm undo"), "its repository has changed")
+        assert machine.succeed("git log --format=%s").stdout == "two\none\n"
+
+    def test_commit_is_undone_although_the_index_was_refreshed(self, machine):
+        machine.succeed(f"git init -q; echo > a; git add a; {self.COMMIT} one")
+        machine.succeed(f"swarm run --once {self.COMMIT} two; touch .git/index")
+
+        machine.run("swarm undo")
+        assert machine.succeed("git log --format=%s").stdout == "one\n"
 
     def test_commits_are_undone_in_reverse_order(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one")

@@ -19,8 +19,17 @@ use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_pa
 pub(super) struct DependentFileFinder<'a> {
     /// The files whose modification times are the run's, although the index may lack them.
     unlogged_paths: HashSet<&'a WorkspacePath>,
-    /// Whether each directory is a repository with a file that is newer than a time.
-    changed_repositories: BTreeMap<(WorkspacePath, FileTime), bool>,
+    /// What has happened since a time to each directory that may be a repository.
+    repository_changes: BTreeMap<(WorkspacePath, FileTime), RepositoryChange>,
+}
+
+/// What another program has changed in a repository, in order of severity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RepositoryChange {
+    None,
+    /// Only git's index, as `git status` does. The references can go back, but the objects must stay.
+    Index,
+    History,
 }
 
 impl<'a> DependentFileFinder<'a> {
@@ -38,7 +47,7 @@ impl<'a> DependentFileFinder<'a> {
                 .filter(lacks_time)
                 .map(|it| it.path)
                 .collect(),
-            changed_repositories: BTreeMap::new(),
+            repository_changes: BTreeMap::new(),
         }
     }
 
@@ -48,19 +57,13 @@ impl<'a> DependentFileFinder<'a> {
         change: &PendingChange<'_>,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
+        let (path, time) = (change.path, change.delivery_start);
         match change.change {
-            RecordedChange::Placed { old: None, .. }
-            | RecordedChange::Appended { .. }
-            | RecordedChange::CreatedDirectory => {
-                self.check_removal(change.path, change.delivery_start, index)
+            RecordedChange::Metadata { .. } => Ok(()),
+            RecordedChange::Placed { old: None, .. } | RecordedChange::CreatedDirectory => {
+                self.check_removal(path, time, index)
             }
-            // A repository can go back to an earlier state, as long as it keeps the objects.
-            RecordedChange::Placed { .. }
-            | RecordedChange::Overwritten { .. }
-            | RecordedChange::Removed(_) => {
-                self.check_database(change.path, change.delivery_start, index)
-            }
-            _ => Ok(()),
+            _ => self.check(path, time, RepositoryChange::Index, index),
         }
     }
 
@@ -71,62 +74,87 @@ impl<'a> DependentFileFinder<'a> {
         time: FileTime,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
-        self.check_database(path, time, index)?;
-        let mut directories = path.ancestors().skip(1);
-        match directories.find(|it| self.is_changed_repository(it, time, index)) {
+        self.check(path, time, RepositoryChange::None, index)
+    }
+
+    fn check(
+        &mut self,
+        path: &WorkspacePath,
+        time: FileTime,
+        tolerated: RepositoryChange,
+        index: &UndoLogIndex<'_>,
+    ) -> StepResult {
+        // A backup that has been put in place keeps its old modification time.
+        let is_replaced =
+            |it: &WorkspacePath| self.is_foreign(it, index, |_, changed| changed > time);
+        if let Some(companion) = database_companions(path).into_iter().find(is_replaced) {
+            return Err(SkipReason::DatabaseChanged(companion));
+        }
+        match path
+            .ancestors()
+            .find(|it| self.repository_change(it, time, index) > tolerated)
+        {
             Some(repository) => Err(SkipReason::RepositoryChanged(repository)),
             None => Ok(()),
         }
     }
 
-    fn check_database(
-        &self,
-        path: &WorkspacePath,
-        time: FileTime,
-        index: &UndoLogIndex<'_>,
-    ) -> StepResult {
-        let mut companions = database_companions(path).into_iter();
-        match companions.find(|it| self.is_newer(it, time, index)) {
-            Some(companion) => Err(SkipReason::DatabaseChanged(companion)),
-            None => Ok(()),
-        }
-    }
-
-    fn is_changed_repository(
+    fn repository_change(
         &mut self,
         directory: &WorkspacePath,
         time: FileTime,
         index: &UndoLogIndex<'_>,
-    ) -> bool {
+    ) -> RepositoryChange {
         let key = (directory.clone(), time);
-        if let Some(is_changed) = self.changed_repositories.get(&key) {
-            return *is_changed;
+        if let Some(change) = self.repository_changes.get(&key) {
+            return *change;
         }
-        let entries = WalkDir::new(as_std_path(directory)).into_iter().flatten();
-        let mut paths = entries.flat_map(|it| to_workspace_path(it.path()));
-        let is_changed =
-            is_repository(directory) && paths.any(|it| self.is_newer(&it, time, index));
-        self.changed_repositories.insert(key, is_changed);
-        is_changed
+        let walk = is_repository(directory).then(|| {
+            WalkDir::new(as_std_path(directory))
+                .follow_root_links(false)
+                .min_depth(1)
+        });
+        // A local clone, or the undo of a later run, renews only change times.
+        let is_written = |modified: FileTime, changed: FileTime| modified.min(changed) > time;
+        let change = walk
+            .into_iter()
+            .flatten()
+            .flatten()
+            .flat_map(|entry| to_workspace_path(entry.path()))
+            .filter(|path| self.is_foreign(path, index, is_written))
+            .map(|path| match path.file_name() {
+                Some(b"index") => RepositoryChange::Index,
+                _ => RepositoryChange::History,
+            })
+            .max()
+            .unwrap_or(RepositoryChange::None);
+        self.repository_changes.insert(key, change);
+        change
     }
 
-    fn is_newer(&self, path: &WorkspacePath, time: FileTime, index: &UndoLogIndex<'_>) -> bool {
+    /// Whether a file is neither as the run has found it nor as it has left it. For one that is not in
+    /// the log, `is_newer` decides by the modification time and the change time.
+    fn is_foreign(
+        &self,
+        path: &WorkspacePath,
+        index: &UndoLogIndex<'_>,
+        is_newer: impl Fn(FileTime, FileTime) -> bool,
+    ) -> bool {
         let local = as_std_path(path);
         let Ok(status) = rustix::fs::lstat(local).map(|it| FileStatus::from_stat(&it)) else {
             return false;
         };
-        let is_from_run = || {
-            let times = index.logged_times.get(path);
-            times.is_some_and(|it| it.contains(&status.modified))
-                || self.unlogged_paths.contains(path)
-                || path.components().any(is_reserved_name)
-        };
-        // An older file may be dated in the future.
-        status.kind == LocalFileKind::Regular
-            && status.modified > time
-            && local
+        if status.kind != LocalFileKind::Regular
+            || self.unlogged_paths.contains(path)
+            || path.components().any(is_reserved_name)
+        {
+            return false;
+        }
+        match index.logged_times.get(path).filter(|it| !it.is_empty()) {
+            Some(times) => !times.contains(&status.modified),
+            None => local
                 .symlink_metadata()
-                .is_ok_and(|it| change_time(&it) > time)
-            && !is_from_run()
+                .is_ok_and(|it| is_newer(status.modified, change_time(&it))),
+        }
     }
 }

@@ -1006,13 +1006,16 @@ impl<'a> RunReverter<'a> {
             SkipReason::DatabaseChanged(companion) => {
                 let companion = companion.display_from(&self.base);
                 format!(
-                    "did not undo the change to `{path}`, because `{companion}` is newer, and a database needs both{original}"
+                    "did not undo the change to `{path}`, because `{companion}` has changed, and a database needs both{original}"
                 )
+            }
+            SkipReason::RepositoryChanged(_) if !original.is_empty() => {
+                format!("did not restore `{path}`, because its repository has changed{original}")
             }
             SkipReason::RepositoryChanged(repository) => {
                 let repository = repository.display_from(&self.base);
                 let message = format!(
-                    "kept what the job added to `{repository}`, since later changes there may refer to it"
+                    "kept the job's changes to the repository `{repository}`, on which later ones may depend"
                 );
                 if self.report.skipped.contains(&message) {
                     return;
