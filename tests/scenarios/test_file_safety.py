@@ -200,11 +200,16 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "`a`, which is not in the trash")
         assert list(machine.files()) == ["a.gz"]
 
-    def test_move_into_a_sealed_directory_is_undone(self, machine):
-        machine.write({"a": "text\n"})
-        machine.succeed("swarm run --once 'mkdir z; mv a z; chmod 0 z' && swarm undo")
+    @pytest.mark.parametrize("other", ["", "b", "d"])
+    def test_move_into_a_sealed_directory_is_undone(self, machine, other):
+        files = {"a": "text\n", "b": "", "d/c": ""}
+        machine.write(files)
+        machine.succeed(
+            f"swarm run --once 'mkdir z; mv a z; chmod 500 z {other}; chmod 0 z'"
+        )
+        machine.succeed("swarm undo")
 
-        assert machine.files() == {"a": "text\n"}
+        assert machine.files() == files
 
     def test_newer_outside_file_is_not_moved_into_the_project(self, machine):
         machine.write({"d/__pycache__/a.pyc": "", "../out/b": ""})

@@ -162,15 +162,18 @@ impl<'a> RunReverter<'a> {
     /// Fails only if the log cannot be written.
     pub(super) fn run(mut self) -> io::Result<UndoReport> {
         self.repeat_warnings_about_edits();
-        let changes = pending_changes(self.entries, self.delivered_at);
+        let mut changes = pending_changes(self.entries, self.delivered_at);
         self.dependents = DependentFileFinder::new(&changes, &self.index);
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
         for change in &changes {
             by_task.entry(change.task).or_default().push(*change);
         }
         let mut skipped = Vec::new();
+        // A directory must be searchable before the files that were moved into it can be found.
+        for changes_of_task in changes.chunk_by_mut(|a, b| a.task == b.task) {
+            changes_of_task.sort_by_key(|it| it.change.seals_directory());
+        }
         for change in changes.iter().rev() {
-            // A directory must be searchable before the files that were moved into it can be found.
             if !change.change.seals_directory()
                 && let Some(changes_of_task) = by_task.remove(&change.task)
             {
