@@ -1277,6 +1277,21 @@ class TestLaterRuns:
         assert machine.succeed(show_modes).stdout == modes
         machine.succeed("swarm run --once chmod 644 .env")
 
+    @pytest.mark.parametrize("step", ["mv .notes ../b", "ln a ../b"])
+    def test_file_does_not_leave_an_excluded_working_directory(self, machine, step):
+        machine.write({".swarmignore": "d\n", "in": "", "d/a": "1", "d/.notes": "2"})
+        machine.write({"d/s": f"#!/bin/sh\n{step}\n"})
+
+        assert_failed(machine.run("cd d; swarm run ./s ::: ../in"), "refused")
+        assert not machine.path("b").exists()
+
+    @pytest.mark.parametrize(("old", "new"), [(".env.old", ".env"), ("d/a", "d/b")])
+    def test_renamed_withheld_file_gets_no_public_link(self, machine, old, new):
+        script = f"#!/bin/sh\nln $1 public; mv $1 {new}\n"
+        machine.write({".swarmignore": "d\n", old: "1\n", "s": script})
+
+        assert_failed(machine.run(f"swarm run ./s ::: {old}"), "`public` was refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

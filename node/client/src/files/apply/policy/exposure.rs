@@ -33,6 +33,10 @@ impl ResultPolicy<'_> {
         source: &WorkspacePath,
         path: &WorkspacePath,
     ) -> Result<(), Refusal> {
+        let is_handed_over = self.is_sent(source) && self.is_renamed(source);
+        if !self.is_redirected && !is_handed_over && self.leaves_withheld_project(source, path) {
+            return Err(Refusal::ExposesWithheldFile);
+        }
         if !self.is_in_place || self.is_sent(source) {
             return Ok(());
         }
@@ -49,6 +53,16 @@ impl ResultPolicy<'_> {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
         }
+    }
+
+    /// Whether `path` is outside a directory around `source` and the working directory that a job
+    /// further up would withhold.
+    fn leaves_withheld_project(&mut self, source: &WorkspacePath, path: &WorkspacePath) -> bool {
+        let working_directory = &self.manifest.working_directory;
+        working_directory
+            .ancestors()
+            .filter(|it| source.starts_with(it) && !path.starts_with(it))
+            .any(|it| self.is_withheld(&it, true, None))
     }
 
     /// Checks that a link to `destination` gives no second path to a private file inside it, or behind
@@ -167,8 +181,11 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         source: &WorkspacePath,
     ) -> Result<(), Refusal> {
+        // It may have been moved to another withheld name too.
+        let keeps_other_name =
+            !self.is_removed(source) || (self.is_sent(source) && !self.is_renamed(source));
         let is_exposed = !self.is_redirected
-            && !self.is_removed(source)
+            && keeps_other_name
             && self.withheld_region(source, false).is_some()
             && self.withheld_region(path, false).is_none();
         match is_exposed {
