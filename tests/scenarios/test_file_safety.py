@@ -1292,6 +1292,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"swarm run ./s ::: {old}"), "`public` was refused")
 
+    def test_new_ignore_file_is_reported(self, machine):
+        machine.write({"s": "#!/bin/sh\nprintf '# note' > .swarmignore\n"})
+
+        assert (
+            "created `.swarmignore`" in machine.succeed("swarm run --once ./s").stderr
+        )
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

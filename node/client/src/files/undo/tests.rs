@@ -877,7 +877,7 @@ fn moved_original_whose_path_is_occupied_does_not_stay_in_the_trash() {
         run.files(),
         [
             "log=edited",
-            "log.swarm-original/.swarmignore=*",
+            "log.swarm-original/.swarmignore=*\n",
             "log.swarm-original/log=old"
         ]
     );

@@ -158,6 +158,12 @@ impl ChangeApplier {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!("a task has moved or removed `{path}`, so its patterns no longer apply to new files there"));
             }
+            if policy.creates_ignore_file(change) {
+                let path = self.layout.display(&change.target);
+                warnings.push(format!(
+                    "a task has created `{path}`; read it before you rely on it or add patterns"
+                ));
+            }
             if policy.guard_of(change) == Some(GuardedFile::GitConfiguration) {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!(
@@ -324,6 +330,14 @@ impl ResultPolicy<'_> {
                     && status.kind == LocalFileKind::Regular
                     && !self.claims.contains_key(companion)
             })
+    }
+
+    /// Whether a task has written an ignore file unasked. An unterminated last line would swallow the
+    /// next pattern that the user appends.
+    fn creates_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
+        let path = &accepted.change.path;
+        let is_moved = matches!(&accepted.change.kind, FileChangeKind::Link { source } if is_ignore_file(source));
+        is_ignore_file(path) && accepted.baseline.is_none() && !is_moved && !self.is_granted(path)
     }
 
     /// Whether an ignore file goes with its directory. Another task may

@@ -243,7 +243,7 @@ impl<'a> RunReverter<'a> {
         let directory = self.tree.unused_path(&nearest, ORIGINAL_SUFFIX).ok()?;
         let location = directory.join(path.file_name()?).ok()?;
         self.tree.create_directory(&directory, 0o700).ok()?;
-        std::fs::write(as_std_path(&directory).join(IGNORE_FILE_NAME), "*").ok()?;
+        std::fs::write(as_std_path(&directory).join(IGNORE_FILE_NAME), "*\n").ok()?;
         self.tree.rename(link, &location).ok()?;
         Some(location)
     }
