@@ -173,6 +173,14 @@ class TestUndo:
         machine.succeed("rm y; swarm undo")
         assert machine.read(name) == "old\n"
 
+    def test_file_does_not_leave_a_newer_pattern_on_another_mount(self, machine):
+        machine.write({"a": "private\n", "/srv/d/other": ""})
+        machine.succeed("swarm run mv {} /srv/d ::: a; echo a > /srv/d/.swarmignore")
+
+        assert_failed(machine.run("swarm undo"), "would not exclude it")
+        machine.succeed("rm /srv/d/.swarmignore; swarm undo")
+        assert machine.files() == {"a": "private\n"}
+
     def test_directory_moves_back_with_its_ignore_file(self, machine):
         files = {**CRATE, "p/.swarmignore": "target\nsecret\n", "p/secret": "private\n"}
         machine.write(files)

@@ -73,7 +73,7 @@ pub struct DeliveredJob {
 }
 
 /// Tells the changes of one task's result from those of all others in the run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(in crate::files) struct TaskResultId(pub u64);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 use walkdir::{DirEntry, WalkDir};
 
-use super::{RunReverter, SkipReason, StepResult, has_hash};
+use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash};
 use crate::files::apply::identities_behind;
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{count_excluded_entries, hash_stamps};
@@ -112,6 +112,35 @@ impl RunReverter<'_> {
             && excluded_directories.any(|it| path.starts_with(it));
         (old.was_excluded && is_sent_from(&self.run_directory))
             || (was_in_excluded_directory && is_sent_from(&WorkspacePath::root()))
+    }
+
+    pub(super) fn note_excluded_copies(&mut self, changes: &[PendingChange<'_>]) {
+        for change in changes {
+            if let RecordedChange::Placed {
+                new,
+                is_excluded: false,
+                ..
+            } = change.change
+                && !is_ignore_file(change.path)
+                && matches!(self.selector.is_excluded(change.path, false), Ok(true))
+            {
+                self.excluded_copies
+                    .insert((change.task, new.len, new.modified), change.path.clone());
+            }
+        }
+    }
+
+    /// Whether the user has excluded the copy that a task has made of an original, and not its path.
+    pub(super) fn has_excluded_copy(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+    ) -> io::Result<bool> {
+        let key = (change.task, old.status.len, old.status.modified);
+        match self.excluded_copies.get(&key).cloned() {
+            Some(copy) if !old.was_excluded => self.tree_loses_exclusion(&copy, change.path),
+            _ => Ok(false),
+        }
     }
 
     /// Whether anything at or below `from` is excluded, and would not be if that were renamed to `to`.

@@ -11,7 +11,7 @@ mod exclusions;
 mod index;
 mod moves;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 
@@ -66,6 +66,9 @@ pub(super) struct RunReverter<'a> {
     selector: FileSelector,
     /// Exclusions are judged as for a later job in this directory.
     run_directory: WorkspacePath,
+    /// The files of each task that have been excluded since, by size and time. A move to another mount
+    /// is logged as such a file and a removal.
+    excluded_copies: BTreeMap<(TaskResultId, u64, FileTime), WorkspacePath>,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<FileIdentity>,
     report: UndoReport,
@@ -152,6 +155,7 @@ impl<'a> RunReverter<'a> {
             incomplete_tasks: HashMap::new(),
             moved_files: HashMap::new(),
             new_names: HashMap::new(),
+            excluded_copies: BTreeMap::new(),
             blocked_paths: HashSet::new(),
             unguarded_directories: Vec::new(),
             pinned_inodes: HashSet::new(),
@@ -215,6 +219,7 @@ impl<'a> RunReverter<'a> {
                     .push(change.path);
             }
         }
+        self.note_excluded_copies(changes);
         let mut is_incomplete = false;
         for change in changes {
             let Some(old) = change.change.original() else {
@@ -421,7 +426,7 @@ impl<'a> RunReverter<'a> {
         change: &PendingChange<'_>,
         old: &Original,
     ) -> StepResult<WorkspacePath> {
-        if self.has_lost_exclusion(change.path, old) {
+        if self.has_lost_exclusion(change.path, old) || self.has_excluded_copy(change, old)? {
             return Err(SkipReason::NoLongerExcluded);
         }
         match &old.fate {
