@@ -1307,6 +1307,29 @@ class TestLaterRuns:
             "created `.swarmignore`" in machine.succeed("swarm run --once ./s").stderr
         )
 
+    @pytest.mark.parametrize(
+        "words",
+        [
+            "--once 'gzip ../docs/*.csv'",
+            "--once 'wc < ../docs/*.csv'",
+            "--once 'date > ../docs/$RANDOM.log'",
+            "gzip ::: '../docs 2024/a.txt'",
+            "gzip ::: 'fake taxes.csv'",
+        ],
+    )
+    def test_name_of_a_missing_file_sends_no_other(self, machine, words):
+        machine.write(
+            {
+                ".swarmignore": "taxes.csv\n",
+                "taxes.csv": "1",
+                "../docs/taxes.txt": "2",
+                "a": "3",
+            }
+        )
+
+        listing = machine.succeed(f"swarm run --dry-run {words}").stderr
+        assert listing.count("(1B)") == 1, listing
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

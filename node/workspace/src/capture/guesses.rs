@@ -39,6 +39,24 @@ impl WorkspacePlanner<'_> {
             || self.classify(resolved)? != NamedPath::Ordinary)
     }
 
+    /// Whether a path is excluded, or is one of the user's directories outside the project. A part of a
+    /// word does not send those, since the word may be the name of a file that is gone.
+    pub(super) fn needs_whole_word(
+        &mut self,
+        resolved: &ResolvedPath,
+    ) -> Result<bool, CaptureError> {
+        let (path, is_directory) = (&resolved.path, resolved.is_directory());
+        if resolved.file.is_none()
+            || path.mount_point().is_none()
+            || self.offered_share_of(path).is_some()
+            || self.is_protected(path)
+        {
+            return Ok(false);
+        }
+        Ok((is_directory && !self.selector.is_in_project(path))
+            || self.selector.is_excluded(path, is_directory)?)
+    }
+
     /// Fails if an item is or lies in a credential outside the working directory that is not included.
     /// A planted file name with a newline or a space can put any path into the output of `find`.
     pub(super) fn reject_external_credential(&mut self, item: &[u8]) -> Result<(), CaptureError> {

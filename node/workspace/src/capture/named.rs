@@ -81,10 +81,16 @@ impl WorkspacePlanner<'_> {
             return Ok(());
         }
         if role != WordRole::Text && word.pattern.is_glob() && !text.contains(&UNKNOWN) {
-            let mut matches = self.expand_glob(base, &word.pattern, uses);
-            if matches.is_empty() {
+            let matches = self.expand_glob(base, &word.pattern, uses);
+            if matches.is_empty() && !matches!(role, WordRole::Input | WordRole::Program) {
                 // The word may stand for new files, as in `for f in *.a; do x >../$f.b; done`.
-                matches.push(directory_part(&word.pattern.literal_prefix()).to_vec());
+                let prefix = word.pattern.literal_prefix();
+                self.add_path(
+                    base,
+                    directory_part(&prefix),
+                    WordRole::OutputDirectory,
+                    uses,
+                )?;
             }
             for path in matches {
                 self.add_path(base, &path, role, uses)?;
@@ -248,13 +254,17 @@ impl WorkspacePlanner<'_> {
         if path.mount_point().is_none() || is_misplaced {
             return self.add_system_path(resolved, role);
         }
-        if role == WordRole::Argument || is_redirection {
+        if matches!(role, WordRole::Argument | WordRole::OutputDirectory) || is_redirection {
             self.make_writable(resolved, uses);
         }
         if role == WordRole::Appended {
             uses.insert((PathUse::Appended, path.clone()));
         }
         if self.add_virtual_environment(resolved, uses) {
+            return Ok(());
+        }
+        if role == WordRole::OutputDirectory {
+            self.parent_directories.insert(path.clone());
             return Ok(());
         }
         if resolved.is_directory() {
@@ -405,7 +415,8 @@ impl WorkspacePlanner<'_> {
         let Some((resolved, role)) = self.resolve_known_part(base, text, role) else {
             return Ok(());
         };
-        if !self.needs_own_name(&resolved)? {
+        let is_too_uncertain = role == WordRole::Text && self.needs_whole_word(&resolved)?;
+        if !is_too_uncertain && !self.needs_own_name(&resolved)? {
             return self.add_resolved(&resolved, role, uses);
         }
         if resolved.file.is_some() {
@@ -425,6 +436,9 @@ impl WorkspacePlanner<'_> {
             Some(_) if role == WordRole::Text => return None,
             Some(end) if matches!(role, WordRole::Input | WordRole::Program) => {
                 (directory_part(&text[..end]), WordRole::Input)
+            }
+            Some(end) if matches!(role, WordRole::Overwritten | WordRole::Appended) => {
+                (directory_part(&text[..end]), WordRole::OutputDirectory)
             }
             Some(end) => (directory_part(&text[..end]), WordRole::Argument),
             None => (text, role),

@@ -751,9 +751,9 @@ fn name_of_an_item_is_not_read_as_a_list_of_paths() {
         let captured = submitter.run(&format!("tool '{{}}' '--out={stem}'"), &[item]);
         captured.assert_sees(0, "placeholder", "secret ../tax");
     }
-    submitter
-        .run("tool {}", &["a,secret"])
-        .assert_sees(0, "sent", "secret");
+    let list = submitter.run("tool {}", &["../tax,secret"]);
+    list.assert_sees(0, "sent", "../tax");
+    list.assert_sees(0, "placeholder", "secret");
 }
 
 #[test]
