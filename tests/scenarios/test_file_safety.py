@@ -1330,6 +1330,13 @@ class TestLaterRuns:
         listing = machine.succeed(f"swarm run --dry-run {words}").stderr
         assert listing.count("(1B)") == 1, listing
 
+    @pytest.mark.parametrize("line", ["cat a/b/../../x", "cd a/b; cat ../../x"])
+    def test_link_does_not_take_a_parent_reference_outside(self, machine, line):
+        machine.write({"a/b/c": "", "x": "public\n", "../x": "private\n"})
+        machine.succeed("swarm run --once 'mv a/b out; ln -s ../out a/b'")
+
+        assert_failed(machine.run(f"swarm run --once '{line}'"), "a task created it")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

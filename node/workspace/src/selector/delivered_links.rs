@@ -99,19 +99,28 @@ impl DeliveredLinks {
 
 impl DivertedLinkFinder {
     /// Returns the first of the `links` on the way to `target` that a task has created, and that another
-    /// link now takes to a new place outside the task's project. Each is paired with its destination.
+    /// link or `..` now takes to a new place outside the task's project. Each is paired with its destination.
     pub(super) fn find<'a>(
         &mut self,
         links: &'a [(WorkspacePath, WorkspacePath)],
         target: &WorkspacePath,
     ) -> Option<&'a WorkspacePath> {
-        if links.len() < 2 || is_public_system_path(target) || is_installed_program(target) {
+        let is_behind_a_link = links.iter().any(|(_, it)| target.starts_with(it));
+        let is_direct = links.is_empty() || (links.len() == 1 && is_behind_a_link);
+        if is_direct || is_public_system_path(target) || is_installed_program(target) {
             return None;
         }
-        let (link, _) = links
-            .iter()
-            .find(|(link, destination)| self.is_diverted(link, destination))?;
+        let (link, _) = links.iter().find(|(link, destination)| {
+            self.is_diverted(link, destination)
+                || (!is_behind_a_link && self.is_left_for(link, target))
+        })?;
         Some(link)
+    }
+
+    /// Whether a link, after which `..` leads to `target`, was delivered in a project without that.
+    fn is_left_for(&mut self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
+        let text = local_path(link).read_link();
+        text.is_ok_and(|text| self.is_diverted_in(link.ancestors().skip(1), &text, target))
     }
 
     fn is_diverted(&mut self, link: &WorkspacePath, destination: &WorkspacePath) -> bool {
@@ -125,7 +134,16 @@ impl DivertedLinkFinder {
         };
         // A task may have put the link into a named directory outside its project.
         let directories = chain.iter().flat_map(|(it, _)| it.ancestors().skip(1));
-        directories
+        self.is_diverted_in(directories, &text, destination)
+    }
+
+    fn is_diverted_in(
+        &mut self,
+        projects: impl Iterator<Item = WorkspacePath>,
+        text: &Path,
+        destination: &WorkspacePath,
+    ) -> bool {
+        projects
             .filter(|project| !destination.starts_with(project))
             .any(|project| {
                 let records = self.records.entry(project).or_insert_with_key(records_of);
