@@ -1337,6 +1337,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"swarm run --once '{line}'"), "a task created it")
 
+    def test_item_among_credentials_names_no_other(self, machine):
+        machine.write({".aws/keys": "private\n", ".aws/keys.md5": ""})
+
+        run = machine.run("swarm run cat {.} ::: .aws/keys.md5")
+        assert_failed(run, "`.aws/keys`")
+        assert "private" not in run.stdout
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -90,7 +90,12 @@ impl WorkspacePlanner<'_> {
         let mut root_texts = HashSet::new();
         let item_texts = Vec::from_iter(items.iter().map(|it| it.as_bytes()));
         for text in item_texts.iter().copied() {
-            root_texts.extend([text.to_vec(), directory_part(text).to_vec()]);
+            root_texts.insert(text.to_vec());
+            // A task may have planted the item among the credentials.
+            let directory = self.file_system.resolve(&start, directory_part(text));
+            if !directory.is_some_and(|it| self.selector.is_within_credential(&it.path)) {
+                root_texts.insert(directory_part(text).to_vec());
+            }
             let resolved = self.file_system.resolve(&start, text);
             let is_path = |it: &ResolvedPath| {
                 it.file.is_some() || it.link.is_some() || !it.path.starts_with(&start)
