@@ -1344,6 +1344,12 @@ class TestLaterRuns:
         assert_failed(run, "`.aws/keys`")
         assert "private" not in run.stdout
 
+    def test_link_to_a_file_does_not_take_an_excluded_directory_name(self, machine):
+        script = "#!/bin/sh\nln -s a private\n"
+        machine.write({".swarmignore": "private/\n", "a": "1\n", "s": script})
+
+        assert_failed(machine.run("swarm run --once ./s"), "`private` was refused")
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -141,9 +141,9 @@ impl ResultPolicy<'_> {
         path: &WorkspacePath,
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
+        // The target of a symbolic link can become a directory at any time.
         let is_regular_file =
-            matches!(self.changes.get(target), Some(FileChangeKind::Write { .. }))
-                || self.is_sent(target);
+            !matches!(self.changes.get(path), Some(FileChangeKind::Symlink { .. }));
         let is_target_private = match self.withheld_region(path, !is_regular_file) {
             // Any other pattern may be one that a task has written, and that an undo takes away.
             Some(region) => target.starts_with(&region) || self.is_within_credential(target),
