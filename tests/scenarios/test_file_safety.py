@@ -1350,6 +1350,14 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./s"), "`private` was refused")
 
+    def test_trash_is_not_shipped_as_software(self, machine):
+        machine.write({"/srv/t/.swarm-trash-0/a": "private\n", "/srv/t/b": "public\n"})
+        machine.write({"s": "#!/bin/sh\ngrep -rh p /sr${x}v/t\n"})
+
+        assert (
+            machine.succeed("swarm run --with /srv/t --once ./s").stdout == "public\n"
+        )
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

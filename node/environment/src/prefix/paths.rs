@@ -8,6 +8,8 @@ use std::path::{Component, Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
+use swarm_workspace::selector::is_reserved_name;
+
 use super::PrefixError;
 
 /// The most symbolic links that Linux follows in one path.
@@ -59,7 +61,9 @@ impl ResolvedPath {
 pub(super) fn list(directory: &Path) -> Result<Vec<ListedFile>, PrefixError> {
     let read_error = PrefixError::reading(directory);
     let mut files = Vec::new();
-    for entry in fs::read_dir(directory).map_err(&read_error)? {
+    let is_reserved = |it: &fs::DirEntry| is_reserved_name(it.file_name().as_encoded_bytes());
+    let children = fs::read_dir(directory).map_err(&read_error)?;
+    for entry in children.filter(|it| !it.as_ref().is_ok_and(is_reserved)) {
         let entry = entry.map_err(&read_error)?;
         files.push(ListedFile {
             path: entry.path(),

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use swarm_workspace::selector::{is_foreign_link, links_on_the_way};
 
+use swarm_workspace::selector::is_reserved_name;
+
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::InferenceError;
 use crate::infer::elf::ElfFile;
@@ -95,8 +97,11 @@ impl ProgramSelection<'_> {
         if self.files.is_within_complete_path(directory) {
             return Ok(());
         }
-        let is_private =
-            |path: &Path| is_listed(file_name(path), REPOSITORY_NAMES) || has_credential_name(path);
+        let is_private = |path: &Path| {
+            is_listed(file_name(path), REPOSITORY_NAMES)
+                || has_credential_name(path)
+                || is_reserved_name(file_name(path).as_bytes())
+        };
         let tree = DirectoryTree::read(directory, &is_private)?;
         self.files.add_complete_mount(directory.to_owned());
         self.files.add_layers([LayerContents {
