@@ -132,7 +132,7 @@ impl ChangeApplier {
                 let allotted = self.trash.lock().allot(context.id, path, &status, purpose);
                 match allotted {
                     Ok(kept) => {
-                        self.copy_if_linked(path, &status, &kept);
+                        self.copy_if_linked(context, path, &status, &kept);
                         OriginalFate::Kept(kept)
                     }
                     Err(cause) => {
@@ -211,7 +211,13 @@ impl ChangeApplier {
 
     /// Copies an original that can still be edited through another hard link. The link is kept too,
     /// so that an undo can join the names again.
-    fn copy_if_linked(&mut self, path: &WorkspacePath, status: &FileStatus, kept: &WorkspacePath) {
+    fn copy_if_linked(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        kept: &WorkspacePath,
+    ) {
         if status.kind != LocalFileKind::Regular || status.links == 1 {
             return;
         }
@@ -220,6 +226,16 @@ impl ChangeApplier {
             return;
         }
         let copied = spare_copy_path(kept).and_then(|copy| {
+            // The copy needs room of its own, and has no holes.
+            let dense = FileStatus {
+                disk_bytes: status.disk_bytes.max(status.len),
+                ..*status
+            };
+            let allotted =
+                self.trash
+                    .lock()
+                    .allot(context.id, path, &dense, TrashPurpose::SentOriginal);
+            allotted.map_err(io::Error::other)?;
             let mut source = self.tree.open(path, OFlags::RDONLY)?;
             let file = self.tree.copy_without_sync(&mut source, &copy, status)?;
             self.syncs.add(file)

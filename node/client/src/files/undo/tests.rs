@@ -980,6 +980,20 @@ fn trash_does_not_give_way_to_a_result_that_cannot_fit() {
 }
 
 #[test]
+fn copy_of_a_linked_original_does_not_overfill_the_trash() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.placeholder("a", &"a".repeat(60 << 10));
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    run.apply(&[&run.result(0).remove("a")]);
+
+    assert_eq!(trash::enforce_limits(&run.trash()), 0);
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
