@@ -318,6 +318,14 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert_failed(machine.run("swarm undo"), "changes to the repository")
         machine.succeed(f"cd {repository}; git fsck && git log v1")
 
+    @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("command", ["gzip a", "truncate -s0 a", "mv a b"])
+    def test_database_is_not_separated_from_its_log(self, machine, command):
+        machine.succeed("./sql a 'insert into t values (7)' crash")
+
+        assert_failed(machine.run(f"swarm run --once {command}"), "`a-wal`")
+        assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
+
     def test_old_reference_does_not_hide_a_newer_commit(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one; swarm run --once git gc -q")
         machine.succeed(f"{self.COMMIT} two; git gc -q")

@@ -1,6 +1,9 @@
 //! Recognizes the files that are consistent only together: a database with its journal, and a
 //! repository. A program can change such a file's meaning without writing to it.
 
+use std::fs::File;
+use std::io::Read as _;
+
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::is_version_control_name;
 
@@ -8,6 +11,8 @@ use super::tree::as_std_path;
 
 /// What SQLite and DuckDB add to the name of a database for its write-ahead log or rollback journal.
 const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
+/// How SQLite's write-ahead log and an unfinished rollback journal start (its file format, §3 and §4.1).
+const JOURNAL_SIGNATURES: [[u8; 3]; 2] = [[0x37, 0x7f, 0x06], [0xd9, 0xd5, 0x05]];
 /// The entries by which git recognizes a bare repository.
 const BARE_REPOSITORY_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
 
@@ -24,6 +29,13 @@ pub(super) fn database_companions(path: &WorkspacePath) -> Vec<WorkspacePath> {
             .flat_map(|suffix| WorkspacePath::new([path, suffix].concat()))
             .collect(),
     }
+}
+
+/// Whether a local regular file is a journal without which its SQLite database may be incomplete.
+pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
+    let mut signature = [0; 3];
+    let read = File::open(as_std_path(path)).and_then(|mut it| it.read_exact(&mut signature));
+    read.is_ok() && JOURNAL_SIGNATURES.contains(&signature)
 }
 
 /// Whether a local directory is one such as `.git`, or a bare git repository.

@@ -28,7 +28,7 @@ pub(super) enum ProblemKind {
     NotMoved(String),
     /// The task removed a file to which a local process writes, so none of its changes were applied.
     OpenForWriting,
-    /// The task changed a database or its journal, and something else has changed the other one, which
+    /// The task changed a database or its journal, without the current state of the other one, which
     /// has this path. None of the task's changes were applied.
     DatabaseChanged(String),
     /// The task has relied on a file that another task has changed.
@@ -187,7 +187,10 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::SeparatorInName | Refusal::ReservedPath) => {
                 "have the task use another name"
             }
-            ProblemKind::OpenForWriting | ProblemKind::DatabaseChanged(_) => {
+            ProblemKind::DatabaseChanged(_) => {
+                "let a program open the database and close it, which merges its journal, and run the command again"
+            }
+            ProblemKind::OpenForWriting => {
                 "stop the program that uses the file and run the command again, or get the task's files with `swarm attach --to DIR`"
             }
             ProblemKind::Refused(_) => {

@@ -26,7 +26,7 @@ use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::validate::AcceptedChange;
 use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
-use crate::files::compound::database_companions;
+use crate::files::compound::{database_companions, is_hot_journal};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, to_workspace_path};
 
 /// The files that every node has in its data directory.
@@ -305,7 +305,8 @@ impl ResultPolicy<'_> {
     }
 
     /// The journal of a changed database, or the database of a changed journal, if a local program has
-    /// written to that since the submission.
+    /// written to that since the submission. Also a journal that the task leaves behind, since SQLite
+    /// would delete it, and the trash would then have only half of the database.
     fn changed_database_companion(
         &mut self,
         accepted: &AcceptedChange<'_>,
@@ -326,9 +327,14 @@ impl ResultPolicy<'_> {
                         .baseline
                         .is_some_and(|it| status.modified >= it.modified),
                 };
-                is_newer
-                    && status.kind == LocalFileKind::Regular
+                let is_left_behind = || {
+                    accepted.baseline.is_some()
+                        && !self.changes.contains_key(companion)
+                        && is_hot_journal(companion)
+                };
+                status.kind == LocalFileKind::Regular
                     && !self.claims.contains_key(companion)
+                    && (is_newer || is_left_behind())
             })
     }
 
