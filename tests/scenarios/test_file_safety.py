@@ -1366,6 +1366,16 @@ class TestLaterRuns:
             machine.succeed("swarm run --with /srv/t --once ./s").stdout == "public\n"
         )
 
+    @pytest.mark.parametrize("target", ["e", "e/secret"])
+    def test_link_does_not_bypass_the_patterns_of_an_input(self, machine, target):
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\n'
+        job += 'inputs.a = { dir = "d", exclude = ["e/secret"] }\n'
+        machine.write({"job.toml": job, "d/a": "1", "d/e/secret": "2"})
+
+        plan = machine.succeed(f"ln -s {target} d/latest; swarm plan job.toml")
+        assert plan.stdout.count("(1B)") == 1
+        assert "leads to an excluded file" in plan.stderr
+
     def test_hook_is_installed_only_if_it_is_named(self, machine):
         script = "echo x > .git/hooks/pre-commit\n"
         machine.write({".git/hooks/a.sample": "", "a.txt": script})

@@ -133,6 +133,21 @@ impl ExcludePatterns {
         })
     }
 
+    /// Returns whether `path` leads to or into something excluded below `root`, which `dir` spells.
+    fn matches_location(&self, dir: &str, root: &Path, path: &Path) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
+        let (Ok(root), Ok(location)) = (root.canonicalize(), path.canonicalize()) else {
+            return false;
+        };
+        let relative = location.strip_prefix(root).into_iter();
+        relative
+            .flat_map(Path::ancestors)
+            .filter(|it| it.file_name().is_some())
+            .any(|it| self.matches(dir, &it.to_string_lossy()))
+    }
+
     /// Returns whether a path relative to `dir` is excluded. `dir` is the directory as written in
     /// the job file.
     fn matches(&self, dir: &str, relative_path: &str) -> bool {
@@ -289,8 +304,14 @@ pub(super) fn find_files(
         if let Some(reason) = withheld.filter(|it| *it != WithheldFileReason::Excluded) {
             skip(&reason.to_string());
         }
+        let is_alias = is_wanted
+            && (is_dir || filter.matches(&relative_path))
+            && exclude.matches_location(dir, root, path);
+        if is_alias {
+            skip("leads to an excluded file");
+        }
         match entry {
-            _ if !is_wanted || withheld.is_some() => {
+            _ if !is_wanted || is_alias || withheld.is_some() => {
                 if is_dir {
                     entries.skip_current_dir();
                 }
