@@ -66,9 +66,15 @@ class TestUndo:
         machine.succeed("XDG_STATE_HOME=$PWD/state swarm undo")
         assert machine.read("a") == "one\n"
 
+    def test_it_does_not_need_the_backups_of_a_task(self, machine):
+        machine.write({"a": "one\n"})
+        machine.succeed("swarm run sed -i.bak s/one/two/ ::: a && rm a.bak")
+        machine.succeed("swarm undo")
+        assert machine.files() == {"a": "one\n"}
+
     def test_attempt_out_of_order_does_not_spoil_the_right_order(self, machine):
         machine.write({"a": "one\n"})
-        machine.succeed("swarm run --name edit sed -i.bak s/one/two/ ::: a")
+        machine.succeed("swarm run --name edit mv {} {}.bak ::: a")
         machine.succeed("swarm run --name tidy rm ::: a.bak")
 
         assert_failed(machine.run("swarm undo edit"), "`a`")

@@ -60,6 +60,7 @@ impl ChangeApplier {
                 fate: OriginalFate::Moved(staged.clone()),
                 was_excluded: self.is_excluded(source, &status),
                 excluded_entry_count: 0,
+                copy: self.copy_if_rewritten(context, source, &status),
             };
             self.log(context, source, RecordedChange::Removed(original))?;
             rename(&mut self.tree, source, path).map_err(ApplyError::at(source))?;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an original that exists nowhere else is given up only if the user turned the trash off.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 
 use rustix::fs::OFlags;
@@ -27,6 +27,8 @@ pub(super) struct PlanContext<'a> {
     new_names: HashMap<&'a WorkspacePath, Vec<&'a PlacementStep>>,
     move_sources: HashMap<&'a WorkspacePath, (&'a WorkspacePath, FileStatus)>,
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
+    /// The sent files whose paths get content that the task has written.
+    rewritten: HashSet<&'a WorkspacePath>,
 }
 
 impl<'a> PlanContext<'a> {
@@ -75,7 +77,12 @@ impl ChangeApplier {
         let move_sources = links
             .clone()
             .filter_map(|(staged, source)| Some((staged, (source, obsolete.get(source)?.status))));
+        let rewritten = plan.placements.iter().filter(|step| {
+            plan.content_hashes.contains_key(&step.staged)
+                && step.replaces.is_some_and(|it| !it.is_only_copy)
+        });
         PlanContext {
+            rewritten: rewritten.map(|step| &step.path).collect(),
             move_sources: move_sources.collect(),
             new_names,
             key: &plan.key,
@@ -145,6 +152,7 @@ impl ChangeApplier {
         Ok(Original {
             status,
             fate,
+            copy: staged.and_then(|_| self.copy_if_rewritten(context, path, &status)),
             was_excluded: self.is_excluded(path, &status),
             excluded_entry_count: if status.is_directory() {
                 count_excluded_entries(path, path)
@@ -225,25 +233,72 @@ impl ChangeApplier {
         if self.tree.status(kept).is_ok_and(|it| it.is_some()) {
             return;
         }
-        let copied = spare_copy_path(kept).and_then(|copy| {
-            // The copy needs room of its own, and has no holes.
-            let dense = FileStatus {
-                disk_bytes: status.disk_bytes.max(status.len),
-                ..*status
-            };
-            let allotted =
-                self.trash
-                    .lock()
-                    .allot(context.id, path, &dense, TrashPurpose::SentOriginal);
-            allotted.map_err(io::Error::other)?;
-            let mut source = self.tree.open(path, OFlags::RDONLY)?;
-            let file = self.tree.copy_without_sync(&mut source, &copy, status)?;
-            self.syncs.add(file)
-        });
+        let copied = self
+            .allot_copy(context, path, status)
+            .and_then(|_| Ok(self.copy_to_trash(path, status, &spare_copy_path(kept)?)?));
         if let Err(error) = copied {
             let path = self.layout.display(path);
             self.warnings.push(format!("cannot copy `{path}` to the trash, so `swarm undo` needs its other hard links unchanged: {error}"));
         }
+    }
+
+    /// Copies an original that a task has moved aside before replacing it, as `sed -i.bak` does. Users
+    /// delete such backups, and expect an undo to work as it does without them.
+    pub(super) fn copy_if_rewritten(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> Option<(WorkspacePath, FileStatus)> {
+        if !context.rewritten.contains(path) {
+            return None;
+        }
+        let copied = self.allot_copy(context, path, status).and_then(|allotted| {
+            let copy = spare_copy_path(&allotted)?;
+            // An interrupted step may have logged the copy's inode. Its time is set last.
+            if self
+                .tree
+                .status(&copy)?
+                .is_none_or(|it| it.modified != status.modified)
+            {
+                self.copy_to_trash(path, status, &copy)?;
+            }
+            Ok(self.tree.status(&copy)?.map(|status| (copy, status)))
+        });
+        copied.unwrap_or_else(|cause| {
+            if !matches!(cause, KeepError::Disabled) {
+                let path = self.layout.display(path);
+                self.warnings.push(format!("cannot copy `{path}` to the trash, so `swarm undo` needs the task's backup of it: {cause}"));
+            }
+            None
+        })
+    }
+
+    /// A copy needs room of its own, and has no holes.
+    fn allot_copy(
+        &self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> Result<WorkspacePath, KeepError> {
+        let dense = FileStatus {
+            disk_bytes: status.disk_bytes.max(status.len),
+            ..*status
+        };
+        self.trash
+            .lock()
+            .allot(context.id, path, &dense, TrashPurpose::SentOriginal)
+    }
+
+    fn copy_to_trash(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        copy: &WorkspacePath,
+    ) -> io::Result<()> {
+        let mut source = self.tree.open(path, OFlags::RDONLY)?;
+        let file = self.tree.copy_without_sync(&mut source, copy, status)?;
+        self.syncs.add(file)
     }
 
     /// Whether an ignore file keeps a file other than itself on this machine.

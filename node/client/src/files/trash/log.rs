@@ -137,6 +137,9 @@ pub(in crate::files) struct Original {
     /// For a cache, how many of its entries the ignore files around it excluded.
     #[serde(default)]
     pub(in crate::files) excluded_entry_count: usize,
+    /// For a moved file whose path got new content, the path and status of its copy in the trash.
+    #[serde(default)]
+    pub(in crate::files) copy: Option<(WorkspacePath, FileStatus)>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

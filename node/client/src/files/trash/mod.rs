@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A change is logged before it is made, so a killed process leaves none that is unknown.
 //! - An original is kept by a rename or a hard link on its own mount. Only one that is overwritten
-//!   in place, or has other hard links, is copied.
+//!   in place, has other hard links, or lives on as a backup, is copied.
 //! - Older runs give way to newer ones, and all give way to the user's need for disk space.
 //!
 //! See also: `roots` has the directories and their limits, and `files::undo` reads the log.

@@ -174,6 +174,45 @@ fn moved_original_stays_in_sight_although_it_has_another_link() {
 }
 
 #[test]
+fn replaced_original_returns_without_its_backup_wherever_the_undo_is_interrupted() {
+    // A backup is placed before or after the new content, depending on its name.
+    for backup in ["a.orig", "a.txt.bak"] {
+        for points in 0.. {
+            let run = TestRun::new().sent("a.txt", "1");
+            let before = snapshot(&run);
+            replace_with_backup(&run, backup);
+            fs::remove_file(run.local(backup)).unwrap();
+
+            let has_finished = run_until_point(points, || undo_latest(&run));
+            assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+            assert_eq!(snapshot(&run), before, "point {points}");
+            if has_finished {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn replaced_original_returns_beside_its_edited_backup() {
+    for backup in ["a.orig", "a.txt.bak"] {
+        let run = TestRun::new().sent("a.txt", "1");
+        replace_with_backup(&run, backup);
+        fs::write(run.local(backup), "edited").unwrap();
+
+        assert_eq!(undo_latest(&run).skipped.len(), 1);
+        assert_eq!(fs::read(run.local("a.txt")).unwrap(), b"1");
+        assert_eq!(fs::read(run.local(backup)).unwrap(), b"edited");
+    }
+}
+
+fn replace_with_backup(run: &TestRun, backup: &str) {
+    let mut result = run.result(0).link(backup, "a.txt").write("a.txt", "2");
+    result.entries[0].0.modified = run.manifest.entries[&run.path("a.txt")].modified;
+    run.apply(&[&result]);
+}
+
+#[test]
 fn original_that_was_moved_over_its_copy_stays() {
     let run = TestRun::new().sent("a", "1");
     let mut result = run.result(0).write("b", "1");
@@ -240,7 +279,7 @@ fn new_file_stays_if_it_may_be_all_that_is_left_of_an_original() {
 
 #[test]
 fn what_was_derived_from_a_moved_file_stays_if_that_is_gone() {
-    let run = TestRun::new().sent("all", "0").sent("log", "1");
+    let run = TestRun::new().sent("all", "0").placeholder("log", "1");
     let result = run.result(0).link("log.1", "log").write("log", "");
     run.apply(&[&result.write("log.1.gz", "zip").append("all", "1")]);
     fs::remove_file(run.local("log.1")).unwrap();

@@ -245,13 +245,17 @@ impl<'a> RunReverter<'a> {
                 }
             };
             let current = self.status(change.path).ok().flatten();
-            let is_in_place = change.written.is_none()
-                && current.is_some_and(|it| is_same_file(&it, &old.status));
+            let is_in_place =
+                change.written.is_none() && current.is_some_and(|it| is_original(&it, old));
             // Undoing a later run may bring the file back under its new name, for another attempt.
             let is_linked =
                 self.moved_files
                     .contains_key(&(change.task, change.path.clone(), identity));
-            if matches!(old.fate, OriginalFate::Moved(_)) && !is_linked && !is_in_place {
+            if matches!(old.fate, OriginalFate::Moved(_))
+                && !is_linked
+                && !is_in_place
+                && self.copy_of_moved_file(old).is_none()
+            {
                 self.unrestored_tasks.insert(change.task);
                 self.pinned_inodes.insert(identity);
             }
@@ -352,9 +356,9 @@ impl<'a> RunReverter<'a> {
         old: Option<&Original>,
     ) -> StepResult {
         if let Some((current, old)) = current.zip(old)
-            && is_same_file(&current, &old.status)
+            && is_original(&current, old)
         {
-            self.note_return(change.path, old);
+            self.note_return(change.path, old, &current);
             self.remove_unneeded_link(change, old)?;
             return self.remove_spare_link(old);
         }
@@ -401,8 +405,8 @@ impl<'a> RunReverter<'a> {
         old: &Original,
     ) -> StepResult {
         match current {
-            Some(current) if is_same_file(&current, &old.status) => {
-                self.note_return(change.path, old);
+            Some(current) if is_original(&current, old) => {
+                self.note_return(change.path, old, &current);
                 Ok(self.remove_unneeded_link(change, old)?)
             }
             Some(_) => Err(SkipReason::Occupied),
@@ -432,28 +436,12 @@ impl<'a> RunReverter<'a> {
         match &old.fate {
             OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
             OriginalFate::Kept(_) | OriginalFate::NotKept => Err(SkipReason::Consequence),
-            OriginalFate::Moved(_) => {
-                let identity = self.index.identity(change.path, &old.status);
-                let link = self
-                    .moved_files
-                    .get(&(change.task, change.path.clone(), identity));
-                let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
-                self.check_new_names_are_removable(change, old)?;
-                if self.would_alias_withheld_path(change.path, old, &link)? {
-                    return Err(SkipReason::MovedAndChanged);
+            OriginalFate::Moved(_) => match self.find_moved_file(change, old) {
+                Err(reason @ SkipReason::MovedAndChanged) => {
+                    self.copy_of_moved_file(old).ok_or(reason)
                 }
-                // In a dry run, this is the file's new name, which may have been handled already.
-                match self.status(&link)? {
-                    Some(status)
-                        if status.inode == old.status.inode
-                            && !(has_same_stamp(&status, &old.status)
-                                && status.mode == old.status.mode) =>
-                    {
-                        Err(SkipReason::MovedAndChanged)
-                    }
-                    _ => Ok(link),
-                }
-            }
+                found => found,
+            },
         }
     }
 
@@ -482,7 +470,8 @@ impl<'a> RunReverter<'a> {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }
         }
-        self.note_return(path, old);
+        let copy = old.copy.as_ref().filter(|(copy, _)| *copy == source);
+        self.note_return(path, old, copy.map_or(&old.status, |(_, status)| status));
         self.note(path, UndoAction::Restored);
         Ok(())
     }
@@ -530,9 +519,9 @@ impl<'a> RunReverter<'a> {
         Ok(Some(if is_unedited { kept.clone() } else { copy }))
     }
 
-    /// Records that an original is at its former path.
-    fn note_return(&mut self, path: &WorkspacePath, old: &Original) {
-        if matches!(old.fate, OriginalFate::Moved(_)) {
+    /// Records that an original is at its former path, unless the `current` file is only its copy.
+    fn note_return(&mut self, path: &WorkspacePath, old: &Original, current: &FileStatus) {
+        if matches!(old.fate, OriginalFate::Moved(_)) && current.inode == old.status.inode {
             self.returned_inodes
                 .insert(self.index.identity(path, &old.status));
         }
@@ -982,6 +971,9 @@ impl<'a> RunReverter<'a> {
                 }
                 format!("; the original is `{}`", intact.as_ref().unwrap_or(kept))
             }
+            Some(old) if let Some(copy) = self.copy_of_moved_file(old) => {
+                format!("; the original is `{copy}`")
+            }
             _ => String::new(),
         };
         let path = change.path.display_from(&self.base);
@@ -1160,11 +1152,16 @@ fn has_hash(file: File, expected: &Hash) -> io::Result<bool> {
     Ok(actual.as_bytes() == expected.as_bytes())
 }
 
-fn is_same_file(current: &FileStatus, old: &FileStatus) -> bool {
-    match old.is_directory() {
-        true => current.is_directory() && current.inode == old.inode,
-        false => current.is_unchanged_since(old),
+/// Whether `current` is the original, or the copy that an undo has put in its place.
+fn is_original(current: &FileStatus, old: &Original) -> bool {
+    if old.status.is_directory() {
+        return current.is_directory() && current.inode == old.status.inode;
     }
+    current.is_unchanged_since(&old.status)
+        || old
+            .copy
+            .as_ref()
+            .is_some_and(|(_, copy)| current.is_unchanged_since(copy))
 }
 
 /// Ignores the inode, which some file systems do not keep from one mount to the next.

@@ -1,6 +1,6 @@
 //! Moves renamed files back, by way of temporary hard links in the trash.
 //!
-//! Invariant: such a file has no copy in the trash, so it ends up under exactly one of its names.
+//! Invariant: such a file usually has no copy in the trash, so it ends up under exactly one of its names.
 
 use std::collections::HashSet;
 use std::io;
@@ -10,7 +10,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 
 use super::index::{FileIdentity, UndoLogIndex};
-use super::{PendingChange, RunReverter, SkipReason, StepResult};
+use super::{PendingChange, RunReverter, SkipReason, StepResult, has_same_stamp};
 use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
@@ -60,6 +60,41 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
+    /// Returns the temporary link to a moved file, if that can go back.
+    pub(super) fn find_moved_file(
+        &mut self,
+        change: &PendingChange<'_>,
+        old: &Original,
+    ) -> StepResult<WorkspacePath> {
+        let identity = self.index.identity(change.path, &old.status);
+        let link = self
+            .moved_files
+            .get(&(change.task, change.path.clone(), identity));
+        let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
+        self.check_new_names_are_removable(change, old)?;
+        if self.would_alias_withheld_path(change.path, old, &link)? {
+            return Err(SkipReason::MovedAndChanged);
+        }
+        // In a dry run, this is the file's new name, which may have been handled already.
+        match self.status(&link)? {
+            Some(status)
+                if status.inode == old.status.inode
+                    && !(has_same_stamp(&status, &old.status)
+                        && status.mode == old.status.mode) =>
+            {
+                Err(SkipReason::MovedAndChanged)
+            }
+            _ => Ok(link),
+        }
+    }
+
+    /// The copy that stands in for a moved file which the user has changed or removed.
+    pub(super) fn copy_of_moved_file(&mut self, old: &Original) -> Option<WorkspacePath> {
+        let (copy, logged) = old.copy.as_ref()?;
+        let current = self.status(copy).ok()??;
+        has_same_stamp(&current, logged).then(|| copy.clone())
+    }
+
     /// Removes the temporary link to a moved file that is at its former path already. Once the change
     /// is marked as undone, a repeated undo no longer knows that link.
     pub(super) fn remove_unneeded_link(
@@ -104,7 +139,7 @@ impl<'a> RunReverter<'a> {
     }
 
     /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
-    pub(super) fn check_new_names_are_removable(
+    fn check_new_names_are_removable(
         &mut self,
         change: &PendingChange<'_>,
         old: &Original,
@@ -143,7 +178,7 @@ impl<'a> RunReverter<'a> {
 
     /// Whether a moved file would return to a withheld path with a hard link that it has gained since.
     /// The user's next secret would be sent under that name. `link` is its temporary link.
-    pub(super) fn would_alias_withheld_path(
+    fn would_alias_withheld_path(
         &mut self,
         path: &WorkspacePath,
         old: &Original,
