@@ -59,6 +59,7 @@ pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 use self::version::FileVersion;
 use super::trash::log::DeliveryRecord;
+use super::trash::roots::TrashSection;
 use super::trash::{self, DeliveredJob, SharedTrash};
 use super::tree::{FileTree, PendingSyncs, to_workspace_path};
 
@@ -172,8 +173,8 @@ impl ChangeApplier {
     ) -> Result<Self, ApplyError> {
         let mut applier = Self::open_without_expiry(manifest, &options)?;
         journal::remove_expired(&options.journal);
-        let evicted_runs = trash::enforce_limits(options.trash.lock().main_root());
-        applier.warn_about_evictions(evicted_runs);
+        let evicted = trash::enforce_limits(options.trash.lock().main_root());
+        applier.warn_about_evictions(&evicted);
         Ok(applier)
     }
 
@@ -362,16 +363,24 @@ impl ChangeApplier {
         }
     }
 
-    fn warn_about_evictions(&mut self, runs: u64) {
-        if runs > 0 {
-            let runs = pluralize(runs, "earlier run");
+    fn warn_about_evictions(&mut self, evicted: &[TrashSection]) {
+        let runs_without = |section| {
+            let count = evicted.iter().filter(|it| **it == section).count();
+            (count > 0).then(|| pluralize(count as u64, "earlier run"))
+        };
+        if let Some(runs) = runs_without(TrashSection::Undone) {
+            self.warnings.push(format!(
+                "the trash is full, so the undone results of {runs} were deleted"
+            ));
+        }
+        if let Some(runs) = runs_without(TrashSection::Originals) {
             self.warnings.push(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
         }
     }
 
     fn end_batch(&mut self) {
-        let evicted_runs = self.trash.lock().take_evicted_runs();
-        self.warn_about_evictions(evicted_runs);
+        let evicted = self.trash.lock().take_evicted();
+        self.warn_about_evictions(&evicted);
         if let Err(error) = self.trash.lock().end_batch() {
             self.warnings.push(format!(
                 "the undo log may not survive a power failure: {error}"

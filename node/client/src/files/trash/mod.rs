@@ -29,7 +29,7 @@ use walkdir::WalkDir;
 
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
-pub(crate) use self::roots::enforce_limits;
+pub(super) use self::roots::enforce_limits;
 use self::roots::{
     DiskSpace, EvictionCandidate, MountId, RunDirectory, SENT_DIRECTORY, TrashSection,
     UNDONE_DIRECTORY, UNSENT_DIRECTORY,
@@ -72,8 +72,8 @@ struct RootAccount {
     /// Everything but the run's own originals, in the order in which it gives way.
     others: VecDeque<EvictionCandidate>,
     others_bytes: u64,
-    /// How many runs have lost their originals since the user was last told.
-    evicted_runs: u64,
+    /// The sections that have been deleted since the user was last told.
+    evicted: Vec<TrashSection>,
     measured_at: Instant,
     /// Whether the run's directories have been prepared in this batch.
     is_in_use: bool,
@@ -152,12 +152,12 @@ impl RunTrash {
         });
     }
 
-    /// The number of other runs whose files have been deleted since the last call.
-    pub(super) fn take_evicted_runs(&mut self) -> u64 {
+    /// The sections of other runs that have been deleted since the last call.
+    pub(super) fn take_evicted(&mut self) -> Vec<TrashSection> {
         let accounts = self.accounts.values_mut();
         accounts
-            .map(|it| std::mem::take(&mut it.evicted_runs))
-            .sum()
+            .flat_map(|it| std::mem::take(&mut it.evicted))
+            .collect()
     }
 
     /// Makes the records of the batch durable.
@@ -355,7 +355,7 @@ impl RootAccount {
             own,
             others_bytes: others.iter().map(|it| it.bytes).sum(),
             others,
-            evicted_runs: 0,
+            evicted: Vec::new(),
             measured_at: Instant::now(),
             is_in_use: false,
         }
@@ -386,7 +386,7 @@ impl RootAccount {
         };
         candidate.run.evict(candidate.section.subdirectories());
         self.others_bytes -= candidate.bytes;
-        self.evicted_runs += u64::from(candidate.section == TrashSection::Originals);
+        self.evicted.push(candidate.section);
         true
     }
 }

@@ -57,7 +57,7 @@ pub(in crate::files) struct RunDirectory {
 
 /// The files of a run that are evicted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TrashSection {
+pub(in crate::files) enum TrashSection {
     Undone,
     Originals,
 }
@@ -126,9 +126,9 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
 }
 
 /// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
-/// again. Returns the number of runs that have lost their originals before their time.
-pub(crate) fn enforce_limits(main_root: &Path) -> u64 {
-    let mut evicted_runs = 0;
+/// again. Returns the sections that were deleted before their time.
+pub(in crate::files) fn enforce_limits(main_root: &Path) -> Vec<TrashSection> {
+    let mut evicted = Vec::new();
     let _ = empty(main_root, TRASH_RETENTION, false);
     for root in all_roots(main_root) {
         let candidates = eviction_candidates(&root);
@@ -139,10 +139,10 @@ pub(crate) fn enforce_limits(main_root: &Path) -> u64 {
             }
             candidate.run.evict(candidate.section.subdirectories());
             held -= candidate.bytes;
-            evicted_runs += u64::from(candidate.section == TrashSection::Originals);
+            evicted.push(candidate.section);
         }
     }
-    evicted_runs
+    evicted
 }
 
 /// What a root holds, in the order in which it gives way. No undo may cost a run its originals.

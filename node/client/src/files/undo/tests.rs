@@ -901,7 +901,8 @@ fn what_an_undo_removes_gives_way_before_any_original() {
     run.apply(&[&run.result(0).write("large", &"l".repeat(200 << 10))]);
     undo_latest(&run);
 
-    trash::enforce_limits(&run.trash());
+    run.number += 1;
+    assert!(run.open().take_warnings()[0].contains("undone results of 1 earlier run"));
     assert_eq!(run.trashed_files(), ["a=1"]);
 }
 
@@ -1028,7 +1029,7 @@ fn copy_of_a_linked_original_does_not_overfill_the_trash() {
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
     run.apply(&[&run.result(0).remove("a")]);
 
-    assert_eq!(trash::enforce_limits(&run.trash()), 0);
+    assert_eq!(trash::enforce_limits(&run.trash()), []);
     assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
 }
 
