@@ -27,6 +27,7 @@ use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
+use crate::files::compound::{database_companions, is_hot_journal};
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
 use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, FileTree, LocalFileKind, contains_at};
@@ -51,6 +52,9 @@ pub(super) struct TaskPlan {
     pub(super) key: ResultKey,
     /// If the task has succeeded, the short id of its job.
     pub(super) succeeded_in: Option<String>,
+    /// When the local files were examined.
+    #[serde(default)]
+    pub(super) planned_at: Option<FileTime>,
     /// First, because they need disk space and can be undone.
     pub(super) appends: Vec<AppendStep>,
     pub(super) preparations: Vec<PreparationStep>,
@@ -145,6 +149,7 @@ impl TaskPlan {
         Self {
             key,
             succeeded_in: None,
+            planned_at: None,
             appends: Vec::new(),
             preparations: Vec::new(),
             placements: Vec::new(),
@@ -258,10 +263,36 @@ impl ChangeApplier {
     /// Finishes a plan that was interrupted, or that failed when it could no longer be undone.
     pub(super) fn resume(&mut self, plan: &TaskPlan) -> ApplyOutcome {
         let _committing = COMMIT_LOCK.read();
+        self.check_databases_are_unused(plan)?;
         self.write_files(plan, &mut RollbackLog::default())?;
         let synced = self.sync_directories(std::slice::from_ref(plan));
         synced.map_err(ApplyError::Sync)?;
         self.finish(plan)
+    }
+
+    /// A transaction that was committed during an interruption is only in the journal, so the database
+    /// looks unchanged to the step that would replace it.
+    fn check_databases_are_unused(&mut self, plan: &TaskPlan) -> Result<(), ApplyError> {
+        let Some(planned_at) = plan.planned_at else {
+            return Ok(());
+        };
+        let appended = plan.appends.iter().map(|step| &step.path);
+        let written_in_place =
+            BTreeSet::from_iter(appended.chain(plan.overwrites.iter().map(|step| &step.path)));
+        let is_newer =
+            |it: FileStatus| it.kind == LocalFileKind::Regular && it.modified > planned_at;
+        for journal in plan.paths().flat_map(database_companions) {
+            if self
+                .tree
+                .status(&journal)
+                .is_ok_and(|it| it.is_some_and(is_newer))
+                && !written_in_place.contains(&journal)
+                && is_hot_journal(&journal)
+            {
+                return Err(ApplyError::DatabaseInUse { journal });
+            }
+        }
+        Ok(())
     }
 
     fn write_files<'a>(

@@ -29,6 +29,8 @@ pub enum ApplyError {
         path: WorkspacePath,
         source: io::Error,
     },
+    #[error("the database journal `{journal}` has changed while the delivery was interrupted")]
+    DatabaseInUse { journal: WorkspacePath },
     #[error("cannot write the task's files to disk")]
     Sync(#[source] io::Error),
 }
@@ -39,6 +41,9 @@ impl ApplyError {
         let hint = match self {
             Self::Locked { .. } => "wait for the other `swarm run` or `swarm attach`, or stop it",
             Self::Undone => "add `--redo` to `swarm attach` to apply them anyway",
+            Self::DatabaseInUse { .. } => {
+                "let a program open the database and close it, which merges its journal, and run `swarm attach`"
+            }
             Self::ReadArchive(_) => "run `swarm attach` to try again",
             Self::ArchiveLength => "the node that ran the task is faulty; run the command again",
             Self::Journal { source, .. }

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use super::*;
 use crate::files::fixture::{
@@ -681,6 +681,31 @@ fn file_that_is_open_for_writing_can_be_moved_but_not_removed() {
         .remove("wal")
         .remove("read");
     assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+}
+
+#[test]
+fn database_that_is_used_during_an_interruption_is_not_replaced() {
+    for points in 0.. {
+        let run = TestRun::new().sent("db", "1");
+        let result = run.result(0).write("db", "2");
+        run_until_point(points, || run.apply(&[&result]));
+        if run.files().contains(&"db=2".to_owned()) {
+            break;
+        }
+        fs::write(run.local("db-wal"), b"\x37\x7f\x06\x82").unwrap();
+        let later = SystemTime::now() + Duration::from_secs(1);
+        File::open(run.local("db-wal"))
+            .unwrap()
+            .set_modified(later)
+            .unwrap();
+
+        let outcome = run.open().apply(vec![result.changes()]).remove(0);
+        assert!(
+            !outcome.is_ok_and(|it| it.problems.is_empty()),
+            "point {points}"
+        );
+        assert_eq!(fs::read(run.local("db")).unwrap(), b"1", "point {points}");
+    }
 }
 
 #[test]

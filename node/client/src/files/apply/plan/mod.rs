@@ -84,6 +84,7 @@ impl ChangeApplier {
             .add(&approved_links)
             .map_err(ApplyError::LinkRecord)?;
         let now = self.journal.file_time_now()?;
+        plan.planned_at = Some(now);
         // Tools such as `make` must see that the results are older than an input that was edited.
         let edited = self.check_inputs(result.task, result.report);
         let before_edit = edited.map(|time| FileTime {
