@@ -442,6 +442,23 @@ class TestSharedFiles:
             "`swarm undo` first",
         )
 
+    @pytest.mark.parametrize(
+        "line, is_reported",
+        [
+            ("cp {} out; [ $(ls out | wc -l) != 3 ] || cat out/* > all", True),
+            ("mv {} out; rmdir --ignore-fail-on-non-empty in", True),
+            # Locally too, both tasks may list it before either has written.
+            ("ls out; cp {} out", False),
+        ],
+    )
+    def test_tasks_that_look_for_each_others_files_are_reported(
+        self, machine, line, is_reported
+    ):
+        machine.write({"in/a": "1\n", "in/b": "2\n", "out/old": "0\n"})
+
+        run = machine.succeed(f"swarm run '{line}' ::: in/*")
+        assert ("each other's changes" in run.stderr) == is_reported
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

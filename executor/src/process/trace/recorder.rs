@@ -2,7 +2,7 @@
 //!
 //! Invariant: an access that is not recorded makes the log [incomplete](AccessLog::is_incomplete).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, WorkspacePath};
@@ -53,6 +53,8 @@ pub(super) enum PathOwner {
 struct RecordedAccesses {
     paths: HashMap<WorkspacePath, PathAccess>,
     path_bytes: usize,
+    /// The parents of those `paths` that the current task has written or removed.
+    changed_directories: HashSet<WorkspacePath>,
     missing_software: Vec<WorkspacePath>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
@@ -129,6 +131,7 @@ impl AccessRecorder {
             !access.kinds.is_empty()
         });
         state.path_bytes = state.paths.keys().map(|it| it.as_bytes().len()).sum();
+        state.changed_directories.clear();
         state.missing_software.clear();
         state.local_ports.clear();
     }
@@ -211,7 +214,7 @@ impl AccessRecorder {
         PathOwner::Workspace
     }
 
-    pub(super) fn record(&self, path: WorkspacePath, access: PathAccess) {
+    pub(super) fn record(&self, path: WorkspacePath, mut access: PathAccess) {
         if let Some(is_forbidden) = &self.is_forbidden {
             if is_forbidden(&path, access.kinds) {
                 self.state.lock().forbidden_path.get_or_insert(path);
@@ -219,6 +222,17 @@ impl AccessRecorder {
             return;
         }
         let state = &mut *self.state.lock();
+        if access
+            .kinds
+            .intersects(AccessKinds::LISTED | AccessKinds::REMOVED)
+            && state.changed_directories.contains(&path)
+        {
+            access.kinds |= AccessKinds::LISTED_AFTER_CHANGE;
+        }
+        if (access.replaces || access.kinds.contains(AccessKinds::CREATED)) && !state.is_incomplete
+        {
+            state.changed_directories.extend(path.parent());
+        }
         if let Some(known) = state.paths.get_mut(&path) {
             if known.kinds.contains(AccessKinds::EXCLUSIVE)
                 && access.kinds.contains(AccessKinds::REMOVED)
@@ -232,6 +246,7 @@ impl AccessRecorder {
                 true => {
                     access.kinds
                         & (AccessKinds::LISTED
+                            | AccessKinds::LISTED_AFTER_CHANGE
                             | AccessKinds::WRITTEN
                             | AccessKinds::LOCKED
                             | AccessKinds::MUTEX

@@ -70,7 +70,7 @@ impl WorkspaceTree {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
-                || (kinds.intersects(decisive)
+                || (kinds.intersects(decisive | AccessKinds::LISTED_AFTER_CHANGE)
                     && self.write_scope(path, false) == WriteScope::Result)
                 || (is_used && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))

@@ -24,6 +24,7 @@ mod plan;
 mod policy;
 mod problem;
 mod staging;
+mod stale_listings;
 mod stale_reads;
 #[cfg(test)]
 mod tests;
@@ -57,6 +58,7 @@ use self::policy::PolicyContext;
 pub(super) use self::policy::identities_behind;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
+use self::stale_listings::ListingMonitor;
 use self::version::FileVersion;
 use super::trash::log::DeliveryRecord;
 use super::trash::roots::TrashSection;
@@ -144,6 +146,7 @@ pub struct ChangeApplier {
     trash: SharedTrash,
     delivery: DeliveryRecord,
     inputs: InputMonitor,
+    listings: ListingMonitor,
     policy_context: PolicyContext,
     delivered_links: DeliveredLinks,
     /// Knows the ignore files as they were when the batch first needed them.
@@ -210,6 +213,7 @@ impl ChangeApplier {
             trash: Arc::clone(&options.trash),
             delivery,
             inputs: InputMonitor::default(),
+            listings: ListingMonitor::default(),
             warnings: Vec::new(),
             has_reported_uncopied_cache: false,
             journal,
@@ -322,6 +326,7 @@ impl ChangeApplier {
                 match self.plan(&mut result) {
                     Ok(plan) => {
                         self.warn_about_uncopied_cache(&result);
+                        self.warn_about_stale_listing(&result);
                         group.push(position, plan);
                     }
                     Err(error) => drop(outcomes.insert(position, Err(error))),

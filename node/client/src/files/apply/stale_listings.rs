@@ -1,0 +1,57 @@
+//! Notices tasks that expect each other's files in a directory, as when the last one merges them.
+//!
+//! If two local processes each change a directory and then list it, at least one sees the other's
+//! change. Here neither does. That is only a warning, since a wildcard for a task's own files lists
+//! the directory too.
+
+use std::collections::BTreeSet;
+
+use swarm_protocol::workspace::{AccessKinds, FileChangeKind, WorkspacePath};
+
+use super::{ChangeApplier, TaskChanges};
+
+#[derive(Default)]
+pub(super) struct ListingMonitor {
+    /// The directories that the tasks so far have changed and then listed.
+    directories: BTreeSet<WorkspacePath>,
+    has_warned: bool,
+}
+
+impl ChangeApplier {
+    /// Warns once per delivery.
+    pub(super) fn warn_about_stale_listing(&mut self, result: &TaskChanges<'_>) {
+        // Each machine of `--on-all` has its own files, and a failed task may have another result.
+        if self.listings.has_warned || result.subdirectory.is_some() || !result.is_success {
+            return;
+        }
+        for directory in self.listed_after_change(result) {
+            if let Some(directory) = self.listings.directories.replace(directory) {
+                let directory = directory.display_from(&self.manifest.working_directory);
+                self.warnings.push(format!(
+                    "several tasks changed `{directory}` and then examined its entries, without seeing each other's changes; if they need to, do that step after the job"
+                ));
+                self.listings.has_warned = true;
+                return;
+            }
+        }
+    }
+
+    /// The directories to which a task has added an entry or from which it has removed one for good,
+    /// and that it has listed afterwards.
+    fn listed_after_change(&self, result: &TaskChanges<'_>) -> BTreeSet<WorkspacePath> {
+        let Some(log) = &result.report.accesses else {
+            return BTreeSet::new();
+        };
+        let changes = result.report.changes.iter();
+        changes
+            .filter(|it| {
+                it.kind == FileChangeKind::Remove
+                    || self.manifest.entry(result.task, &it.path).is_none()
+            })
+            .filter_map(|it| it.path.parent())
+            .filter(|it| log.kinds(it).contains(AccessKinds::LISTED_AFTER_CHANGE))
+            // Python and make list it by themselves, usually after a redirection has created a file.
+            .filter(|it| *it != self.manifest.working_directory)
+            .collect()
+    }
+}
