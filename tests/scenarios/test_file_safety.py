@@ -1403,6 +1403,9 @@ class TestLaterRuns:
         machine.succeed(f"{line} --env BACKUP_PASSWORD ./seal ::: a")
         assert machine.read("a") == "x\n"
 
+    def test_limit_of_parallel_tasks_is_no_reason_for_a_note(self, machine):
+        assert machine.succeed("swarm run -j2 true ::: a b c").stderr == ""
+
     @pytest.mark.full
     def test_progress_reaches_only_a_terminal(self, machine):
         machine.succeed("truncate -s 101MB large")

@@ -704,7 +704,8 @@ impl RunningSession<'_> {
                 report,
             ) {
                 (true, Some(reason), _) => return reason,
-                (_, None, Some(report)) => self.frontend.info(report),
+                (_, None, Some(report)) if stalls.is_blocked() => self.frontend.info(report),
+                (_, None, Some(report)) => self.frontend.progress(report),
                 _ => {}
             }
         }

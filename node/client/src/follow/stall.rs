@@ -30,21 +30,23 @@ const BLOCKING_CAUSES: [&str; 6] = [
     "unreachable",
 ];
 /// Causes that show tasks on their way to a result.
-const ACTIVE_CAUSES: [&str; 4] = ["starting", "running", "recording", "waits_for_majority"];
-/// Transient stall causes, which are reported only while none of the job's tasks is running.
-const TRANSIENT_CAUSES: [&str; 5] = [
-    "backing_off",
+/// A job with a concurrency limit also waits for its quota when it starts.
+const ACTIVE_CAUSES: [&str; 5] = [
     "parallel_reached",
-    "behind",
-    "busy",
-    "avoids",
+    "starting",
+    "running",
+    "recording",
+    "waits_for_majority",
 ];
+/// Transient stall causes, which are reported only while none of the job's tasks is running.
+const TRANSIENT_CAUSES: [&str; 4] = ["backing_off", "behind", "busy", "avoids"];
 
 /// Polls the node for reasons why a job is stalled, and reports each reason once.
 #[derive(Debug)]
 pub struct StalledJobMonitor {
     /// Whether the job runs on an embedded node.
     embedded: bool,
+    is_blocked: bool,
     is_unschedulable: bool,
     unrunnable_reason: Option<String>,
     next_poll: Instant,
@@ -58,6 +60,7 @@ impl StalledJobMonitor {
         let next_poll = Instant::now() + FIRST_POLL_DELAY;
         Self {
             embedded,
+            is_blocked: false,
             is_unschedulable: false,
             unrunnable_reason: None,
             next_poll,
@@ -93,6 +96,11 @@ impl StalledJobMonitor {
                 STALLED_POLL_INTERVAL
             };
         self.report_new_reasons(&response.ok()?.ok()?)
+    }
+
+    /// Returns whether the latest report has a cause that the user can act on.
+    pub const fn is_blocked(&self) -> bool {
+        self.is_blocked
     }
 
     /// Returns whether waiting for the job is pointless because no node can run it, and either it
@@ -148,8 +156,8 @@ impl StalledJobMonitor {
             .collect();
         // Omit the hint for an embedded node, for an unschedulable job, whose wait ends with an
         // error that has its own hint, and if the only remedy is to keep waiting.
-        let is_blocked = new.iter().any(|it| BLOCKING_CAUSES.contains(&cause(it)));
-        let lines = if self.embedded || self.is_unschedulable || !is_blocked {
+        self.is_blocked = new.iter().any(|it| BLOCKING_CAUSES.contains(&cause(it)));
+        let lines = if self.embedded || self.is_unschedulable || !self.is_blocked {
             lines.trim_end().to_owned()
         } else {
             format!("{lines}hint: {hint}")
@@ -216,6 +224,7 @@ mod tests {
         let mut waiting = StalledJobMonitor::new(false);
         let mut report = |cause, text| waiting.report_new_reasons(&explained(&[(cause, text)]));
         assert_eq!(report("starting", "about to start"), None);
+        assert_eq!(report("parallel_reached", "2 is reached"), None);
         assert_eq!(
             report("no_node", "no gpu (1 node)").as_deref(),
             Some("a-1 is waiting: no gpu (1 node)\nhint: run `swarm nodes`")
