@@ -1364,6 +1364,19 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./s"), "`private` was refused")
 
+    def test_excluded_file_is_not_shipped_as_software(self, machine):
+        machine.write(
+            {
+                "/srv/t/.swarmignore": "a\n",
+                "/srv/t/a": "private\n",
+                "/srv/t/b": "public\n",
+            }
+        )
+        machine.write({"s": "#!/bin/sh\ngrep -rh p /sr${x}v/t\n"})
+
+        run = machine.succeed("swarm run --with /srv/t --once ./s")
+        assert run.stdout == "public\n" and "`/srv/t/a`" in run.stderr
+
     def test_trash_is_not_shipped_as_software(self, machine):
         machine.write({"/srv/t/.swarm-trash-0/a": "private\n", "/srv/t/b": "public\n"})
         machine.write({"s": "#!/bin/sh\ngrep -rh p /sr${x}v/t\n"})

@@ -185,7 +185,7 @@ impl ProgramSelection<'_> {
         }
         for directory in directories {
             let is_excluded = |path: &Path| is_not_needed_to_run(&directory, path);
-            let mut tree = DirectoryTree::read(&directory, &is_excluded)?;
+            let mut tree = DirectoryTree::read(&directory, is_excluded)?;
             // Python adds bytecode as it runs, which must not cause the rest to be shipped again.
             let is_bytecode = |path: &Path| path.iter().any(|name| name == "__pycache__");
             let bytecode = tree

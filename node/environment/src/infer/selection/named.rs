@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 
-use swarm_workspace::selector::{is_foreign_link, links_on_the_way};
-
-use swarm_workspace::selector::is_reserved_name;
+use swarm_workspace::selector::{
+    WithheldFileReason, is_foreign_link, is_reserved_name, links_on_the_way,
+};
 
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::InferenceError;
 use crate::infer::elf::ElfFile;
 use crate::infer::paths::{file_name, is_executable, is_listed, is_system_path, may_be_binary};
-use crate::prefix::credentials::{has_credential_name, is_within_credential};
+use crate::prefix::credentials::{has_credential_name, is_within_credential, withholds_source};
 use crate::{InstallationPrefix, LayerContents, LayerEntry};
 
 /// Directories whose configuration may hold the password for a remote repository.
@@ -97,12 +97,18 @@ impl ProgramSelection<'_> {
         if self.files.is_within_complete_path(directory) {
             return Ok(());
         }
+        // A pattern such as `data` is not meant for an installed package.
+        let is_named = self.is_named(directory);
+        let mut selector = self.request.shell.selector();
         let is_private = |path: &Path| {
             is_listed(file_name(path), REPOSITORY_NAMES)
                 || has_credential_name(path)
                 || is_reserved_name(file_name(path).as_bytes())
+                || (is_named
+                    && withholds_source(&mut selector, path, directory)
+                        == Some(WithheldFileReason::Excluded))
         };
-        let tree = DirectoryTree::read(directory, &is_private)?;
+        let tree = DirectoryTree::read(directory, is_private)?;
         self.files.add_complete_mount(directory.to_owned());
         self.files.add_layers([LayerContents {
             name: directory.display().to_string(),
@@ -113,7 +119,7 @@ impl ProgramSelection<'_> {
         outward_links.retain(|link| !self.add_link_target(link));
         self.warn_about(
             &tree.skipped,
-            "may hold credentials, or are not regular files",
+            "are excluded, may hold credentials, or are not regular files",
         );
         self.warn_about(&outward_links, "are links to files that are not shipped");
         Ok(())
@@ -188,7 +194,7 @@ impl ProgramSelection<'_> {
 impl DirectoryTree {
     pub(super) fn read(
         directory: &Path,
-        is_excluded: &dyn Fn(&Path) -> bool,
+        mut is_excluded: impl FnMut(&Path) -> bool,
     ) -> Result<Self, InferenceError> {
         let mut tree = Self::default();
         let mut pending = vec![directory.to_owned()];
