@@ -1,6 +1,7 @@
 """A run does not apply half of a change, and `swarm undo` reverses what it applies."""
 
 import os
+import re
 
 import pytest
 
@@ -331,6 +332,19 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
         assert_failed(machine.run(f"swarm run --once {command}"), "`a-wal`")
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
+
+    @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("ending", ["", "crash"])
+    def test_rows_that_were_deleted_in_a_log_survive_a_query(self, machine, ending):
+        machine.succeed(f"./sql a 'insert into t values (7)' {ending}")
+        delete = "swarm run --once \"./sql a 'delete from t' crash\""
+        machine.succeed(f"{delete} && swarm undo && {delete}")
+        assert machine.succeed("./sql a 'select a from t'").stdout == ""
+
+        messages = machine.run("swarm undo").stderr
+        for kept, name in re.findall(r"original is `(\S+/(a|a-wal)\.\w+)`", messages):
+            machine.succeed(f"cp {kept} {name}")
+        assert machine.succeed("./sql a 'select a from t'").stdout == "7\n", messages
 
     def test_old_reference_does_not_hide_a_newer_commit(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one; swarm run --once git gc -q")

@@ -18,17 +18,19 @@ const BARE_REPOSITORY_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
 
 /// The database if `path` is named like a journal, and otherwise the paths that its journals would have.
 pub(super) fn database_companions(path: &WorkspacePath) -> Vec<WorkspacePath> {
-    let path = path.as_bytes();
-    match JOURNAL_SUFFIXES
-        .iter()
-        .find_map(|it| path.strip_suffix(*it))
-    {
-        Some(database) => Vec::from_iter(WorkspacePath::new(database)),
+    match database_of_journal(path) {
+        Some(database) => vec![database],
         None => JOURNAL_SUFFIXES
             .iter()
-            .flat_map(|suffix| WorkspacePath::new([path, suffix].concat()))
+            .flat_map(|suffix| WorkspacePath::new([path.as_bytes(), suffix].concat()))
             .collect(),
     }
+}
+
+/// The path of the database, if `path` is named like a journal.
+pub(super) fn database_of_journal(path: &WorkspacePath) -> Option<WorkspacePath> {
+    let mut suffixes = JOURNAL_SUFFIXES.iter();
+    WorkspacePath::new(suffixes.find_map(|it| path.as_bytes().strip_suffix(*it))?).ok()
 }
 
 /// Whether a local regular file is a journal without which its SQLite database may be incomplete.

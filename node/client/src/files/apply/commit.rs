@@ -27,7 +27,6 @@ use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
-use crate::files::compound::{database_companions, is_hot_journal};
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
 use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, FileTree, LocalFileKind, contains_at};
@@ -270,37 +269,13 @@ impl ChangeApplier {
         self.finish(plan)
     }
 
-    /// A transaction that was committed during an interruption is only in the journal, so the database
-    /// looks unchanged to the step that would replace it.
-    fn check_databases_are_unused(&mut self, plan: &TaskPlan) -> Result<(), ApplyError> {
-        let Some(planned_at) = plan.planned_at else {
-            return Ok(());
-        };
-        let appended = plan.appends.iter().map(|step| &step.path);
-        let written_in_place =
-            BTreeSet::from_iter(appended.chain(plan.overwrites.iter().map(|step| &step.path)));
-        let is_newer =
-            |it: FileStatus| it.kind == LocalFileKind::Regular && it.modified > planned_at;
-        for journal in plan.paths().flat_map(database_companions) {
-            if self
-                .tree
-                .status(&journal)
-                .is_ok_and(|it| it.is_some_and(is_newer))
-                && !written_in_place.contains(&journal)
-                && is_hot_journal(&journal)
-            {
-                return Err(ApplyError::DatabaseInUse { journal });
-            }
-        }
-        Ok(())
-    }
-
     fn write_files<'a>(
         &mut self,
         plan: &'a TaskPlan,
         undo: &mut RollbackLog<'a>,
     ) -> Result<(), ApplyError> {
         let context = &self.context(plan);
+        self.keep_journaled_databases(context, plan)?;
         for step in &plan.appends {
             self.append(context, step, undo)?;
         }

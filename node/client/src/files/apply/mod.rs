@@ -13,6 +13,7 @@
 //! - A result is applied exactly once, wherever the process is killed.
 
 mod commit;
+mod databases;
 mod error;
 mod inputs;
 mod journal;

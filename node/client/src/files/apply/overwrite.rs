@@ -58,7 +58,7 @@ impl ChangeApplier {
                     .is_partly_overwritten(step, &status, &staged)
                     .map_err(&at)?);
         if is_original {
-            let Ok(old) = self.copy_original(context, step, status) else {
+            let Ok(old) = self.copy_original(context, path, original, status) else {
                 return Ok(Some(ConflictCause::TrashFailed));
             };
             let change = RecordedChange::Overwritten {
@@ -87,14 +87,12 @@ impl ChangeApplier {
         Ok(conflict)
     }
 
-    fn copy_original(
+    /// Copies a file that stays at its path to the trash.
+    pub(super) fn copy_original(
         &mut self,
         context: &PlanContext<'_>,
-        OverwriteStep {
-            path,
-            original: file,
-            ..
-        }: &OverwriteStep,
+        path: &WorkspacePath,
+        file: &ObsoleteFile,
         status: FileStatus,
     ) -> Result<Original, KeepError> {
         // Its other links change with it, so they do not count as copies.

@@ -118,6 +118,8 @@ pub(in crate::files) enum RecordedChange {
         /// The hash of `staged`.
         content: Option<Hash>,
     },
+    /// The file is unchanged so far, but its database has a journal from the task.
+    Journaled(Original),
     /// The given mode and time were set.
     Metadata {
         old: FileStatus,

@@ -203,7 +203,9 @@ impl RunTrash {
             RecordedChange::Metadata { old, .. } => {
                 [old.is_directory().then(|| path.clone()), None]
             }
-            RecordedChange::Appended { .. } | RecordedChange::Overwritten { .. } => [None, None],
+            RecordedChange::Appended { .. }
+            | RecordedChange::Overwritten { .. }
+            | RecordedChange::Journaled(_) => [None, None],
             RecordedChange::RemovedDirectory { .. } => [parent, Some(path.clone())],
             RecordedChange::MovedDirectory { from, .. } => [parent, from.parent()],
             _ => [parent, None],

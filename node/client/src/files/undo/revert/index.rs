@@ -154,7 +154,9 @@ impl<'a> UndoLogIndex<'a> {
                 times.push(old.modified);
                 times.extend(*modified);
             }
-            RecordedChange::Removed(_) | RecordedChange::RemovedDirectory { .. } => {}
+            RecordedChange::Journaled(_)
+            | RecordedChange::Removed(_)
+            | RecordedChange::RemovedDirectory { .. } => {}
         }
     }
 }

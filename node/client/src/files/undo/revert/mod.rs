@@ -306,6 +306,11 @@ impl<'a> RunReverter<'a> {
                 self.revert_placement(change, current, new, old.as_ref())
             }
             RecordedChange::Removed(old) => self.revert_removal(change, current, old),
+            RecordedChange::Journaled(old) => match current {
+                Some(current) if is_original(&current, old) => Ok(()),
+                Some(_) => Err(SkipReason::Changed),
+                None => Err(SkipReason::Missing),
+            },
             RecordedChange::CreatedDirectory => self.remove_directory(change, current),
             RecordedChange::RemovedDirectory { mode } => {
                 self.create_directory(change, current, *mode)
@@ -1092,7 +1097,7 @@ impl RecordedChange {
     const fn original(&self) -> Option<&Original> {
         match self {
             Self::Placed { old, .. } => old.as_ref(),
-            Self::Removed(old) | Self::Overwritten { old, .. } => Some(old),
+            Self::Removed(old) | Self::Journaled(old) | Self::Overwritten { old, .. } => Some(old),
             _ => None,
         }
     }

@@ -1,0 +1,105 @@
+//! Protects the databases whose state is partly in a journal while a plan is carried out.
+//!
+//! See also: `policy` refuses a result that would separate the two.
+
+use std::collections::BTreeSet;
+
+use swarm_protocol::workspace::WorkspacePath;
+
+use super::commit::{ObsoleteFile, TaskPlan};
+use super::originals::PlanContext;
+use super::{ApplyError, ChangeApplier};
+use crate::files::compound::{database_companions, database_of_journal, is_hot_journal};
+use crate::files::trash::log::{OriginalFate, RecordedChange};
+use crate::files::tree::{FileStatus, LocalFileKind};
+
+impl ChangeApplier {
+    /// A transaction that was committed during an interruption is only in the journal, so the database
+    /// looks unchanged to the step that would replace it.
+    pub(super) fn check_databases_are_unused(&mut self, plan: &TaskPlan) -> Result<(), ApplyError> {
+        let Some(planned_at) = plan.planned_at else {
+            return Ok(());
+        };
+        let appended = plan.appends.iter().map(|step| &step.path);
+        let written_in_place =
+            BTreeSet::from_iter(appended.chain(plan.overwrites.iter().map(|step| &step.path)));
+        let is_newer =
+            |it: FileStatus| it.kind == LocalFileKind::Regular && it.modified > planned_at;
+        for journal in plan.paths().flat_map(database_companions) {
+            if self
+                .tree
+                .status(&journal)
+                .is_ok_and(|it| it.is_some_and(is_newer))
+                && !written_in_place.contains(&journal)
+                && is_hot_journal(&journal)
+            {
+                return Err(ApplyError::DatabaseInUse { journal });
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies to the trash each database to whose journal a plan writes. The next program that opens
+    /// it, even for a query, merges the task's transactions into it for good.
+    pub(super) fn keep_journaled_databases(
+        &mut self,
+        context: &PlanContext<'_>,
+        plan: &TaskPlan,
+    ) -> Result<(), ApplyError> {
+        let placed = plan
+            .placements
+            .iter()
+            .map(|step| (&step.path, &step.staged));
+        let overwritten = plan
+            .overwrites
+            .iter()
+            .map(|step| (&step.path, &step.staged));
+        let appended = plan.appends.iter().map(|step| (&step.path, &step.staged));
+        let replaced = placed.chain(overwritten);
+        for (journal, staged) in replaced.clone().chain(appended) {
+            let Some(database) = database_of_journal(journal) else {
+                continue;
+            };
+            let staged = self.tree.status(staged).map_err(ApplyError::at(journal))?;
+            if staged.is_none_or(|it| it.len == 0) {
+                continue;
+            }
+            for path in [&database, journal] {
+                let is_kept_anyway = replaced.clone().any(|(it, _)| it == path)
+                    || plan.removals.iter().any(|step| step.path == *path);
+                if !is_kept_anyway {
+                    self.keep_snapshot(context, plan, path)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn keep_snapshot(
+        &mut self,
+        context: &PlanContext<'_>,
+        plan: &TaskPlan,
+        path: &WorkspacePath,
+    ) -> Result<(), ApplyError> {
+        let status = self.tree.status(path).map_err(ApplyError::at(path))?;
+        let Some(status) = status.filter(|it| it.kind == LocalFileKind::Regular) else {
+            return Ok(());
+        };
+        // An interrupted plan has made the copy before it began to append.
+        let append = plan.appends.iter().find(|step| step.path == *path);
+        if append.is_some_and(|step| !status.is_unchanged_since(&step.original)) {
+            return Ok(());
+        }
+        let file = ObsoleteFile {
+            status,
+            is_only_copy: false,
+        };
+        match self.copy_original(context, path, &file, status) {
+            Ok(original) if matches!(original.fate, OriginalFate::Kept(_)) => {
+                self.log(context, path, RecordedChange::Journaled(original))
+            }
+            // The user has been warned.
+            _ => Ok(()),
+        }
+    }
+}
