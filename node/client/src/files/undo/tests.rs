@@ -16,7 +16,7 @@ use crate::files::fixture::{
     NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, interfere_at_point, run_until_point,
 };
 use crate::files::trash::{self, roots};
-use crate::files::tree::COPY_BUFFER_BYTES;
+use crate::files::tree::{COPY_BUFFER_BYTES, FileTree};
 
 const NO_MOUNTS: &str = "mounting a tmpfs is not permitted";
 
@@ -261,6 +261,43 @@ fn original_of_a_file_that_was_changed_twice_is_named_or_restored() {
     fs::remove_file(run.local("a")).unwrap();
     assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
     assert_eq!(run.files(), ["a=1"]);
+}
+
+#[test]
+fn database_stays_with_a_journal_from_between_two_jobs() {
+    let run = TestRun::new().sent("db", "1");
+    run.apply(&[&run.result(0).write("db", "2")]);
+    let run = run.sent("db-wal", "row");
+    let later = SystemTime::now() + Duration::from_secs(1);
+    File::open(run.local("db-wal"))
+        .unwrap()
+        .set_modified(later)
+        .unwrap();
+    let mut manifest = run.manifest.clone();
+    let database = FileTree::default().status(&run.path("db"));
+    manifest.entries.get_mut(&run.path("db")).unwrap().modified =
+        database.unwrap().unwrap().modified;
+    let second_job = ApplyOptions {
+        journal: run.root.join("state/journals/second"),
+        ..run.options()
+    };
+    ChangeApplier::open(Arc::new(manifest), second_job)
+        .unwrap()
+        .apply(vec![run.result(0).remove("db-wal").changes()]);
+    assert_eq!(run.files(), ["db=2"]);
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["db=2", "db-wal=row"]);
+}
+
+#[test]
+fn journal_does_not_return_to_a_database_with_a_new_mode() {
+    let run = TestRun::new().sent("db", "1").sent("db-wal", "row");
+    run.apply(&[&run.result(0).write("db", "2").remove("db-wal")]);
+    fs::set_permissions(run.local("db"), fs::Permissions::from_mode(0o600)).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 2);
+    assert_eq!(run.files(), ["db=2"]);
 }
 
 #[test]

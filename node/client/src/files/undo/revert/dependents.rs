@@ -9,7 +9,7 @@ use walkdir::WalkDir;
 
 use super::exclusions::change_time;
 use super::index::UndoLogIndex;
-use super::{PendingChange, SkipReason, StepResult};
+use super::{DeliverySpan, PendingChange, SkipReason, StepResult};
 use crate::files::compound::{database_companions, is_repository};
 use crate::files::trash::log::{RecordState, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
@@ -19,8 +19,8 @@ use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_pa
 pub(super) struct DependentFileFinder<'a> {
     /// The files whose modification times are the run's, although the index may lack them.
     unlogged_paths: HashSet<&'a WorkspacePath>,
-    /// What has happened since a time to each directory that may be a repository.
-    repository_changes: BTreeMap<(WorkspacePath, FileTime), RepositoryChange>,
+    /// What has happened since a delivery to each directory that may be a repository.
+    repository_changes: BTreeMap<(WorkspacePath, DeliverySpan), RepositoryChange>,
 }
 
 /// What another program has changed in a repository, in order of severity.
@@ -57,42 +57,45 @@ impl<'a> DependentFileFinder<'a> {
         change: &PendingChange<'_>,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
-        let (path, time) = (change.path, change.delivery_start);
+        let (path, delivery) = (change.path, change.delivery);
         match change.change {
             RecordedChange::Metadata { .. } => Ok(()),
             RecordedChange::Placed { old: None, .. } | RecordedChange::CreatedDirectory => {
-                self.check_removal(path, time, index)
+                self.check_removal(path, delivery, index)
             }
-            _ => self.check(path, time, RepositoryChange::Index, index),
+            _ => self.check(path, delivery, RepositoryChange::Index, index),
         }
     }
 
-    /// Checks that no file which is newer than `time` depends on the one at `path`.
+    /// Checks that no file which is newer than the `delivery` depends on the one at `path`.
     pub(super) fn check_removal(
         &mut self,
         path: &WorkspacePath,
-        time: FileTime,
+        delivery: DeliverySpan,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
-        self.check(path, time, RepositoryChange::None, index)
+        self.check(path, delivery, RepositoryChange::None, index)
     }
 
     fn check(
         &mut self,
         path: &WorkspacePath,
-        time: FileTime,
+        delivery: DeliverySpan,
         tolerated: RepositoryChange,
         index: &UndoLogIndex<'_>,
     ) -> StepResult {
         // A backup that has been put in place keeps its old modification time.
-        let is_replaced =
-            |it: &WorkspacePath| self.is_foreign(it, index, |_, changed| changed > time);
+        let is_replaced = |it: &WorkspacePath| {
+            self.is_foreign(it, delivery, index, |_, changed| {
+                changed > delivery.started_at
+            })
+        };
         if let Some(companion) = database_companions(path).into_iter().find(is_replaced) {
             return Err(SkipReason::DatabaseChanged(companion));
         }
         match path
             .ancestors()
-            .find(|it| self.repository_change(it, time, index) > tolerated)
+            .find(|it| self.repository_change(it, delivery, index) > tolerated)
         {
             Some(repository) => Err(SkipReason::RepositoryChanged(repository)),
             None => Ok(()),
@@ -102,10 +105,10 @@ impl<'a> DependentFileFinder<'a> {
     fn repository_change(
         &mut self,
         directory: &WorkspacePath,
-        time: FileTime,
+        delivery: DeliverySpan,
         index: &UndoLogIndex<'_>,
     ) -> RepositoryChange {
-        let key = (directory.clone(), time);
+        let key = (directory.clone(), delivery);
         if let Some(change) = self.repository_changes.get(&key) {
             return *change;
         }
@@ -115,13 +118,14 @@ impl<'a> DependentFileFinder<'a> {
                 .min_depth(1)
         });
         // A local clone, or the undo of a later run, renews only change times.
-        let is_written = |modified: FileTime, changed: FileTime| modified.min(changed) > time;
+        let is_written =
+            |modified: FileTime, changed: FileTime| modified.min(changed) > delivery.started_at;
         let change = walk
             .into_iter()
             .flatten()
             .flatten()
             .flat_map(|entry| to_workspace_path(entry.path()))
-            .filter(|path| self.is_foreign(path, index, is_written))
+            .filter(|path| self.is_foreign(path, delivery, index, is_written))
             .map(|path| match path.file_name() {
                 Some(b"index") => RepositoryChange::Index,
                 _ => RepositoryChange::History,
@@ -137,6 +141,7 @@ impl<'a> DependentFileFinder<'a> {
     fn is_foreign(
         &self,
         path: &WorkspacePath,
+        delivery: DeliverySpan,
         index: &UndoLogIndex<'_>,
         is_newer: impl Fn(FileTime, FileTime) -> bool,
     ) -> bool {
@@ -150,9 +155,24 @@ impl<'a> DependentFileFinder<'a> {
         {
             return false;
         }
-        match index.logged_times.get(path).filter(|it| !it.is_empty()) {
-            Some(times) => !times.contains(&status.modified),
-            None => local
+        // Such a file is not restored, so its companions must not be either.
+        if let Some(RecordedChange::Placed {
+            new,
+            old: Some(_),
+            content: Some(_),
+            ..
+        }) = index.latest_arrivals.get(path)
+            && status.is_unchanged_since(new)
+            && status.mode != new.mode
+        {
+            return true;
+        }
+        // What a later job has found may be the user's work between the two.
+        match index.times_logged_before(path, delivery.end_offset) {
+            times @ [_, ..] => !times.contains(&status.modified),
+            // Undoing that job has renewed the change time.
+            [] if index.logged_times.contains_key(path) => status.modified > delivery.started_at,
+            [] => local
                 .symlink_metadata()
                 .is_ok_and(|it| is_newer(status.modified, change_time(&it))),
         }

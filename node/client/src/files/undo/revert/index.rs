@@ -35,6 +35,8 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
     pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
+    /// The offset of the record with each of those times.
+    time_offsets: HashMap<&'a WorkspacePath, Vec<u64>>,
     /// How many deliveries had started when the run first and last logged each path.
     deliveries: HashMap<&'a WorkspacePath, (usize, usize)>,
     /// The inodes of the directories whose entries the run has changed.
@@ -76,6 +78,13 @@ impl<'a> UndoLogIndex<'a> {
                     index.add_change(path, change);
                 }
             }
+            if let UndoRecord::Directory { path, .. }
+            | UndoRecord::Written { path, .. }
+            | UndoRecord::Change { path, .. } = &entry.record
+            {
+                let offsets = index.time_offsets.entry(path).or_default();
+                offsets.resize(index.logged_times[path].len(), entry.offset);
+            }
         }
         let directories: HashSet<_> = index
             .devices
@@ -104,6 +113,13 @@ impl<'a> UndoLogIndex<'a> {
     pub(super) fn is_logged_after(&self, path: &WorkspacePath, other: &WorkspacePath) -> bool {
         let last = self.deliveries.get(path).map(|(_, last)| last);
         last > self.deliveries.get(other).map(|(first, _)| first)
+    }
+
+    /// Those of the `logged_times` of a path whose records start before `offset`.
+    pub(super) fn times_logged_before(&self, path: &WorkspacePath, offset: u64) -> &[FileTime] {
+        self.time_offsets.get(path).map_or(&[], |offsets| {
+            &self.logged_times[path][..offsets.partition_point(|it| *it < offset)]
+        })
     }
 
     fn note_delivery(&mut self, path: &'a WorkspacePath) {

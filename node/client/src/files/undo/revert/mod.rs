@@ -83,8 +83,15 @@ struct PendingChange<'a> {
     change: &'a RecordedChange,
     /// The file after an append or an overwrite, if that was completed.
     written: Option<&'a FileStatus>,
-    /// When the delivery that made the change began.
-    delivery_start: FileTime,
+    delivery: DeliverySpan,
+}
+
+/// The delivery that has made a change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DeliverySpan {
+    started_at: FileTime,
+    /// Where the records of the next one begin in the log.
+    end_offset: u64,
 }
 
 /// Why a change is not reversed.
@@ -1107,7 +1114,14 @@ impl RecordedChange {
 fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingChange<'_>> {
     let mut changes: Vec<PendingChange<'_>> = Vec::new();
     let mut latest_writes = HashMap::new();
-    let mut delivery_start = delivered_at;
+    let mut span = DeliverySpan {
+        started_at: delivered_at,
+        end_offset: u64::MAX,
+    };
+    let mut next_deliveries = entries
+        .iter()
+        .filter(|it| matches!(it.record, UndoRecord::Delivery(_)))
+        .skip(1);
     for entry in entries {
         match &entry.record {
             UndoRecord::Change { task, path, change } => {
@@ -1123,7 +1137,7 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
                     path,
                     change,
                     written: None,
-                    delivery_start,
+                    delivery: span,
                 });
             }
             UndoRecord::Written { path, status } => {
@@ -1133,7 +1147,10 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
                 }
             }
             UndoRecord::Delivery(delivery) => {
-                delivery_start = delivery.started_at.unwrap_or(delivered_at)
+                span = DeliverySpan {
+                    started_at: delivery.started_at.unwrap_or(delivered_at),
+                    end_offset: next_deliveries.next().map_or(u64::MAX, |it| it.offset),
+                }
             }
             UndoRecord::Directory { .. } => {}
         }

@@ -149,7 +149,7 @@ impl<'a> RunReverter<'a> {
                 return Err(SkipReason::MovedAndChanged);
             }
             self.dependents
-                .check_removal(name, change.delivery_start, &self.index)?;
+                .check_removal(name, change.delivery, &self.index)?;
             let was_public = matches!(
                 self.index.latest_arrivals.get(name),
                 Some(RecordedChange::Placed {
