@@ -360,6 +360,13 @@ os._exit(0) if sys.argv[3:] else connection.close()
         machine.run("swarm undo")
         assert machine.succeed("git log --format=%s").stdout == "one\n"
 
+    def test_moved_work_tree_is_not_separated_from_its_repository(self, machine):
+        machine.succeed(f"git init -q a; cd a; echo > f; git add f; {self.COMMIT} one")
+        machine.succeed("swarm run mv {} b ::: a && touch b/.git/index")
+
+        assert_failed(machine.run("swarm undo"), "did not move `b` back to `a`")
+        assert machine.succeed("ls; git -C b status --short").stdout == "b\n"
+
     def test_commits_are_undone_in_reverse_order(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one")
         for name in ["two", "three"]:

@@ -56,6 +56,8 @@ pub(super) struct RunReverter<'a> {
     blocked_paths: HashSet<&'a WorkspacePath>,
     /// The directories whose ignore files could not be restored.
     unguarded_directories: Vec<WorkspacePath>,
+    /// The former and current directories of the moved repositories that have changed since.
+    kept_work_trees: Vec<WorkspacePath>,
     /// The moved files that could not go back, and therefore keep their new names.
     pinned_inodes: HashSet<FileIdentity>,
     /// The inodes of the files that each task has moved.
@@ -165,6 +167,7 @@ impl<'a> RunReverter<'a> {
             excluded_copies: BTreeMap::new(),
             blocked_paths: HashSet::new(),
             unguarded_directories: Vec::new(),
+            kept_work_trees: Vec::new(),
             pinned_inodes: HashSet::new(),
             report: UndoReport::default(),
         }
@@ -239,6 +242,9 @@ impl<'a> RunReverter<'a> {
                 OriginalFate::Moved(staged) => {
                     self.moved_inodes.insert((change.task, identity));
                     let new_paths = new_paths.get(&identity).into_iter().flatten();
+                    for new_path in new_paths.clone() {
+                        self.keep_changed_work_tree(change, new_path);
+                    }
                     let linked =
                         self.link_moved_file(change, old, new_paths.copied().chain([staged]));
                     if let Err(error) = linked {
@@ -287,7 +293,14 @@ impl<'a> RunReverter<'a> {
                 })
         );
         let is_task_incomplete = self.incomplete_tasks.get(&change.task) == Some(&true);
-        if self.blocked_paths.contains(change.path) || (is_task_incomplete && !only_restores) {
+        let is_in_kept_work_tree = self
+            .kept_work_trees
+            .iter()
+            .any(|it| change.path.starts_with(it));
+        if self.blocked_paths.contains(change.path)
+            || is_in_kept_work_tree
+            || (is_task_incomplete && !only_restores)
+        {
             return Err(SkipReason::Consequence);
         }
         let current = self.status(change.path)?;

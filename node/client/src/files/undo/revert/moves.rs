@@ -60,6 +60,27 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
+    /// If `change` has moved a repository that cannot go back, keeps its work tree with it.
+    pub(super) fn keep_changed_work_tree(
+        &mut self,
+        change: &PendingChange<'_>,
+        new_path: &WorkspacePath,
+    ) {
+        let work_tree_of = |path: &WorkspacePath| {
+            WorkspacePath::new(path.as_bytes().strip_suffix(b"/.git/HEAD")?).ok()
+        };
+        if let Some((old, new)) = work_tree_of(change.path).zip(work_tree_of(new_path))
+            && self
+                .dependents
+                .check_removal(new_path, change.delivery, &self.index)
+                .is_err()
+        {
+            let [former, current] = [&old, &new].map(|it| it.display_from(&self.base));
+            self.report.skipped.push(format!("did not move `{current}` back to `{former}`, because of later changes to the repository"));
+            self.kept_work_trees.extend([old, new]);
+        }
+    }
+
     /// Returns the temporary link to a moved file, if that can go back.
     pub(super) fn find_moved_file(
         &mut self,
