@@ -169,9 +169,11 @@ fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
         match (wanted_job, &first_match) {
             (Some(_), _) if !run.entries.iter().any(is_change) => {
                 // It has at most left temporary files, and must not hide the run before it.
-                if run.is_idle() {
-                    run.revert(request)?;
+                if !run.is_idle() {
+                    let job = run.deliveries().last().map(|it| it.job.id.clone());
+                    return Err(UndoError::Busy(job.unwrap_or_default()));
                 }
+                run.revert(request)?;
                 continue;
             }
             (Some(job), None) if request.job.is_some() && !run.has_pending_changes() => {

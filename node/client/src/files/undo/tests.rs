@@ -755,6 +755,12 @@ fn run_without_changes_does_not_hide_the_one_before() {
     run.number = 1;
     fs::write(run.local("same"), "2").unwrap();
     run.apply(&[&run.result(0).write("same", "2")]);
+    let delivery = run.open();
+    assert!(matches!(
+        try_undo(&run, None, false),
+        Err(UndoError::Busy(_))
+    ));
+    drop(delivery);
 
     undo_latest(&run);
     assert_eq!(run.files(), ["a=1", "same=2"]);
