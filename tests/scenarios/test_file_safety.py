@@ -89,6 +89,19 @@ class TestUndo:
         assert_failed(run, "`log`", "open for writing")
         assert machine.files() == {"log": "one\ntwo\n"}
 
+    def test_pattern_stays_if_it_has_replaced_an_outer_one(self, machine):
+        machine.write({".swarmignore": "d/secret\n", "d/secret": "private\n"})
+        machine.succeed("swarm run --once 'echo secret > d/.swarmignore'")
+        machine.succeed(": > .swarmignore; touch -d '1 second' .swarmignore")
+
+        assert_failed(machine.run("swarm undo"), "kept `d/.swarmignore`")
+
+    def test_open_file_does_not_leave_an_excluded_directory(self, machine):
+        machine.write({".swarmignore": "d\n", "d/secret": "private\n", "log": "1\n"})
+        machine.succeed("swarm run mv {} d/log ::: log")
+
+        assert_failed(machine.run("swarm undo 7>> d/log"), "would not exclude it")
+
     def test_excluded_file_does_not_return_under_other_rules(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/secret": "private\n"})
         machine.succeed("swarm run --once rm -r d; mkdir d; echo tmp > d/.swarmignore")

@@ -65,6 +65,14 @@ impl RunReverter<'_> {
         {
             return Err(SkipReason::Consequence);
         }
+        // A pattern further up may have been removed, because this file made it redundant.
+        let outer_ignore_files = as_std_path(directory)
+            .ancestors()
+            .skip(1)
+            .map(|it| it.join(IGNORE_FILE_NAME));
+        let has_newer_outer_rules = outer_ignore_files
+            .flat_map(rustix::fs::stat)
+            .any(|it| FileStatus::from_stat(&it).modified > self.delivered_at);
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(directory)).into_iter();
         for entry in entries
@@ -82,7 +90,8 @@ impl RunReverter<'_> {
                 .ancestors()
                 .skip(1)
                 .take_while(|it| it.starts_with(directory));
-            let is_newer = parents.any(|it| self.index.created_paths.contains(&it))
+            let is_newer = has_newer_outer_rules
+                || parents.any(|it| self.index.created_paths.contains(&it))
                 || self.has_arrived_since(&path, directory, ignore_file, written_at);
             let may_be_or_hide_file =
                 !entry.file_type().is_dir() || entry.path().read_dir().is_err();

@@ -11,6 +11,7 @@ use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file, is_reserved_na
 
 use super::index::{FileIdentity, UndoLogIndex};
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_same_stamp};
+use crate::files::apply::is_open_for_writing;
 use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
@@ -178,7 +179,8 @@ impl<'a> RunReverter<'a> {
                     ..
                 })
             );
-            if was_public
+            // What a program writes from now on is meant for the new name.
+            if (was_public || is_open_for_writing(&mut self.tree, name))
                 && !is_ignore_file(name)
                 && !old.was_excluded
                 && self.tree_loses_exclusion(name, change.path)?
