@@ -1398,6 +1398,25 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./s"), "`private` was refused")
 
+    def test_link_does_not_lead_out_from_under_an_ignore_file(self, machine):
+        script = "#!/bin/sh\nln -s ../out d/new\n"
+        machine.write({"d/.swarmignore": "*.csv\n", "out/a": "1\n", "s": script})
+
+        assert_failed(machine.run("swarm run --once ./s"), "`d/new` was refused")
+
+    @pytest.mark.parametrize(
+        ("setup", "change"),
+        [
+            ("mkdir ../vault; ln -s ../vault v", "rm v; mkdir v"),
+            ("mkdir v; echo v/ > .swarmignore", "rmdir v; touch v"),
+        ],
+    )
+    def test_replacement_of_a_private_place_is_reported(self, machine, setup, change):
+        machine.write({"s": f"#!/bin/sh\n{change}\n"})
+
+        run = machine.succeed(f"{setup}; swarm run --once ./s")
+        assert "has replaced `v`" in run.stderr
+
     def test_excluded_file_is_not_shipped_as_software(self, machine):
         machine.write(
             {

@@ -167,10 +167,60 @@ impl ResultPolicy<'_> {
         target: &WorkspacePath,
     ) -> Result<(), Refusal> {
         let is_in_pattern = self.selector().map(|it| it.is_directory_in_pattern(path));
-        let is_exposed = !matches!(is_in_pattern, Some(Ok(false))) && !self.is_never_sent(target);
+        let evades_pattern =
+            !matches!(is_in_pattern, Some(Ok(false))) || self.leaves_ignore_file(path, target);
+        let is_exposed = evades_pattern && !self.is_never_sent(target);
         match is_exposed {
             true => Err(Refusal::LinkInPattern),
             false => Ok(()),
+        }
+    }
+
+    /// Whether a link leads to a directory of the project to which an ignore file around it does not apply.
+    fn leaves_ignore_file(&mut self, path: &WorkspacePath, target: &WorkspacePath) -> bool {
+        let is_file = match self.changes.get(target) {
+            Some(change) => matches!(
+                change,
+                FileChangeKind::Write { .. }
+                    | FileChangeKind::Append { .. }
+                    | FileChangeKind::Link { .. }
+            ),
+            None => as_std_path(target).is_file(),
+        };
+        let mut left = path
+            .ancestors()
+            .skip(1)
+            .take_while(|it| !target.starts_with(it));
+        !is_file
+            && self.is_in_project(target)
+            && !self.is_named(target)
+            && left.any(|it| as_std_path(&it).join(IGNORE_FILE_NAME).exists())
+    }
+
+    /// Whether what the user saves at or below a changed path would be sent, unlike before: an excluded
+    /// directory has become a file, or a link out of the project a directory.
+    pub(super) fn replaces_private_entry(&mut self, change: &FileChange) -> bool {
+        let path = &change.path;
+        let Some(entry) = self
+            .manifest
+            .entry(self.task, path)
+            .filter(|_| !self.is_redirected)
+        else {
+            return false;
+        };
+        match (&entry.kind, &change.kind) {
+            (
+                EntryKind::Directory(_),
+                FileChangeKind::Write { .. } | FileChangeKind::Link { .. },
+            ) => self.is_withheld(path, true, None) && !self.is_withheld(path, false, None),
+            (EntryKind::Symlink(_), FileChangeKind::CreateDirectory) => {
+                let target = as_std_path(path)
+                    .canonicalize()
+                    .and_then(|it| to_workspace_path(&it));
+                target.is_ok_and(|it| !self.is_in_project(&it) || self.is_never_sent(&it))
+                    && self.withheld_region(path, true).is_none()
+            }
+            _ => false,
         }
     }
 

@@ -158,6 +158,12 @@ impl ChangeApplier {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!("a task has moved or removed `{path}`, so its patterns no longer apply to new files there"));
             }
+            if policy.replaces_private_entry(change.change) {
+                let path = self.layout.display(&change.target);
+                warnings.push(format!(
+                    "a task has replaced `{path}`, so later jobs may send what you save there"
+                ));
+            }
             if policy.creates_ignore_file(change) {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!(
