@@ -227,7 +227,7 @@ impl AccessRecorder {
             .intersects(AccessKinds::LISTED | AccessKinds::REMOVED)
             && state.changed_directories.contains(&path)
         {
-            access.kinds |= AccessKinds::LISTED_AFTER_CHANGE;
+            access.kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;
         }
         if (access.replaces || access.kinds.contains(AccessKinds::CREATED)) && !state.is_incomplete
         {
@@ -246,7 +246,7 @@ impl AccessRecorder {
                 true => {
                     access.kinds
                         & (AccessKinds::LISTED
-                            | AccessKinds::LISTED_AFTER_CHANGE
+                            | AccessKinds::OBSERVED_AFTER_CHANGE
                             | AccessKinds::WRITTEN
                             | AccessKinds::LOCKED
                             | AccessKinds::MUTEX
@@ -267,6 +267,16 @@ impl AccessRecorder {
             state.path_bytes = path_bytes;
             state.paths.insert(path, access);
         }
+    }
+
+    /// Whether the task has written or removed another entry of the directory that `path` is in, but
+    /// not that path itself.
+    pub(super) fn has_changed_sibling(&self, path: &WorkspacePath) -> bool {
+        let state = self.state.lock();
+        state.paths.get(path).is_none_or(|it| !it.replaces)
+            && path
+                .parent()
+                .is_some_and(|it| state.changed_directories.contains(&it))
     }
 
     pub(super) fn record_missing_software(&self, path: WorkspacePath) {

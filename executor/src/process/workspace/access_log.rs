@@ -68,9 +68,13 @@ impl WorkspaceTree {
         let decisive = AccessKinds::decisive(has_lock, changes);
         let mut log = recorder.log(|path, kinds| {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
+            // Programs test for their own outputs before they create them.
+            let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
+                && (kinds.contains(AccessKinds::LISTED)
+                    || !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED));
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
-                || (kinds.intersects(decisive | AccessKinds::LISTED_AFTER_CHANGE)
+                || ((kinds.intersects(decisive) || may_expect_others)
                     && self.write_scope(path, false) == WriteScope::Result)
                 || (is_used && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))

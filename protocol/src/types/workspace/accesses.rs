@@ -26,7 +26,7 @@ pub struct AccessLog {
     /// The paths of the workspace. Unless results may be reused, only those that are
     /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent),
     /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed, locked,
-    /// [listed after a change](AccessKinds::LISTED_AFTER_CHANGE)
+    /// [observed after a change](AccessKinds::OBSERVED_AFTER_CHANGE)
     /// or used in a [decisive](AccessKinds::decisive) way.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
@@ -79,8 +79,9 @@ bitflags::bitflags! {
         const MUTEX = 1 << 12;
         /// It tried to rename something to the path.
         const RENAMED_TO = 1 << 13;
-        /// It listed the directory, or tried to remove it, after it had written or removed an entry.
-        const LISTED_AFTER_CHANGE = 1 << 14;
+        /// It listed the directory, or tried to remove it, after it had written or removed an entry. Or
+        /// it looked for the path in vain after such a change beside it.
+        const OBSERVED_AFTER_CHANGE = 1 << 14;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()
