@@ -547,9 +547,13 @@ class TestDroppedHalves:
             "t=$(mktemp); cp a $t; echo $t",
             "t=$(mktemp -d); cp a $t; echo in $t",
             "cp a /dev/shm",
+            "t=$(mktemp); gzip < a > $t; echo $t > index; rm a",
+            "mkdir -p ~/.cache/old; cp a ~/.cache/old; sed -i s/1/2/ a",
         ],
     )
-    def test_printed_paths_and_shared_memory_get_the_warning(self, machine, body):
+    def test_printed_paths_backups_and_shared_memory_get_the_warning(
+        self, machine, body
+    ):
         machine.write({"a": "1\n", "s": f"#!/bin/sh\n{body}\n"})
 
         assert "not delivered" in machine.succeed("swarm run --once ./s").stderr

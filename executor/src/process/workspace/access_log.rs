@@ -82,7 +82,9 @@ impl WorkspaceTree {
         if !has_failed {
             log.missing_software.clear();
         }
-        log.discarded_file = self.find_discarded_file(output);
+        log.discarded_file = self
+            .find_discarded_file(output)
+            .or_else(|| self.find_discarded_copy(changes));
         Some(log)
     }
 
@@ -178,15 +180,46 @@ impl WorkspaceTree {
     pub(super) fn find_discarded_file(&mut self, output: &[u8]) -> Option<WorkspacePath> {
         let manifest = &self.definition.manifest;
         let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
-            kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
-                && self.write_scope(path, false) == WriteScope::Scratch
-                && !manifest.is_rebuilt(path)
-                && !path
-                    .ancestors()
-                    .any(|it| manifest.is_cache(&it) || manifest.without.contains(&it))
+            self.is_discarded_write(path, kinds) && !manifest.is_rebuilt(path)
         };
         let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
         paths.find(|path| self.may_be_result(path) && !self.is_private_temporary(path, output))
+    }
+
+    /// A file of `mktemp` or in `~/.cache` that may be the task's backup of one that it has read, and then
+    /// removed or replaced.
+    fn find_discarded_copy(&mut self, changes: &[FileChange]) -> Option<WorkspacePath> {
+        let originals = Vec::from_iter(changes.iter().filter(|it| {
+            matches!(
+                it.kind,
+                FileChangeKind::Remove | FileChangeKind::Write { .. }
+            ) && self.entry(&it.path).is_some()
+                && self.kinds(&it.path).contains(AccessKinds::READ)
+        }));
+        if originals.is_empty() {
+            return None;
+        }
+        let manifest = &self.definition.manifest;
+        let may_be_copy = |path: &WorkspacePath, kinds: AccessKinds| {
+            self.is_discarded_write(path, kinds)
+                && (!manifest.is_rebuilt(path)
+                    || originals.iter().any(|it| is_named_after(path, &it.path)))
+        };
+        let mut paths = self.recorder.as_ref()?.log(may_be_copy).paths.into_keys();
+        paths.find(|path| {
+            let status = self.root.status(path).ok().flatten();
+            status.is_some_and(|it| it.file_type.is_file() && it.len > 0)
+        })
+    }
+
+    /// Whether an access writes to scratch space, other than a project's cache or a path of `--without`.
+    fn is_discarded_write(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
+        let manifest = &self.definition.manifest;
+        kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
+            && self.write_scope(path, false) == WriteScope::Scratch
+            && !path
+                .ancestors()
+                .any(|it| manifest.is_cache(&it) || manifest.without.contains(&it))
     }
 
     /// A file that the task has read and removed, if it has written none that could have the content.
@@ -284,4 +317,14 @@ impl fmt::Debug for LiveAccessLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LiveAccessLog").finish_non_exhaustive()
     }
+}
+
+/// Whether a component of `path` has the name of `source`, apart from extensions.
+pub(super) fn is_named_after(path: &WorkspacePath, source: &WorkspacePath) -> bool {
+    fn stem(name: &[u8]) -> Option<&[u8]> {
+        name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
+    }
+
+    let wanted = source.file_name().and_then(stem);
+    path.components().any(|it| stem(it) == wanted)
 }

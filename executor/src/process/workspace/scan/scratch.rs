@@ -10,6 +10,7 @@ use swarm_protocol::workspace::{
 
 use super::WorkspaceScanner;
 use crate::process::workspace::WorkspaceError;
+use crate::process::workspace::access_log::is_named_after;
 use crate::process::workspace::modifications::{ModificationKind, ModifiedPaths};
 use crate::process::workspace::root::EntryStatus;
 
@@ -201,14 +202,4 @@ impl WorkspaceScanner<'_> {
         }
         Ok(false)
     }
-}
-
-/// Whether a component of `path` has the name of `source`, apart from extensions.
-fn is_named_after(path: &WorkspacePath, source: &WorkspacePath) -> bool {
-    fn stem(name: &[u8]) -> Option<&[u8]> {
-        name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
-    }
-
-    let wanted = source.file_name().and_then(stem);
-    path.components().any(|it| stem(it) == wanted)
 }
