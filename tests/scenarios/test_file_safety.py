@@ -67,6 +67,21 @@ class TestUndo:
         machine.succeed("XDG_STATE_HOME=$PWD/state swarm undo")
         assert machine.read("a") == "one\n"
 
+    def test_rewritten_file_keeps_its_extended_attributes(self, machine):
+        machine.write({"a": "2\n1\n"})
+        try:
+            os.setxattr(machine.path("a"), "user.tag", b"red")
+        except OSError:
+            skip_missing("extended attributes", "the file system lacks them")
+
+        for line, content in [
+            ("run sort -o {} {} ::: a", "1\n2\n"),
+            ("undo", "2\n1\n"),
+        ]:
+            machine.succeed(f"swarm {line}")
+            assert machine.read("a") == content
+            assert os.getxattr(machine.path("a"), "user.tag") == b"red"
+
     def test_it_does_not_need_the_backups_of_a_task(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run sed -i.bak s/one/two/ ::: a && rm a.bak")

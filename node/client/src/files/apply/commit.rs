@@ -31,7 +31,7 @@ use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
 use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, FileTree, LocalFileKind, contains_at};
 
-const SETGID: u32 = 0o2000;
+pub(super) const SETGID: u32 = 0o2000;
 
 /// Is shared by the commits of this process, and taken for good when that exits.
 static COMMIT_LOCK: RwLock<()> = RwLock::new(());

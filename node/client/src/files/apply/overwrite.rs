@@ -1,5 +1,5 @@
-//! Writes a task's content into an existing file, for the sake of its other hard links and of the
-//! processes that have it open.
+//! Writes a task's content into an existing file, for the sake of its attributes, its other hard links
+//! and the processes that have it open.
 //!
 //! Invariants:
 //! - The temporary file is kept until the plan is finished, and the original is copied to the
@@ -15,14 +15,17 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
-use super::commit::{ObsoleteFile, append_counting};
+use super::commit::{ObsoleteFile, SETGID, append_counting};
 use super::journal::JournalRecord;
 use super::originals::PlanContext;
 use super::problem::ConflictCause;
 use super::{ApplyError, ChangeApplier, interruption_point};
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
+
+/// Linux's `XATTR_LIST_MAX`.
+const ATTRIBUTE_NAMES_BYTES_MAX: usize = 64 << 10;
 
 /// Copies a temporary file into the file at its path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -166,6 +169,33 @@ pub(super) fn is_shared(tree: &mut FileTree, path: &WorkspacePath) -> bool {
     opened.is_ok_and(|file| {
         file.metadata().is_ok_and(|it| it.nlink() > 1) || refuses_lease(&file, libc::F_WRLCK)
     })
+}
+
+/// Whether a file has an owner, a group, an ACL or extended attributes of the user that a new file
+/// beside it may lack.
+pub(super) fn has_own_attributes(path: &WorkspacePath) -> bool {
+    let path = as_std_path(path);
+    let user = rustix::process::geteuid();
+    let (Ok(file), Some(Ok(directory))) = (
+        path.symlink_metadata(),
+        path.parent().map(std::fs::metadata),
+    ) else {
+        return false;
+    };
+    if file.uid() != user.as_raw() {
+        // Nobody else could give it its former time in an undo.
+        return user.is_root();
+    }
+    let inherits_group = directory.mode() & SETGID != 0 || cfg!(target_os = "macos");
+    let new_group = match inherits_group {
+        true => directory.gid(),
+        false => rustix::process::getegid().as_raw(),
+    };
+    let mut names = vec![0_u8; ATTRIBUTE_NAMES_BYTES_MAX];
+    let len = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
+    let mut names = names[..len].split(|byte| *byte == 0);
+    file.gid() != new_group
+        || names.any(|it| it.starts_with(b"user.") || it == b"system.posix_acl_access")
 }
 
 /// Whether some process is known to have a regular file open for writing.

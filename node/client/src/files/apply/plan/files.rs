@@ -20,7 +20,7 @@ use super::directories::FilePlace;
 use super::{PathVerdict, TaskPlanner, permitted_mode};
 use crate::files::apply::commit::{AppendStep, MetadataStep, PlacementStep, RemovalStep};
 use crate::files::apply::layout::{appended_suffix, conflict_suffix};
-use crate::files::apply::overwrite::{OverwriteStep, is_shared};
+use crate::files::apply::overwrite::{OverwriteStep, has_own_attributes, is_shared};
 use crate::files::apply::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use crate::files::apply::staging::{CopyError, StagedKind};
 use crate::files::apply::validate::AcceptedChange;
@@ -92,8 +92,8 @@ impl TaskPlanner<'_> {
         Ok(())
     }
 
-    /// Whether the task wrote into a file whose other users would miss a replacement. Otherwise a
-    /// rename is better, because it is atomic.
+    /// Whether the task wrote into a file whose other users would miss a replacement, or whose attributes
+    /// it would lose. Otherwise a rename is better, because it is atomic.
     fn should_overwrite(&mut self, change: &FileChange, place: &FilePlace) -> bool {
         matches!(
             change.kind,
@@ -107,7 +107,7 @@ impl TaskPlanner<'_> {
                 .status
                 .is_some_and(|it| it.kind == LocalFileKind::Regular)
             && !self.linked.contains_key(&place.path)
-            && is_shared(&mut self.applier.tree, &place.path)
+            && (is_shared(&mut self.applier.tree, &place.path) || has_own_attributes(&place.path))
     }
 
     pub(super) fn plan_append(
