@@ -359,6 +359,14 @@ class TestStateOfTheMachine:
         run = machine.run("XDG_CONFIG_HOME=~/dotfiles swarm run --once git config -l")
         assert_failed(run, "dotfiles/git/config")
 
+    def test_names_of_ports_need_no_network(self, machine):
+        line = "getent services 22; getent protocols 6; true"
+
+        assert (
+            machine.succeed(f"swarm run --once '{line}'").stdout
+            == machine.succeed(line).stdout
+        )
+
 
 class TestWithheldVariables:
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])

@@ -26,6 +26,8 @@ const ALLOWED_PATTERNS: &[&str] = &[
     "etc/locale.alias",
     "etc/localtime",
     "etc/nsswitch.conf",
+    "etc/protocols",
+    "etc/services",
     // The name of the distribution.
     "etc/os-release",
     // File types.

@@ -96,8 +96,6 @@ const OFFLINE_OPTIONS: [&str; 6] = [
 
 /// The name servers, for commands with network access.
 const RESOLVER_CONFIG_FILE: &str = "/etc/resolv.conf";
-/// The names of ports, for commands with network access.
-const SERVICES_FILE: &str = "/etc/services";
 
 /// The directory in the sandbox that holds the per-task inputs of a persistent worker.
 pub const TASK_INPUTS_MOUNT: &str = "/tasks";
@@ -294,9 +292,6 @@ impl SandboxedProgram {
         if self.network {
             command.arg("--share-net");
             mount_config_files(command, &[RESOLVER_CONFIG_FILE]);
-            if self.shipped_system().is_none() {
-                mount_config_files(command, &[SERVICES_FILE]);
-            }
             hosts += &fs::read_to_string("/etc/hosts")?;
         } else {
             command.args(OFFLINE_OPTIONS);
