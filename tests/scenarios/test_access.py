@@ -369,6 +369,13 @@ class TestStateOfTheMachine:
 
 
 class TestWithheldVariables:
+    @pytest.mark.parametrize("command", ["perl end.pl", "./end.pl"])
+    def test_script_in_another_language_gets_a_warning(self, machine, command):
+        machine.write({"end.pl": "#!/usr/bin/perl\nprint $ENV{END_TOKEN};\n"})
+
+        run = machine.succeed(f"END_TOKEN=x swarm run --once {command}")
+        assert "`--env END_TOKEN`" in run.stderr
+
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])
     def test_script_beside_the_running_one_is_checked(self, machine, load):
         machine.write({"bin/main": script(f'{load}/lib.sh"')})

@@ -61,6 +61,7 @@ impl WorkspacePlanner<'_> {
         }
         if word.role == WordRole::InterpretedScript {
             if let Some(script) = self.resolve_after_cd(base, &text) {
+                self.check_script_variables(&script, ScriptKind::Interpreted)?;
                 self.add_script_directory(&script);
             }
             return Ok(());

@@ -1,4 +1,4 @@
-//! Looks in the user's shell scripts for variables that tasks do not get.
+//! Looks in the user's scripts for variables that tasks do not get.
 //!
 //! A shell expands a missing variable to nothing, so a script would carry on with an empty password.
 
@@ -20,6 +20,8 @@ const SCRIPT_BYTES_MAX: u64 = 1_000_000;
 pub(super) enum ScriptKind {
     /// It passes the file to a shell.
     Shell,
+    /// It passes the file to another interpreter.
+    Interpreted,
     /// The file's first line says what it is.
     Executable,
 }
@@ -47,7 +49,8 @@ impl WorkspacePlanner<'_> {
         // A task that cannot read the script fails anyway.
         let text = fs::read(local_path(&script.path)).unwrap_or_default();
         let code = match kind {
-            ScriptKind::Shell => &text,
+            ScriptKind::Shell => &text[..],
+            ScriptKind::Interpreted => &[],
             ScriptKind::Executable => shell_code(&text),
         };
         let analysis = shell::analyze(code, &self.request.shell_environment());
@@ -57,6 +60,14 @@ impl WorkspacePlanner<'_> {
             "the script `{}`",
             script.path.display_from(&self.working_directory)
         );
+        let is_other_language = match kind {
+            ScriptKind::Shell => false,
+            ScriptKind::Interpreted => true,
+            ScriptKind::Executable => text.strip_prefix(b"#!").is_some_and(|it| it != code),
+        };
+        if is_other_language {
+            self.warn_about_mentioned_credentials(&user, &text);
+        }
         // A script may never get there, or erase only its temporary files.
         if let Some(program) = analysis.secure_eraser() {
             self.warnings.insert(format!(
@@ -99,5 +110,20 @@ impl WorkspacePlanner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Other languages are not parsed, so a name in their `text` may be anything.
+    fn warn_about_mentioned_credentials(&mut self, user: &str, text: &[u8]) {
+        let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+        for name in words.flat_map(str::from_utf8) {
+            if let Some(
+                reason @ (WithheldReason::CredentialName | WithheldReason::CredentialValue),
+            ) = self.request.environment.withheld.get(name)
+            {
+                self.warnings.insert(format!(
+                    "{user} mentions `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it"
+                ));
+            }
+        }
     }
 }

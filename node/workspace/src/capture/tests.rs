@@ -736,7 +736,7 @@ fn script_that_expands_a_withheld_variable_is_reported() {
     }
     let warnings = submitter.run("./own; ./perl", &["1"]).workspace.warnings;
     assert!(
-        matches!(&warnings[..], [it] if it.contains("`own` uses `DISPLAY`")),
+        matches!(&warnings[..], [own, perl] if own.contains("`own` uses `DISPLAY`") && perl.contains("`perl` mentions `PASSWORD`")),
         "{warnings:?}"
     );
 }
