@@ -25,6 +25,7 @@ LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
 # A worker repeats its first lookups in each call's outcome. It reports later ones once.
 REPEATED_LOOKUPS_MAX = 64
 METADATA_MODULES = ("importlib.metadata", "importlib_metadata")
+PLAIN_FORMATTER = logging.Formatter()
 PLAIN_TYPES = (str, int, float, bool, types.NoneType)
 
 
@@ -92,7 +93,11 @@ class InheritedContext:
         finally:
             self.writer.is_muted = False
             self.note_wrapped_streams()
-            for handler in set(logging.root.handlers) - {self.forwarder}:
+            handlers = [it for it in logging.root.handlers if it is not self.forwarder]
+            if handlers:
+                # Calls may give it to handlers of their own.
+                self.forwarder.setFormatter(handlers[0].formatter)
+            for handler in handlers:
                 self.forwarder.is_configured = True
                 logging.root.removeHandler(handler)
                 handler.close()
@@ -316,7 +321,7 @@ class LogForwarder(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             # This also stores the formatted traceback in the record.
-            self.format(record)
+            PLAIN_FORMATTER.format(record)
             fields = {
                 name: value if survives_json(value) else str(value)
                 for name, value in vars(record).items()
@@ -361,7 +366,9 @@ def forward_logging(forwarder: LogForwarder) -> None:
     # The caller may have handlers on other loggers than the root.
     @functools.wraps(call_handlers)
     def handle(self: logging.Logger, record: logging.LogRecord) -> None:
-        is_forwarded = not logging.root.handlers and propagates_to_root(self)
+        is_forwarded = not self.hasHandlers() or (
+            not logging.root.handlers and propagates_to_root(self)
+        )
         if is_forwarded:
             forwarder.handle(record)
         if not is_forwarded or self.hasHandlers():
