@@ -229,10 +229,11 @@ fn line_that_is_appended_at_any_point_of_an_undo_survives() {
     for points in 0.. {
         let run = TestRun::new().sent("log", "0");
         run.apply(&[&run.result(0).append("log", "1")]);
-        let mut log = File::options().append(true).open(run.local("log")).unwrap();
+        let path = run.local("log");
+        let open = move || File::options().append(true).open(path).unwrap();
         if !interfere_at_point(
             points,
-            move || log.write_all(b"2").unwrap(),
+            move || open().write_all(b"2").unwrap(),
             || undo_latest(&run),
         ) {
             break;
@@ -441,6 +442,20 @@ fn file_that_is_edited_before_its_move_is_resumed_stays() {
         assert_ne!(run.apply(&[&result]), NO_PROBLEMS, "point {points}");
         assert_eq!(run.files(), ["a=edited"], "point {points}");
     }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn file_is_restored_in_place_only_after_its_writer_has_closed_it() {
+    let run = TestRun::new().sent("db", "1").sent("log", "1");
+    let writers = ["db", "log"].map(|it| File::options().write(true).open(run.local(it)).unwrap());
+    run.apply(&[&run.result(0).overwrite("db", "2").append("log", "2")]);
+
+    assert_eq!(undo_latest(&run).skipped.len(), 2);
+    assert_eq!(run.files(), ["db=2", "log=12"]);
+    drop(writers);
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["db=1", "log=1"]);
 }
 
 #[test]

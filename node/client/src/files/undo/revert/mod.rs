@@ -707,6 +707,7 @@ impl<'a> RunReverter<'a> {
         if self.unrestored_tasks.contains(&change.task) {
             return Err(SkipReason::MayBeLastCopy);
         }
+        self.check_has_no_writer(change)?;
         if !self.simulate(path, Some(*old)) {
             let file = self.tree.open_for_overwrite(path, &current)?;
             self.keep_content(change, &current, old.len)?;
@@ -756,6 +757,7 @@ impl<'a> RunReverter<'a> {
         if !(is_half_restored || is_from_run) || self.has_new_link(change, &current) {
             return Err(SkipReason::Changed);
         }
+        self.check_has_no_writer(change)?;
         if !self.simulate(path, Some(old.status)) {
             let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
             let mut file = self.tree.open_for_overwrite(path, &current)?;
@@ -777,6 +779,17 @@ impl<'a> RunReverter<'a> {
         }
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// A program that has a file open may have cached its content, as a database does, and would mix
+    /// that into the original. An interrupted step is finished anyway.
+    fn check_has_no_writer(&mut self, change: &PendingChange<'_>) -> StepResult {
+        match change.entry.state == RecordState::Pending
+            && is_open_for_writing(&mut self.tree, change.path)
+        {
+            true => Err(SkipReason::OpenForWriting),
+            false => Ok(()),
+        }
     }
 
     /// Whether the user has since linked a file to another name, whose content an undo would change too.
