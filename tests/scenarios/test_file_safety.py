@@ -374,6 +374,19 @@ os._exit(0) if sys.argv[3:] else connection.close()
             machine.succeed(f"cp {kept} {name}")
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n", messages
 
+    @pytest.mark.parametrize("kind", ["SH", "EX"])
+    def test_locked_file_is_not_rewritten(self, machine, kind):
+        require_installed("record locks", ["python3"])
+        holder = f"""import fcntl, subprocess, sys
+with open("a", "r+") as file:
+    fcntl.lockf(file, fcntl.LOCK_{kind}, 1, 1 << 30)
+    sys.exit(subprocess.call(["swarm", "run", "--once", "echo 2 > a"]))
+"""
+        machine.write({"a": "1\n", "hold.py": holder})
+
+        assert_failed(machine.run("python3 hold.py"), "`a`", "has locked")
+        assert machine.read("a") == "1\n"
+
     def test_old_reference_does_not_hide_a_newer_commit(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one; swarm run --once git gc -q")
         machine.succeed(f"{self.COMMIT} two; git gc -q")
@@ -627,7 +640,7 @@ class TestDroppedHalves:
         run = machine.succeed("python3 app.py && python3 count.py db")
 
         assert run.stdout == "1\n", str(run)
-        assert "open for writing" in run.stderr, str(run)
+        assert "which a program here has" in run.stderr, str(run)
 
     def test_only_a_task_that_failed_by_itself_changes_files(self, machine):
         script = "#!/bin/sh\nrm $1; [ $1 = a ] || cat .env; false\n"

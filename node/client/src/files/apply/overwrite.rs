@@ -12,6 +12,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::OFlags;
+use rustix::process::{FlockType, fcntl_getlk};
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
@@ -205,6 +206,15 @@ pub(in crate::files) fn is_open_for_writing(tree: &mut FileTree, path: &Workspac
         && tree
             .open(path, OFlags::RDONLY)
             .is_ok_and(|file| refuses_lease(&file, libc::F_RDLCK))
+}
+
+/// Whether another process holds a POSIX lock on any part of a regular file.
+pub(super) fn has_record_lock(tree: &mut FileTree, path: &WorkspacePath) -> bool {
+    let is_file = |status: FileStatus| status.kind == LocalFileKind::Regular;
+    let is_locked =
+        |file: File| matches!(fcntl_getlk(file, &FlockType::WriteLock.into()), Ok(Some(_)));
+    tree.status(path).is_ok_and(|it| it.is_some_and(is_file))
+        && tree.open(path, OFlags::RDONLY).is_ok_and(is_locked)
 }
 
 /// Linux grants a write lease only on a file that has no other open descriptor, and a read lease

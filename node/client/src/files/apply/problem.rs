@@ -28,6 +28,8 @@ pub(super) enum ProblemKind {
     NotMoved(String),
     /// The task removed a file to which a local process writes, so none of its changes were applied.
     OpenForWriting,
+    /// The task rewrote a file that a local process has locked, so none of its changes were applied.
+    Locked,
     /// The task changed a database or its journal, without the current state of the other one, which
     /// has this path. None of the task's changes were applied.
     DatabaseChanged(String),
@@ -145,6 +147,7 @@ impl ApplyProblem {
             self.kind,
             ProblemKind::Conflict(..)
                 | ProblemKind::OpenForWriting
+                | ProblemKind::Locked
                 | ProblemKind::DatabaseChanged(_)
                 | ProblemKind::StaleRead
         )
@@ -190,7 +193,7 @@ impl ApplyProblem {
             ProblemKind::DatabaseChanged(_) => {
                 "let a program open the database and close it, which merges its journal, and run the command again"
             }
-            ProblemKind::OpenForWriting => {
+            ProblemKind::OpenForWriting | ProblemKind::Locked => {
                 "stop the program that uses the file and run the command again, or get the task's files with `swarm attach --to DIR`"
             }
             ProblemKind::Refused(_) => {
@@ -242,6 +245,10 @@ impl fmt::Display for ApplyProblem {
             ProblemKind::OpenForWriting => write!(
                 f,
                 "conflict: the task removed `{path}`, which a program here has open for writing; none of its changes were applied"
+            ),
+            ProblemKind::Locked => write!(
+                f,
+                "conflict: the task changed `{path}`, which a program here has locked; none of its changes were applied"
             ),
             ProblemKind::DatabaseChanged(companion) => write!(
                 f,

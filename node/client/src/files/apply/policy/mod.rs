@@ -21,7 +21,7 @@ use swarm_workspace::selector::{
     is_reserved_name, links_on_the_way,
 };
 
-use super::overwrite::is_open_for_writing;
+use super::overwrite::{has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::validate::AcceptedChange;
 use super::version::PathClaim;
@@ -150,6 +150,9 @@ impl ChangeApplier {
                 return Err(problem(ProblemKind::DatabaseChanged(
                     self.layout.display(&companion),
                 )));
+            }
+            if policy.replaces_locked_file(change) {
+                return Err(problem(ProblemKind::Locked));
             }
             policy
                 .check(change)
@@ -308,6 +311,16 @@ impl ResultPolicy<'_> {
                 .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
             && !self.new_name_counts.contains_key(&accepted.change.path)
             && is_open_for_writing(self.tree, &accepted.target)
+    }
+
+    /// A database engine that holds a lock trusts its cache, and would mix that into the new content.
+    fn replaces_locked_file(&mut self, accepted: &AcceptedChange<'_>) -> bool {
+        accepted.baseline.is_some()
+            && matches!(
+                accepted.change.kind,
+                FileChangeKind::Write { .. } | FileChangeKind::Link { .. }
+            )
+            && has_record_lock(self.tree, &accepted.target)
     }
 
     /// The journal of a changed database, or the database of a changed journal, if a local program has
