@@ -13,16 +13,16 @@
 use std::fs::{File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{IGNORE_FILE_NAME, STAGING_PREFIX};
+use swarm_workspace::selector::STAGING_PREFIX;
 
-use super::apply::identities_behind;
+use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
@@ -118,7 +118,10 @@ impl DownloadTarget {
                 return Ok(true);
             }
         }
-        if existing.is_some() && (!replace || self.has_ignore_rules()) {
+        if existing.is_some()
+            && (!replace
+                || has_ignore_rules(&as_std_path(&self.directory.root).join(&self.relative_path)))
+        {
             Err(self.conflict_error())
         } else {
             Ok(false)
@@ -164,7 +167,10 @@ impl DownloadTarget {
         replace: bool,
     ) -> Result<(), ApiError> {
         let old = self.existing();
-        if old.is_some() && (!replace || self.has_ignore_rules()) {
+        if old.is_some()
+            && (!replace
+                || has_ignore_rules(&as_std_path(&self.directory.root).join(&self.relative_path)))
+        {
             return Err(self.conflict_error());
         }
         let finish = || {
@@ -229,19 +235,6 @@ impl DownloadTarget {
         self.tree().status(&self.paths().ok()?.0).ok()?
     }
 
-    /// Whether the existing file is an ignore file, or one above it links to it.
-    fn has_ignore_rules(&self) -> bool {
-        let path = as_std_path(&self.directory.root).join(&self.relative_path);
-        let Ok(existing) = path.symlink_metadata() else {
-            return false;
-        };
-        path.ancestors()
-            .skip(1)
-            .map(|it| it.join(IGNORE_FILE_NAME))
-            .filter(|it| it.exists())
-            .any(|it| identities_behind(&it).contains(&(existing.dev(), existing.ino())))
-    }
-
     fn has_expected_shape(&self, existing: &FileStatus) -> bool {
         existing.kind == LocalFileKind::Regular && existing.len == self.len
     }
@@ -280,10 +273,11 @@ impl DownloadTarget {
             "`{}` already exists with different contents",
             self.path().display()
         );
-        let hint = match self.has_ignore_rules() {
-            true => "choose another directory, since a result may not replace an ignore file",
-            false => "choose another directory, or add `--force`",
-        };
+        let hint =
+            match has_ignore_rules(&as_std_path(&self.directory.root).join(&self.relative_path)) {
+                true => "choose another directory, since a result may not replace an ignore file",
+                false => "choose another directory, or add `--force`",
+            };
         ApiError::new(ErrorCode::Usage, message).hint(hint)
     }
 

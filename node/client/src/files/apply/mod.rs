@@ -56,7 +56,7 @@ use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
 pub(super) use self::overwrite::is_open_for_writing;
 use self::policy::PolicyContext;
-pub(super) use self::policy::identities_behind;
+pub(super) use self::policy::{has_ignore_rules, identities_behind};
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 use self::stale_listings::ListingMonitor;

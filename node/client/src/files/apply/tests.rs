@@ -709,6 +709,16 @@ fn database_that_is_used_during_an_interruption_is_not_replaced() {
 }
 
 #[test]
+fn target_of_an_ignore_file_that_the_manifest_lacks_is_guarded() {
+    let run = TestRun::new().sent("d/rules", "secret");
+    let mut applier = run.open();
+    symlink("rules", run.local("d/.swarmignore")).unwrap();
+
+    let outcomes = applier.apply(vec![run.result(0).write("d/rules", "").changes()]);
+    assert!(problems(outcomes)[0].contains("decides which files are sent"));
+}
+
+#[test]
 fn hooks_and_ignore_files_change_only_if_they_are_named() {
     let run = TestRun::new()
         .sent(".git/hooks/a.sample", "")

@@ -102,10 +102,10 @@ impl PolicyContext {
         if self.ignore_file_paths.contains(as_std_path(path)) {
             return true;
         }
-        !self.ignore_files.is_empty()
-            && as_std_path(path)
-                .symlink_metadata()
-                .is_ok_and(|it| self.ignore_files.contains(&(it.dev(), it.ino())))
+        let path = as_std_path(path);
+        let is_known = |it: std::fs::Metadata| self.ignore_files.contains(&(it.dev(), it.ino()));
+        // The manifest lacks the entries of single tasks, and links that are newer than the job.
+        path.symlink_metadata().is_ok_and(is_known) || has_ignore_rules(path)
     }
 }
 
@@ -457,6 +457,18 @@ impl ResultPolicy<'_> {
     fn local_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {
         self.tree.status(path).ok()?
     }
+}
+
+/// Whether a file is an ignore file, or one above it links to it.
+pub(in crate::files) fn has_ignore_rules(path: &Path) -> bool {
+    let Ok(existing) = path.symlink_metadata() else {
+        return false;
+    };
+    path.ancestors()
+        .skip(1)
+        .map(|it| it.join(IGNORE_FILE_NAME))
+        .filter(|it| it.exists())
+        .any(|it| identities_behind(&it).contains(&(existing.dev(), existing.ino())))
 }
 
 /// The device and inode of the file that `path` leads to, and of each symbolic link on the way.
