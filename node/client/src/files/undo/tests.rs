@@ -459,6 +459,32 @@ fn file_is_restored_in_place_only_after_its_writer_has_closed_it() {
 }
 
 #[test]
+fn excluded_original_is_not_written_into_a_link_that_has_become_public() {
+    let run = TestRun::new()
+        .sent(".swarmignore", "d")
+        .sent("d/a", "secret");
+    fs::hard_link(run.local("d/a"), run.local("d/b")).unwrap();
+    run.apply(&[&run.result(0).overwrite("d/a", "blank")]);
+    fs::rename(run.local("d/b"), run.local("template")).unwrap();
+
+    assert!(undo_latest(&run).skipped[0].contains("another hard link"));
+    fs::rename(run.local("template"), run.local("d/b")).unwrap();
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(fs::read(run.local("d/b")).unwrap(), b"secret");
+}
+
+#[test]
+fn other_link_of_an_overwritten_and_removed_file_is_reported() {
+    let run = TestRun::new().sent("a", "1");
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    run.apply(&[&run.result(0).overwrite("a", "2")]);
+    fs::remove_file(run.local("a")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), ["a=1", "b=2"]);
+}
+
+#[test]
 fn overwritten_file_with_a_newer_link_stays() {
     let run = TestRun::new().sent("a", "secret");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

@@ -123,6 +123,36 @@ impl RunReverter<'_> {
             || (was_in_excluded_directory && is_sent_from(&WorkspacePath::root()))
     }
 
+    /// Whether the file at `path` has a hard link in the project that is not withheld.
+    pub(super) fn has_sent_name(&mut self, path: &WorkspacePath) -> bool {
+        let identity = |it: std::fs::Metadata| (it.dev(), it.ino());
+        let sent = self.sent_hard_links.get_or_insert_with(|| {
+            let is_sent = |entry: &DirEntry| {
+                to_workspace_path(entry.path()).is_ok_and(|it| {
+                    matches!(
+                        self.selector
+                            .withholds_entry(&it, entry.file_type().is_dir(), None),
+                        Ok(None)
+                    )
+                })
+            };
+            let entries = WalkDir::new(as_std_path(&self.run_directory))
+                .min_depth(1)
+                .into_iter();
+            let files = entries
+                .filter_entry(is_sent)
+                .flatten()
+                .flat_map(|it| it.metadata());
+            files
+                .filter(|it| it.is_file() && it.nlink() > 1)
+                .map(identity)
+                .collect()
+        });
+        as_std_path(path)
+            .metadata()
+            .is_ok_and(|it| sent.contains(&identity(it)))
+    }
+
     pub(super) fn note_excluded_copies(&mut self, changes: &[PendingChange<'_>]) {
         for change in changes {
             if let RecordedChange::Placed {

@@ -71,6 +71,8 @@ pub(super) struct RunReverter<'a> {
     /// The files of each task that have been excluded since, by size and time. A move to another mount
     /// is logged as such a file and a removal.
     excluded_copies: BTreeMap<(TaskResultId, u64, FileTime), WorkspacePath>,
+    /// The devices and inodes of the files with several names that a job in that directory may send.
+    sent_hard_links: Option<HashSet<(u64, u64)>>,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<FileIdentity>,
     report: UndoReport,
@@ -119,6 +121,8 @@ enum SkipReason {
     MissingIgnoreFile,
     /// The original is or was excluded, and would not be at its former path.
     NoLongerExcluded,
+    /// The original is withheld, and would be written into a file with a name that is not.
+    LinkedToSentFile,
     /// Another message has the reason.
     Consequence,
     Failed(io::Error),
@@ -165,6 +169,7 @@ impl<'a> RunReverter<'a> {
             moved_files: HashMap::new(),
             new_names: HashMap::new(),
             excluded_copies: BTreeMap::new(),
+            sent_hard_links: None,
             blocked_paths: HashSet::new(),
             unguarded_directories: Vec::new(),
             kept_work_trees: Vec::new(),
@@ -746,6 +751,10 @@ impl<'a> RunReverter<'a> {
         }
         let kept = self.find_original(change, old)?;
         let Some(current) = current else {
+            if change.written.is_some_and(|it| it.links > 1) {
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!("`{path}` was removed after the job, so any other hard links to it keep the job's content"));
+            }
             return self.restore(&kept, path, old);
         };
         let is_half_restored = change.entry.state == RecordState::Started
@@ -758,6 +767,10 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Changed);
         }
         self.check_has_no_writer(change)?;
+        let was_withheld = old.was_excluded || self.selector.is_within_credential(path);
+        if was_withheld && current.links > 1 && !is_half_restored && self.has_sent_name(path) {
+            return Err(SkipReason::LinkedToSentFile);
+        }
         if !self.simulate(path, Some(old.status)) {
             let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
             let mut file = self.tree.open_for_overwrite(path, &current)?;
@@ -1071,6 +1084,11 @@ impl<'a> RunReverter<'a> {
             SkipReason::NoLongerExcluded => {
                 format!(
                     "did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}"
+                )
+            }
+            SkipReason::LinkedToSentFile => {
+                format!(
+                    "did not restore `{path}`, because later jobs would send it through another hard link{original}"
                 )
             }
             SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
