@@ -117,6 +117,13 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo 7>> d/log"), "would not exclude it")
 
+    def test_directory_with_a_linked_ignore_file_returns_at_once(self, machine):
+        machine.write({"d/a": "private\n", "d/rules": "a\n"})
+        machine.succeed("ln -s rules d/.swarmignore; swarm run rm -r ::: d")
+
+        machine.succeed("swarm undo")
+        assert machine.read("d/a") == "private\n"
+
     def test_excluded_file_does_not_return_under_other_rules(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/secret": "private\n"})
         machine.succeed("swarm run --once rm -r d; mkdir d; echo tmp > d/.swarmignore")

@@ -197,12 +197,13 @@ impl TaskPlanner<'_> {
         self.order_placements();
         // An ignore file goes just before its directory, in case an excluded file cannot be removed.
         self.plan.removals.sort_by_cached_key(|step| {
-            let is_ignore_file = is_ignore_file(&step.path);
-            let directory = step.path.parent().filter(|_| is_ignore_file);
-            Reverse((
-                directory.unwrap_or_else(|| step.path.clone()),
-                is_ignore_file,
-            ))
+            let has_rules = is_ignore_file(&step.path)
+                || self
+                    .applier
+                    .policy_context
+                    .is_behind_ignore_file(&step.path);
+            let directory = step.path.parent().filter(|_| has_rules);
+            Reverse((directory.unwrap_or_else(|| step.path.clone()), has_rules))
         });
         if !self.plan.problems.is_empty() {
             // The other removals will be skipped.
