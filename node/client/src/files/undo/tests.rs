@@ -1118,6 +1118,23 @@ fn copy_of_a_linked_original_does_not_overfill_the_trash() {
 }
 
 #[test]
+fn results_of_an_earlier_job_stay_if_a_later_one_has_lost_an_original() {
+    let mut run = TestRun::new().sent("all", "0").sent("part", "1");
+    run.keeps_originals = false;
+    run.apply(&[&run.result(0).append("all", "1").write("copy", "1")]);
+    let second_job = ApplyOptions {
+        journal: run.root.join("state/journals/second"),
+        ..run.options()
+    };
+    ChangeApplier::open(Arc::new(run.manifest.clone()), second_job)
+        .unwrap()
+        .apply(vec![run.result(0).remove("part").changes()]);
+
+    assert_eq!(undo_latest(&run).skipped.len(), 3);
+    assert_eq!(run.files(), ["all=01", "copy=1"]);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -48,6 +48,8 @@ pub(super) struct RunReverter<'a> {
     simulated: Option<HashMap<WorkspacePath, Option<FileStatus>>>,
     /// For each task that has been reached, whether one of its originals is gone.
     incomplete_tasks: HashMap<TaskResultId, bool>,
+    /// The latest delivery with such a task. An earlier one may have made the only copy.
+    incomplete_delivery: Option<DeliverySpan>,
     /// A temporary link in the trash for each file that a task has moved, by task, former path and inode.
     moved_files: HashMap<(TaskResultId, WorkspacePath, FileIdentity), WorkspacePath>,
     /// The paths to which the task has moved the file behind each of those links.
@@ -166,6 +168,7 @@ impl<'a> RunReverter<'a> {
             base,
             simulated: is_dry_run.then(HashMap::new),
             incomplete_tasks: HashMap::new(),
+            incomplete_delivery: None,
             moved_files: HashMap::new(),
             new_names: HashMap::new(),
             excluded_copies: BTreeMap::new(),
@@ -279,6 +282,7 @@ impl<'a> RunReverter<'a> {
             }
             if !is_available && !is_in_place {
                 is_incomplete = true;
+                self.incomplete_delivery.get_or_insert(change.delivery);
                 let path = change.path.display_from(&self.base);
                 self.report.skipped.push(format!(
                     "cannot restore `{path}`, which is not in the trash, so what its task wrote was kept"
@@ -321,6 +325,13 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Missing);
         }
         if let Some(current) = current.filter(|it| change.change.may_have_written(it)) {
+            if change.change.writes_content()
+                && self
+                    .incomplete_delivery
+                    .is_some_and(|it| change.delivery.end_offset < it.end_offset)
+            {
+                return Err(SkipReason::MayBeLastCopy);
+            }
             for directory in self.directories_with_rules_in(change.path) {
                 self.check_ignore_file_is_unneeded(change.path, &current, &directory)?;
             }
@@ -1139,6 +1150,17 @@ impl RecordedChange {
             Self::Appended { old, .. } => current.len != old.len,
             _ => false,
         }
+    }
+
+    const fn writes_content(&self) -> bool {
+        matches!(
+            self,
+            Self::Placed {
+                content: Some(_),
+                ..
+            } | Self::Appended { .. }
+                | Self::Overwritten { .. }
+        )
     }
 
     fn seals_directory(&self) -> bool {
