@@ -643,6 +643,9 @@ impl ChangeApplier {
         let mut ignore_files = BTreeMap::new();
         for (index, step) in steps.iter().enumerate() {
             if !self.journal.problems(context.key).is_empty() {
+                for skipped in &steps[index..] {
+                    self.log_unmade_removal(context, skipped)?;
+                }
                 return self.skip_removals(context.key, &steps[index..]);
             }
             if is_ignore_file(&step.path)
@@ -656,6 +659,7 @@ impl ChangeApplier {
             let ignore_file = ignore_file.filter(|_| self.has_only_ignore_file(&step.path));
             for step in ignore_file.into_iter().chain([step]) {
                 if let Some(problem) = self.remove(context, step)? {
+                    self.log_unmade_removal(context, step)?;
                     self.report(context.key, &step.path, problem)?;
                 }
             }

@@ -10,7 +10,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::is_ignore_file;
 
-use super::commit::{ObsoleteFile, PlacementStep, TaskPlan};
+use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
@@ -114,6 +114,34 @@ impl ChangeApplier {
                 .map_err(ApplyError::UndoLog),
             None => Ok(()),
         }
+    }
+
+    /// Logs a removal that is left to the user. Once they have made it, the task's files may be all that
+    /// is left, and an undo must keep them.
+    pub(super) fn log_unmade_removal(
+        &mut self,
+        context: &PlanContext<'_>,
+        RemovalStep { path, file }: &RemovalStep,
+    ) -> Result<(), ApplyError> {
+        let is_intact = |it: FileStatus| {
+            it.kind == LocalFileKind::Regular && it.is_unchanged_since(&file.status)
+        };
+        if context.content_hashes.is_empty()
+            || !self
+                .tree
+                .status(path)
+                .is_ok_and(|it| it.is_some_and(is_intact))
+        {
+            return Ok(());
+        }
+        let original = Original {
+            status: file.status,
+            fate: OriginalFate::NotKept,
+            was_excluded: false,
+            excluded_entry_count: 0,
+            copy: None,
+        };
+        self.log(context, path, RecordedChange::Removed(original))
     }
 
     /// Decides where the file at `path`, which has `status`, will go. Fails if it has to stay.

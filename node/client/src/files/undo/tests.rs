@@ -1135,6 +1135,25 @@ fn results_of_an_earlier_job_stay_if_a_later_one_has_lost_an_original() {
 }
 
 #[test]
+fn copy_stays_if_the_user_has_finished_a_removal() {
+    for removed in [None, Some("a"), Some("b")] {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let text = "t".repeat(200 << 10);
+        let run = run.placeholder("a", &text).placeholder("b", &text);
+        run.apply(&[&run.result(0).write("copy", "t").remove("a").remove("b")]);
+        if let Some(name) = removed {
+            fs::remove_file(run.local(name)).unwrap();
+        }
+
+        assert_eq!(undo_latest(&run).skipped.is_empty(), removed.is_none());
+        assert_eq!(run.local("copy").exists(), removed.is_some());
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
