@@ -72,9 +72,9 @@ pub(super) struct EvictionCandidate {
 }
 
 /// The space of a file system, in bytes.
-pub(super) struct DiskSpace {
+pub(in crate::files) struct DiskSpace {
     total: u64,
-    pub(super) available: u64,
+    pub(in crate::files) available: u64,
 }
 
 /// Identifies a mount. Renaming works only within one, even if two show the same file system.
@@ -289,7 +289,7 @@ impl TrashSection {
 }
 
 impl DiskSpace {
-    pub(super) fn of(path: &Path) -> io::Result<Self> {
+    pub(in crate::files) fn of(path: &Path) -> io::Result<Self> {
         let statistics = rustix::fs::statvfs(path)?;
         let to_bytes = |blocks: u64| blocks.saturating_mul(statistics.f_frsize);
         Ok(match statistics.f_blocks {

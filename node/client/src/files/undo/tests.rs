@@ -1154,6 +1154,41 @@ fn copy_stays_if_the_user_has_finished_a_removal() {
 }
 
 #[test]
+fn overwritten_file_is_restored_whole_or_not_at_all() {
+    for (free_kib, expected_kib) in [(20, 32), (60, 80)] {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let run = run.sent("a", &"1".repeat(80 << 10));
+        fs::hard_link(run.local("a"), run.local("b")).unwrap();
+        run.apply(&[&run.result(0).overwrite("a", &"2".repeat(32 << 10))]);
+        fill_disk(&run, free_kib << 10);
+
+        undo_latest(&run);
+        assert_eq!(run.local("b").metadata().unwrap().len(), expected_kib << 10);
+    }
+}
+
+#[test]
+fn moved_original_stays_in_sight_on_a_full_disk() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.placeholder("log", "old");
+    run.apply(&[&run.result(0).link("log.1", "log").write("log", "")]);
+    fs::write(run.local("log"), "newer").unwrap();
+    fill_disk(&run, 0);
+
+    undo_latest(&run);
+    assert_eq!(
+        run.files()[1..],
+        ["log=newer", "log.swarm-conflict-original=old"]
+    );
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
@@ -1209,6 +1244,15 @@ fn apply_varied_changes(run: &TestRun) {
     let third = third.change("script", FileChangeKind::Metadata, "");
     let third = third.with_mode(0o700).remove("tree").remove("tree/x");
     assert_eq!(run.apply(&[&first, &second, &third]).len(), 1);
+}
+
+fn fill_disk(run: &TestRun, free_bytes: u64) {
+    let available = roots::DiskSpace::of(&run.local("")).unwrap().available;
+    fs::write(
+        run.local("filler"),
+        vec![0; (available - free_bytes) as usize],
+    )
+    .unwrap();
 }
 
 fn undo_latest(run: &TestRun) -> UndoReport {

@@ -30,8 +30,9 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
+use crate::files::trash::roots::DiskSpace;
 use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare_copy_path};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, contains_at};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -785,8 +786,17 @@ impl<'a> RunReverter<'a> {
         if !self.simulate(path, Some(old.status)) {
             let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
             let mut file = self.tree.open_for_overwrite(path, &current)?;
+            // Running out of space after the truncation would leave neither version.
+            let growth = old.status.len.saturating_sub(current.disk_bytes);
+            let spare_bytes = DiskSpace::of(as_std_path(path))?
+                .available
+                .checked_sub(growth);
+            let spare_bytes = spare_bytes.ok_or(io::Error::from(io::ErrorKind::StorageFull))?;
             if !is_half_restored {
-                self.keep_content(change, &current, 0)?;
+                match current.len.max(current.disk_bytes) <= spare_bytes {
+                    true => self.keep_content(change, &current, 0)?,
+                    false => self.warn_about_unkept_content(path),
+                }
             }
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
@@ -916,11 +926,7 @@ impl<'a> RunReverter<'a> {
                     io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
                 ) =>
             {
-                let path = change.path.display_from(&self.base);
-                let warning = format!(
-                    "the disk is full, so what the job wrote to `{path}` is not kept in the trash"
-                );
-                self.report.warnings.push(warning);
+                self.warn_about_unkept_content(change.path);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -931,6 +937,13 @@ impl<'a> RunReverter<'a> {
                 Ok(())
             }
         }
+    }
+
+    fn warn_about_unkept_content(&mut self, path: &WorkspacePath) {
+        let path = path.display_from(&self.base);
+        self.report.warnings.push(format!(
+            "the disk is full, so what the job wrote to `{path}` is not kept in the trash"
+        ));
     }
 
     fn revert_metadata(

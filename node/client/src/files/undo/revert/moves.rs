@@ -7,7 +7,9 @@ use std::io;
 
 use rustix::fs::{Access, OFlags};
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
+use swarm_workspace::selector::{
+    CONFLICT_INFIX, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name,
+};
 
 use super::index::{FileIdentity, UndoLogIndex};
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_same_stamp};
@@ -267,7 +269,10 @@ impl<'a> RunReverter<'a> {
                     drop(self.tree.remove_file(&link))
                 }
                 Ok(Some(_)) => {
-                    let location = self.move_beside(&link, &path).unwrap_or(link);
+                    let location = self
+                        .move_beside(&link, &path)
+                        .or_else(|| self.move_to_conflict_name(&link, &path))
+                        .unwrap_or(link);
                     let [path, location] = [path, location].map(|it| it.display_from(&self.base));
                     let warning = format!("the original `{path}` is now `{location}`");
                     self.report.warnings.push(warning);
@@ -301,7 +306,26 @@ impl<'a> RunReverter<'a> {
         let directory = self.tree.unused_path(&nearest, ORIGINAL_SUFFIX).ok()?;
         let location = directory.join(path.file_name()?).ok()?;
         self.tree.create_directory(&directory, 0o700).ok()?;
-        std::fs::write(as_std_path(&directory).join(IGNORE_FILE_NAME), "*\n").ok()?;
+        let ignore_file = directory.join(IGNORE_FILE_NAME.as_bytes()).ok()?;
+        if std::fs::write(as_std_path(&ignore_file), "*\n").is_err() {
+            let _may_be_absent = self.tree.remove_file(&ignore_file);
+            let _is_harmless = self.tree.remove_directory(&directory);
+            return None;
+        }
+        self.tree.rename(link, &location).ok()?;
+        Some(location)
+    }
+
+    /// Needs no disk space. The patterns for `path` apply to its conflict copies too.
+    fn move_to_conflict_name(
+        &mut self,
+        link: &WorkspacePath,
+        path: &WorkspacePath,
+    ) -> Option<WorkspacePath> {
+        let location = self
+            .tree
+            .unused_path(path, &format!("{CONFLICT_INFIX}original"))
+            .ok()?;
         self.tree.rename(link, &location).ok()?;
         Some(location)
     }
