@@ -1189,6 +1189,25 @@ fn moved_original_stays_in_sight_on_a_full_disk() {
 }
 
 #[test]
+fn copy_of_a_sparse_original_does_not_overfill_the_trash() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.sent("a", &"\0".repeat(200 << 10));
+    File::create(run.local("a"))
+        .unwrap()
+        .set_len(200 << 10)
+        .unwrap();
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+
+    let mut applier = run.open();
+    applier.apply(vec![run.result(0).overwrite("a", "1").changes()]);
+    assert!(applier.take_warnings()[0].contains("not kept"));
+    assert!(run.trashed_files().is_empty());
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
