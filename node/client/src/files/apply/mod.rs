@@ -63,7 +63,7 @@ use self::stale_listings::ListingMonitor;
 use self::version::FileVersion;
 use super::trash::log::DeliveryRecord;
 use super::trash::roots::TrashSection;
-use super::trash::{self, DeliveredJob, SharedTrash};
+use super::trash::{DeliveredJob, SharedTrash};
 use super::tree::{FileTree, PendingSyncs, to_workspace_path};
 
 /// Where results are delivered.
@@ -177,7 +177,7 @@ impl ChangeApplier {
     ) -> Result<Self, ApplyError> {
         let mut applier = Self::open_without_expiry(manifest, &options)?;
         journal::remove_expired(&options.journal);
-        let evicted = trash::enforce_limits(options.trash.lock().main_root());
+        let evicted = options.trash.lock().enforce_limits();
         applier.warn_about_evictions(&evicted);
         Ok(applier)
     }

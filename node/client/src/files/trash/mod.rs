@@ -29,7 +29,6 @@ use walkdir::WalkDir;
 
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
-pub(super) use self::roots::enforce_limits;
 use self::roots::{
     DiskSpace, EvictionCandidate, MountId, RunDirectory, SENT_DIRECTORY, TrashSection,
     UNDONE_DIRECTORY, UNSENT_DIRECTORY,
@@ -134,6 +133,11 @@ impl RunTrash {
 
     pub(crate) fn main_root(&self) -> &Path {
         &self.main_root
+    }
+
+    /// See [`roots::enforce_limits`].
+    pub(super) fn enforce_limits(&self) -> Vec<TrashSection> {
+        roots::enforce_limits(&self.main_root, &self.name)
     }
 
     /// Starts a series of changes. Since the last one, the trash may have been emptied.

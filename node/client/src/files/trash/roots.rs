@@ -126,8 +126,9 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
 }
 
 /// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
-/// again. Returns the sections that were deleted before their time.
-pub(in crate::files) fn enforce_limits(main_root: &Path) -> Vec<TrashSection> {
+/// again. Returns the sections that were deleted before their time. The run with the directory
+/// name `current_run` keeps its originals, as it would without an interruption.
+pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> Vec<TrashSection> {
     let mut evicted = Vec::new();
     let _ = empty(main_root, TRASH_RETENTION, false);
     for root in all_roots(main_root) {
@@ -136,6 +137,11 @@ pub(in crate::files) fn enforce_limits(main_root: &Path) -> Vec<TrashSection> {
         for candidate in candidates {
             if !DiskSpace::of(&root).is_ok_and(|space| held > space.trash_limit()) {
                 break;
+            }
+            if candidate.section == TrashSection::Originals
+                && candidate.run.path.ends_with(current_run)
+            {
+                continue;
             }
             candidate.run.evict(candidate.section.subdirectories());
             held -= candidate.bytes;

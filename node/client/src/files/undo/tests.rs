@@ -1113,7 +1113,7 @@ fn copy_of_a_linked_original_does_not_overfill_the_trash() {
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
     run.apply(&[&run.result(0).remove("a")]);
 
-    assert_eq!(trash::enforce_limits(&run.trash()), []);
+    assert_eq!(roots::enforce_limits(&run.trash(), "another"), []);
     assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
 }
 
@@ -1205,6 +1205,20 @@ fn copy_of_a_sparse_original_does_not_overfill_the_trash() {
     applier.apply(vec![run.result(0).overwrite("a", "1").changes()]);
     assert!(applier.take_warnings()[0].contains("not kept"));
     assert!(run.trashed_files().is_empty());
+}
+
+#[test]
+fn resumed_delivery_keeps_its_own_originals_on_a_full_disk() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.placeholder("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    fill_disk(&run, 0);
+
+    assert_eq!(run.open().take_warnings(), NO_PROBLEMS);
+    assert_eq!(run.trashed_files(), ["a=1"]);
 }
 
 #[test]

@@ -138,7 +138,10 @@ impl ChangeApplier {
         };
         let mut directories = largest.target.ancestors().skip(1);
         let directory = directories.find(|it| self.tree.status(it).is_ok_and(|it| it.is_some()));
-        let bytes = changes().map(needed).fold(0, u64::saturating_add);
+        let device = self.tree.device_around(&largest.target);
+        let on_same_disk =
+            changes().filter(|it| needed(it) > 0 && self.tree.device_around(&it.target) == device);
+        let bytes = on_same_disk.map(needed).fold(0, u64::saturating_add);
         if directory.is_some_and(|it| self.trash.lock().give_way(&it, bytes)) {
             self.warn_not_undoable(
                 "the disk is full, so the originals so far were deleted from the trash".to_owned(),
