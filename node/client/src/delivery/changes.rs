@@ -297,7 +297,12 @@ impl TaskChangeWriter {
             false => ChangeApplier::open(manifest, self.options.clone()),
             true => ChangeApplier::open_without_expiry(manifest, &self.options),
         };
-        applier.map_err(|error| library_error(ErrorCode::Failed, &error, error.hint()))
+        let mut applier =
+            applier.map_err(|error| library_error(ErrorCode::Failed, &error, error.hint()))?;
+        for warning in applier.take_warnings() {
+            self.client.frontend.warn(sanitize(&warning));
+        }
+        Ok(applier)
     }
 
     fn apply_archive(

@@ -530,12 +530,16 @@ impl RunningSession<'_> {
             ..state.apply_options(destination, ids, None)
         };
         let manifest = Arc::clone(&job.manifest);
-        let applier = blocking(move || ChangeApplier::open(manifest, options))
+        let mut applier = blocking(move || ChangeApplier::open(manifest, options))
             .await
             .map_err(|error| {
                 ApiError::with_cause(ErrorCode::Failed, "cannot deliver the results", &error)
                     .hint(error.hint().unwrap_or_default())
             })?;
+        // No result may ever arrive.
+        for warning in applier.take_warnings() {
+            self.frontend.warn(sanitize(&warning));
+        }
         let client = self.session.client;
         let mut printer = TaskOutputPrinter::new(&client.frontend, self.frontend.open_output());
         let joblog = match &job.plan.output.joblog {
