@@ -149,7 +149,7 @@ class TestUndo:
         machine.write({"d/secret": "private\n"})
 
         assert_failed(machine.run("swarm undo"), "which excludes newer files")
-        machine.succeed("rm d/secret; swarm undo")
+        assert "no longer apply" in machine.succeed("rm d/secret; swarm undo").stderr
         assert machine.files() == files
 
     @pytest.mark.parametrize(

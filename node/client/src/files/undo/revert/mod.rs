@@ -204,9 +204,17 @@ impl<'a> RunReverter<'a> {
             }
             match self.revert(change) {
                 Ok(()) if self.is_dry_run() => {}
-                Ok(()) => self
-                    .log
-                    .set_state(change.entry.offset, RecordState::Undone)?,
+                Ok(()) => {
+                    self.log
+                        .set_state(change.entry.offset, RecordState::Undone)?;
+                    // The files that rely on them may be out of sight, as on an unmounted disk.
+                    if is_ignore_file(change.path) && change.change.writes_content() {
+                        let path = change.path.display_from(&self.base);
+                        self.report.warnings.push(format!(
+                            "the patterns that the job added to `{path}` no longer apply"
+                        ));
+                    }
+                }
                 Err(reason) => {
                     self.skip(change, reason);
                     skipped.push(change);
