@@ -259,11 +259,11 @@ impl TaskPlanner<'_> {
             true => None,
             false => self.stage_hard_link(&place, source, &original)?,
         };
+        let is_hard_link = hard_link.is_some();
         let staged = match hard_link {
             Some(path) => self.describe(path, version.clone())?,
             None => self.stage_copy(&place, &original, &version, mode & 0o1777, modified)?,
         };
-        let is_hard_link = local.is_some_and(|status| status.inode == staged.inode);
         let inode = Some(staged.inode);
         if let (true, OriginalFile::Local(source, _)) = (is_hard_link, &original) {
             self.plan
