@@ -54,7 +54,7 @@ pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
-pub(super) use self::overwrite::is_open_for_writing;
+pub(super) use self::overwrite::{has_only_appenders, is_open_for_writing};
 use self::policy::PolicyContext;
 pub(super) use self::policy::{has_ignore_rules, identities_behind};
 pub use self::problem::ApplyProblem;

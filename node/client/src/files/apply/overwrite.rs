@@ -10,6 +10,7 @@
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use rustix::fs::OFlags;
 use rustix::process::{FlockType, fcntl_getlk};
@@ -210,6 +211,39 @@ pub(in crate::files) fn is_open_for_writing(tree: &mut FileTree, path: &Workspac
         && tree
             .open(path, OFlags::RDONLY)
             .is_ok_and(|file| refuses_lease(&file, libc::F_RDLCK))
+}
+
+/// Whether `/proc` shows writers of a file, and all of them can only append to it.
+pub(in crate::files) fn has_only_appenders(path: &WorkspacePath) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let entries = |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let Some(file) = identity(as_std_path(path)) else {
+        return false;
+    };
+    let mut has_appender = false;
+    for process in entries(Path::new("/proc")).map(|it| it.path()) {
+        for descriptor in
+            entries(&process.join("fd")).filter(|it| identity(&it.path()) == Some(file))
+        {
+            match descriptor_flags(&process.join("fdinfo").join(descriptor.file_name())) {
+                Some(flags) if flags.contains(OFlags::WRONLY | OFlags::APPEND) => {
+                    has_appender = true
+                }
+                Some(flags) if !flags.intersects(OFlags::WRONLY | OFlags::RDWR) => {}
+                _ => return false,
+            }
+        }
+    }
+    has_appender
+}
+
+/// Parses a file in `/proc/PID/fdinfo`.
+fn descriptor_flags(info: &Path) -> Option<OFlags> {
+    let info = std::fs::read_to_string(info).ok()?;
+    let octal = info.lines().find_map(|it| it.strip_prefix("flags:"))?;
+    Some(OFlags::from_bits_retain(
+        u32::from_str_radix(octal.trim(), 8).ok()?,
+    ))
 }
 
 /// Whether another process holds a POSIX lock on any part of a regular file.

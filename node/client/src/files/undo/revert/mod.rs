@@ -25,7 +25,7 @@ use self::exclusions::run_directory;
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
-use crate::files::apply::{interruption_point, is_open_for_writing};
+use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
@@ -824,10 +824,11 @@ impl<'a> RunReverter<'a> {
     }
 
     /// A program that has a file open may have cached its content, as a database does, and would mix
-    /// that into the original. An interrupted step is finished anyway.
+    /// that into the original. One that appends to a log does not. An interrupted step is finished anyway.
     fn check_has_no_writer(&mut self, change: &PendingChange<'_>) -> StepResult {
         match change.entry.state == RecordState::Pending
             && is_open_for_writing(&mut self.tree, change.path)
+            && !has_only_appenders(change.path)
         {
             true => Err(SkipReason::OpenForWriting),
             false => Ok(()),
