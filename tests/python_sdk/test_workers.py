@@ -9,6 +9,7 @@ import pytest
 import swarm
 from swarm import _node
 from tests.python_sdk.support import (
+    DEADLINE_SECONDS,
     host_pid,
     run_script,
     script_result,
@@ -118,17 +119,29 @@ def test_pool_of_one_runs_all_calls_in_one_process() -> None:
 def test_idle_worker_lasts_as_long_as_its_pool() -> None:
     nodes = _node.connect().client.list_nodes()
     pools = [swarm.Pool(1, where=f"node = {node['id']}") for node in nodes]
-    pids = [pool.apply(os.getpid) for pool in pools]
+    pids = [worker_pid(pool) for pool in pools]
     # These workers become idle later, so the others would have expired before them.
     closed_workers = []
     for node in nodes:
         with swarm.Pool(1, where=f"node = {node['id']}") as closed:
-            closed_workers.append(host_pid(closed.apply(os.getpid)))
+            closed_workers.append(host_pid(worker_pid(closed)))
     wait_until(lambda: not any(os.path.exists(f"/proc/{it}") for it in closed_workers))
 
-    assert [pool.apply(os.getpid) for pool in pools] == pids
+    assert [worker_pid(pool) for pool in pools] == pids
     for pool in pools:
         pool.close()
+
+
+def worker_pid(pool: swarm.Pool) -> int:
+    """Ask a pool's worker for its id. If it does not answer, fail with the swarm's state."""
+    result = pool.apply_async(os.getpid)
+    result.wait(DEADLINE_SECONDS)
+    if not result.ready():
+        client = _node.connect().client
+        jobs = client.get("/v1/jobs?state=running")["items"]
+        reasons = [client.get(f"/v1/jobs/{it['job']}/explain") for it in jobs]
+        pytest.fail(f"the call has not finished: {reasons}\n{client.list_nodes()}")
+    return result.get()
 
 
 def test_breakpoint_says_what_to_do() -> None:
