@@ -177,7 +177,7 @@ class ScriptVariables:
     def _add_shared_defaults(self, function: types.FunctionType) -> None:
         """Keep the two names in `def f(config=CONFIG)` bound to one object."""
         for parameter, value in _wire.default_values(function).items():
-            if type(value) in (bool, types.NoneType):
+            if type(value) in PLAIN_TYPES:
                 continue
             for name in sorted(self.script.constant_names):
                 if self.script.namespace.get(name) is value:
