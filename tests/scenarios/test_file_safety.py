@@ -1333,6 +1333,17 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once sh step"), "a node's data")
         machine.succeed("test ! -e n/tokens.json && test -e n/db/CURRENT")
 
+    @pytest.mark.parametrize("name", ["tokens.json", "blobs/1"])
+    def test_data_directory_of_a_node_is_not_sent(self, machine, name):
+        machine.write(
+            {"n/identity.key": "1", "n/db/CURRENT": "1", f"n/{name}": "canary"}
+        )
+        machine.write({"step": "cat $(cat path)", "path": f"n/{name}"})
+
+        run = machine.run("swarm run --once sh step")
+        assert_failed(run, "credentials")
+        assert "canary" not in run.stdout
+
     @pytest.mark.parametrize("name", [".swarmignore", "rules"])
     def test_forced_download_replaces_no_ignore_file(self, machine, name):
         job = f'name = "j"\n[task.t]\ncommand = ["touch", "{name}"]\n'

@@ -42,6 +42,8 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+/// The files that every node has in its data directory.
+const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
 /// How ELF and Mach-O programs start.
 const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
 /// Maximum number of symbolic links in one path, as on Linux.
@@ -355,7 +357,8 @@ impl FileSelector {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
-        Ok(if is_credential(path) {
+        let has_node_data = is_directory && is_node_data_directory(path);
+        Ok(if is_credential(path) || has_node_data {
             Some(WithheldFileReason::Credential)
         } else if path.file_name().is_some_and(is_reserved_name) {
             Some(WithheldFileReason::Trash)
@@ -551,6 +554,13 @@ pub fn is_reserved_name(name: &[u8]) -> bool {
 /// Whether a directory with this name holds a repository, whose files are sent only if it is named.
 pub fn is_version_control_name(name: &[u8]) -> bool {
     VERSION_CONTROL_NAMES.contains(&name)
+}
+
+/// Whether a local directory is that of a node, which has its keys and the files of other jobs.
+pub fn is_node_data_directory(directory: &WorkspacePath) -> bool {
+    DATA_DIRECTORY_MARKERS
+        .iter()
+        .all(|it| local_path(directory).join(it).exists())
 }
 
 /// Whether a file is a native program in a `bin` directory that has a `lib` beside it.

@@ -18,7 +18,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_workspace::selector::{
     ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_ignore_file,
-    is_reserved_name, links_on_the_way,
+    is_node_data_directory, is_reserved_name, links_on_the_way,
 };
 
 use super::overwrite::{has_record_lock, is_open_for_writing};
@@ -28,9 +28,6 @@ use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
 use crate::files::compound::{database_companions, is_hot_journal};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, to_workspace_path};
-
-/// The files that every node has in its data directory.
-const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
 
 /// What the checks of all results of a run have in common.
 pub(super) struct PolicyContext {
@@ -399,15 +396,10 @@ impl ResultPolicy<'_> {
     /// Whether a local path belongs to a node whose data directory is among the user's files. A task
     /// could otherwise give itself an API token there.
     fn is_in_data_directory(&self, target: &WorkspacePath) -> bool {
-        let is_data_directory = |directory: WorkspacePath| {
-            DATA_DIRECTORY_MARKERS
-                .iter()
-                .all(|it| as_std_path(&directory).join(it).exists())
-        };
         target
             .ancestors()
             .take_while(|it| !self.manifest.working_directory.starts_with(it))
-            .any(is_data_directory)
+            .any(|it| is_node_data_directory(&it))
     }
 
     /// Whether an ignore file is a link to the changed file, as to `.gitignore`.
