@@ -20,6 +20,15 @@ const TRUNCATED_NAME_BYTES_MIN: usize = 252;
 const CREDENTIAL_NAMES: &str = ".aws .azure .boto .docker .env .envrc .git-credentials .gnupg \
     .htpasswd .kube .my.cnf .netrc .npmrc .pgpass .pypirc .Renviron .s3cfg .secrets .ssh \
     .vault-token credentials.json id_dsa id_ecdsa id_ed25519 id_rsa";
+/// Files whose names are ordinary in other directories.
+const CREDENTIAL_PATH_SUFFIXES: [&str; 6] = [
+    "/.cargo/credentials.toml",
+    "/.config/gcloud",
+    "/gh/hosts.yml",
+    "/huggingface/stored_tokens",
+    "/huggingface/token",
+    "/rclone/rclone.conf",
+];
 const CREDENTIAL_SUFFIXES: [&str; 7] =
     [".env", ".jks", ".key", ".keystore", ".p12", ".pem", ".pfx"];
 
@@ -194,6 +203,9 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
     let has_suffix = |suffix: &&str| name.ends_with(suffix.as_bytes());
     CREDENTIAL_NAMES.split(' ').any(|it| it.as_bytes() == name)
         || CREDENTIAL_SUFFIXES.iter().any(has_suffix)
+        || CREDENTIAL_PATH_SUFFIXES
+            .iter()
+            .any(|it| path.as_bytes().ends_with(it.as_bytes()))
         || name.starts_with(b".env.")
         || original_of_copy(path)
             .is_some_and(|it| name.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
@@ -256,10 +268,18 @@ mod tests {
             "id_rsa",
             "server.pem",
             ".ssh",
+            ".config/gh/hosts.yml",
+            ".cargo/credentials.toml",
         ] {
             assert!(is_credential_name(name), "{name}");
         }
-        for name in [".environment", "env.txt", "id_rsa.pub", "monkey"] {
+        for name in [
+            ".environment",
+            "env.txt",
+            "id_rsa.pub",
+            "monkey",
+            "hosts.yml",
+        ] {
             assert!(!is_credential_name(name), "{name}");
         }
     }
