@@ -89,18 +89,18 @@ fn log_has_each_kind_of_access_under_its_real_path() {
 }
 
 #[test]
-fn log_leaves_out_what_the_workspace_describes() {
+fn log_has_only_what_the_submitter_checks() {
     let Some(mut slot) = TestSlot::new() else {
         return;
     };
-    let ran = slot.run("cat a.txt missing partial/x; echo > /tmp/own; cat /tmp/own; true");
+    let ran = slot.run("echo *; cat a.txt missing partial/x; echo > /tmp/own; cat /tmp/own; true");
     let log = ran.report.accesses.unwrap();
     // The C library also looks for the socket of nscd.
     let own_paths = |log: AccessLog| {
         let paths = log.paths.into_keys();
         Vec::from_iter(paths.filter(|it| !it.as_bytes().starts_with(b"/var/run/")))
     };
-    assert_eq!(own_paths(log), [path("partial/x")]);
+    assert_eq!(own_paths(log), ["a.txt", "missing", "partial/x"].map(path));
     assert_eq!(own_paths(slot.run("true").report.accesses.unwrap()), []);
 }
 

@@ -476,6 +476,27 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run '{line}' ::: in/*")
         assert ("each other's changes" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "name, warning",
+        [
+            ("STOP", "did not find `STOP`"),
+            ("settings", "`settings` has changed"),
+            ("unused", None),
+        ],
+    )
+    def test_later_change_is_reported_if_a_task_has_used_the_path(
+        self, machine, name, warning
+    ):
+        gate = Gate()
+        body = f"{gate}; [ -e $(echo POTS | rev) ] || cat $(echo sgnittes | rev)"
+        machine.write({"step.sh": script(body), "settings": "old", "unused": "old"})
+        run = machine.start("swarm run --once ./step.sh")
+        run.wait_until("the task starts", gate.waiting)
+        machine.path(name).write_text("newer")
+
+        stderr = assert_succeeded(gate.open_for(run)).stderr
+        assert warning in stderr if warning else stderr == ""
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

@@ -271,12 +271,6 @@ impl SyscallObserver {
             PathOwner::Workspace => {
                 let (path, mut access) = operation.access_for(&lookup);
                 access.kinds.set(AccessKinds::VIA_PROJECT_LINK, is_linked);
-                if matches!(lookup.state, LookupState::Absent)
-                    && matches!(operation, PathOperation::Use(kinds) if kinds.intersects(AccessKinds::OBSERVED))
-                    && recorder.has_changed_sibling(&path)
-                {
-                    access.kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;
-                }
                 recorder.record(path, access);
                 return Ok(Some(lookup));
             }

@@ -269,16 +269,6 @@ impl AccessRecorder {
         }
     }
 
-    /// Whether the task has written or removed another entry of the directory that `path` is in, but
-    /// not that path itself.
-    pub(super) fn has_changed_sibling(&self, path: &WorkspacePath) -> bool {
-        let state = self.state.lock();
-        state.paths.get(path).is_none_or(|it| !it.replaces)
-            && path
-                .parent()
-                .is_some_and(|it| state.changed_directories.contains(&it))
-    }
-
     pub(super) fn record_missing_software(&self, path: WorkspacePath) {
         let missing = &mut self.state.lock().missing_software;
         if missing.len() == 2 * MISSING_SOFTWARE_MAX {

@@ -14,6 +14,8 @@ use crate::process::trace::AccessRecorder;
 
 /// Maximum total length of the paths in the log of a running task.
 const LIVE_LOG_BYTES_MAX: usize = 32 << 10;
+/// Maximum number of paths that are logged only so that the submitter notices later changes to them.
+const UNNAMED_INPUTS_MAX: usize = 256;
 /// What the next task of a persistent worker may continue through a descriptor that is still open.
 const LASTING_ACCESSES: AccessKinds = AccessKinds::APPENDED.union(AccessKinds::LOCKED);
 
@@ -68,10 +70,7 @@ impl WorkspaceTree {
         let decisive = AccessKinds::decisive(has_lock, changes);
         let mut log = recorder.log(|path, kinds| {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
-            // Programs test for their own outputs before they create them.
-            let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
-                && (kinds.contains(AccessKinds::LISTED)
-                    || !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED));
+            let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE);
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
                 || ((kinds.intersects(decisive) || may_expect_others)
@@ -79,6 +78,7 @@ impl WorkspaceTree {
                 || (is_used && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))
         });
+        log.paths.extend(self.unnamed_inputs(recorder));
         if !has_failed {
             log.missing_software.clear();
         }
@@ -86,6 +86,26 @@ impl WorkspaceTree {
             .find_discarded_file(output)
             .or_else(|| self.find_discarded_copy(changes));
         Some(log)
+    }
+
+    /// The files that the task has read or found absent, other than those that its submitter knows it
+    /// names. The least deeply nested come first, since the others are usually libraries.
+    fn unnamed_inputs(&self, recorder: &AccessRecorder) -> Vec<(WorkspacePath, AccessKinds)> {
+        let manifest = &self.definition.manifest;
+        let is_input = |path: &WorkspacePath, kinds: AccessKinds| {
+            let is_read = kinds.contains(AccessKinds::READ)
+                && manifest
+                    .entries
+                    .get(path)
+                    .is_some_and(|it| !it.is_directory())
+                && !manifest.named_inputs.contains(path)
+                && !self.task.entries.contains_key(path);
+            is_read || manifest.was_found_absent(&self.task, path, kinds)
+        };
+        let mut inputs = Vec::from_iter(recorder.log(is_input).paths);
+        inputs.sort_by_cached_key(|(path, _)| path.components().count());
+        inputs.truncate(UNNAMED_INPUTS_MAX);
+        inputs
     }
 
     /// Starts the log of the task that follows `previous`.

@@ -35,6 +35,7 @@ use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
     ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, is_appended,
+    late_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -49,6 +50,7 @@ use crate::tree::JobTree;
 const DESCRIBED_MISSES_MAX: usize = 20;
 
 static HAS_WARNED_ABOUT_DISCARDED_FILE: AtomicBool = AtomicBool::new(false);
+static HAS_WARNED_ABOUT_LATE_FILE: AtomicBool = AtomicBool::new(false);
 static HAS_REMOVED_EXPIRED_STATE: AtomicBool = AtomicBool::new(false);
 
 /// Applies the changes of one job's tasks to one destination, whose journal it keeps locked.
@@ -341,6 +343,12 @@ impl TaskChangeWriter {
             && !HAS_WARNED_ABOUT_DISCARDED_FILE.swap(true, Ordering::Relaxed)
         {
             self.client.frontend.warn(warning);
+        }
+        if self.checker.is_some()
+            && let Some(warning) = late_file_warning(&manifest, &task, &report)
+            && !HAS_WARNED_ABOUT_LATE_FILE.swap(true, Ordering::Relaxed)
+        {
+            self.client.frontend.warn(sanitize(&warning));
         }
         let violations = report.violations.iter();
         let mut problems = Vec::from_iter(

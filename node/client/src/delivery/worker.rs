@@ -556,11 +556,15 @@ impl DeliveryWorker {
             }
         }
         let positions: Vec<usize> = changes.iter().map(|it| it.task_index as usize).collect();
-        let results = match changes.is_empty() {
-            true => Vec::new(),
-            false => self.applier.apply(changes),
-        };
+        let results = Some(changes)
+            .filter(|it| !it.is_empty())
+            .map_or_else(Vec::new, |it| self.applier.apply(it));
         self.originals.clear();
+        for task in batch.iter() {
+            if let Some(report) = &task.report {
+                self.applier.check_absences(job.task(task.position), report);
+            }
+        }
         for warning in self.applier.take_warnings() {
             self.printer
                 .notify(Notice::new(NoticeLevel::Warning, sanitize(&warning)))?;

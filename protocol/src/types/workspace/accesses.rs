@@ -27,7 +27,8 @@ pub struct AccessLog {
     /// [unverified](WorkspaceManifest::is_unverified), were [not sent](WorkspaceManifest::is_unsent),
     /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed, locked,
     /// [observed after a change](AccessKinds::OBSERVED_AFTER_CHANGE)
-    /// or used in a [decisive](AccessKinds::decisive) way.
+    /// or used in a [decisive](AccessKinds::decisive) way, and a limited number of those that it has
+    /// read or [found absent](WorkspaceManifest::was_found_absent).
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
     /// For a task that has failed, some of the paths that it did not find in system directories and
@@ -79,8 +80,7 @@ bitflags::bitflags! {
         const MUTEX = 1 << 12;
         /// It tried to rename something to the path.
         const RENAMED_TO = 1 << 13;
-        /// It listed the directory, or tried to remove it, after it had written or removed an entry. Or
-        /// it looked for the path in vain after such a change beside it.
+        /// It listed the directory, or tried to remove it, after it had written or removed an entry.
         const OBSERVED_AFTER_CHANGE = 1 << 14;
 
         /// The accesses by which a task learns something about what was there.
@@ -180,6 +180,20 @@ impl WorkspaceManifest {
             })
         );
         is_empty_placeholder && kinds.intersects(AccessKinds::OBSERVED | AccessKinds::WRITTEN)
+    }
+
+    /// Whether a task has looked for a path at which the user had nothing, without creating it.
+    pub fn was_found_absent(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        kinds.intersects(AccessKinds::OBSERVED)
+            && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+            && self.entry(task, path).is_none()
+            && self.describes(task, path)
+            && self.write_scope(task, path) == WriteScope::Result
     }
 
     /// Whether the workspace has an entry at a path, or says that there is none.

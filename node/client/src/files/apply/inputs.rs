@@ -1,16 +1,17 @@
-//! Notices that the user has edited a file which a task names, so that its result is outdated.
+//! Notices that a file which a task has used has changed or appeared, so that its result is outdated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use swarm_protocol::workspace::{
-    EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspacePath, WorkspaceReport, WorkspaceTask,
+    AccessKinds, EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspaceManifest,
+    WorkspacePath, WorkspaceReport, WorkspaceTask,
 };
 
 use super::ChangeApplier;
 use super::version::FileVersion;
-use crate::files::tree::LocalFileKind;
+use crate::files::tree::{LocalFileKind, as_std_path};
 
 /// The files that all tasks name are examined again after this many times as long as that took.
 const RECHECK_FACTOR: u32 = 20;
@@ -24,10 +25,11 @@ pub(super) struct InputMonitor {
     /// Until when `common` is trusted.
     valid_until: Option<Instant>,
     reported: BTreeSet<WorkspacePath>,
+    has_reported_late_file: bool,
 }
 
 impl ChangeApplier {
-    /// Warns about the files that a task names, and that something other than this run has changed
+    /// Warns about the files that a task names or has read, and that something other than this run has changed
     /// since they were sent. Returns the earliest of their modification times.
     pub fn check_inputs(
         &mut self,
@@ -46,7 +48,10 @@ impl ChangeApplier {
             let pause = started.elapsed() * RECHECK_FACTOR;
             self.inputs.valid_until = Some(started + pause);
         }
-        let own = task.entries.keys().chain(&task.shared_inputs);
+        let accesses = report.accesses.iter().flat_map(|log| &log.paths);
+        let read =
+            accesses.filter_map(|(path, kinds)| kinds.contains(AccessKinds::READ).then_some(path));
+        let own = task.entries.keys().chain(&task.shared_inputs).chain(read);
         let mut edited =
             Vec::from_iter(own.filter_map(|path| self.edit_of(path, manifest.entry(task, path)?)));
         edited.extend(self.inputs.common.iter().cloned());
@@ -61,6 +66,17 @@ impl ChangeApplier {
             self.warn_about_edit(path);
         }
         edited.into_iter().map(|(_, time)| time).min()
+    }
+
+    /// Gives the first `late_file_warning` of a delivery. Earlier results must have been applied.
+    pub fn check_absences(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
+        if self.layout.is_in_place()
+            && !self.inputs.has_reported_late_file
+            && let Some(warning) = late_file_warning(&self.manifest, task, report)
+        {
+            self.inputs.has_reported_late_file = true;
+            self.warnings.push(warning);
+        }
     }
 
     fn edit_of(
@@ -103,4 +119,32 @@ impl ChangeApplier {
             ),
         });
     }
+}
+
+/// The warning for a task that has looked in vain for a file which this machine has by now, such as
+/// another task's result or a request to stop. A local process could have found it.
+pub(crate) fn late_file_warning(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    report: &WorkspaceReport,
+) -> Option<String> {
+    let (path, _) = report
+        .accesses
+        .as_ref()?
+        .paths
+        .iter()
+        .find(|(path, kinds)| {
+            // A task also creates files by renaming their directory.
+            let is_own_file = report
+                .changes
+                .binary_search_by(|it| it.path.cmp(path))
+                .is_ok();
+            !is_own_file
+                && manifest.was_found_absent(task, path, **kinds)
+                && as_std_path(path).is_file()
+        })?;
+    Some(format!(
+        "a task did not find `{}`, which was created after its submission; tasks see neither your later changes nor each other's changes",
+        path.display_from(&manifest.working_directory)
+    ))
 }

@@ -50,6 +50,7 @@ use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
 pub use self::error::ApplyError;
 use self::inputs::InputMonitor;
+pub(crate) use self::inputs::late_file_warning;
 pub(super) use self::journal::mark_undone;
 use self::journal::{Journal, ResultKey};
 use self::layout::DestinationLayout;

@@ -1,6 +1,6 @@
 //! Notices tasks that expect each other's files in a directory, as when the last one merges them.
 //!
-//! If two local processes each change a directory and then list it or test for the other's file, at
+//! If two local processes each change a directory and then list it, at
 //! least one sees the other's change. Here neither does. That is only a warning, since a wildcard for
 //! a task's own files lists the directory too.
 
@@ -14,10 +14,6 @@ use super::{ChangeApplier, TaskChanges};
 pub(super) struct ListingMonitor {
     /// The directories that the tasks so far have changed and then listed.
     directories: BTreeSet<WorkspacePath>,
-    /// The paths that they have looked for in vain after a change beside those.
-    missed_paths: BTreeSet<WorkspacePath>,
-    /// The changed paths of the tasks that have missed any.
-    changed_paths: BTreeSet<WorkspacePath>,
     has_warned: bool,
 }
 
@@ -30,37 +26,13 @@ impl ChangeApplier {
         }
         let mut listed = self.listed_after_change(result).into_iter();
         let shared = listed.find_map(|it| self.listings.directories.replace(it));
-        if let Some(directory) = shared.or_else(|| self.find_mutual_miss(result)?.parent()) {
+        if let Some(directory) = shared {
             let directory = directory.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
                 "several tasks changed `{directory}` and then examined its entries, without seeing each other's changes; if they need to, do that step after the job"
             ));
             self.listings.has_warned = true;
         }
-    }
-
-    /// An earlier task's file that this one has missed, if an earlier one has missed one of its files too.
-    fn find_mutual_miss(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
-        let accesses = result.report.accesses.as_ref()?.paths.iter();
-        let missed = accesses.filter(|(path, kinds)| {
-            kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
-                && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
-                && self.manifest.entry(result.task, path).is_none()
-        });
-        let missed = Vec::from_iter(missed.map(|(path, _)| path.clone()));
-        if missed.is_empty() {
-            return None;
-        }
-        let monitor = &mut self.listings;
-        let changed = result.report.changes.iter().map(|it| &it.path);
-        let was_missed = changed.clone().any(|it| monitor.missed_paths.contains(it));
-        let mutual = missed
-            .iter()
-            .find(|it| was_missed && monitor.changed_paths.contains(it))
-            .cloned();
-        monitor.missed_paths.extend(missed);
-        monitor.changed_paths.extend(changed.cloned());
-        mutual
     }
 
     /// The directories to which a task has added an entry or from which it has removed one for good,
@@ -77,10 +49,6 @@ impl ChangeApplier {
             })
             .filter_map(|it| it.path.parent())
             .filter(|it| log.kinds(it).contains(AccessKinds::OBSERVED_AFTER_CHANGE))
-            .filter(|it| {
-                log.kinds(it)
-                    .intersects(AccessKinds::LISTED | AccessKinds::REMOVED)
-            })
             // Python and make list it by themselves, usually after a redirection has created a file.
             .filter(|it| *it != self.manifest.working_directory)
             .collect()
