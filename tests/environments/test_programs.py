@@ -139,9 +139,10 @@ class TestStoredLayers:
 
     @pytest.mark.full
     def test_restarted_node_does_not_unpack_again(self, machine, cluster):
+        # A literal format is refused, since it describes the node's copy.
         line = (
             "swarm run --where 'node = ben' --with render"
-            " --once -q stat -c '%i %w' /usr/bin/render"
+            " --once -q sh -c 'stat -c \"$(echo %i %w)\" $0' /usr/bin/render"
         )
         before = machine.succeed(line).stdout
 

@@ -353,6 +353,23 @@ class TestStateOfTheMachine:
         assert "tests metadata" in machine.succeed("swarm run --once ./prune.sh").stderr
         assert machine.read("d/a") == "1\n"
 
+    @pytest.mark.parametrize(
+        "command, is_refused",
+        [
+            ("stat -c %h", True),
+            ("stat --format=%n:%.3W", True),
+            ("find {} -printf %A@", True),
+            ("stat -c %s%%h", False),
+        ],
+    )
+    def test_metadata_that_is_not_sent_is_not_printed(
+        self, machine, command, is_refused
+    ):
+        machine.write({"a%i": "1\n"})
+
+        run = machine.run(f"swarm run --dry-run {command} ::: a%i")
+        assert ("tests metadata" in run.stderr) == is_refused
+
     def test_settings_in_another_directory_are_missed(self, machine):
         machine.write({"../dotfiles/git/config": "[a]\nb = 1\n"})
 

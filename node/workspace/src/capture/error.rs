@@ -29,7 +29,7 @@ pub enum CaptureError {
     InheritedDescriptor(u32),
     #[error("`{0}` would erase only a copy, and leave the data on the nodes and in the trash")]
     SecureErasure(&'static str),
-    #[error("`find {0}` tests metadata that the copies of your files do not have")]
+    #[error("`{0}` tests metadata that the copies of your files do not have")]
     UnpreservedMetadata(String),
     #[error("cannot send the system directory `{0}`")]
     SystemDirectory(WorkspacePath),
@@ -70,7 +70,7 @@ impl CaptureError {
             Self::Withheld { reason, .. } if reason.can_be_passed() => return None,
             Self::Withheld { .. } => "put the value in a file, and read that in the command",
             Self::UnpreservedMetadata(_) => {
-                "run `find` on this machine, and pipe its output to `swarm run`"
+                "run that command on this machine, and pipe its output to `swarm run`"
             }
             Self::SecureErasure(_) => "run it without swarm, or use `rm` if the data is not secret",
             Self::UnsentDiskUsage(_) => "print only sizes, with `du --apparent-size` or `ls -l`",

@@ -25,6 +25,9 @@ const INTERPRETERS: &str = "awk bun deno gawk julia lua mawk node nodejs octave 
 /// The tests of `find` for access and change times, hard links and owners.
 const UNPRESERVED_FIND_TESTS: &str = "-amin -anewer -atime -cmin -cnewer -ctime -gid -group -inum \
     -links -newerat -newerct -nogroup -nouser -samefile -uid -used -user";
+/// The directives that print access, change and birth times, inode numbers and link counts.
+const UNPRESERVED_FIND_DIRECTIVES: &str = "ABCacin";
+const UNPRESERVED_STAT_DIRECTIVES: &str = "WXZhiwxz";
 
 /// A command that runs another command given in its arguments, such as `env` or `timeout`.
 struct WrapperCommand {
@@ -155,10 +158,20 @@ impl LineScanner<'_> {
                 let tests = texts
                     .iter()
                     .filter(|it| is_listed(it, UNPRESERVED_FIND_TESTS));
-                self.analysis.unpreserved_tests.extend(tests.cloned());
+                self.analysis
+                    .unpreserved_tests
+                    .extend(tests.map(|it| format!("find {it}")));
+                for pair in texts.windows(2).filter(|it| it[0] == "-printf") {
+                    self.on_metadata_format("find -printf", &pair[1], UNPRESERVED_FIND_DIRECTIVES);
+                }
                 let is_action = |it: &ShellPattern| is_listed(&it.to_text(), "-exec -execdir");
                 for action in arguments.split(is_action).skip(1) {
                     self.on_command(action, depth + 1);
+                }
+            }
+            "stat" if !has_option(&texts, "f", &["--file-system"]) => {
+                for format in stat_formats(&texts) {
+                    self.on_metadata_format("stat -c", format, UNPRESERVED_STAT_DIRECTIVES);
                 }
             }
             "du" if !has_option(&texts, "b", &["--apparent-size", "--bytes", "--inodes"]) => {
@@ -183,6 +196,18 @@ impl LineScanner<'_> {
         for (argument, text) in arguments.iter().zip(&texts) {
             if role == WordRole::Argument || !text.starts_with('-') {
                 self.record(argument.clone(), role);
+            }
+        }
+    }
+
+    /// Records those `%` directives of a format whose letters are among the `unpreserved`.
+    fn on_metadata_format(&mut self, command: &str, format: &str, unpreserved: &str) {
+        for directive in format.replace("%%", "").split('%').skip(1) {
+            let letter = directive.chars().find(char::is_ascii_alphabetic);
+            if let Some(letter) = letter.filter(|it| unpreserved.contains(*it)) {
+                self.analysis
+                    .unpreserved_tests
+                    .insert(format!("{command} %{letter}"));
             }
         }
     }
@@ -333,4 +358,19 @@ fn has_option(arguments: &[String], short: &str, long: &[&str]) -> bool {
         let is_short = word.starts_with('-') && !word.starts_with("--");
         long.contains(&word.as_str()) || (is_short && word.contains(|it| short.contains(it)))
     })
+}
+
+/// The formats among the arguments of GNU `stat`.
+fn stat_formats(arguments: &[String]) -> impl Iterator<Item = &str> {
+    const OPTIONS: [&str; 4] = ["-c", "-Lc", "--format", "--printf"];
+
+    arguments
+        .iter()
+        .enumerate()
+        .filter_map(|(index, argument)| {
+            match OPTIONS.iter().find_map(|it| argument.strip_prefix(it))? {
+                "" => arguments.get(index + 1).map(String::as_str),
+                attached => Some(attached),
+            }
+        })
 }

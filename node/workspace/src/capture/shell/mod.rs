@@ -62,7 +62,7 @@ pub(super) struct LineAnalysis {
     pub task_variables: BTreeSet<String>,
     /// The descriptors beyond standard error that the line uses, but does not open.
     pub inherited_descriptors: BTreeSet<u32>,
-    /// The tests of `find` that examine metadata which a workspace does not preserve.
+    /// The commands, such as `find -atime`, that examine metadata which a workspace does not preserve.
     pub unpreserved_tests: BTreeSet<String>,
 }
 
