@@ -132,15 +132,15 @@ class Executor(futures.Executor):
             dask.config.set({"dataframe.shuffle.method": "tasks"})
         connection = _node.connect()
         self._capturer = CallCapturer(connection.pool, options.main_script())
+        would_fork = _settings.would_fork(mp_context)
         submitter = JobSubmitter(
             connection,
             options,
             batch_seconds_max=BATCH_SECONDS_MAX,
             calls_per_process_max=max_tasks_per_child,
             has_own_workers=True,
-            library_settings=_settings.read_all()
-            if _settings.would_fork(mp_context)
-            else {},
+            would_fork=would_fork,
+            library_settings=_settings.read_all() if would_fork else {},
             is_new_pool=False,
         )
         if initializer is not None:

@@ -113,6 +113,7 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         submitter = self.executor._dispatcher.submitter
         submitter.has_own_workers = False
         submitter.compares_modules = False
+        submitter.would_fork = False
         submitter.library_settings = {}
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:

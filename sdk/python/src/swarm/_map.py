@@ -156,7 +156,8 @@ def map(
         )
     capturer = CallCapturer(connection.pool, options.main_script(), shares_caches=True)
     capture_pass = capturer.start_pass()
-    settings = _settings.read_all() if _settings.would_fork(None) else {}
+    would_fork = _settings.would_fork(None)
+    settings = _settings.read_all() if would_fork else {}
     keys = _reuse.CallKeys(function, options, settings) if reuse else None
     runs_user_code = not all(is_inert(iterable) for iterable in iterables)
     calls = []
@@ -170,6 +171,7 @@ def map(
         dynamic=dynamic,
         detach=detach,
         reuse=reuse,
+        would_fork=would_fork,
         library_settings=settings,
     )
     # A batch is reused only as a whole, and an added item would shift all later ones.

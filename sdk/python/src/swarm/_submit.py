@@ -86,6 +86,7 @@ class JobSubmitter:
         has_own_workers: Whether the workers serve only these calls, until `workers` is closed.
         compares_modules: Whether to warn if the user's modules have other values in workers.
         is_new_pool: Whether workers must not remember files that have changed since.
+        would_fork: Whether a local pool would fork its workers.
         library_settings: The settings that workers inherit, if they get their libraries.
         modules: The modules of all calls so far. Adding to them instead of replacing them
             keeps the environment, and so the workers, from alternating.
@@ -102,6 +103,7 @@ class JobSubmitter:
     has_own_workers: bool = False
     compares_modules: bool = True
     is_new_pool: bool = True
+    would_fork: bool = False
     library_settings: dict[str, bytes] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
     workers: WorkerPool = field(init=False)
@@ -227,6 +229,7 @@ class JobSubmitter:
             self._script.wire if self._script else None,
             self._module_digests,
             self._usable_settings(),
+            self.would_fork,
         )
         data = zlib.compress(pickle.dumps(startup))
         is_large = len(data) > INLINE_STARTUP_BYTES_MAX

@@ -109,11 +109,13 @@ class Startup(NamedTuple):
         script: The script to import.
         module_digests: The digests of the attributes of the caller's own modules.
         library_settings: What `_settings.write_all` takes.
+        would_fork: Whether a local pool would fork its workers.
     """
 
     script: Script | None
     module_digests: dict[str, dict[str, bytes]]
     library_settings: dict[str, bytes]
+    would_fork: bool
 
 
 class VariableKey(NamedTuple):

@@ -220,7 +220,8 @@ class CallRunner:
 
     def import_script(self, task: TaskDirectory, *, can_revert: bool) -> None:
         """Run the top level of the caller's script, whatever it raises."""
-        script = task.read_startup().script
+        startup = task.read_startup()
+        script = startup.script
         assert script
         self.loader.script = ImportedScript(script)
         self.context.apply((task.root_call or task.calls[0]).context)
@@ -229,7 +230,7 @@ class CallRunner:
             with (
                 discarded_output(),
                 self.context.importing_script(),
-                self.workspace.importing_script(),
+                self.workspace.importing_script(would_fork=startup.would_fork),
                 WriteGuard(shared_directories, can_revert=can_revert),
             ):
                 self.loader.script.execute()

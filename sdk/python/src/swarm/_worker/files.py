@@ -52,18 +52,22 @@ class WorkspaceObserver:
                 raise error
 
     @contextlib.contextmanager
-    def importing_script(self) -> Iterator[None]:
+    def importing_script(self, *, would_fork: bool) -> Iterator[None]:
         """Undo what a block does to the working directory, and ignore its exit handlers.
 
-        The caller's directory and variables already have the effects of its top level.
+        The caller's directory and variables already have the effects of its top level. A
+        forked worker would not repeat those, so its variables get their values back.
         """
+        inherited = dict(os.environ) if would_fork else {}
         self.exit_handlers.is_ignoring = True
         try:
             with self.checking_variables():
                 yield
         finally:
             self.exit_handlers.is_ignoring = False
-            self._environment.is_changed_by_user = False
+            for name in self._environment.changed_by_user & inherited.keys():
+                os.environ[name] = inherited[name]
+            self._environment.changed_by_user = frozenset()
             os.chdir(self._working_directory)
 
     def take_usage(self, value: object) -> _wire.FileUsage | None:
@@ -81,7 +85,7 @@ class WorkspaceObserver:
             is_moved = os.getcwd() != self._working_directory
         except OSError:  # it has been removed
             is_moved = True
-        return is_moved or self._environment.is_changed_by_user
+        return is_moved or bool(self._environment.changed_by_user)
 
     def _hide_from_imports(self, directories: frozenset[str]) -> None:
         finders: dict[str, Any] = sys.path_importer_cache
@@ -142,21 +146,23 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
     Attributes:
         withheld: Why the worker lacks each of the caller's variables.
         read_error: The last error that reading one of them has raised.
-        is_changed_by_user: Whether the user's code has changed or removed a variable.
+        changed_by_user: The variables that the user's code has changed or removed.
     """
 
     withheld: Mapping[str, str] = types.MappingProxyType({})
     read_error: WorkspaceError | None = None
-    is_changed_by_user = False
+    changed_by_user: frozenset[str] = frozenset()
 
     def __setitem__(self, name: str, value: str) -> None:
-        if os.environb.get(os.fsencode(name)) != os.fsencode(value):
-            self.is_changed_by_user |= is_used_by_user()
+        is_new = os.environb.get(os.fsencode(name)) != os.fsencode(value)
+        if is_new and is_used_by_user():
+            self.changed_by_user |= {name}
         super().__setitem__(name, value)
 
     def __delitem__(self, name: str) -> None:
         super().__delitem__(name)
-        self.is_changed_by_user |= is_used_by_user()
+        if is_used_by_user():
+            self.changed_by_user |= {name}
 
     def __getitem__(self, name: str) -> Any:
         try:

@@ -1,0 +1,24 @@
+"""What a forked worker would inherit reaches calls, or the caller gets a warning."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.python_sdk.support import run_script
+
+
+@pytest.mark.parametrize("method, output", [("fork", "high x"), ("spawn", "low xx")])
+def test_variables_that_the_top_level_sets(
+    tmp_path: Path, method: str, output: str
+) -> None:
+    script = f"""
+        import multiprocessing, os
+        os.environ["PRECISION"] = "low"
+        os.environ["FLAGS"] = os.getenv("FLAGS", "") + "x"
+        def read(name): return os.environ[name]
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("{method}")
+            os.environ["PRECISION"] = "high"
+            print(*swarm.map(read, ["PRECISION", "FLAGS"]), end="")
+    """
+    assert run_script(script, tmp_path).stdout == output
