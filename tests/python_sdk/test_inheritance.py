@@ -22,3 +22,22 @@ def test_variables_that_the_top_level_sets(
             print(*swarm.map(read, ["PRECISION", "FLAGS"]), end="")
     """
     assert run_script(script, tmp_path).stdout == output
+
+
+@pytest.mark.parametrize("seed", ["random", "7"])
+def test_workers_agree_on_the_hashes_of_strings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: str
+) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", seed)
+    script = """
+        import multiprocessing
+        def bucket(word): return hash(word)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            with swarm.Pool() as first, swarm.Pool() as second:
+                [value] = {pool.apply(bucket, ["a"]) for pool in (first, second)}
+            print(value == bucket("a"))
+    """
+    run = run_script(script, tmp_path)
+    assert (run.stdout == "True\n") == (seed == "7")
+    assert ("`bucket` uses `hash`" in run.stderr) == (seed == "random")

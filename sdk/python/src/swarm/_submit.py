@@ -29,6 +29,7 @@ from . import (
     _paths,
     _reuse,
     _settings,
+    _string_hashes,
     _wire,
     _workspace,
 )
@@ -219,6 +220,8 @@ class JobSubmitter:
         key = (own_modules, frozenset(self.modules))
         if self._startup and self._startup[0] == key:
             return self._startup[1]
+        if self.would_fork and self._script:
+            _string_hashes.warn_if_used(self._script)
         compared = own_modules if self.compares_modules else frozenset()
         for name, module in _module_state.imported_modules(compared):
             if name not in self._module_digests:
@@ -365,6 +368,11 @@ class JobSubmitter:
             name: value.replace("{{", '{{ "{{" }}')  # the node expands templates
             for name, value in {**models, **(self.options.env or {})}.items()
         }
+        # Forked workers agree on the hashes of strings, and so on the order of sets. A replay
+        # of a dynamic call needs that too.
+        if self.would_fork or self.dynamic:
+            seed = os.environ.get("PYTHONHASHSEED", "")
+            variables.setdefault("PYTHONHASHSEED", seed if seed.isdigit() else "0")
         outputs = {
             _wire.RESULTS_FILE: {"required": False},
             _wire.BLOBS_DIRECTORY: {"required": False},
@@ -513,9 +521,6 @@ def allow_fork_and_join(definition: dict[str, Any], task_count: int) -> None:
     task = definition["task"]["call"]
     task["fork_join_tasks"] = task_count
     task["outputs"][_wire.FORK_JOIN_FILE] = {"required": False}
-    # A replay on another worker must iterate over sets in the same order.
-    seed = os.environ.get("PYTHONHASHSEED", "")
-    task["env"].setdefault("PYTHONHASHSEED", seed if seed.isdigit() else "0")
     # A percentage would be relative to the first generation.
     definition["max_failures"] = FAILURES_MAX
 
