@@ -41,3 +41,23 @@ def test_workers_agree_on_the_hashes_of_strings(
     run = run_script(script, tmp_path)
     assert (run.stdout == "True\n") == (seed == "7")
     assert ("`bucket` uses `hash`" in run.stderr) == (seed == "random")
+
+
+def test_state_that_only_the_caller_has_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "settings.py").write_text("_values, _cache, _fixed = {}, {}, [1]")
+    script = """
+        import functools, multiprocessing, settings, uuid
+        @functools.cache
+        def run_id(): return uuid.uuid4().hex
+        @functools.cache
+        def table(): return [1, 2]
+        def work(key, directory=uuid.uuid4().hex, scale=2):
+            settings._cache[key] = run_id(), table(), settings._values.get("scale")
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            settings._values["scale"] = 10
+            work(0)
+            list(swarm.map(work, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert "of `run_id()`, `settings._values`, `work(directory=)`, because" in stderr

@@ -9,7 +9,9 @@ from __future__ import annotations
 import collections
 import contextlib
 import enum
+import functools
 import hashlib
+import inspect
 import io
 import logging
 import pathlib
@@ -18,6 +20,8 @@ import sys
 import types
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
+
+from ._wire import default_values
 
 # The digests of a module's attributes, by their names.
 ModuleDigests = dict[str, bytes]
@@ -30,6 +34,7 @@ CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
 SCALAR_TYPES = (bool, complex, float, range, types.NoneType)
 SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath)
+CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
 PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
 # Each process has its own, which lead to most other objects.
@@ -47,7 +52,6 @@ def imported_modules(
 
 def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleDigests:
     """Return the digests of a module's attributes. `packages` are the user's modules."""
-    # A private container or object is more often a cache than a setting.
     digests = {
         name: digest(value, packages)
         for name, value in list(vars(module).items())
@@ -62,6 +66,50 @@ def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleD
         elif value.__name__ != name:
             digests[name] = digest(value, packages)
     return digests
+
+
+def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[str, Any]:
+    """Return the values of a module that a worker may compute for itself, by their descriptions.
+
+    They are the plain default values of its functions, the results that `functools.cache` has
+    for those without parameters and, `with_variables`, its private containers and objects.
+    """
+    state = {}
+    for name, value in list(namespace.items()):
+        kind = type(value)
+        if kind is types.FunctionType and value.__globals__ is namespace:
+            for parameter, default in default_values(value).items():
+                if type(default) in SETTING_TYPES:
+                    state[f"{name}({parameter}=)"] = default
+        elif kind is CACHED_FUNCTION_TYPE and has_cached_result(value):
+            state[f"{name}()"] = value()
+        elif (
+            with_variables
+            and type(name) is str
+            and PRIVATE_NAME.match(name)
+            and kind not in SETTING_TYPES
+        ):
+            state[name] = value
+    return state
+
+
+def has_cached_result(function: Any) -> bool:
+    """Return whether calling a cached function without arguments runs none of its code."""
+    wrapped = function.__wrapped__
+    return (
+        function.cache_info().currsize > 0
+        and type(wrapped) is types.FunctionType
+        and not inspect.signature(wrapped, follow_wrapped=False).parameters
+    )
+
+
+def digest_lazy_state(
+    module: types.ModuleType, packages: Container[str]
+) -> ModuleDigests:
+    """Return the digests of `lazy_state`. The script's variables are sent, so it has none."""
+    is_script = module is sys.modules["__main__"]
+    state = lazy_state(vars(module), with_variables=not is_script)
+    return {name: digest(value, packages) for name, value in state.items()}
 
 
 def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -116,6 +116,7 @@ class JobSubmitter:
         self._startup: tuple[Hashable, Pickled] | None = None
         self._models: set[str] = set(as_strings(self.options.models))
         self._module_digests: dict[str, _module_state.ModuleDigests] = {}
+        self._lazy_digests: dict[str, _module_state.ModuleDigests] = {}
         if self._script:
             self.modules |= self._script.modules
 
@@ -228,11 +229,19 @@ class JobSubmitter:
                 self._module_digests[name] = _module_state.digest_module(
                     module, compared
                 )
+        if self.would_fork:
+            names = [*self._module_digests, *(["__main__"] if self._script else [])]
+            for name in names:
+                if name not in self._lazy_digests:
+                    self._lazy_digests[name] = _module_state.digest_lazy_state(
+                        sys.modules[name], compared
+                    )
         startup = _wire.Startup(
             self._script.wire if self._script else None,
             self._module_digests,
             self._usable_settings(),
             self.would_fork,
+            self._lazy_digests,
         )
         data = zlib.compress(pickle.dumps(startup))
         is_large = len(data) > INLINE_STARTUP_BYTES_MAX

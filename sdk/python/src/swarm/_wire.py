@@ -110,12 +110,14 @@ class Startup(NamedTuple):
         module_digests: The digests of the attributes of the caller's own modules.
         library_settings: What `_settings.write_all` takes.
         would_fork: Whether a local pool would fork its workers.
+        lazy_digests: For each module, what `_module_state.digest_lazy_state` returns.
     """
 
     script: Script | None
     module_digests: dict[str, dict[str, bytes]]
     library_settings: dict[str, bytes]
     would_fork: bool
+    lazy_digests: dict[str, dict[str, bytes]]
 
 
 class VariableKey(NamedTuple):

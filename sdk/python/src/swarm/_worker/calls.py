@@ -209,7 +209,7 @@ class CallRunner:
         if settings.startup != self.startup_payload:
             self.startup_payload = settings.startup
             startup = task.read_startup()
-            self.modules.expect(startup.module_digests)
+            self.modules.expect(startup.module_digests, startup.lazy_digests)
             if startup.library_settings != self.library_settings:
                 self.library_settings = self.pending_settings = startup.library_settings
         if settings.pool_id != self.pool_id:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import types
 from collections.abc import Iterator, Mapping
 
 from .._module_state import (
     ModuleDigests,
     differing_names,
+    digest_lazy_state,
     digest_module,
     imported_modules,
 )
@@ -24,18 +26,31 @@ class ModuleChecker:
         # What the initializer has set is meant to differ.
         self._initialized: set[str] = set()
         self._unchecked: set[str] = set()
+        self._unchecked_lazy: dict[str, ModuleDigests] = {}
+        self._imported_lazy: dict[str, ModuleDigests] = {}
+        self._has_run_initializer = False
         self._has_run_calls = False
 
-    def expect(self, digests: Mapping[str, ModuleDigests]) -> None:
+    def expect(
+        self,
+        digests: Mapping[str, ModuleDigests],
+        lazy_digests: Mapping[str, ModuleDigests],
+    ) -> None:
         """Adopt the digests of the caller's modules."""
         self._expected = digests
         self._packages = {name.partition(".")[0] for name in digests}
         self._unchecked = set(digests)
+        self._unchecked_lazy = {name: it for name, it in lazy_digests.items() if it}
 
     def record_import(self, module: types.ModuleType) -> None:
         """Note a module that has just been executed, possibly by a call."""
         if module.__name__ in self._expected:
             self._initial[module.__name__] = digest_module(module, self._packages)
+        is_final = self._has_run_initializer and module.__name__ in self._imported_lazy
+        if module.__name__ in self._unchecked_lazy and not is_final:
+            self._imported_lazy[module.__name__] = digest_lazy_state(
+                module, self._packages
+            )
 
     def record_all(self) -> None:
         """Note the modules again, unless a call has run. One's import may change another."""
@@ -47,6 +62,7 @@ class ModuleChecker:
     def initializing(self) -> Iterator[None]:
         """Exempt the attributes that a block changes."""
         self.record_all()
+        self._has_run_initializer = True
         yield
         before = dict(self._initial)
         self.record_all()
@@ -61,9 +77,21 @@ class ModuleChecker:
 
     def take_differences(self) -> list[str]:
         """Return the differing attributes of the modules that have not been compared yet."""
-        differences = []
+        differences = list(self._take_lazy_differences())
         for name in self._unchecked & self._initial.keys():
             self._unchecked.remove(name)
             attributes = differing_names(self._expected[name], self._initial[name])
             differences += [f"{name}.{it}" for it in attributes]
         return sorted(set(differences) - self._initialized)
+
+    def _take_lazy_differences(self) -> Iterator[str]:
+        """Compare the state that a call may compute, once the first one has had its chance."""
+        for name in [it for it in self._unchecked_lazy if it in sys.modules]:
+            expected = self._unchecked_lazy.pop(name)
+            current = digest_lazy_state(sys.modules[name], self._packages)
+            imported = self._imported_lazy.get(name, current)
+            for key in expected.keys() & current.keys():
+                # A variable that calls or the initializer fill is a cache, or meant to differ.
+                is_filled_here = imported.get(key, current[key]) != current[key]
+                if expected[key] != current[key] and not is_filled_here:
+                    yield f"{name}.{key}".removeprefix("__main__.")
