@@ -829,6 +829,33 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./plant"), "conda-meta`")
 
+    @pytest.mark.parametrize(
+        "private, plant, named",
+        [
+            ("../d/diary", "mkdir ../d/conda-meta", "../d/a"),
+            ("../d/diary", "mkdir ../d/x-1.dist-info", "../d/a"),
+            ("../d/diary", "mkdir ../d/lib; mv cache ../d/lib/python3.11", "../d/a"),
+            ("../d/lib/a.pem", "touch ../d/pyvenv.cfg", "../d"),
+        ],
+    )
+    def test_private_files_do_not_become_software(self, machine, private, plant, named):
+        tag = "Signature: 8a477f597d28d172789f06886806bc55"
+        machine.write({"cache/CACHEDIR.TAG": tag, "cache/os.py": ""})
+        machine.write({"../d/a": "1", private: "private", "plant": plant})
+
+        assert_failed(
+            machine.run(f"swarm run sh plant ::: {named}"), "for installed software"
+        )
+
+    def test_download_makes_only_a_new_directory_an_installation(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
+        machine.write({"job.toml": job, "t/diary": "private"})
+
+        assert_failed(
+            machine.run("swarm submit job.toml --get ."), "for installed software"
+        )
+        machine.succeed("swarm get @last new && test -e new/t/pyvenv.cfg")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

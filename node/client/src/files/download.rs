@@ -10,12 +10,15 @@
 //!
 //! The caller verifies the file contents.
 
+use std::collections::HashSet;
 use std::fs::{File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
@@ -24,6 +27,7 @@ use swarm_workspace::selector::STAGING_PREFIX;
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
+use super::installations::{directory_claimed_by, environment_marked_by};
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -33,6 +37,8 @@ pub(crate) struct DownloadDir {
     tree: FileTree,
     root: WorkspacePath,
     path: PathBuf,
+    /// The directories that hold nothing but this process's downloads.
+    new_directories: Arc<Mutex<HashSet<WorkspacePath>>>,
 }
 
 impl DownloadDir {
@@ -50,7 +56,10 @@ impl DownloadDir {
             let root = WorkspacePath::new(canonical).map_err(io::Error::other)?;
             let mut tree = FileTree::default();
             tree.directory(&root)?;
+            let is_empty = tree.list(&root).is_ok_and(|it| it.is_empty());
+            let new_directories = HashSet::from_iter(is_empty.then(|| root.clone()));
             Ok(Self {
+                new_directories: Arc::new(Mutex::new(new_directories)),
                 tree,
                 root,
                 path: path.into(),
@@ -133,7 +142,8 @@ impl DownloadTarget {
     pub(crate) fn open_partial(&self) -> Result<(File, blake3::Hasher), ApiError> {
         let mut hasher = blake3::Hasher::new();
         let open = || {
-            let (mut tree, (_, partial)) = (self.tree(), self.paths()?);
+            let (mut tree, (path, partial)) = (self.tree(), self.paths()?);
+            self.refuse_installation_marker(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;
             tree.open_or_create(&partial)
@@ -243,13 +253,31 @@ impl DownloadTarget {
         let root = &self.directory.root;
         let parents = Vec::from_iter(path.ancestors().skip(1).take_while(|it| it != root));
         for parent in parents.iter().rev() {
+            let mut new_directories = self.directory.new_directories.lock();
             match tree.create_directory(parent, 0o777) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                created => created?,
+                Err(error) => return Err(error),
+                Ok(()) => drop(new_directories.insert(parent.clone())),
             }
             self.refuse_symlink(tree, parent)?;
         }
         Ok(())
+    }
+
+    /// Fails if a file or its new parents would turn one of the user's directories into an installation.
+    fn refuse_installation_marker(&self, path: &WorkspacePath) -> io::Result<()> {
+        let new_paths = path.ancestors().take_while(|it| !as_std_path(it).exists());
+        let mut marked = new_paths
+            .filter_map(|it| environment_marked_by(&it).or_else(|| directory_claimed_by(&it)));
+        let is_users_own = |it: &WorkspacePath| {
+            as_std_path(it).exists() && !self.directory.new_directories.lock().contains(it)
+        };
+        match marked.find(is_users_own) {
+            Some(directory) => Err(io::Error::other(format!(
+                "later jobs would take the existing files in `{directory}` for installed software, and ship them"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Only for the message: [`FileTree`] follows no link anyway.

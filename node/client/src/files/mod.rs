@@ -11,6 +11,7 @@ pub(crate) mod download;
 #[cfg(test)]
 mod fixture;
 mod frame;
+mod installations;
 pub mod trash;
 mod tree;
 pub mod undo;

@@ -119,6 +119,8 @@ pub(super) enum Refusal {
     ReservedPath,
     #[error("its new mode would open a private file or directory to other users")]
     WidenedMode,
+    #[error("later jobs would take private files around it for installed software, and ship them")]
+    ForgedInstallation,
 }
 
 impl ApplyProblem {
@@ -181,6 +183,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::WidenedMode) => {
                 "if that is intended, run `chmod` without swarm"
             }
+            ProblemKind::Refused(Refusal::ForgedInstallation) => "install into a new directory",
             ProblemKind::Refused(Refusal::LinkInPattern) => {
                 "write the pattern for the link's target instead"
             }

@@ -24,6 +24,8 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
+use crate::files::apply::version::{ClaimedEffect, FileVersion};
+use crate::files::installations::{directory_claimed_by, environment_marked_by};
 use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 impl ResultPolicy<'_> {
@@ -114,25 +116,72 @@ impl ResultPolicy<'_> {
         Ok(())
     }
 
-    /// Checks that a directory that becomes a virtual environment has no withheld files.
-    pub(super) fn check_environment_marker(&mut self, path: &WorkspacePath) -> Result<(), Refusal> {
-        let directory = environment_marked_by(path).filter(|directory| {
-            self.is_in_place && self.local_status(path).is_none() && !self.is_named(directory)
-        });
-        let Some(directory) = directory else {
-            return Ok(());
-        };
-        let is_inside_withheld = !self.withheld_ancestors(&directory).is_empty();
-        let entries = WalkDir::new(as_std_path(&directory)).min_depth(1);
-        let has_withheld_entry = entries.into_iter().flatten().any(|entry| {
-            is_inside_withheld
-                || to_workspace_path(entry.path())
-                    .is_ok_and(|it| self.is_withheld(&it, entry.file_type().is_dir(), None))
-        });
-        match has_withheld_entry {
-            true => Err(Refusal::IgnoreFile),
-            false => Ok(()),
+    /// Checks that a file at `path` makes no private file a part of installed software.
+    pub(super) fn check_installation_marker(
+        &mut self,
+        path: &WorkspacePath,
+    ) -> Result<(), Refusal> {
+        if let Some(directory) = environment_marked_by(path)
+            && self.local_status(path).is_none()
+            && (self.has_withheld_entry(&directory)
+                || self.has_file_private_by_location(&directory))
+        {
+            return Err(Refusal::ForgedInstallation);
         }
+        // The patterns and the names of credentials still apply to such a package.
+        match directory_claimed_by(path) {
+            Some(directory) if self.has_file_private_by_location(&directory) => {
+                Err(Refusal::ForgedInstallation)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Ignores the hidden entries at the top, such as `.git`, which no installation includes.
+    fn has_withheld_entry(&mut self, directory: &WorkspacePath) -> bool {
+        let is_inside_withheld =
+            !self.is_named(directory) && !self.withheld_ancestors(directory).is_empty();
+        let is_included =
+            |it: &DirEntry| it.depth() > 1 || !it.file_name().as_bytes().starts_with(b".");
+        let entries = WalkDir::new(as_std_path(directory))
+            .min_depth(1)
+            .into_iter();
+        entries.filter_entry(is_included).any(|entry| match entry {
+            Ok(entry) => {
+                is_inside_withheld
+                    || to_workspace_path(entry.path())
+                        .is_ok_and(|it| self.is_withheld(&it, entry.file_type().is_dir(), None))
+            }
+            Err(error) => is_permission_error(&error),
+        })
+    }
+
+    /// Whether a local directory outside the project has a file that is neither sent nor a result.
+    fn has_file_private_by_location(&mut self, directory: &WorkspacePath) -> bool {
+        if !self.is_private_by_location(directory) {
+            return false;
+        }
+        WalkDir::new(as_std_path(directory))
+            .into_iter()
+            .any(|entry| match entry {
+                Ok(entry) => {
+                    entry.file_type().is_file()
+                        && !is_reserved_name(entry.file_name().as_bytes())
+                        && to_workspace_path(entry.path()).is_ok_and(|it| {
+                            !self.is_result(&it) && self.is_private_by_location(&it)
+                        })
+                }
+                Err(error) => is_permission_error(&error),
+            })
+    }
+
+    /// Whether an earlier task has written all of a local file's content.
+    fn is_result(&self, path: &WorkspacePath) -> bool {
+        let effect = self.claims.get(path).map(|it| &it.effect);
+        matches!(
+            effect,
+            Some(ClaimedEffect::Wrote(FileVersion::Hashed { .. }))
+        )
     }
 
     /// Checks that the user cannot write a secret to `path`, and thereby to `target`, which is sent.
@@ -324,6 +373,7 @@ impl ResultPolicy<'_> {
             let [old, new] = [entry.path(), &moved]
                 .map(|it| to_workspace_path(it).map_err(|_| Refusal::Unmappable));
             let (old, new) = (old?, new?);
+            self.check_installation_marker(&new)?;
             if self.is_withheld(&old, entry.file_type().is_dir(), None) {
                 self.check_new_name(&old, &new)?;
             }
@@ -593,16 +643,11 @@ impl ResultPolicy<'_> {
     }
 }
 
-/// The directory that looks like an environment or an installation of Python if `path` exists.
-fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePath> {
-    let (name, parent) = (path.file_name()?, path.parent()?);
-    if ENVIRONMENT_MARKERS.iter().any(|it| it.as_bytes() == name) {
-        return Some(parent);
-    }
-    let is_standard_library = name == b"os.py"
-        && parent.file_name()?.starts_with(b"py")
-        && parent.parent()?.file_name()?.starts_with(b"lib");
-    parent.ancestors().nth(2).filter(|_| is_standard_library)
+/// A task may hide a directory's entries for as long as they are examined.
+fn is_permission_error(error: &walkdir::Error) -> bool {
+    error
+        .io_error()
+        .is_some_and(|it| it.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// What `directory` has become if `source` in it has moved to `path`, provided that the names below

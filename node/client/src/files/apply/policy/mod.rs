@@ -248,7 +248,9 @@ impl ResultPolicy<'_> {
 
     fn check_new_names(&mut self, accepted: &AcceptedChange<'_>) -> Result<(), Refusal> {
         let (path, local) = (&accepted.change.path, &accepted.target);
-        self.check_environment_marker(local)?;
+        if accepted.change.kind != FileChangeKind::Remove {
+            self.check_installation_marker(local)?;
+        }
         match &accepted.change.kind {
             FileChangeKind::Link { source } => {
                 if !self.is_renamed(source) {
