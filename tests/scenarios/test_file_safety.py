@@ -856,6 +856,14 @@ class TestLaterRuns:
         )
         machine.succeed("swarm get @last new && test -e new/t/pyvenv.cfg")
 
+    def test_installation_beside_the_project_keeps_its_secrets(self, machine):
+        root = "../pyenv/versions/3"
+        machine.write({f"{root}/bin/tool": f"#!/bin/sh\ncat {root}/d/*\n"})
+        machine.write({f"{root}/d/.swarmignore": "a", f"{root}/d/a": "private"})
+
+        run = machine.run(f"swarm run --once {root}/bin/tool")
+        assert "private" not in run.stdout and "not shipped" in run.stderr, str(run)
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

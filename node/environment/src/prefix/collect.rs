@@ -103,7 +103,7 @@ impl Omission {
     fn warning(self, paths: &BTreeSet<PathBuf>) -> String {
         let reason = match self {
             Self::Credential => "files that may hold credentials are not shipped",
-            Self::Excluded => "excluded files of an installation in the project are not shipped",
+            Self::Excluded => "excluded files of an installation are not shipped",
             Self::LinkToCredential => "links to files that may hold credentials are not followed",
             Self::LinkToOwnFile => "links from an installation to your own files are not followed",
             Self::ActivationScript => "activation scripts are not shipped to volunteers",
@@ -166,7 +166,7 @@ impl PrefixCollector<'_> {
         let mut files = list_prefix(root, |relative, path| {
             relative.contains('/') || children.iter().any(|it| it == path)
         })?;
-        self.omit_withheld_project_files(root, &mut files, |it| is_software_of(root, it));
+        self.omit_withheld_files(root, &mut files, |it| is_software_of(root, it));
         let mounts = if has_unrelated_files {
             children.clone()
         } else {
@@ -222,7 +222,7 @@ impl PrefixCollector<'_> {
             let packages = index_distributions(packages, &sites)?;
             let unrelated = self.unrelated_children(root, &packages)?;
             let mut files = list_prefix(root, |_, path| !is_one_of(path, &unrelated))?;
-            self.omit_withheld_project_files(root, &mut files, |it| is_software_of(root, it));
+            self.omit_withheld_files(root, &mut files, |it| is_software_of(root, it));
             self.add_tree(root, files, &packages, &sites)?;
             // Without a Python, nothing reads `.pth` files, and they may have been planted.
             return self.add_editable_installs(if layout::has_interpreter(root) {
@@ -235,7 +235,7 @@ impl PrefixCollector<'_> {
         packages.add_conda_packages(root, records);
         let mut files = list_prefix(root, |_, path| !is_one_of(path, &sites))?;
         files.retain(|file| packages.is_owned(&file.path));
-        self.omit_withheld_project_files(root, &mut files, |it| is_software_of(root, it));
+        self.omit_withheld_files(root, &mut files, |it| is_software_of(root, it));
         self.add_tree(root, files, &packages, &[])
     }
 
@@ -270,7 +270,7 @@ impl PrefixCollector<'_> {
         let mut files = list_prefix(root, |relative, path| {
             !layout::is_development_only(relative) && (has_packages || !is_one_of(path, &sites))
         })?;
-        self.omit_withheld_project_files(root, &mut files, |_| false);
+        self.omit_withheld_files(root, &mut files, |_| false);
         if has_packages {
             let packages = index_distributions(PackageIndex::default(), &sites)?;
             self.add_tree(root, files, &packages, &sites)?;
@@ -284,9 +284,9 @@ impl PrefixCollector<'_> {
         self.add_tree(root, files, &packages, &[])
     }
 
-    /// A task can make any directory of the project look like an installation, with package records that
+    /// A task can make any directory within its reach look like an installation, with package records that
     /// claim the user's files. So there, the rules for a named directory apply to all that are not exempt.
-    fn omit_withheld_project_files(
+    fn omit_withheld_files(
         &mut self,
         root: &Path,
         files: &mut Vec<ListedFile>,
@@ -294,7 +294,13 @@ impl PrefixCollector<'_> {
     ) {
         let mut selector = self.options.shell.selector();
         let root_path = WorkspacePath::new(root.as_os_str().as_encoded_bytes());
-        if !root_path.is_ok_and(|it| selector.is_in_project(&it)) {
+        let shell = self.options.shell;
+        let is_trusted = |path: WorkspacePath| {
+            let is_chosen = shell.is_active(root) || shell.is_tool_directory(&root.join("bin"));
+            let is_out_of_reach = is_system_path(root) || selector.is_hidden_in_home(&path);
+            !selector.is_in_project(&path) && (is_chosen || is_out_of_reach)
+        };
+        if root_path.is_ok_and(is_trusted) {
             return;
         }
         files.retain(|ListedFile { path, .. }| {
@@ -339,7 +345,7 @@ impl PrefixCollector<'_> {
                 file_type: metadata.file_type(),
             });
         }
-        self.omit_withheld_project_files(base, &mut files, |_| false);
+        self.omit_withheld_files(base, &mut files, |_| false);
         files.extend(list_site(site)?);
         let sites = [site.to_owned()];
         self.roots.push(site.to_owned());
