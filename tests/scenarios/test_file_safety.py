@@ -864,6 +864,18 @@ class TestLaterRuns:
         run = machine.run(f"swarm run --once {root}/bin/tool")
         assert "private" not in run.stdout and "not shipped" in run.stderr, str(run)
 
+    @pytest.mark.parametrize("directory", ["private", "../.secrets"])
+    def test_program_does_not_get_a_withheld_library_shipped(self, machine, directory):
+        require_installed("library scenario", ["cc"])
+        machine.write({".swarmignore": "private/", "main.c": "int main() {}"})
+        library = f"$PWD/{directory}/k.so"
+        machine.succeed(f"mkdir {directory}; cc -shared -xc /dev/null -o {library}")
+        machine.succeed(f"cc main.c -Wl,--no-as-needed {library}")
+
+        assert_failed(machine.run("swarm run --once ./a.out"), "k.so` is not shipped")
+        if directory == "private":
+            machine.succeed(f"swarm run --with {library} --once ./a.out")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

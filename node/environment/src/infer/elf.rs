@@ -8,8 +8,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use object::elf::{
-    DT_NEEDED, DT_NULL, DT_RPATH, DT_RUNPATH, DT_STRTAB, FileHeader32, FileHeader64, PT_DYNAMIC,
-    PT_INTERP, PT_LOAD,
+    DT_NEEDED, DT_NULL, DT_RPATH, DT_RUNPATH, DT_STRTAB, ET_CORE, FileHeader32, FileHeader64,
+    PT_DYNAMIC, PT_INTERP, PT_LOAD,
 };
 use object::read::elf::{Dyn, FileHeader, ProgramHeader};
 use object::{Endianness, FileKind, ReadCache, ReadRef as _};
@@ -57,6 +57,10 @@ impl ElfFile {
     fn parse<Header: FileHeader>(file: &ReadCache<File>) -> Option<Self> {
         let header = Header::parse(file).ok()?;
         let endian = header.endian().ok()?;
+        // A core dump holds a process's memory, and no linker loads it.
+        if header.e_type(endian) == ET_CORE {
+            return None;
+        }
         let segment_count = header.phnum(endian, file).ok()?;
         if segment_count as u64 * size_of::<Header::ProgramHeader>() as u64 > TABLE_BYTES_MAX {
             return None;

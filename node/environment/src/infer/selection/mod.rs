@@ -17,11 +17,14 @@ use std::env;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use swarm_workspace::selector::WithheldFileReason;
+
 use super::files::ShippedFiles;
 use super::libraries::LibraryFinder;
 use super::paths::{FileSystemRoot, LinkRoute, STANDARD_DIRECTORIES, is_system_path};
 use super::system::SystemNeeds;
 use super::{InferenceError, InferenceRequest};
+use crate::prefix::credentials::{is_within_credential, withholds_source};
 use crate::{InstallationPrefix, LayerContents, LayerEntry, PrefixOptions};
 
 /// The variables that choose the language of messages.
@@ -218,8 +221,28 @@ impl<'a> ProgramSelection<'a> {
     }
 
     fn add_library(&mut self, route: &LinkRoute) {
+        if let Some(reason) = self.withholds_library(&route.target) {
+            self.warnings.insert(format!(
+                "the library `{}` is not shipped, because it {reason}; name it in the `with` option if tasks need it",
+                route.target.display()
+            ));
+            return;
+        }
         self.is_machine_specific |= !is_system_path(&route.target);
         route.paths().for_each(|path| self.add_file(path));
+    }
+
+    /// A program can name any path as a library, and a task may have built it.
+    fn withholds_library(&self, library: &Path) -> Option<WithheldFileReason> {
+        if is_system_path(library) || self.files.provides(library) || self.is_named(library) {
+            return None;
+        }
+        if is_within_credential(library) {
+            return Some(WithheldFileReason::Credential);
+        }
+        let shell = self.request.shell;
+        withholds_source(&mut shell.selector(), library, &shell.working_directory)
+            .filter(|it| matches!(it, WithheldFileReason::Excluded | WithheldFileReason::Trash))
     }
 
     /// Adds a file or link, without anything that it needs.
