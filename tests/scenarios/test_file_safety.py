@@ -876,6 +876,15 @@ class TestLaterRuns:
         if directory == "private":
             machine.succeed(f"swarm run --with {library} --once ./a.out")
 
+    @pytest.mark.parametrize("name", [".env", "secret"])
+    def test_private_name_is_not_linked_to_an_output_elsewhere(self, machine, name):
+        machine.write({".swarmignore": "secret", "../out/a": ""})
+        machine.write({"plant": f"echo > $1; ln -s $1 {name}"})
+
+        assert_failed(
+            machine.run("swarm run --once sh plant ../out/b"), "a link between"
+        )
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -198,10 +198,14 @@ impl ResultPolicy<'_> {
             Some(region) => target.starts_with(&region) || self.is_within_credential(target),
             None => self.is_never_sent(target),
         };
-        let is_private = self.is_within_credential(path)
-            || self.is_withheld(path, !is_regular_file, None)
-            || self.is_private_path(path);
-        let is_exposed = is_private && !is_target_private && !self.is_private_by_location(target);
+        let has_private_name =
+            self.is_within_credential(path) || self.is_withheld(path, !is_regular_file, None);
+        let is_private = has_private_name || self.is_private_path(path);
+        // The next step of a pipeline names this one's outputs, wherever they are.
+        let is_output = self.changes.contains_key(target) || self.is_new_destination(target);
+        let is_out_of_reach =
+            self.is_private_by_location(target) && !(has_private_name && is_output);
+        let is_exposed = is_private && !is_target_private && !is_out_of_reach;
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
             false => Ok(()),
