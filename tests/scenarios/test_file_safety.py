@@ -885,6 +885,13 @@ class TestLaterRuns:
             machine.run("swarm run --once sh plant ../out/b"), "a link between"
         )
 
+    def test_linked_directory_does_not_disguise_an_excluded_file(self, machine):
+        machine.write({".swarmignore": "/d/a\n*.csv", "d/a": "1", "d/b.csv": "2"})
+        machine.succeed("ln -s d out")
+
+        assert_failed(machine.run("swarm run cat ::: out/a"), "is excluded")
+        assert machine.succeed("swarm run cat ::: out/b.csv").stdout == "2"
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

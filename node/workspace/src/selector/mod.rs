@@ -272,6 +272,7 @@ impl FileSelector {
             if self
                 .excluded_ancestor(destination)?
                 .is_some_and(|it| !link.starts_with(&it))
+                || self.evades_pattern(link, destination, target)?
             {
                 return Ok(disguised(link, WithheldFileReason::Excluded));
             }
@@ -475,6 +476,24 @@ impl FileSelector {
     fn share_a_credential_directory(&self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
         let mut directories = self.own_ancestors(link).skip(1);
         directories.any(|it| is_credential(&it) && target.starts_with(&it))
+    }
+
+    /// Whether a link in the project to the directory `destination` gives an excluded `target` in that
+    /// a path which no pattern matches.
+    fn evades_pattern(
+        &mut self,
+        link: &WorkspacePath,
+        destination: &WorkspacePath,
+        target: &WorkspacePath,
+    ) -> Result<bool, IgnorePatternError> {
+        let inner = local_path(target)
+            .strip_prefix(local_path(destination))
+            .ok();
+        let alias = inner.and_then(|it| to_workspace_path(local_path(link).join(it)));
+        let Some(alias) = alias.filter(|_| self.is_in_project(link)) else {
+            return Ok(false);
+        };
+        Ok(self.excluded_ancestor(target)?.is_some() && self.excluded_ancestor(&alias)?.is_none())
     }
 
     /// The innermost of a path and the directories around it that a pattern matches.
