@@ -21,6 +21,17 @@ CRATE = {
 
 
 class TestUndo:
+    def test_backup_that_was_edited_with_its_time_kept_is_not_the_original(
+        self, machine
+    ):
+        machine.write({"a": "old"})
+        machine.succeed("swarm run sed -i.bak s/old/new/ ::: a")
+        machine.succeed("touch -r a.bak ../t; printf own > a.bak; touch -r ../t a.bak")
+
+        machine.run("swarm undo")
+        assert machine.read("a") == "old"
+        machine.succeed("grep -rx own .")
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(

@@ -18,7 +18,7 @@ use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
-use crate::files::tree::{FileStatus, as_std_path};
+use crate::files::tree::{FileStatus, as_std_path, contains_at};
 use crate::files::undo::UndoAction;
 
 /// Ends the name of the directory that takes an original whose path is occupied.
@@ -96,7 +96,9 @@ impl<'a> RunReverter<'a> {
             .get(&(change.task, change.path.clone(), identity));
         let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
         self.check_new_names_are_removable(change, old)?;
-        if self.would_alias_withheld_path(change.path, old, &link)? {
+        if self.would_alias_withheld_path(change.path, old, &link)?
+            || self.differs_from_copy(old, &link)
+        {
             return Err(SkipReason::MovedAndChanged);
         }
         // In a dry run, this is the file's new name, which may have been handled already.
@@ -117,6 +119,19 @@ impl<'a> RunReverter<'a> {
         let (copy, logged) = old.copy.as_ref()?;
         let current = self.status(copy).ok()??;
         has_same_stamp(&current, logged).then(|| copy.clone())
+    }
+
+    /// Whether a copy shows that the moved file at `link` was edited, even if it has kept its size and time.
+    fn differs_from_copy(&mut self, old: &Original, link: &WorkspacePath) -> bool {
+        let Some(copy) = self.copy_of_moved_file(old) else {
+            return false;
+        };
+        match [link, &copy].map(|it| self.tree.open(it, OFlags::RDONLY)) {
+            [Ok(moved), Ok(copy)] => {
+                matches!(contains_at(&moved, 0, &copy, old.status.len), Ok(false))
+            }
+            _ => false,
+        }
     }
 
     /// Removes the temporary link to a moved file that is at its former path already. Once the change
