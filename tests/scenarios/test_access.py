@@ -514,6 +514,17 @@ class TestSharedFiles:
         stderr = assert_succeeded(gate.open_for(run)).stderr
         assert warning in stderr if warning else stderr == ""
 
+    def test_only_real_changes_to_a_git_index_are_delivered(self, machine):
+        require_installed("git scenario", ["git"])
+        machine.write({"a": "1", "longer-name": "2"})
+        machine.succeed(
+            "git init -q && git add . && git -c user.name=A -c user.email=a@b commit -qm one"
+        )
+
+        machine.succeed("swarm run 'git describe --always --dirty; git diff {}' ::: *")
+        machine.succeed("swarm run git update-index --chmod=+x ::: a")
+        assert machine.succeed("git ls-files -s a").stdout.startswith("100755")
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

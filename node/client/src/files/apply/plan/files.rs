@@ -17,6 +17,7 @@ use swarm_protocol::workspace::{
 use swarm_workspace::selector::is_ignore_file;
 
 use super::directories::FilePlace;
+use super::git_index::is_only_refreshed;
 use super::{PathVerdict, TaskPlanner, permitted_mode};
 use crate::files::apply::commit::{AppendStep, MetadataStep, PlacementStep, RemovalStep};
 use crate::files::apply::layout::{appended_suffix, conflict_suffix};
@@ -69,6 +70,15 @@ impl TaskPlanner<'_> {
         let overwrites = self.should_overwrite(change.change, &place);
         let staged_mode = if overwrites { mode | 0o400 } else { mode };
         let staged = self.stage(&place, content, staged_mode, modified)?;
+        if place
+            .status
+            .is_some_and(|it| it.kind == LocalFileKind::Regular && it.len == staged.len)
+            && self.earlier_claim(&place.path).is_none()
+            && is_only_refreshed(&mut self.applier.tree, &place.path, &staged.path)
+        {
+            self.applier.discard([&staged.path]);
+            return Ok(());
+        }
         let effect = match is_append {
             true => ClaimedEffect::Appended { len: staged.len },
             false => ClaimedEffect::Wrote(staged.version.clone()),

@@ -9,6 +9,7 @@
 
 mod directories;
 mod files;
+mod git_index;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
