@@ -109,6 +109,16 @@ def pytest_xdist_auto_num_workers() -> int:
 
 # Before xdist reads the groups.
 @pytest.hookimpl(tryfirst=True)
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Apply the marker `variants_in_full`."""
+    if (
+        item.get_closest_marker("variants_in_full")
+        and hasattr(item, "callspec")
+        and any(item.callspec.indices.values())
+    ):
+        item.add_marker(pytest.mark.full)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run each suite on one worker, so that its swarm starts and fills its caches once.
 

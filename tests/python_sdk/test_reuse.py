@@ -83,6 +83,7 @@ def test_file_that_a_worker_remembers_counts_for_later_calls(tmp_path: Path) -> 
         assert run(script, tmp_path, "0 of 6 reused") == [factor * n for n in range(6)]
 
 
+@pytest.mark.full
 def test_calls_that_append_leave_the_same_file_as_fresh_calls(tmp_path: Path) -> None:
     script = """
         def note(text):

@@ -11,6 +11,8 @@ from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.prerequisites import require_installed
 
+pytestmark = pytest.mark.variants_in_full
+
 SECRET = "canary"
 # The paths are computed, so that no guess about the command line finds them.
 PRUNE = '#!/bin/sh\n[ -e "$HOME/media/photos/${1%.txt}.jpg" ] || rm "$1"\n'

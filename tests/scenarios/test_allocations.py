@@ -27,6 +27,7 @@ def kill_at_once(cluster, names):
 class TestTemporaryNodes:
     nodes = (NodeOptions("node1", slots=1), *ALLOCATION)
 
+    @pytest.mark.full
     def test_killing_all_of_them_loses_nothing(self, machine, new_machine, cluster):
         on_allocation = new_machine("cn0")
         for command in ["invite", "remove cn1"]:

@@ -139,12 +139,14 @@ class TestUnsentFile:
         self.original.write_text("real content\n")
         os.truncate(self.original, LARGE_FILE_BYTES)
 
+    @pytest.mark.full
     def test_reading_it_sends_it(self, machine):
         run = self.run_script(machine, "echo started; cp big.dat copy.dat")
 
         assert (assert_succeeded(run).stdout, run.stderr) == ("started\n", "")
         self.assert_is_original(machine, "copy.dat")
 
+    @pytest.mark.full
     def test_reading_an_excluded_one_fails_and_delivers_nothing(
         self, machine, subtests
     ):

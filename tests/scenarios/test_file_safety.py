@@ -11,6 +11,8 @@ from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.prerequisites import require_installed, skip_missing
 
+pytestmark = pytest.mark.variants_in_full
+
 CACHE_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 CRATE = {
     "p/main.rs": "fn main() {}\n",

@@ -115,6 +115,7 @@ class TestSharedDirectory:
         assert sorted(names) == [f"{number}.in.gz" for number in range(1, 5)]
         self.assert_mount_point_is_empty()
 
+    @pytest.mark.full
     def test_node_with_an_empty_mount_point_does_not_write_into_it(
         self, machine, cluster
     ):

@@ -149,6 +149,7 @@ def test_probe_that_times_out_is_repeated(start_swarm, scratch_directory):
     assert commands_check(machine.run("swarm doctor"))[0] == "ok"
 
 
+@pytest.mark.full
 def test_misspelt_program_does_not_wait_for_a_stopped_node(start_swarm):
     cluster, machine = start_swarm(NodeOptions("node1"), NodeOptions("stopped"))
     cluster.query("stop", node="stopped")
