@@ -117,7 +117,10 @@ def test_pool_of_one_runs_all_calls_in_one_process() -> None:
 
 @pytest.mark.full
 def test_idle_worker_lasts_as_long_as_its_pool() -> None:
+    # Earlier tests leave stopped volunteers in the list, for which a call would wait.
     nodes = _node.connect().client.list_nodes()
+    nodes = [it for it in nodes if (it["role"], it["state"]) == ("trusted", "alive")]
+    assert nodes
     pools = [swarm.Pool(1, where=f"node = {node['id']}") for node in nodes]
     pids = [worker_pid(pool) for pool in pools]
     # These workers become idle later, so the others would have expired before them.
