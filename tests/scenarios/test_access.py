@@ -213,6 +213,28 @@ class TestMissesElsewhere:
 
         assert machine.succeed("swarm run --once ./check.sh").stdout == "skipped\n"
 
+    @pytest.mark.parametrize(
+        "body, is_reported",
+        [
+            ("cp $1 target/app", True),
+            ("t=$(mktemp); cp $1 $t; echo $t >> index", True),
+            ("t=$(mktemp); cp $1 $t; echo done >> index", False),
+            (
+                "mkdir -p ~/.cache; gzip < $1 > ~/.cache/f00; echo f00 > ref; rm $1",
+                True,
+            ),
+        ],
+    )
+    def test_discarded_file_that_may_be_a_result_is_reported(
+        self, machine, body, is_reported
+    ):
+        tag = "Signature: 8a477f597d28d172789f06886806bc55"
+        machine.write({"target/CACHEDIR.TAG": tag, "a": "1", "index": "old\n"})
+        machine.write({"step.sh": script(body)})
+
+        run = machine.succeed("swarm run ./step.sh ::: a")
+        assert ("not delivered" in run.stderr) == is_reported
+
     def test_write_through_a_link_into_scratch_space_is_not_discarded(self, machine):
         machine.write({"save.sh": script("echo new > res${x}ults/a")})
         machine.succeed("mkdir -p ~/.local/results && ln -s ~/.local/results results")

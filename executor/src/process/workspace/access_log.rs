@@ -1,11 +1,12 @@
 //! Selects the part of a task's accesses that its submitter needs.
 
 use std::fmt;
+use std::io::{Read as _, Seek as _, SeekFrom};
 use std::sync::Arc;
 
 use swarm_protocol::workspace::{
     AccessKinds, AccessLog, FileChange, FileChangeKind, WorkspaceEntry, WorkspacePath,
-    WorkspaceTask, WriteScope,
+    WorkspaceTask, WriteScope, is_cache_name,
 };
 
 use super::tree::WorkspaceTree;
@@ -16,6 +17,8 @@ use crate::process::trace::AccessRecorder;
 const LIVE_LOG_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of paths that are logged only so that the submitter notices later changes to them.
 const UNNAMED_INPUTS_MAX: usize = 256;
+/// How much of a task's files is searched for the names of its temporary files.
+const RESULT_TEXT_BYTES_MAX: u64 = 1 << 20;
 /// What the next task of a persistent worker may continue through a descriptor that is still open.
 const LASTING_ACCESSES: AccessKinds = AccessKinds::APPENDED.union(AccessKinds::LOCKED);
 
@@ -83,7 +86,7 @@ impl WorkspaceTree {
             log.missing_software.clear();
         }
         log.discarded_file = self
-            .find_discarded_file(output)
+            .find_discarded_file(output, changes)
             .or_else(|| self.find_discarded_copy(changes));
         Some(log)
     }
@@ -196,14 +199,46 @@ impl WorkspaceTree {
     }
 
     /// A file that the task has left in scratch space, and that may be meant to last. One of
-    /// `mktemp` counts if the task's `output` names it.
-    pub(super) fn find_discarded_file(&mut self, output: &[u8]) -> Option<WorkspacePath> {
+    /// `mktemp` counts if the task's `output` or one of its `changes` names it.
+    pub(super) fn find_discarded_file(
+        &mut self,
+        output: &[u8],
+        changes: &[FileChange],
+    ) -> Option<WorkspacePath> {
         let manifest = &self.definition.manifest;
         let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
             self.is_discarded_write(path, kinds) && !manifest.is_rebuilt(path)
         };
         let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
-        paths.find(|path| self.may_be_result(path) && !self.is_private_temporary(path, output))
+        let mut text = None;
+        paths.find(|path| {
+            self.may_be_result(path)
+                && self.private_temporary_around(path).is_none_or(|top| {
+                    text.get_or_insert_with(|| self.result_text(output, changes))
+                        .contains(&top.to_string())
+                })
+        })
+    }
+
+    /// The task's `output`, and what it has written to files, the smallest first.
+    fn result_text(&mut self, output: &[u8], changes: &[FileChange]) -> String {
+        let mut written = Vec::from_iter(changes.iter().filter(|it| it.content_len() > 0));
+        written.sort_by_key(|it| it.content_len());
+        let mut text = output.to_vec();
+        let mut remaining = RESULT_TEXT_BYTES_MAX;
+        for change in written {
+            let len = change.content_len();
+            if len > remaining {
+                break;
+            }
+            remaining -= len;
+            // Reading it for the archive reports any error.
+            let _ = self.root.open_file(&change.path).and_then(|mut file| {
+                file.seek(SeekFrom::End(-len.cast_signed()))?;
+                file.take(len).read_to_end(&mut text)
+            });
+        }
+        String::from_utf8_lossy(&text).into_owned()
     }
 
     /// A file of `mktemp` or in `~/.cache` that may be the task's backup of one that it has read, and then
@@ -223,7 +258,9 @@ impl WorkspaceTree {
         let may_be_copy = |path: &WorkspacePath, kinds: AccessKinds| {
             self.is_discarded_write(path, kinds)
                 && (!manifest.is_rebuilt(path)
-                    || originals.iter().any(|it| is_named_after(path, &it.path)))
+                    || originals.iter().any(|it| {
+                        it.kind == FileChangeKind::Remove || is_named_after(path, &it.path)
+                    }))
         };
         let mut paths = self.recorder.as_ref()?.log(may_be_copy).paths.into_keys();
         paths.find(|path| {
@@ -232,14 +269,14 @@ impl WorkspaceTree {
         })
     }
 
-    /// Whether an access writes to scratch space, other than a project's cache or a path of `--without`.
+    /// Whether an access writes to scratch space, other than a well-known cache or a path of `--without`.
     fn is_discarded_write(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
         let manifest = &self.definition.manifest;
         kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
             && self.write_scope(path, false) == WriteScope::Scratch
-            && !path
-                .ancestors()
-                .any(|it| manifest.is_cache(&it) || manifest.without.contains(&it))
+            && !path.ancestors().any(|it| {
+                it.file_name().is_some_and(is_cache_name) || manifest.without.contains(&it)
+            })
     }
 
     /// A file that the task has read and removed, if it has written none that could have the content.
@@ -272,17 +309,15 @@ impl WorkspaceTree {
         status.file_type.is_symlink() || (status.file_type.is_file() && !is_lock_file)
     }
 
-    /// Whether a path is or lies in an entry of `/tmp` that was created as `mkstemp` and `mkdtemp` do,
-    /// and that `output` does not name.
-    fn is_private_temporary(&mut self, path: &WorkspacePath, output: &[u8]) -> bool {
+    /// The entry of `/tmp` that a path is or lies in, if that was created as `mkstemp` and `mkdtemp` do.
+    fn private_temporary_around(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
         let is_top = |it: &WorkspacePath| it.parent().is_some_and(|it| it.is_temporary_directory());
-        path.ancestors().find(is_top).is_some_and(|top| {
-            let status = self.root.status(&top).ok().flatten();
-            let kinds = self.kinds(&top);
+        path.ancestors().find(is_top).filter(|top| {
+            let status = self.root.status(top).ok().flatten();
+            let kinds = self.kinds(top);
             kinds.contains(AccessKinds::EXCLUSIVE)
                 && !kinds.contains(AccessKinds::RENAMED_TO)
                 && status.is_some_and(|it| it.mode & 0o077 == 0)
-                && !String::from_utf8_lossy(output).contains(&top.to_string())
         })
     }
 

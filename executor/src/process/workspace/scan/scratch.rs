@@ -58,7 +58,7 @@ impl WorkspaceScanner<'_> {
         // name is a program's state. Both get only a warning.
         let is_temporary =
             |path: &WorkspacePath| path.ancestors().any(|it| it.is_temporary_directory());
-        let may_lose_result = self.tree.find_discarded_file(&[]).is_some_and(|it| {
+        let may_lose_result = self.tree.find_discarded_file(&[], &[]).is_some_and(|it| {
             !is_temporary(&it)
                 && displaced
                     .values()
