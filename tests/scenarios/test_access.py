@@ -549,6 +549,15 @@ class TestSharedFiles:
         machine.succeed("swarm run git update-index --chmod=+x ::: a")
         assert machine.succeed("git ls-files -s a").stdout.startswith("100755")
 
+    @pytest.mark.parametrize("option", ["-n", "--backup=numbered"])
+    def test_equal_files_that_are_moved_to_one_path_conflict(self, machine, option):
+        machine.write({"a/r": "PASS", "b/r": "PASS"})
+
+        assert_failed(
+            machine.run(f"swarm run mv {option} {{}} r ::: a/r b/r"), "conflict"
+        )
+        assert len(machine.succeed("find -name r").stdout.split()) == 2
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

@@ -340,6 +340,8 @@ impl TaskPlanner<'_> {
         let may_adopt = match verdict {
             // Two tasks that each increment a counter write the same.
             PathVerdict::Conflict(_) if self.has_read(change) => false,
+            // `mv -n` and `mv --backup` would have kept both of the user's files.
+            PathVerdict::Conflict(ConflictCause::OtherTask) if self.is_move(change.change) => false,
             PathVerdict::Conflict(_) => true,
             // A new time would make the later steps of a pipeline run again.
             PathVerdict::Obsolete(file) => {
@@ -391,6 +393,12 @@ impl TaskPlanner<'_> {
         self.plan.placements.push(step);
         self.claim(path, effect);
         Ok(path.clone())
+    }
+
+    /// Whether a change gives its path to a file that loses its former one.
+    fn is_move(&self, change: &FileChange) -> bool {
+        let changes = &self.result.report.changes;
+        matches!(&change.kind, FileChangeKind::Link { source } if changes.binary_search_by(|it| it.path.cmp(source)).is_ok())
     }
 
     /// Whether a task has read the file that it changes in place. A new one counts if the task has
