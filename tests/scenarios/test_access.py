@@ -558,6 +558,13 @@ class TestSharedFiles:
         )
         assert len(machine.succeed("find -name r").stdout.split()) == 2
 
+    @pytest.mark.parametrize(
+        "first, is_reported", [("x,y", True), ("{},0", False), ("start", False)]
+    )
+    def test_repeated_header_is_reported(self, machine, first, is_reported):
+        run = machine.succeed(f"swarm run '(echo {first}; echo {{}},1) >> all' ::: a b")
+        assert ("if that is a header" in run.stderr) == is_reported
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

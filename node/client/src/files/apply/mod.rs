@@ -15,6 +15,7 @@
 mod commit;
 mod databases;
 mod error;
+mod headers;
 mod inputs;
 mod journal;
 mod layout;
@@ -155,6 +156,7 @@ pub struct ChangeApplier {
     selector: FileSelector,
     warnings: Vec<String>,
     has_reported_uncopied_cache: bool,
+    has_reported_header: bool,
     summary: ApplySummary,
 }
 
@@ -218,6 +220,7 @@ impl ChangeApplier {
             listings: ListingMonitor::default(),
             warnings: Vec::new(),
             has_reported_uncopied_cache: false,
+            has_reported_header: false,
             journal,
             tree: FileTree::default(),
             syncs: PendingSyncs::default(),

@@ -174,7 +174,11 @@ impl TaskPlanner<'_> {
         let is_blind =
             log.is_none_or(|it| it.kinds(path) - AccessKinds::CREATED == AccessKinds::APPENDED);
         if is_blind || original.len == seen_len {
-            return self.append_in_place(change, place, original, content);
+            self.append_in_place(change, place, original, content)?;
+            if let Some(step) = self.plan.appends.last().filter(|_| seen_len == 0) {
+                self.applier.warn_about_repeated_header(step);
+            }
+            return Ok(());
         }
         self.keep_appended_bytes(change, place, content, ConflictCause::UsedAsShared)
     }

@@ -1,0 +1,44 @@
+//! Notices tasks that each start a table, because each has found their common file empty.
+//!
+//! A test such as `file.tell() == 0` takes no path, so the access log does not show it.
+
+use std::io::{BufRead as _, BufReader, Read as _};
+
+use rustix::fs::OFlags;
+
+use super::ChangeApplier;
+use super::commit::AppendStep;
+
+/// How much of a longer first line is compared.
+const HEADER_BYTES_MAX: u64 = 64 << 10;
+const COLUMN_SEPARATORS: &[u8] = b",;\t";
+
+impl ChangeApplier {
+    /// Warns once per delivery if a step appends the first row of its file again, followed by others.
+    pub(super) fn warn_about_repeated_header(&mut self, step: &AppendStep) {
+        let is_table = [b".csv", b".tsv"]
+            .iter()
+            .any(|it| step.path.as_bytes().ends_with(*it));
+        let mut header_of = |path| {
+            let mut reader = BufReader::new(self.tree.open(path, OFlags::RDONLY).ok()?);
+            let mut line = Vec::new();
+            reader
+                .by_ref()
+                .take(HEADER_BYTES_MAX)
+                .read_until(b'\n', &mut line)
+                .ok()?;
+            let has_columns = is_table || line.iter().any(|it| COLUMN_SEPARATORS.contains(it));
+            let has_rows = !reader.fill_buf().ok()?.is_empty();
+            (has_columns && has_rows).then_some(line)
+        };
+        if !self.has_reported_header
+            && header_of(&step.staged).is_some_and(|it| header_of(&step.path) == Some(it))
+        {
+            self.has_reported_header = true;
+            self.warnings.push(format!(
+                "several tasks found `{}` empty and began it with the same line; if that is a header, write it before the job",
+                self.layout.display(&step.path)
+            ));
+        }
+    }
+}
