@@ -504,6 +504,8 @@ class TestSharedFiles:
             ("cp {} out; [ $(ls out | wc -l) != 3 ] || cat out/* > all", True),
             ("mv {} out; rmdir --ignore-fail-on-non-empty in", True),
             ("cp {} .; if [ -e a -a -e b ]; then cat a b > all; fi", True),
+            ("echo done > {}; grep -q [12] in/* || touch all", True),
+            ("cat out/old > {}", False),
             ("cp {} out; [ -e out/stop ] || cp {} out/{/}.2", False),
             # Locally too, both tasks may list it before either has written.
             ("ls out; cp {} out", False),

@@ -16,7 +16,7 @@ use crate::process::trace::AccessRecorder;
 /// Maximum total length of the paths in the log of a running task.
 const LIVE_LOG_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of paths that are logged only so that the submitter notices later changes to them.
-const UNNAMED_INPUTS_MAX: usize = 256;
+const USED_INPUTS_MAX: usize = 256;
 /// How much of a task's files is searched for the names of its temporary files.
 const RESULT_TEXT_BYTES_MAX: u64 = 1 << 20;
 /// What the next task of a persistent worker may continue through a descriptor that is still open.
@@ -81,7 +81,8 @@ impl WorkspaceTree {
                 || (is_used && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))
         });
-        log.paths.extend(self.unnamed_inputs(recorder));
+        log.paths
+            .extend(self.used_inputs(recorder, !changes.is_empty()));
         if !has_failed {
             log.missing_software.clear();
         }
@@ -91,23 +92,25 @@ impl WorkspaceTree {
         Some(log)
     }
 
-    /// The files that the task has read or found absent, other than those that its submitter knows it
-    /// names. The least deeply nested come first, since the others are usually libraries.
-    fn unnamed_inputs(&self, recorder: &AccessRecorder) -> Vec<(WorkspacePath, AccessKinds)> {
+    /// The files that the task has read or found absent. Named ones matter only if it `has_changes`.
+    /// The least deeply nested come first, since the others are usually libraries.
+    fn used_inputs(
+        &self,
+        recorder: &AccessRecorder,
+        has_changes: bool,
+    ) -> Vec<(WorkspacePath, AccessKinds)> {
         let manifest = &self.definition.manifest;
         let is_input = |path: &WorkspacePath, kinds: AccessKinds| {
+            let is_named =
+                manifest.named_inputs.contains(path) || self.task.entries.contains_key(path);
             let is_read = kinds.contains(AccessKinds::READ)
-                && manifest
-                    .entries
-                    .get(path)
-                    .is_some_and(|it| !it.is_directory())
-                && !manifest.named_inputs.contains(path)
-                && !self.task.entries.contains_key(path);
+                && self.entry(path).is_some_and(|it| !it.is_directory())
+                && (has_changes || !is_named);
             is_read || manifest.was_found_absent(&self.task, path, kinds)
         };
         let mut inputs = Vec::from_iter(recorder.log(is_input).paths);
         inputs.sort_by_cached_key(|(path, _)| path.components().count());
-        inputs.truncate(UNNAMED_INPUTS_MAX);
+        inputs.truncate(USED_INPUTS_MAX);
         inputs
     }
 
