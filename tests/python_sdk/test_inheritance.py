@@ -61,3 +61,16 @@ def test_state_that_only_the_caller_has_is_reported(tmp_path: Path) -> None:
     """
     stderr = run_script(script, tmp_path).stderr
     assert "of `run_id()`, `settings._values`, `work(directory=)`, because" in stderr
+
+
+def test_log_of_the_caller_is_no_edited_input(tmp_path: Path) -> None:
+    script = """
+        import logging, pathlib
+        logging.basicConfig(filename="all.log")
+        def work(name): pathlib.Path(name).touch()
+        if __name__ == "__main__":
+            job = swarm.map(work, ["a"])
+            logging.warning("submitted")
+            list(job)
+    """
+    assert "has changed" not in run_script(script, tmp_path).stderr

@@ -10,7 +10,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::ChangeApplier;
-use super::version::FileVersion;
+use super::version::{FileVersion, starts_with};
 use crate::files::tree::{LocalFileKind, as_std_path};
 
 /// The files that all tasks name are examined again after this many times as long as that took.
@@ -62,6 +62,19 @@ impl ChangeApplier {
                 .binary_search_by(|it| it.path.cmp(path))
                 .is_err()
         });
+        // A script names the log to which its caller appends. The report of a task with changes tells
+        // whether it has read that.
+        if let Some(log) = report
+            .accesses
+            .as_ref()
+            .filter(|_| !report.changes.is_empty())
+        {
+            edited.retain(|(path, _)| {
+                log.kinds(path).contains(AccessKinds::READ)
+                    || task.items.contains(path)
+                    || !self.has_only_grown(path, manifest.entry(task, path))
+            });
+        }
         for (path, _) in &edited {
             self.warn_about_edit(path);
         }
@@ -104,6 +117,15 @@ impl ChangeApplier {
             .matches(&mut self.tree, path, &status)
             .ok()?;
         (!has_same_content).then(|| (path.clone(), status.modified))
+    }
+
+    fn has_only_grown(&mut self, path: &WorkspacePath, entry: Option<&WorkspaceEntry>) -> bool {
+        match entry.map(FileVersion::of) {
+            Some(FileVersion::Hashed { len, hash }) => {
+                starts_with(&mut self.tree, path, len, hash).unwrap_or(false)
+            }
+            _ => false,
+        }
     }
 
     fn warn_about_edit(&mut self, path: &WorkspacePath) {
