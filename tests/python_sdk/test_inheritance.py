@@ -74,3 +74,18 @@ def test_log_of_the_caller_is_no_edited_input(tmp_path: Path) -> None:
             list(job)
     """
     assert "has changed" not in run_script(script, tmp_path).stderr
+
+
+def test_values_of_the_standard_library_are_compared(tmp_path: Path) -> None:
+    (tmp_path / "config.py").write_text(
+        "import datetime, re\nSINCE = UNTIL = datetime.date.min\nNAME = re.compile('a')"
+    )
+    script = """
+        import config, datetime, re
+        config.SINCE, config.NAME = datetime.date.max, re.compile("b")
+        list(swarm.map(lambda _: config.SINCE, [0]))
+    """
+    assert (
+        "of `config.NAME`, `config.SINCE`, because"
+        in run_script(script, tmp_path).stderr
+    )

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import datetime
+import decimal
 import enum
+import fractions
 import functools
 import hashlib
 import inspect
@@ -18,6 +21,7 @@ import pathlib
 import re
 import sys
 import types
+import uuid
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -33,7 +37,17 @@ DEPTH_MAX = 6
 CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
 SCALAR_TYPES = (bool, complex, float, range, types.NoneType)
-SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath)
+PRINTABLE_TYPES = (
+    datetime.date,
+    datetime.datetime,
+    datetime.time,
+    datetime.timedelta,
+    datetime.timezone,
+    decimal.Decimal,
+    fractions.Fraction,
+    uuid.UUID,
+)
+SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath, *PRINTABLE_TYPES)
 CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
 PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
@@ -149,10 +163,14 @@ def own_content(value: Any) -> bytes:
     kind = type(value)
     if kind is int:
         return b"%x" % value
-    if kind in (str, bytes):
+    if kind in (str, bytes, bytearray):
         return ascii((len(value), value[:CONTENT_BYTES_MAX])).encode()
     if kind in SCALAR_TYPES or issubclass(kind, pathlib.PurePath):
         return ascii(value).encode()
+    if kind is re.Pattern:
+        return own_content(value.pattern) + own_content(value.flags)
+    if kind in PRINTABLE_TYPES:
+        return str(value).encode()
     if issubclass(kind, enum.Enum):
         return ascii(value._name_).encode()
     if issubclass(kind, (type, types.FunctionType)):
