@@ -89,3 +89,21 @@ def test_values_of_the_standard_library_are_compared(tmp_path: Path) -> None:
         "of `config.NAME`, `config.SINCE`, because"
         in run_script(script, tmp_path).stderr
     )
+
+
+def test_variables_of_decorators_and_subclasses_are_sent(tmp_path: Path) -> None:
+    script = """
+        import functools
+        CONFIG, SCALE = {"offset": 0}, 1
+        def shifted(config):
+            return lambda f: functools.wraps(f)(lambda x: f(x) + config["offset"])
+        class Step: pass
+        class Scale(Step):
+            def run(self, x): return x * SCALE
+        @shifted(CONFIG)
+        def work(x): return Step.__subclasses__()[0]().run(x)
+        if __name__ == "__main__":
+            CONFIG["offset"], SCALE = 5, 10
+            print(*swarm.map(work, [2]))
+    """
+    assert run_script(script, tmp_path).stdout == "25\n"

@@ -201,7 +201,7 @@ def uses_reflection(code: types.CodeType) -> bool:
     names = set(code.co_names)
     return bool(
         loaded & REFLECTIVE_FUNCTIONS
-        or names & {"__main__", "__globals__"}
+        or names & {"__main__", "__globals__", "__subclasses__"}
         or names >= {"sys", "modules"}
     )
 

@@ -1,8 +1,8 @@
 """Finds the variables of an imported script that a call uses, and pickles them after it.
 
 The script's functions and classes are sent by name, so their pickles have no variables. A
-variable is a global one, an attribute of one of the script's classes, or a default value that
-is the same object as a global one.
+variable is a global one, an attribute of one of the script's classes, or a default value or
+free variable that is the same object as a global one.
 
 See also: `_worker.script` assigns those that differ from the worker's.
 """
@@ -158,8 +158,8 @@ class ScriptVariables:
             for name in cloudpickle_internals._extract_code_globals(function.__code__):
                 self.add(_wire.VariableKey(None, name))
             self._add_those_found_by_name(function.__code__, needs.strings)
-            if is_defined_by_import(self.script, function):
-                self._add_shared_defaults(function)
+        if is_defined_by_import(self.script, function):
+            self._add_shared_values(function)
 
     def _add_those_found_by_name(
         self, code: types.CodeType, strings: Iterable[str]
@@ -174,10 +174,12 @@ class ScriptVariables:
                 if callable(value := self.script.namespace.get(name)):
                     self.add_those_of(value)
 
-    def _add_shared_defaults(self, function: types.FunctionType) -> None:
-        """Keep the two names in `def f(config=CONFIG)` bound to one object."""
-        for parameter, value in _wire.default_values(function).items():
-            if type(value) in PLAIN_TYPES:
+    def _add_shared_values(self, function: types.FunctionType) -> None:
+        """Keep the two names in `def f(config=CONFIG)` or `@use(CONFIG)` bound to one object."""
+        for parameter, value in _wire.bound_values(function).items():
+            if type(value) in PLAIN_TYPES or isinstance(
+                value, (type, types.FunctionType)
+            ):
                 continue
             for name in sorted(self.script.constant_names):
                 if self.script.namespace.get(name) is value:

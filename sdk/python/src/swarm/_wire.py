@@ -6,6 +6,7 @@ nested pickles, so reading a record neither runs user code nor imports user modu
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import io
 import itertools
@@ -121,7 +122,7 @@ class Startup(NamedTuple):
 
 
 class VariableKey(NamedTuple):
-    """An attribute of a class, a default value of a function or, without an owner, a global."""
+    """An attribute of a class, a bound value of a function or, without an owner, a global."""
 
     owner: type | types.FunctionType | None
     name: str
@@ -129,7 +130,7 @@ class VariableKey(NamedTuple):
     def namespace(self, global_variables: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the variables among which this one is, by their names."""
         if isinstance(self.owner, types.FunctionType):
-            return default_values(self.owner)
+            return bound_values(self.owner)
         return vars(self.owner) if self.owner else global_variables
 
 
@@ -445,6 +446,22 @@ def default_values(function: types.FunctionType) -> dict[str, Any]:
     values = function.__defaults__ or ()
     names = code.co_varnames[code.co_argcount - len(values) : code.co_argcount]
     return dict(zip(names, values, strict=False)) | (function.__kwdefaults__ or {})
+
+
+def closure_cells(function: types.FunctionType) -> dict[str, types.CellType]:
+    """Return the cells of a function's free variables, by their names."""
+    return dict(
+        zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    )
+
+
+def bound_values(function: types.FunctionType) -> dict[str, Any]:
+    """Return a function's default values, and those of its free variables."""
+    values = default_values(function)
+    for name, cell in closure_cells(function).items():
+        with contextlib.suppress(ValueError):  # it is empty
+            values[name] = cell.cell_contents
+    return values
 
 
 def module_sentinel(attributes: Sequence[tuple[str, str]]) -> object:

@@ -149,7 +149,7 @@ class ImportedScript:
                     variable.value = copy.deepcopy(variable.value, kept_objects)
             owner, name = variable.key
             if isinstance(owner, types.FunctionType):
-                set_default_value(owner, name, variable.value)
+                set_bound_value(owner, name, variable.value)
             else:
                 setattr(owner or self._module, name, variable.value)
             self._digests[variable.key] = variable.digest
@@ -210,7 +210,10 @@ class ImportedScript:
         return key.namespace(vars(self._module))
 
 
-def set_default_value(function: types.FunctionType, parameter: str, value: Any) -> None:
+def set_bound_value(function: types.FunctionType, parameter: str, value: Any) -> None:
+    if cell := _wire.closure_cells(function).get(parameter):
+        cell.cell_contents = value
+        return
     if function.__kwdefaults__ and parameter in function.__kwdefaults__:
         function.__kwdefaults__[parameter] = value
         return
