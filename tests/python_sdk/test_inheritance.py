@@ -107,3 +107,21 @@ def test_variables_of_decorators_and_subclasses_are_sent(tmp_path: Path) -> None
             print(*swarm.map(work, [2]))
     """
     assert run_script(script, tmp_path).stdout == "25\n"
+
+
+def test_filter_of_a_handler_sees_the_context_of_the_call(tmp_path: Path) -> None:
+    script = """
+        import logging, threading
+        context = threading.local()
+        def add_item(record):
+            record.item = getattr(context, "item", "-")
+            return True
+        logging.basicConfig(format="%(item)s %(message)s")
+        logging.root.handlers[0].addFilter(add_item)
+        def work(item):
+            context.item = item
+            logging.warning("checked")
+        if __name__ == "__main__":
+            list(swarm.map(work, ["a"]))
+    """
+    assert "a checked" in run_script(script, tmp_path).stderr

@@ -279,6 +279,23 @@ def report_differences(events: Iterable[_wire.Event]) -> None:
     )
 
 
+class ContextRecord(logging.LogRecord):
+    """A call's record, whose `context_fields` this process's filters cannot overwrite."""
+
+    # Formatters for JSON print all other attributes.
+    __slots__ = ("_context_fields",)
+
+    def __init__(
+        self, record: logging.LogRecord, context_fields: Iterable[str]
+    ) -> None:
+        vars(self).update(vars(record))
+        self._context_fields = frozenset(context_fields)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name not in getattr(self, "_context_fields", ()):
+            super().__setattr__(name, value)
+
+
 def replay_live_event(event: _wire.LiveEvent) -> None:
     """Show a call's warning, or pass its log record to this process's handlers."""
     if isinstance(event, _wire.WarningRecord):
@@ -289,6 +306,8 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         warnings.showwarning(message, category, event.filename, event.line)  # type: ignore[arg-type]
         return
     record = logging.makeLogRecord(event.fields)
+    if event.context_fields:
+        record = ContextRecord(record, event.context_fields)
     logger = logging.getLogger(record.name)
     if record.levelno <= logger.manager.disable or record.levelno < own_level(logger):
         return

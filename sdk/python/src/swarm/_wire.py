@@ -267,11 +267,13 @@ class LogRecord(NamedTuple):
         fields: The input of `logging.makeLogRecord`.
         is_handled: Whether a handler of a logger other than the root has emitted it.
         applied_filters: The `filter_name` of each filter of its logger that it has passed.
+        context_fields: The fields that the filters of the script's handlers have added.
     """
 
     fields: dict[str, Any]
     is_handled: bool
     applied_filters: Sequence[str] = ()
+    context_fields: Sequence[str] = ()
 
 
 class MissedImport(NamedTuple):

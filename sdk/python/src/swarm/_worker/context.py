@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import copy
 import functools
 import itertools
 import logging
@@ -99,6 +100,7 @@ class InheritedContext:
                 self.forwarder.setFormatter(handlers[0].formatter)
             for handler in handlers:
                 self.forwarder.is_configured = True
+                self.forwarder.handler_filters += handler.filters
                 logging.root.removeHandler(handler)
                 handler.close()
             self.place_forwarder()
@@ -311,20 +313,23 @@ class LogForwarder(logging.Handler):
 
     Attributes:
         is_configured: Whether it stands for the handlers that the script's top level adds.
+        handler_filters: Their filters, which may add the context of a call to its records.
     """
 
     def __init__(self, writer: LiveEventWriter) -> None:
         super().__init__()
         self.writer = writer
         self.is_configured = False
+        self.handler_filters: list[Any] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
+            context = self.find_context(record)
             # This also stores the formatted traceback in the record.
             PLAIN_FORMATTER.format(record)
             fields = {
                 name: value if survives_json(value) else str(value)
-                for name, value in vars(record).items()
+                for name, value in (vars(record) | context).items()
                 if name not in ("args", "exc_info")
             }
         except Exception:
@@ -335,8 +340,19 @@ class LogForwarder(logging.Handler):
         fields = {"msg": fields.pop("message"), **fields}
         filters = list(map(_wire.filter_name, logging.getLogger(record.name).filters))
         self.writer.write(
-            _wire.LogRecord(fields, has_own_handler(record.name), filters)
+            _wire.LogRecord(
+                fields, has_own_handler(record.name), filters, list(context)
+            )
         )
+
+    def find_context(self, record: logging.LogRecord) -> dict[str, Any]:
+        """Return the attributes that the filters add. The caller's decide what is emitted."""
+        filtered = copy.copy(record)
+        for handler_filter in self.handler_filters:
+            getattr(handler_filter, "filter", handler_filter)(filtered)
+        return {
+            name: it for name, it in vars(filtered).items() if name not in vars(record)
+        }
 
 
 def survives_json(value: Any, depth_max: int = 8) -> bool:
