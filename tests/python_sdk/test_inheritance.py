@@ -125,3 +125,14 @@ def test_filter_of_a_handler_sees_the_context_of_the_call(tmp_path: Path) -> Non
             list(swarm.map(work, ["a"]))
     """
     assert "a checked" in run_script(script, tmp_path).stderr
+
+
+def test_child_interpreter_gets_the_packages_of_its_script(tmp_path: Path) -> None:
+    (tmp_path / "tool.py").write_text("import tqdm")
+    script = """
+        import subprocess, sys
+        def work(_): return subprocess.call([sys.executable, "tool.py"])
+        if __name__ == "__main__":
+            print(*swarm.map(work, [0]))
+    """
+    assert run_script(script, tmp_path).stdout == "0\n"

@@ -10,6 +10,7 @@ See also: `_script_variables` finds the script's variables that a call uses, and
 from __future__ import annotations
 
 import bisect
+import contextlib
 import dis
 import functools
 import marshal
@@ -20,6 +21,7 @@ import threading
 import types
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from . import _packages, _paths, _wire
@@ -229,7 +231,22 @@ def needs_of(instructions: Sequence[dis.Instruction]) -> CodeNeeds:
     )
     constants = [it.argval for it in instructions if it.opcode in dis.hasconst]
     constants += [it for group in constants if type(group) is tuple for it in group]
-    return CodeNeeds(modules, frozenset(it for it in constants if type(it) is str))
+    strings = frozenset(it for it in constants if type(it) is str)
+    if any(it.argval == "executable" for it in instructions) or any(
+        it.startswith("python") for it in strings
+    ):
+        modules |= imports_of_scripts(strings)
+    return CodeNeeds(modules, strings)
+
+
+def imports_of_scripts(strings: frozenset[str]) -> set[str]:
+    """Return the imports of the scripts that a command names. A child process reports no miss."""
+    modules: set[str] = set()
+    for word in " ".join(strings).split():
+        if word.endswith(".py") and os.path.isfile(word):
+            with contextlib.suppress(OSError):
+                modules |= _packages.source_imports(Path(word).absolute())
+    return modules
 
 
 def fingerprint(
