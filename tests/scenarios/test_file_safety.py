@@ -905,6 +905,14 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run cat ::: out/a"), "is excluded")
         assert machine.succeed("swarm run cat ::: out/b.csv").stdout == "2"
 
+    @pytest.mark.parametrize(
+        "plant", ["ln .swarmignore out", "ln -s ../.swarmignore out"]
+    )
+    def test_ignore_file_is_not_linked_into_another_directory(self, machine, plant):
+        machine.write({".swarmignore": "secret", "out/a": "", "plant": plant})
+
+        assert_failed(machine.run("swarm run --once sh plant"), "decides which files")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

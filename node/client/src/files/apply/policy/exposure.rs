@@ -333,7 +333,11 @@ impl ResultPolicy<'_> {
     ) -> Result<(), Refusal> {
         let has_rules = is_ignore_file(target) || self.context.is_behind_ignore_file(target);
         let is_intended = self.is_named(target) || self.is_granted(target);
-        match has_rules && !(is_ignore_file(path) || is_intended || self.is_renamed(target)) {
+        // A link to the `.gitignore` beside it has no other rules than those of its own directory.
+        let is_same_rule_file = is_ignore_file(path)
+            && (path.parent() == target.parent()
+                || (self.is_removed(target) && self.new_name_counts.get(target) == Some(&1)));
+        match has_rules && !(is_same_rule_file || is_intended || self.is_renamed(target)) {
             true => Err(Refusal::IgnoreFile),
             false => Ok(()),
         }
