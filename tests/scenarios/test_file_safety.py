@@ -913,6 +913,19 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once sh plant"), "decides which files")
 
+    @pytest.mark.parametrize(
+        "rules, link",
+        [
+            ({}, "huggingface"),
+            ({".swarmignore": "*.csv\n!pub/*.csv"}, "new"),
+            ({"sub/.swarmignore": "*.csv"}, "sub/new"),
+        ],
+    )
+    def test_linked_directory_has_no_weaker_rules(self, machine, rules, link):
+        machine.write({**rules, "pub/a": "", "plant": f"ln -sr $1 {link}"})
+
+        assert_failed(machine.run("swarm run sh plant ::: pub"), "would not apply")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

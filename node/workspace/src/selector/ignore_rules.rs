@@ -41,6 +41,13 @@ pub struct IgnorePatternError {
     source: Box<dyn std::error::Error + Send + Sync>,
 }
 
+/// Whether a pattern starts with `!`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum PatternSense {
+    Exclusion,
+    Negation,
+}
+
 pub(super) struct IgnoreRules {
     working_directory: WorkspacePath,
     excludes: Gitignore,
@@ -48,7 +55,7 @@ pub(super) struct IgnoreRules {
     /// The ignore file of each directory that has been examined.
     files: HashMap<WorkspacePath, Option<Gitignore>>,
     /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
-    prefixes: HashMap<WorkspacePath, Gitignore>,
+    prefixes: HashMap<(WorkspacePath, PatternSense), Gitignore>,
     pub(super) has_met_invalid_file: bool,
 }
 
@@ -134,18 +141,20 @@ impl IgnoreRules {
     pub(super) fn is_directory_in_pattern(
         &mut self,
         path: &WorkspacePath,
+        sense: PatternSense,
     ) -> Result<bool, IgnorePatternError> {
         for directory in path.ancestors().skip(1) {
-            if !self.prefixes.contains_key(&directory) {
+            let key = (directory.clone(), sense);
+            if !self.prefixes.contains_key(&key) {
                 let prefixes =
-                    self.read_prefixes(&directory)
+                    self.read_prefixes(&directory, sense)
                         .map_err(|source| IgnorePatternError {
                             origin: format!("`{directory}`"),
                             source,
                         })?;
-                self.prefixes.insert(directory.clone(), prefixes);
+                self.prefixes.insert(key.clone(), prefixes);
             }
-            if self.prefixes[&directory]
+            if self.prefixes[&key]
                 .matched(local_path(path), true)
                 .is_ignore()
             {
@@ -158,6 +167,7 @@ impl IgnoreRules {
     fn read_prefixes(
         &self,
         directory: &WorkspacePath,
+        sense: PatternSense,
     ) -> Result<Gitignore, Box<dyn std::error::Error + Send + Sync>> {
         let file = local_path(directory).join(IGNORE_FILE_NAME);
         let text = match file.is_file() {
@@ -173,6 +183,10 @@ impl IgnoreRules {
             .trim_start_matches('\u{feff}')
             .lines()
             .chain(excludes.map(String::as_str))
+            .filter_map(|line| match sense {
+                PatternSense::Exclusion => Some(line),
+                PatternSense::Negation => line.strip_prefix('!'),
+            })
             .flat_map(directory_prefixes)
         {
             // The slash may have been inside braces or brackets.
@@ -209,6 +223,14 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
         || name.starts_with(b".env.")
         || original_of_copy(path)
             .is_some_and(|it| name.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
+}
+
+/// Whether a directory's name makes one of its entries a credential.
+pub(super) fn is_credential_parent(path: &WorkspacePath) -> bool {
+    let mut parts = CREDENTIAL_PATH_SUFFIXES
+        .iter()
+        .filter_map(|it| it.rsplit_once('/'));
+    parts.any(|(directory, _)| path.as_bytes().ends_with(directory.as_bytes()))
 }
 
 /// The path whose conflict has left a copy at `path`. The copy is as private as that.

@@ -28,10 +28,10 @@ use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
 use self::delivered_links::DivertedLinkFinder;
 pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
 use self::git_rules::GitIgnoreRules;
-use self::ignore_rules::IgnoreRules;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
 };
+use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent};
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
@@ -402,12 +402,28 @@ impl FileSelector {
         Ok(false)
     }
 
-    /// Whether a pattern names `path` as a directory on the way to what it excludes.
+    /// Whether a pattern, or a credential's path, has `path` as a directory on the way to what it withholds.
     pub fn is_directory_in_pattern(
         &mut self,
         path: &WorkspacePath,
     ) -> Result<bool, IgnorePatternError> {
-        self.ignore_rules.is_directory_in_pattern(path)
+        // `bin/gh` is a program.
+        let is_program = path
+            .parent()
+            .is_some_and(|it| it.file_name() == Some(b"bin"));
+        Ok((is_credential_parent(path) && !is_program)
+            || self
+                .ignore_rules
+                .is_directory_in_pattern(path, PatternSense::Exclusion)?)
+    }
+
+    /// Whether a negated pattern names `path` as a directory on the way to what it includes again.
+    pub fn is_directory_in_negation(
+        &mut self,
+        path: &WorkspacePath,
+    ) -> Result<bool, IgnorePatternError> {
+        self.ignore_rules
+            .is_directory_in_pattern(path, PatternSense::Negation)
     }
 
     /// Judges what a link in the directory that is `named` leads to.

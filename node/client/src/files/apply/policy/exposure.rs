@@ -229,7 +229,8 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Whether a link leads to a directory of the project to which an ignore file around it does not apply.
+    /// Whether a link leads to a directory of the project to which an ignore file around it does not apply,
+    /// or for which one makes exceptions.
     fn leaves_ignore_file(&mut self, path: &WorkspacePath, target: &WorkspacePath) -> bool {
         let is_file = match self.changes.get(target) {
             Some(change) => matches!(
@@ -244,10 +245,17 @@ impl ResultPolicy<'_> {
             .ancestors()
             .skip(1)
             .take_while(|it| !target.starts_with(it));
-        !is_file
-            && self.is_in_project(target)
-            && !self.is_named(target)
-            && left.any(|it| as_std_path(&it).join(IGNORE_FILE_NAME).exists())
+        if is_file || !self.is_in_project(target) {
+            return false;
+        }
+        let mut entered = target.ancestors().take_while(|it| !path.starts_with(it));
+        left.any(|it| as_std_path(&it).join(IGNORE_FILE_NAME).exists())
+            || entered.any(|directory| {
+                let is_negated = self
+                    .selector()
+                    .map(|it| it.is_directory_in_negation(&directory));
+                !matches!(is_negated, Some(Ok(false)))
+            })
     }
 
     /// Whether what the user saves at or below a changed path would be sent, unlike before: an excluded
