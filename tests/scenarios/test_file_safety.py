@@ -926,6 +926,16 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run sh plant ::: pub"), "would not apply")
 
+    @pytest.mark.parametrize("command", ["sed -i s/1/2/", "ln -sfn public"])
+    def test_replacing_a_private_link_is_reported(self, machine, command):
+        machine.write({"../vault/a": "1", "public": "2"})
+        machine.succeed("ln -s ../vault/a link")
+
+        assert (
+            "what you save there"
+            in machine.succeed(f"swarm run {command} ::: link").stderr
+        )
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

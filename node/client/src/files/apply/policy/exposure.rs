@@ -259,7 +259,7 @@ impl ResultPolicy<'_> {
     }
 
     /// Whether what the user saves at or below a changed path would be sent, unlike before: an excluded
-    /// directory has become a file, or a link out of the project a directory.
+    /// directory has become a file, or a link out of the project something else.
     pub(super) fn replaces_private_entry(&mut self, change: &FileChange) -> bool {
         let path = &change.path;
         let Some(entry) = self
@@ -274,12 +274,16 @@ impl ResultPolicy<'_> {
                 EntryKind::Directory(_),
                 FileChangeKind::Write { .. } | FileChangeKind::Link { .. },
             ) => self.is_withheld(path, true, None) && !self.is_withheld(path, false, None),
-            (EntryKind::Symlink(_), FileChangeKind::CreateDirectory) => {
+            (EntryKind::Symlink(_), FileChangeKind::Remove | FileChangeKind::Metadata) => false,
+            (EntryKind::Symlink(old), FileChangeKind::Symlink { target }) if old == target => false,
+            (EntryKind::Symlink(_), _) => {
                 let target = as_std_path(path)
                     .canonicalize()
                     .and_then(|it| to_workspace_path(&it));
-                target.is_ok_and(|it| !self.is_in_project(&it) || self.is_never_sent(&it))
-                    && self.withheld_region(path, true).is_none()
+                target.is_ok_and(|it| {
+                    (self.is_in_project(path) && !self.is_in_project(&it))
+                        || self.is_never_sent(&it)
+                }) && self.withheld_region(path, true).is_none()
             }
             _ => false,
         }
