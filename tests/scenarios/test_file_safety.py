@@ -904,6 +904,8 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run cat ::: out/a"), "is excluded")
         assert machine.succeed("swarm run cat ::: out/b.csv").stdout == "2"
+        machine.succeed("swarm run ln -s ./{} planted ::: d")
+        assert_failed(machine.run("swarm run cat ::: planted/*.csv"), "is excluded")
 
     @pytest.mark.parametrize(
         "plant", ["ln .swarmignore out", "ln -s ../.swarmignore out"]

@@ -117,6 +117,20 @@ impl DivertedLinkFinder {
         Some(link)
     }
 
+    /// Whether a task of a project around a link has created one with its text.
+    pub(super) fn is_delivered(&mut self, link: &WorkspacePath) -> bool {
+        let Ok(text) = local_path(link).read_link() else {
+            return false;
+        };
+        let hash = hash_link(text.as_os_str().as_bytes(), None);
+        link.ancestors().skip(1).any(|project| {
+            let records = self.records.entry(project).or_insert_with_key(records_of);
+            records
+                .iter_mut()
+                .any(|it| it.hashes().map_or(true, |it| it.contains(&hash)))
+        })
+    }
+
     /// Whether a link, after which `..` leads to `target`, was delivered in a project without that.
     fn is_left_for(&mut self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
         let text = local_path(link).read_link();

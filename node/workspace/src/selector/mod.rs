@@ -495,7 +495,7 @@ impl FileSelector {
     }
 
     /// Whether a link in the project to the directory `destination` gives an excluded `target` in that
-    /// a path which no pattern matches.
+    /// a path which no pattern matches, or which a task has chosen.
     fn evades_pattern(
         &mut self,
         link: &WorkspacePath,
@@ -509,7 +509,12 @@ impl FileSelector {
         let Some(alias) = alias.filter(|_| self.is_in_project(link)) else {
             return Ok(false);
         };
-        Ok(self.excluded_ancestor(target)?.is_some() && self.excluded_ancestor(&alias)?.is_none())
+        let is_excluded = self
+            .excluded_ancestor(target)?
+            .is_some_and(|it| !link.starts_with(&it));
+        Ok(is_excluded
+            && (self.excluded_ancestor(&alias)?.is_none()
+                || self.diverted_links.is_delivered(link)))
     }
 
     /// The innermost of a path and the directories around it that a pattern matches.
