@@ -938,6 +938,14 @@ class TestLaterRuns:
             in machine.succeed(f"swarm run {command} ::: link").stderr
         )
 
+    def test_undo_keeps_a_pattern_that_has_replaced_an_inner_one(self, machine):
+        machine.write({".swarmignore": "", "d/.swarmignore": "secret", "d/secret": "1"})
+        machine.succeed("swarm run --once 'echo secret >> .swarmignore'")
+        machine.succeed(": > d/.swarmignore; touch -d tomorrow d/.swarmignore")
+
+        assert_failed(machine.run("swarm undo"), ".swarmignore")
+        assert machine.read(".swarmignore") == "secret\n"
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

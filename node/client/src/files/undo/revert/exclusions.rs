@@ -65,14 +65,12 @@ impl RunReverter<'_> {
         {
             return Err(SkipReason::Consequence);
         }
-        // A pattern further up may have been removed, because this file made it redundant.
-        let outer_ignore_files = as_std_path(directory)
-            .ancestors()
-            .skip(1)
-            .map(|it| it.join(IGNORE_FILE_NAME));
-        let has_newer_outer_rules = outer_ignore_files
-            .flat_map(rustix::fs::stat)
-            .any(|it| FileStatus::from_stat(&it).modified > self.delivered_at);
+        // Another file's pattern may have been removed, because this one made it redundant.
+        let has_newer_rules = |other: WorkspacePath| {
+            other != *directory
+                && rustix::fs::stat(as_std_path(&other).join(IGNORE_FILE_NAME))
+                    .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at)
+        };
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(directory)).into_iter();
         for entry in entries
@@ -90,7 +88,7 @@ impl RunReverter<'_> {
                 .ancestors()
                 .skip(1)
                 .take_while(|it| it.starts_with(directory));
-            let is_newer = has_newer_outer_rules
+            let is_newer = path.ancestors().skip(1).any(has_newer_rules)
                 || parents.any(|it| self.index.created_paths.contains(&it))
                 || self.has_arrived_since(&path, directory, ignore_file, written_at);
             let may_be_or_hide_file =
