@@ -23,6 +23,13 @@ CRATE = {
 
 
 class TestUndo:
+    @pytest.mark.parametrize("command", ["mv -b", "ln -sb"])
+    def test_file_that_a_rename_replaces_outlives_its_backup(self, machine, command):
+        machine.write({"a": "old", "b": "new"})
+
+        machine.succeed(f"swarm run --once {command} b a && rm a~ && swarm undo")
+        assert (machine.read("a"), machine.read("b")) == ("old", "new")
+
     def test_backup_that_was_edited_with_its_time_kept_is_not_the_original(
         self, machine
     ):

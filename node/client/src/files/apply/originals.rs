@@ -27,7 +27,7 @@ pub(super) struct PlanContext<'a> {
     new_names: HashMap<&'a WorkspacePath, Vec<&'a PlacementStep>>,
     move_sources: HashMap<&'a WorkspacePath, (&'a WorkspacePath, FileStatus)>,
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
-    /// The sent files whose paths get content that the task has written.
+    /// The sent files whose paths get another file or a link.
     rewritten: HashSet<&'a WorkspacePath>,
 }
 
@@ -77,10 +77,10 @@ impl ChangeApplier {
         let move_sources = links
             .clone()
             .filter_map(|(staged, source)| Some((staged, (source, obsolete.get(source)?.status))));
-        let rewritten = plan.placements.iter().filter(|step| {
-            plan.content_hashes.contains_key(&step.staged)
-                && step.replaces.is_some_and(|it| !it.is_only_copy)
-        });
+        let rewritten = plan
+            .placements
+            .iter()
+            .filter(|step| step.replaces.is_some_and(|it| !it.is_only_copy));
         PlanContext {
             rewritten: rewritten.map(|step| &step.path).collect(),
             move_sources: move_sources.collect(),

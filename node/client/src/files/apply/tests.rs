@@ -143,7 +143,8 @@ fn swaps_and_renamed_directories_keep_their_files() {
     assert_eq!(run.files(), ["a=2", "b=1", "e/c=edited"]);
     assert_eq!(fs::metadata(run.local("b")).unwrap().ino(), inode);
     assert!(!run.local("d").exists());
-    assert!(run.trashed_files().is_empty());
+    // The sent `b` has been replaced, and is copied.
+    assert_eq!(run.trashed_files().len(), 1);
 }
 
 #[test]

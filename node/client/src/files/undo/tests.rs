@@ -328,8 +328,16 @@ fn what_was_derived_from_a_moved_file_stays_if_that_is_gone() {
 
 #[test]
 fn moved_file_keeps_one_name_wherever_a_partial_undo_is_interrupted() {
+    interrupt_undo_of_edited_rotation(TestRun::placeholder, &["a=1", "c=edited"]);
+    interrupt_undo_of_edited_rotation(TestRun::sent, &["a=1", "b=2", "c=edited"]);
+}
+
+fn interrupt_undo_of_edited_rotation(
+    add_file: fn(TestRun, &str, &str) -> TestRun,
+    expected: &[&str],
+) {
     for points in 0.. {
-        let run = TestRun::new().sent("a", "1").sent("b", "2");
+        let run = add_file(TestRun::new().sent("a", "1"), "b", "2");
         let mut result = run.result(0).link("b", "a").link("c", "b").remove("a");
         for (entry, source) in result.entries.iter_mut().zip(["a", "b"]) {
             entry.0.modified = run.manifest.entries[&run.path(source)].modified;
@@ -339,7 +347,7 @@ fn moved_file_keeps_one_name_wherever_a_partial_undo_is_interrupted() {
 
         let has_finished = run_until_point(points, || try_undo(&run, None, false));
         let _may_have_nothing_left = try_undo(&run, None, false);
-        assert_eq!(run.files(), ["a=1", "c=edited"], "point {points}");
+        assert_eq!(run.files(), expected, "point {points}");
         if has_finished {
             break;
         }
