@@ -23,6 +23,15 @@ CRATE = {
 
 
 class TestUndo:
+    def test_redo_replaces_no_original_in_the_trash(self, machine):
+        machine.write({"a": "old\n"})
+        machine.succeed("ln a ../b; touch -d @1 a")
+        machine.succeed("swarm run --exclude a --once 'echo new > a; touch -d @1 a'")
+        assert_failed(machine.run("ln a ../c; swarm undo"), "the original is")
+
+        machine.run("swarm attach @last --redo")
+        machine.succeed("grep -rx old ~/.local/state/swarm/trash")
+
     @pytest.mark.parametrize("command", ["mv -b", "ln -sb"])
     def test_file_that_a_rename_replaces_outlives_its_backup(self, machine, command):
         machine.write({"a": "old", "b": "new"})

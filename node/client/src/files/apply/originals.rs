@@ -53,7 +53,12 @@ impl<'a> PlanContext<'a> {
 
 impl ChangeApplier {
     pub(super) fn context<'a>(&self, plan: &'a TaskPlan) -> PlanContext<'a> {
-        let hash = Hash::of(&codec::encode(&(self.journal.id(), &plan.key)));
+        // With the time, a result that is applied again replaces nothing in the trash.
+        let hash = Hash::of(&codec::encode(&(
+            self.journal.id(),
+            &plan.key,
+            plan.planned_at,
+        )));
         let id = u64::from_be_bytes(std::array::from_fn(|index| hash.as_bytes()[index]));
         // Moving a file onto another link to it creates no name from which an undo could take it.
         let adds_name =
