@@ -345,6 +345,17 @@ os._exit(0) if sys.argv[3:] else connection.close()
         machine.succeed(f"./sql a '{self.SCHEMA}'")
 
     @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("command, name", [("mv", "b"), ("ln", "a"), ("ln", "b")])
+    def test_database_with_a_new_name_is_copied_too(self, machine, command, name):
+        machine.succeed("cp a ../original")
+        machine.write({"step": f"{command} a b; ./sql {name} 'drop table t' crash"})
+        machine.succeed(f"swarm run --once sh step && ./sql {name} 'select 1'")
+
+        machine.run("swarm undo")
+        search = "find . ~/.local -type f -exec cmp -s ../original {} ';' -print"
+        assert machine.succeed(search).stdout
+
+    @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize(
         ("command", "name"), [("./sql a vacuum", "a"), ("cp a b", "b"), ("mv a b", "b")]
     )

@@ -13,6 +13,27 @@ use crate::files::compound::{database_companions, database_of_journal, is_hot_jo
 use crate::files::trash::log::{OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
+impl TaskPlan {
+    /// The databases that get a new name, beside which the task has written a journal.
+    pub(super) fn linked_databases(&self) -> Vec<&WorkspacePath> {
+        let written = self
+            .placements
+            .iter()
+            .filter(|step| self.content_hashes.contains_key(&step.staged));
+        let databases =
+            BTreeSet::from_iter(written.filter_map(|step| database_of_journal(&step.path)));
+        let placed = self
+            .placements
+            .iter()
+            .filter(|step| databases.contains(&step.path));
+        let staged = BTreeSet::from_iter(placed.map(|step| &step.staged));
+        self.link_sources
+            .iter()
+            .filter_map(|(link, source)| staged.contains(link).then_some(source))
+            .collect()
+    }
+}
+
 impl ChangeApplier {
     /// A transaction that was committed during an interruption is only in the journal, so the database
     /// looks unchanged to the step that would replace it.
@@ -56,6 +77,15 @@ impl ChangeApplier {
             .map(|step| (&step.path, &step.staged));
         let appended = plan.appends.iter().map(|step| (&step.path, &step.staged));
         let replaced = placed.chain(overwritten);
+        let is_kept_anyway = |path: &WorkspacePath| {
+            replaced.clone().any(|(it, _)| it == path)
+                || plan.removals.iter().any(|step| step.path == *path)
+        };
+        for database in plan.linked_databases() {
+            if !is_kept_anyway(database) {
+                self.keep_snapshot(context, plan, database)?;
+            }
+        }
         for (journal, staged) in replaced.clone().chain(appended) {
             let Some(database) = database_of_journal(journal) else {
                 continue;
@@ -65,9 +95,7 @@ impl ChangeApplier {
                 continue;
             }
             for path in [&database, journal] {
-                let is_kept_anyway = replaced.clone().any(|(it, _)| it == path)
-                    || plan.removals.iter().any(|step| step.path == *path);
-                if !is_kept_anyway {
+                if !is_kept_anyway(path) {
                     self.keep_snapshot(context, plan, path)?;
                 }
             }

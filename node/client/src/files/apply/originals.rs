@@ -27,7 +27,7 @@ pub(super) struct PlanContext<'a> {
     new_names: HashMap<&'a WorkspacePath, Vec<&'a PlacementStep>>,
     move_sources: HashMap<&'a WorkspacePath, (&'a WorkspacePath, FileStatus)>,
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
-    /// The sent files whose paths get another file or a link.
+    /// The sent files whose paths get another file or a link, and the databases that a journal will change.
     rewritten: HashSet<&'a WorkspacePath>,
 }
 
@@ -87,7 +87,10 @@ impl ChangeApplier {
             .iter()
             .filter(|step| step.replaces.is_some_and(|it| !it.is_only_copy));
         PlanContext {
-            rewritten: rewritten.map(|step| &step.path).collect(),
+            rewritten: rewritten
+                .map(|step| &step.path)
+                .chain(plan.linked_databases())
+                .collect(),
             move_sources: move_sources.collect(),
             new_names,
             key: &plan.key,
@@ -161,8 +164,20 @@ impl ChangeApplier {
         let staged = context.staged.get(path).filter(|staged| {
             self.has_inode(staged, status.inode) || self.has_new_name(context, path)
         });
+        self.plan_fate(context, path, status, file, staged.copied())
+    }
+
+    /// Like [`Self::plan_original`], for a file that lives on only if it has the temporary link `staged`.
+    pub(super) fn plan_fate(
+        &mut self,
+        context: &PlanContext<'_>,
+        path: &WorkspacePath,
+        status: FileStatus,
+        file: &ObsoleteFile,
+        staged: Option<&WorkspacePath>,
+    ) -> Result<Original, KeepError> {
         let fate = match staged {
-            Some(staged) => OriginalFate::Moved((*staged).clone()),
+            Some(staged) => OriginalFate::Moved(staged.clone()),
             None => {
                 // An ignore file must last as long as the files that it excludes.
                 let purpose = match file.is_only_copy || is_ignore_file(path) {

@@ -106,7 +106,7 @@ impl ChangeApplier {
             disk_bytes: status.disk_bytes.max(status.len),
             ..status
         };
-        let mut original = self.plan_original(context, path, unlinked, file)?;
+        let mut original = self.plan_fate(context, path, unlinked, file, None)?;
         if let OriginalFate::Kept(kept) = &original.fate {
             let source = self.tree.open(path, OFlags::RDONLY);
             if let Err(error) = source.and_then(|mut it| self.tree.copy_to(&mut it, kept, &status))
