@@ -973,6 +973,25 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm undo"), ".swarmignore")
         assert machine.read(".swarmignore") == "secret\n"
 
+    @pytest.mark.parametrize(
+        "edit, later, is_restored",
+        [
+            ("sed -i /secret/d .swarmignore", "touch new.log", False),
+            ("sed -i /secret/d .swarmignore", "true", True),
+            ("echo secret > d/.swarmignore", ": > .swarmignore", False),
+            ("echo a >> .swarmignore; rm d/a", "true", True),
+        ],
+    )
+    def test_excluded_file_returns_only_with_its_pattern(
+        self, machine, edit, later, is_restored
+    ):
+        machine.write({".swarmignore": "secret\n*.log\n", "step": "rm d/secret"})
+        machine.write({"d/secret": "private", "d/a": "1"})
+        machine.succeed(f"swarm run --once 'sh step; {edit}' && {later}")
+
+        assert (machine.run("swarm undo").exit_code == 0) == is_restored
+        assert machine.path("d/secret").exists() == is_restored
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

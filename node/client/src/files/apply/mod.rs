@@ -154,6 +154,8 @@ pub struct ChangeApplier {
     delivered_links: DeliveredLinks,
     /// Knows the ignore files as they were when the batch first needed them.
     selector: FileSelector,
+    /// Once a result has changed an ignore file, knows it as it was before.
+    former_selector: Option<FileSelector>,
     warnings: Vec<String>,
     has_reported_uncopied_cache: bool,
     has_reported_header: bool,
@@ -216,6 +218,7 @@ impl ChangeApplier {
             staging,
             trash: Arc::clone(&options.trash),
             delivery,
+            former_selector: None,
             inputs: InputMonitor::default(),
             listings: ListingMonitor::default(),
             warnings: Vec::new(),

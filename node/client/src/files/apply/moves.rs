@@ -58,7 +58,7 @@ impl ChangeApplier {
             let original = Original {
                 status,
                 fate: OriginalFate::Moved(staged.clone()),
-                was_excluded: self.is_excluded(source, &status),
+                was_excluded: self.was_excluded(source, &status),
                 excluded_entry_count: 0,
                 copy: self.copy_if_rewritten(context, source, &status),
             };

@@ -8,7 +8,7 @@ use std::io;
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
-use swarm_workspace::selector::is_ignore_file;
+use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
 use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
@@ -201,7 +201,7 @@ impl ChangeApplier {
             status,
             fate,
             copy: staged.and_then(|_| self.copy_if_rewritten(context, path, &status)),
-            was_excluded: self.is_excluded(path, &status),
+            was_excluded: self.was_excluded(path, &status),
             excluded_entry_count: if status.is_directory() {
                 count_excluded_entries(path, path)
             } else {
@@ -347,6 +347,23 @@ impl ChangeApplier {
         let mut source = self.tree.open(path, OFlags::RDONLY)?;
         let file = self.tree.copy_without_sync(&mut source, copy, status)?;
         self.syncs.add(file)
+    }
+
+    /// Reads the ignore files that a plan is about to change.
+    pub(super) fn remember_former_rules(&mut self, plan: &TaskPlan) {
+        for path in plan.paths().filter(|it| is_ignore_file(it)) {
+            let selector = self
+                .former_selector
+                .get_or_insert_with(|| FileSelector::for_ignore_files(&self.delivery.directory));
+            let _only_loads_them = selector.excluding_directories(path, false);
+        }
+    }
+
+    /// Like [`Self::is_excluded`], but without the changes of this delivery to the rules.
+    pub(super) fn was_excluded(&mut self, path: &WorkspacePath, status: &FileStatus) -> bool {
+        let selector = self.former_selector.as_mut().unwrap_or(&mut self.selector);
+        !is_ignore_file(path)
+            && matches!(selector.is_excluded(path, status.is_directory()), Ok(true))
     }
 
     /// Whether an ignore file keeps a file other than itself on this machine.

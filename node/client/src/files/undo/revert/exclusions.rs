@@ -43,6 +43,38 @@ impl RunReverter<'_> {
         ignore_files.filter_map(WorkspacePath::parent).collect()
     }
 
+    /// If `change` has taken an excluded file away, first reverses what its delivery has written to the
+    /// ignore files around it. Whether it can go back depends on the rules that remain.
+    ///
+    /// `rule_changes` has the pending changes to ignore files, in order, and loses those that are
+    /// reversed. Fails only if the log cannot be written.
+    pub(super) fn revert_rules_for(
+        &mut self,
+        change: &PendingChange<'_>,
+        rule_changes: &mut Vec<&PendingChange<'_>>,
+    ) -> io::Result<()> {
+        if !change.change.original().is_some_and(|it| it.was_excluded) {
+            return Ok(());
+        }
+        for directory in change.path.ancestors().skip(1) {
+            while let Some(position) = rule_changes
+                .iter()
+                .rposition(|it| it.path.parent().as_ref() == Some(&directory))
+            {
+                let rules = rule_changes[position];
+                let is_edit = rules.delivery == change.delivery
+                    && (rules.change.writes_content()
+                        || matches!(rules.change, RecordedChange::Metadata { .. }));
+                // After a failure, its own turn reports the reason.
+                if !is_edit || self.revert(rules).is_err() {
+                    break;
+                }
+                self.mark_undone(rule_changes.remove(position))?;
+            }
+        }
+        Ok(())
+    }
+
     /// A file that is newer than the run must not lose its exclusion.
     pub(super) fn check_ignore_file_is_unneeded(
         &self,

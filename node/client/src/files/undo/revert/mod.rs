@@ -196,25 +196,24 @@ impl<'a> RunReverter<'a> {
         for changes_of_task in changes.chunk_by_mut(|a, b| a.task == b.task) {
             changes_of_task.sort_by_key(|it| it.change.seals_directory());
         }
+        let mut rule_changes = Vec::from_iter(changes.iter().filter(|it| is_ignore_file(it.path)));
         for change in changes.iter().rev() {
             if !change.change.seals_directory()
                 && let Some(changes_of_task) = by_task.remove(&change.task)
             {
                 self.prepare_task(&changes_of_task);
             }
+            if is_ignore_file(change.path)
+                && rule_changes
+                    .pop_if(|it| it.entry.offset == change.entry.offset)
+                    .is_none()
+            {
+                // It has been reversed ahead of its turn.
+                continue;
+            }
+            self.revert_rules_for(change, &mut rule_changes)?;
             match self.revert(change) {
-                Ok(()) if self.is_dry_run() => {}
-                Ok(()) => {
-                    self.log
-                        .set_state(change.entry.offset, RecordState::Undone)?;
-                    // The files that rely on them may be out of sight, as on an unmounted disk.
-                    if is_ignore_file(change.path) && change.change.writes_content() {
-                        let path = change.path.display_from(&self.base);
-                        self.report.warnings.push(format!(
-                            "the patterns that the job added to `{path}` no longer apply"
-                        ));
-                    }
-                }
+                Ok(()) => self.mark_undone(change)?,
                 Err(reason) => {
                     self.skip(change, reason);
                     skipped.push(change);
@@ -232,6 +231,22 @@ impl<'a> RunReverter<'a> {
             self.log.file.sync_data()?;
         }
         Ok(self.report)
+    }
+
+    fn mark_undone(&mut self, change: &PendingChange<'_>) -> io::Result<()> {
+        if self.is_dry_run() {
+            return Ok(());
+        }
+        self.log
+            .set_state(change.entry.offset, RecordState::Undone)?;
+        // The files that rely on them may be out of sight, as on an unmounted disk.
+        if is_ignore_file(change.path) && change.change.writes_content() {
+            let path = change.path.display_from(&self.base);
+            self.report.warnings.push(format!(
+                "the patterns that the job added to `{path}` no longer apply"
+            ));
+        }
+        Ok(())
     }
 
     /// Checks that a task's originals still exist, and gives each moved one a link in the trash. Swaps
