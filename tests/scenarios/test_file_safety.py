@@ -992,6 +992,13 @@ class TestLaterRuns:
         assert (machine.run("swarm undo").exit_code == 0) == is_restored
         assert machine.path("d/secret").exists() == is_restored
 
+    def test_cache_does_not_return_with_other_exclusions(self, machine):
+        machine.write({"d/__pycache__/a": "1", "d/__pycache__/b": "2"})
+        machine.write({".swarmignore": "a", "step": "rm -r d"})
+        machine.succeed("swarm run --once sh step && echo b > .swarmignore")
+
+        assert_failed(machine.run("swarm undo"), "__pycache__")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

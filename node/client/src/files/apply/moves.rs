@@ -4,6 +4,7 @@
 //! names after an interruption, the user would take one for a copy, and overwrite both. Its temporary
 //! link only stands in if another file has taken the former name, as in a swap.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use swarm_protocol::workspace::WorkspacePath;
@@ -59,7 +60,7 @@ impl ChangeApplier {
                 status,
                 fate: OriginalFate::Moved(staged.clone()),
                 was_excluded: self.was_excluded(source, &status),
-                excluded_entry_count: 0,
+                excluded_entries: BTreeSet::new(),
                 copy: self.copy_if_rewritten(context, source, &status),
             };
             self.log(context, source, RecordedChange::Removed(original))?;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an original that exists nowhere else is given up only if the user turned the trash off.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
 
 use rustix::fs::OFlags;
@@ -14,7 +14,7 @@ use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
-use crate::files::trash::{KeepError, TrashPurpose, count_excluded_entries, spare_copy_path};
+use crate::files::trash::{KeepError, TrashPurpose, hash_excluded_entries, spare_copy_path};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 
 /// What the steps of one plan have in common.
@@ -146,7 +146,7 @@ impl ChangeApplier {
             status: file.status,
             fate: OriginalFate::NotKept,
             was_excluded: false,
-            excluded_entry_count: 0,
+            excluded_entries: BTreeSet::new(),
             copy: None,
         };
         self.log(context, path, RecordedChange::Removed(original))
@@ -202,10 +202,10 @@ impl ChangeApplier {
             fate,
             copy: staged.and_then(|_| self.copy_if_rewritten(context, path, &status)),
             was_excluded: self.was_excluded(path, &status),
-            excluded_entry_count: if status.is_directory() {
-                count_excluded_entries(path, path)
+            excluded_entries: if status.is_directory() {
+                hash_excluded_entries(path, path)
             } else {
-                0
+                BTreeSet::new()
             },
         })
     }

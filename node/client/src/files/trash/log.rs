@@ -3,6 +3,7 @@
 //! The file is [`MAGIC`] followed by records, each a [`RecordState`] byte and a frame. Undoing
 //! changes only the state bytes, so it needs no disk space.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
@@ -136,9 +137,9 @@ pub(in crate::files) struct Original {
     /// Whether an ignore file matched it, or a directory around it.
     #[serde(default)]
     pub was_excluded: bool,
-    /// For a cache, how many of its entries the ignore files around it excluded.
+    /// For a cache, its [excluded entries](super::hash_excluded_entries).
     #[serde(default)]
-    pub(in crate::files) excluded_entry_count: usize,
+    pub(in crate::files) excluded_entries: BTreeSet<u64>,
     /// For a moved file whose path got new content, the path and status of its copy in the trash.
     #[serde(default)]
     pub(in crate::files) copy: Option<(WorkspacePath, FileStatus)>,

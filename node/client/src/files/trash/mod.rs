@@ -11,7 +11,7 @@
 pub(super) mod log;
 pub(super) mod roots;
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -412,23 +412,31 @@ pub(super) fn hash_names(tree: &mut FileTree, directory: &WorkspacePath) -> io::
     Ok(Hash::of(&names.join(&b'/')))
 }
 
-/// How many entries of the directory at `location` the ignore files around `path` would exclude there.
-pub(super) fn count_excluded_entries(location: &WorkspacePath, path: &WorkspacePath) -> usize {
+/// Short hashes of those paths in the directory at `location` that the ignore files around `path` would exclude there.
+pub(super) fn hash_excluded_entries(
+    location: &WorkspacePath,
+    path: &WorkspacePath,
+) -> BTreeSet<u64> {
     let mut selector = FileSelector::without_project();
-    let outer_anchor = |entry: walkdir::DirEntry| {
+    let hash_if_excluded = |entry: walkdir::DirEntry| {
         let relative = entry.path().strip_prefix(as_std_path(location)).ok()?;
         let entry_path = to_workspace_path(&as_std_path(path).join(relative)).ok()?;
         let anchors = selector
             .excluding_directories(&entry_path, entry.file_type().is_dir())
             .ok()?;
-        anchors.into_iter().find(|it| !it.starts_with(path))
+        let hash = Hash::of(entry_path.as_bytes());
+        let short_hash = u64::from_be_bytes(*hash.as_bytes().first_chunk()?);
+        anchors
+            .iter()
+            .any(|it| !it.starts_with(path))
+            .then_some(short_hash)
     };
     let entries = WalkDir::new(as_std_path(location)).min_depth(1);
     entries
         .into_iter()
         .flatten()
-        .filter_map(outer_anchor)
-        .count()
+        .filter_map(hash_if_excluded)
+        .collect()
 }
 
 /// Hashes the relative paths, sizes and times of the files below a directory, with the exceptions

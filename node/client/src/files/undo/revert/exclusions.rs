@@ -14,7 +14,7 @@ use walkdir::{DirEntry, WalkDir};
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash};
 use crate::files::apply::identities_behind;
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
-use crate::files::trash::{count_excluded_entries, hash_stamps};
+use crate::files::trash::{hash_excluded_entries, hash_stamps};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
 
 impl RunReverter<'_> {
@@ -135,8 +135,8 @@ impl RunReverter<'_> {
     /// Whether later runs would send an original that was excluded when it was taken from `path`.
     pub(super) fn has_lost_exclusion(&self, path: &WorkspacePath, old: &Original) -> bool {
         if let OriginalFate::Kept(kept) = &old.fate
-            && old.excluded_entry_count > 0
-            && count_excluded_entries(kept, path) < old.excluded_entry_count
+            && !old.excluded_entries.is_empty()
+            && !hash_excluded_entries(kept, path).is_superset(&old.excluded_entries)
         {
             return !self.has_simulated_rules(path);
         }
