@@ -999,6 +999,16 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm undo"), "__pycache__")
 
+    @pytest.mark.parametrize("directory", ["../private", ".secrets"])
+    def test_open_file_does_not_return_from_a_private_place(self, machine, directory):
+        machine.write({"log": "1"})
+        machine.succeed(f"mkdir {directory}; swarm run --once mv log {directory}/log")
+
+        assert_failed(
+            machine.run(f"swarm undo 7>> {directory}/log"), "open for writing"
+        )
+        assert not machine.path("log").exists()
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

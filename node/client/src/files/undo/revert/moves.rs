@@ -204,6 +204,15 @@ impl<'a> RunReverter<'a> {
             {
                 return Err(SkipReason::NoLongerExcluded);
             }
+            let is_private = |path| {
+                self.selector.is_within_credential(path) || !self.selector.is_in_project(path)
+            };
+            if is_private(name)
+                && !is_private(change.path)
+                && is_open_for_writing(&mut self.tree, name)
+            {
+                return Err(SkipReason::OpenForWriting);
+            }
             // In a dry run, the directory may still have the mode that the task gave it.
             if let Some(directory) = name
                 .parent()
