@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
@@ -15,6 +16,7 @@ use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 /// The top-level directories that hold nothing but software.
 const SOFTWARE_DIRECTORIES: [&[u8]; 5] = [b"bin", b"lib", b"lib64", b"sbin", b"usr"];
+const READABLE_BY_OTHERS: u32 = 0o004;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TreeState {
@@ -315,5 +317,12 @@ fn is_software(path: &WorkspacePath) -> bool {
             .components()
             .next()
             .is_some_and(|it| SOFTWARE_DIRECTORIES.contains(&it));
-    path.as_bytes() == b"/dev/null" || is_in_system || is_installed_program(path)
+    // `/usr/local/etc` has passwords too.
+    let is_public = || {
+        as_std_path(path)
+            .ancestors()
+            .flat_map(Path::metadata)
+            .all(|it| it.mode() & READABLE_BY_OTHERS != 0)
+    };
+    path.as_bytes() == b"/dev/null" || (is_in_system && is_public()) || is_installed_program(path)
 }
