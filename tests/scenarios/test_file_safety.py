@@ -356,6 +356,22 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed(search).stdout
 
     @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("command", ["mv {} old.{}", "gzip"])
+    def test_wildcard_does_not_take_the_log_from_a_database(self, machine, command):
+        machine.succeed("./sql a 'insert into t values (7)' crash")
+
+        assert_failed(machine.run(f"swarm run {command} ::: a*"), "corrupt a database")
+        assert machine.succeed("echo a*").stdout == "a a-shm a-wal\n"
+        query = "swarm run -q ./sql {} 'select * from t' ::: a"
+        assert machine.succeed(query).stdout == "7\n"
+
+    @pytest.mark.usefixtures("database")
+    def test_database_is_not_moved_next_to_another_log(self, machine):
+        machine.succeed("cp a b; ./sql b 'drop table t' crash; rm b")
+
+        assert_failed(machine.run("swarm run --once mv a b"), "corrupt a database")
+
+    @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize(
         ("command", "name"), [("./sql a vacuum", "a"), ("cp a b", "b"), ("mv a b", "b")]
     )
@@ -367,11 +383,11 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed(f"./sql {name} 'select a from t'").stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
-    @pytest.mark.parametrize("command", ["./sql a vacuum", "rm a-wal a-shm"])
+    @pytest.mark.parametrize("command", ["./sql a vacuum", "'touch a; rm a-wal a-shm'"])
     def test_old_log_does_not_return_beside_another_database(self, machine, command):
         machine.succeed("cp a ../backup; ./sql ../backup 'insert into t values (7)'")
         machine.succeed("./sql a 'insert into t values (1)' crash")
-        machine.succeed(f"swarm run --once {command}; mv ../backup a")
+        machine.succeed(f"swarm run --once {command} && mv ../backup a")
 
         assert_failed(machine.run("swarm undo"), "`a` has changed")
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"

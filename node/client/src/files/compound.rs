@@ -33,6 +33,11 @@ pub(super) fn database_of_journal(path: &WorkspacePath) -> Option<WorkspacePath>
     WorkspacePath::new(suffixes.find_map(|it| path.as_bytes().strip_suffix(*it))?).ok()
 }
 
+/// The path of SQLite's write-ahead log, if `path` is named like its index, which holds the locks.
+pub(super) fn journal_of_index(path: &WorkspacePath) -> Option<WorkspacePath> {
+    WorkspacePath::new([path.as_bytes().strip_suffix(b"-shm")?, b"-wal"].concat()).ok()
+}
+
 /// Whether a local regular file is a journal without which its SQLite database may be incomplete.
 pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
     let mut signature = [0; 3];

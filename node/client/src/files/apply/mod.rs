@@ -63,6 +63,7 @@ pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 use self::stale_listings::ListingMonitor;
 use self::version::FileVersion;
+use super::compound::database_companions;
 use super::trash::log::DeliveryRecord;
 use super::trash::roots::TrashSection;
 use super::trash::{DeliveredJob, SharedTrash};
@@ -423,8 +424,10 @@ impl ChangeApplier {
                 _ => None,
             };
             let needs_children = change.kind != FileChangeKind::CreateDirectory;
+            let companions = target.as_ref().map(database_companions).unwrap_or_default();
             let mut paths = target.into_iter().chain(source);
             paths.any(|path| group.touches(&path, needs_children))
+                || companions.iter().any(|it| group.paths.contains(it))
         };
         group.plans.iter().any(is_same_task)
             || result.report.changes.iter().any(overlaps)

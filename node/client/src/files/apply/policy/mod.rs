@@ -26,7 +26,9 @@ use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::validate::AcceptedChange;
 use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
-use crate::files::compound::{database_companions, is_hot_journal};
+use crate::files::compound::{
+    database_companions, database_of_journal, is_hot_journal, journal_of_index,
+};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, to_workspace_path};
 
 /// What the checks of all results of a run have in common.
@@ -143,7 +145,10 @@ impl ChangeApplier {
             if policy.removes_file_being_written(change) {
                 return Err(problem(ProblemKind::OpenForWriting));
             }
-            if let Some(companion) = policy.changed_database_companion(change) {
+            if let Some(companion) = policy
+                .changed_database_companion(change)
+                .or_else(|| policy.mismatched_database_companion(change))
+            {
                 return Err(problem(ProblemKind::DatabaseChanged(
                     self.layout.display(&companion),
                 )));
@@ -354,6 +359,25 @@ impl ResultPolicy<'_> {
                     && !self.claims.contains_key(companion)
                     && (is_newer || is_left_behind())
             })
+    }
+
+    /// The file that stays while a change takes its journal or that journal's index away, or a journal
+    /// next to which it moves another database. A wildcard gives each of these files its own task.
+    fn mismatched_database_companion(
+        &self,
+        accepted: &AcceptedChange<'_>,
+    ) -> Option<WorkspacePath> {
+        let path = &accepted.target;
+        let is_file = |it: &WorkspacePath| as_std_path(it).is_file();
+        let is_hot = |it: &WorkspacePath| is_file(it) && is_hot_journal(it);
+        let companion = match accepted.change.kind {
+            FileChangeKind::Remove => database_of_journal(path)
+                .filter(|it| is_file(it) && is_hot(path))
+                .or_else(|| journal_of_index(path).filter(is_hot)),
+            FileChangeKind::Link { .. } => database_companions(path).into_iter().find(is_hot),
+            _ => None,
+        };
+        companion.filter(|it| !self.is_redirected && !self.changes.contains_key(it))
     }
 
     /// Whether a task has written an ignore file unasked. An unterminated last line would swallow the

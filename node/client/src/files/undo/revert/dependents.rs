@@ -1,7 +1,7 @@
 //! Keeps an undo from corrupting a database or a repository that has been used since the run. Its
 //! newer files depend on ones that look unchanged.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::is_reserved_name;
@@ -19,6 +19,8 @@ use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_pa
 pub(super) struct DependentFileFinder<'a> {
     /// The files whose modification times are the run's, although the index may lack them.
     unlogged_paths: HashSet<&'a WorkspacePath>,
+    /// The old and new times of the files of which the run has changed only the metadata.
+    touched_files: HashMap<&'a WorkspacePath, Vec<FileTime>>,
     /// What has happened since a delivery to each directory that may be a repository.
     repository_changes: BTreeMap<(WorkspacePath, DeliverySpan), RepositoryChange>,
 }
@@ -38,10 +40,20 @@ impl<'a> DependentFileFinder<'a> {
             RecordedChange::Appended { .. } | RecordedChange::Overwritten { .. } => {
                 it.written.is_none() || it.entry.state == RecordState::Started
             }
-            RecordedChange::Metadata { .. } => index.logged_times[it.path].is_empty(),
             _ => false,
         };
+        let mut touched_files: HashMap<_, Vec<_>> = HashMap::new();
+        for PendingChange { path, change, .. } in changes {
+            if let RecordedChange::Metadata { old, modified, .. } = change
+                && index.logged_times[path].is_empty()
+            {
+                let times = touched_files.entry(*path).or_default();
+                times.push(old.modified);
+                times.extend(*modified);
+            }
+        }
         Self {
+            touched_files,
             unlogged_paths: changes
                 .iter()
                 .filter(lacks_time)
@@ -154,6 +166,9 @@ impl<'a> DependentFileFinder<'a> {
             || path.components().any(is_reserved_name)
         {
             return false;
+        }
+        if let Some(times) = self.touched_files.get(path) {
+            return !times.contains(&status.modified);
         }
         // Such a file is not restored, so its companions must not be either.
         if let Some(RecordedChange::Placed {
