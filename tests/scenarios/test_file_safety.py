@@ -1025,6 +1025,14 @@ class TestLaterRuns:
         )
         assert not machine.path("log").exists()
 
+    @pytest.mark.parametrize("move", ["cd loop", "cd -", "cd d; cd e; cd -"])
+    def test_wildcard_after_cd_names_nothing_in_the_project_root(self, machine, move):
+        machine.write({".swarmignore": "/secret.csv", "secret.csv": "1", "d/e/a": ""})
+        machine.succeed("ln -s loop loop")
+
+        run = machine.succeed(f"swarm run --dry-run --once '{move} && wc *.csv'")
+        assert "  secret.csv (" not in run.stderr
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -39,12 +39,16 @@ impl WorkspacePlanner<'_> {
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
         let text = word.pattern.literal();
-        let base = match self.resolve_after_cd(b"", &word.directory) {
-            Some(_) => word.directory.as_slice(),
-            None => b"",
+        let is_reachable =
+            word.directory.is_empty() || self.resolve_after_cd(b"", &word.directory).is_some();
+        let base = if is_reachable {
+            word.directory.as_slice()
+        } else {
+            b""
         };
-        // After `cd` to an unknown directory, a relative path is only a guess.
-        let is_located = text.starts_with(b"/") || !word.directory.contains(&UNKNOWN);
+        // After `cd` to an unknown or impossible directory, a relative path is only a guess.
+        let is_located =
+            text.starts_with(b"/") || (is_reachable && !word.directory.contains(&UNKNOWN));
         let role = if is_located {
             word.role
         } else {

@@ -257,8 +257,9 @@ impl LineScanner<'_> {
         };
         let path = target.literal();
         self.record(target, WordRole::Argument);
+        let previous = mem::replace(&mut self.previous_directory, self.directory.clone());
         self.directory = match path.as_slice() {
-            b"-" => Vec::new(),
+            b"-" => previous,
             _ if path.starts_with(b"/") || self.directory.is_empty() => path,
             relative => [&self.directory, b"/".as_slice(), relative].concat(),
         };

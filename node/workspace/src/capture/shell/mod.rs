@@ -123,6 +123,8 @@ struct LineScanner<'a> {
     parameters: Vec<ShellPattern>,
     /// See [`ShellWord::directory`].
     directory: Vec<u8>,
+    /// Where `cd -` leads.
+    previous_directory: Vec<u8>,
     /// Functions of the line, and programs that it treats as optional.
     not_required: BTreeSet<String>,
     /// Whether the line may have changed command lookup, for example by setting `PATH`.
@@ -152,6 +154,7 @@ pub(super) fn analyze_without_deriving_from(
         assigned: BTreeMap::new(),
         parameters: Vec::new(),
         directory: Vec::new(),
+        previous_directory: vec![UNKNOWN],
         not_required: BTreeSet::new(),
         lookup_is_modified: false,
         is_bash: true,
