@@ -1033,6 +1033,19 @@ class TestLaterRuns:
         run = machine.succeed(f"swarm run --dry-run --once '{move} && wc *.csv'")
         assert "  secret.csv (" not in run.stderr
 
+    @pytest.mark.parametrize(
+        "link, path",
+        [("l", "l/../secret"), ("../out/l", "../out/l/secret"), ("l", "l/a.key")],
+    )
+    def test_no_route_through_a_tasks_link_reaches_a_withheld_file(
+        self, machine, link, path
+    ):
+        machine.write({".swarmignore": "secret", "../out/a": ""})
+        machine.write(dict.fromkeys(["d/secret", "d/e/secret", "d/e/a.key"], "private"))
+        machine.succeed(f"swarm run ln -sr {{}} {link} ::: d/e")
+
+        assert_failed(machine.run(f"swarm run cat ::: {path}"), "link")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -36,8 +36,8 @@ pub struct DeliveredLinks {
 }
 
 /// Finds delivered links that have come to leave their project. Reads each record once.
-#[derive(Default)]
 pub(super) struct DivertedLinkFinder {
+    working_directory: WorkspacePath,
     records: HashMap<WorkspacePath, Vec<DeliveredLinks>>,
 }
 
@@ -98,6 +98,13 @@ impl DeliveredLinks {
 }
 
 impl DivertedLinkFinder {
+    pub(super) fn new(working_directory: &WorkspacePath) -> Self {
+        Self {
+            working_directory: working_directory.clone(),
+            records: HashMap::new(),
+        }
+    }
+
     /// Returns the first of the `links` on the way to `target` that a task has created, and that another
     /// link or `..` now takes to a new place outside the task's project. Each is paired with its destination.
     pub(super) fn find<'a>(
@@ -117,13 +124,13 @@ impl DivertedLinkFinder {
         Some(link)
     }
 
-    /// Whether a task of a project around a link has created one with its text.
+    /// Whether a task has created a link with the text of this one.
     pub(super) fn is_delivered(&mut self, link: &WorkspacePath) -> bool {
         let Ok(text) = local_path(link).read_link() else {
             return false;
         };
         let hash = hash_link(text.as_os_str().as_bytes(), None);
-        link.ancestors().skip(1).any(|project| {
+        self.projects_of(link).into_iter().any(|project| {
             let records = self.records.entry(project).or_insert_with_key(records_of);
             records
                 .iter_mut()
@@ -131,10 +138,20 @@ impl DivertedLinkFinder {
         })
     }
 
+    /// The projects whose tasks may have created a link, since they also write to named directories.
+    fn projects_of(&self, link: &WorkspacePath) -> Vec<WorkspacePath> {
+        link.ancestors()
+            .skip(1)
+            .chain(self.working_directory.ancestors())
+            .collect()
+    }
+
     /// Whether a link, after which `..` leads to `target`, was delivered in a project without that.
     fn is_left_for(&mut self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
         let text = local_path(link).read_link();
-        text.is_ok_and(|text| self.is_diverted_in(link.ancestors().skip(1), &text, target))
+        text.is_ok_and(|text| {
+            self.is_diverted_in(self.projects_of(link).into_iter(), &text, target)
+        })
     }
 
     fn is_diverted(&mut self, link: &WorkspacePath, destination: &WorkspacePath) -> bool {

@@ -124,7 +124,7 @@ impl FileSelector {
             working_directory: working_directory.clone(),
             home: home.cloned(),
             shared_directories: Vec::new(),
-            diverted_links: DivertedLinkFinder::default(),
+            diverted_links: DivertedLinkFinder::new(working_directory),
         })
     }
 
@@ -261,7 +261,11 @@ impl FileSelector {
         }
         let (credential_links, other_links): (Vec<_>, Vec<_>) =
             links.iter().partition(|(link, _)| is_credential(link));
-        if is_credential(target) {
+        let is_target_credential = is_credential(target);
+        if let Some((link, reason)) = self.delivered_link_to_withheld(links, target)? {
+            return Ok(disguised(link, reason));
+        }
+        if is_target_credential {
             return Ok(NamedPath::Credential);
         }
         for (link, destination) in other_links
@@ -494,8 +498,35 @@ impl FileSelector {
         directories.any(|it| is_credential(&it) && target.starts_with(&it))
     }
 
+    /// A task's link on the way to a credential or an excluded file, unless both are in one withheld
+    /// directory. The user has then not chosen that file, whatever follows the link in its path.
+    fn delivered_link_to_withheld<'a>(
+        &mut self,
+        links: &'a [(WorkspacePath, WorkspacePath)],
+        target: &WorkspacePath,
+    ) -> Result<Option<(&'a WorkspacePath, WithheldFileReason)>, IgnorePatternError> {
+        for (link, _) in links {
+            let reason = if self.is_within_credential(target)
+                && !self.share_a_credential_directory(link, target)
+            {
+                WithheldFileReason::Credential
+            } else if self
+                .excluded_ancestor(target)?
+                .is_some_and(|it| !link.starts_with(&it))
+            {
+                WithheldFileReason::Excluded
+            } else {
+                continue;
+            };
+            if self.diverted_links.is_delivered(link) {
+                return Ok(Some((link, reason)));
+            }
+        }
+        Ok(None)
+    }
+
     /// Whether a link in the project to the directory `destination` gives an excluded `target` in that
-    /// a path which no pattern matches, or which a task has chosen.
+    /// a path which no pattern matches.
     fn evades_pattern(
         &mut self,
         link: &WorkspacePath,
@@ -512,9 +543,7 @@ impl FileSelector {
         let is_excluded = self
             .excluded_ancestor(target)?
             .is_some_and(|it| !link.starts_with(&it));
-        Ok(is_excluded
-            && (self.excluded_ancestor(&alias)?.is_none()
-                || self.diverted_links.is_delivered(link)))
+        Ok(is_excluded && self.excluded_ancestor(&alias)?.is_none())
     }
 
     /// The innermost of a path and the directories around it that a pattern matches.
