@@ -1046,6 +1046,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"swarm run cat ::: {path}"), "link")
 
+    def test_naming_a_directory_lifts_only_the_patterns_that_match_it(self, machine):
+        machine.write({".swarmignore": "*.secret\ndata*"})
+        machine.write({"data/data.secret": "1", "data/data.csv": "2"})
+
+        listing = machine.succeed("swarm run --dry-run ls ::: data").stderr
+        assert "  data/data.csv (" in listing and "  data/data.secret (" not in listing
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

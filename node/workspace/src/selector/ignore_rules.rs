@@ -2,6 +2,7 @@
 //! names that usually hold credentials.
 
 use std::collections::HashMap;
+use std::sync::OnceLock;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
@@ -50,13 +51,68 @@ pub(super) enum PatternSense {
 
 pub(super) struct IgnoreRules {
     working_directory: WorkspacePath,
-    excludes: Gitignore,
-    exclude_lines: Vec<String>,
+    excludes: PatternList,
     /// The ignore file of each directory that has been examined.
-    files: HashMap<WorkspacePath, Option<Gitignore>>,
+    files: HashMap<WorkspacePath, Option<PatternList>>,
     /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
     prefixes: HashMap<(WorkspacePath, PatternSense), Gitignore>,
     pub(super) has_met_invalid_file: bool,
+}
+
+/// The patterns of one ignore file, or of the `exclude` option.
+struct PatternList {
+    lines: Vec<String>,
+    combined: Gitignore,
+    /// A matcher for each line.
+    separate: OnceLock<Vec<Gitignore>>,
+}
+
+impl PatternList {
+    fn new(anchor: &WorkspacePath, lines: Vec<String>) -> Result<Self, ignore::Error> {
+        let mut builder = GitignoreBuilder::new(local_path(anchor));
+        for line in &lines {
+            builder.add_line(None, line)?;
+        }
+        Ok(Self {
+            lines,
+            combined: builder.build()?,
+            separate: OnceLock::new(),
+        })
+    }
+
+    /// Whether the last pattern that matches `path`, but not the directory that is `named`, excludes it.
+    fn verdict(
+        &self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> Option<bool> {
+        let judge = |patterns: &Gitignore| {
+            let matched = patterns.matched(local_path(path), is_directory);
+            (!matched.is_none()).then(|| matched.is_ignore())
+        };
+        let matches_named = |patterns: &Gitignore| {
+            named.is_some_and(|it| !patterns.matched(local_path(it), true).is_none())
+        };
+        let verdict = judge(&self.combined)?;
+        if !matches_named(&self.combined) {
+            return Some(verdict);
+        }
+        let separate = self.separate.get_or_init(|| {
+            let build = |line: &String| {
+                GitignoreBuilder::new(self.combined.path())
+                    .add_line(None, line)?
+                    .build()
+            };
+            // Each of them has been parsed before.
+            self.lines.iter().flat_map(build).collect()
+        });
+        separate
+            .iter()
+            .rev()
+            .filter(|it| !matches_named(it))
+            .find_map(judge)
+    }
 }
 
 impl IgnoreRules {
@@ -69,18 +125,15 @@ impl IgnoreRules {
             origin: "the `exclude` option".to_owned(),
             source: source.into(),
         };
-        let mut builder = GitignoreBuilder::new(local_path(working_directory));
         let mut exclude_lines = Vec::new();
         for pattern in excludes {
             let anchored = pattern.strip_prefix('.').filter(|it| it.starts_with('/'));
             let pattern = anchored.unwrap_or(pattern);
-            builder.add_line(None, pattern).map_err(invalid)?;
             exclude_lines.push(pattern.to_owned());
         }
         Ok(Self {
-            excludes: builder.build().map_err(invalid)?,
+            excludes: PatternList::new(working_directory, exclude_lines).map_err(invalid)?,
             working_directory: working_directory.clone(),
-            exclude_lines,
             files: HashMap::new(),
             prefixes: HashMap::new(),
             has_met_invalid_file: false,
@@ -109,14 +162,12 @@ impl IgnoreRules {
                 return Ok(directories);
             }
         }
-        let verdict = |patterns: &Gitignore, anchor: &WorkspacePath| {
-            let matched = patterns.matched(local_path(path), is_directory);
-            let pattern = matched.inner()?.original();
-            let below_anchor = named.filter(|it| !anchor.starts_with(it));
-            let of_named = below_anchor.map(|it| patterns.matched(local_path(it), true));
-            let is_overridden =
-                of_named.is_some_and(|it| it.inner().is_some_and(|it| it.original() == pattern));
-            (!is_overridden).then(|| matched.is_ignore())
+        let verdict = |patterns: &PatternList, anchor: &WorkspacePath| {
+            patterns.verdict(
+                path,
+                is_directory,
+                named.filter(|it| !anchor.starts_with(it)),
+            )
         };
         if let Some(is_ignored) = verdict(&self.excludes, &self.working_directory) {
             return Ok(Vec::from_iter(
@@ -175,7 +226,8 @@ impl IgnoreRules {
             false => String::new(),
         };
         let excludes = self
-            .exclude_lines
+            .excludes
+            .lines
             .iter()
             .filter(|_| *directory == self.working_directory);
         let mut builder = GitignoreBuilder::new(local_path(directory));
@@ -244,7 +296,7 @@ fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     path.parent()?.join(&name[..len]).ok()
 }
 
-fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, IgnorePatternError> {
+fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
     let path = local_path(directory).join(IGNORE_FILE_NAME);
     // A link that leads nowhere is an error, since it was meant to exclude something.
     if !path.is_file() && !path.is_symlink() {
@@ -257,9 +309,12 @@ fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<Gitignore>, Igno
     if !path.is_file() {
         return Err(failed("it does not lead to a regular file".into()));
     }
-    // `Gitignore::new` would take an unreadable file for an empty one.
-    let mut builder = GitignoreBuilder::new(local_path(directory));
-    let patterns = builder.add(&path).map_or_else(|| builder.build(), Err);
+    let text = std::fs::read_to_string(&path).map_err(|error| failed(error.into()))?;
+    let lines = text
+        .trim_start_matches('\u{feff}')
+        .lines()
+        .map(str::to_owned);
+    let patterns = PatternList::new(directory, lines.collect());
     patterns.map(Some).map_err(|error| failed(error.into()))
 }
 
