@@ -247,6 +247,8 @@ impl Node {
             }
             Event::RemoveJobs { token, jobs } => self.on_remove_jobs(token, jobs),
             Event::DiskMeasured(usage) => {
+                self.worker
+                    .record_layer_usage(&mut self.jobs, usage.layer_bytes);
                 self.blobs.on_disk_measured(&mut self.cx, &self.jobs, usage)
             }
             Event::ReleaseSpace { token, bytes } => {

@@ -216,10 +216,19 @@ impl BlobReplicator {
         let space = self.disk_space();
         let (bytes, available) = match &request.content {
             HeldContent::Bundle(index) => {
-                let bundle = jobs.get(request.job)?.bundle(*index)?;
+                let job = jobs.get(request.job)?;
+                let bundle = job.bundle(*index)?;
                 let is_held = self.references.is_committed(bundle.list);
                 let bytes = if is_held { 0 } else { bundle.bytes };
-                (bytes, space.map(|space| space.available_for_inputs()))
+                // Between two leases, the job's layers count as a cache. If replicas took their
+                // space, the next lease would take the reserve for its results.
+                let layer_bytes = self.references.disk.map_or(0, |it| it.layer_bytes);
+                let idle_layer_bytes = job.data.layer_bytes_max.saturating_sub(layer_bytes);
+                let available = space.map(|space| space.available_for_inputs());
+                (
+                    bytes,
+                    available.map(|it| it.saturating_sub(idle_layer_bytes)),
+                )
             }
             HeldContent::Outputs {
                 stage,

@@ -39,6 +39,8 @@ pub(crate) struct LocalJobData {
     pub(crate) has_references: bool,
     /// Whether this node is having the job's bundles copied.
     pub(crate) is_placing: bool,
+    /// The most space that layers have taken while this node had tasks of the job.
+    pub(crate) layer_bytes_max: u64,
     /// The successful tasks that were streamed to the attached client, by stage.
     delivered: BTreeMap<u16, TaskIndexSet>,
 }

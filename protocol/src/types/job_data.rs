@@ -240,6 +240,8 @@ pub struct DiskUsage {
     /// The part of `used_bytes` that cannot be evicted and is neither a bundle nor a task's output:
     /// pinned blobs, the blobs that travel with jobs, and the unpacked layers that leases use.
     pub unmanaged_bytes: u64,
+    /// The part of `unmanaged_bytes` that is layers.
+    pub layer_bytes: u64,
 }
 
 /// The space for blobs that a node advertises, in bytes.

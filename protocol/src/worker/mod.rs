@@ -294,6 +294,15 @@ impl Worker {
         self.held.len() + self.seen_leases.len() + self.parked.len()
     }
 
+    /// Notes that the jobs with leases on this node may need `layer_bytes` of disk space to run.
+    pub(crate) fn record_layer_usage(&self, jobs: &mut JobTable, layer_bytes: u64) {
+        for lease in self.held.keys() {
+            if let Some(job) = jobs.get_mut(lease.shard.job) {
+                job.data.layer_bytes_max = job.data.layer_bytes_max.max(layer_bytes);
+            }
+        }
+    }
+
     /// The leases that do not give way to other tasks.
     fn first_attempts(&self) -> impl Iterator<Item = (&LeaseId, &HeldLease)> {
         self.held.iter().filter(|(_, held)| !held.is_redundant)

@@ -297,6 +297,37 @@ fn task_is_not_granted_again_to_a_node_that_had_no_room_for_its_input() {
 }
 
 #[test]
+fn repair_leaves_room_for_the_idle_layers_of_its_job() {
+    for (used_layer_bytes, is_repaired) in [(3 * MIB, true), (5 * MIB, false)] {
+        let mut cluster = cluster_with_disks(4, 20 * MIB);
+        submit_with(&mut cluster, 0, |spec| {
+            add_input(spec, 15 * MIB);
+            spec.stages[0].run_ms_max = 86_400_000;
+        });
+        cluster.advance(Duration::from_secs(3));
+        let has_input =
+            |cluster: &TestCluster, node| cluster.cores[&id(node)].fetched.contains(&input_list());
+        let holder = (1..4).find(|it| has_input(&cluster, *it)).unwrap();
+        let spare = (1..4).find(|it| !has_input(&cluster, *it)).unwrap();
+        for layer_bytes in [used_layer_bytes, 0] {
+            let usage = DiskUsage {
+                capacity_bytes: 20 * MIB,
+                used_bytes: used_layer_bytes,
+                unmanaged_bytes: layer_bytes,
+                layer_bytes,
+            };
+            cluster.handle(id(spare), Event::DiskMeasured(usage));
+        }
+
+        cluster.disconnect(holder);
+        cluster.cores.remove(&id(holder));
+        cluster.advance(swarm_protocol::REPAIR_DELAY_DEFAULT + Duration::from_secs(60));
+
+        assert_eq!(has_input(&cluster, spare), is_repaired);
+    }
+}
+
+#[test]
 fn copy_of_an_input_stops_when_its_job_is_cancelled() {
     let (mut cluster, job) = cluster_copying_an_input();
     cluster.handle(id(0), Event::Cancel { token: 2, job });

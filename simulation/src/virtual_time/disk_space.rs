@@ -175,6 +175,7 @@ impl SimWorld {
             capacity_bytes: machine.capacity_bytes,
             used_bytes: self.used_bytes(node),
             unmanaged_bytes: machine.pins.iter().map(|pin| self.blob_size(pin)).sum(),
+            layer_bytes: 0,
         }
     }
 

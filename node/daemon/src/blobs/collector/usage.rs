@@ -66,6 +66,7 @@ fn measure(
         capacity_bytes: blobs.capacity_bytes(),
         used_bytes,
         unmanaged_bytes: (unmanaged_blob_bytes + layer_bytes).min(used_bytes),
+        layer_bytes: layer_bytes.min(used_bytes),
     };
     // Layers fall out of use without any write.
     let poll_interval = if layer_bytes == 0 && blobs.disk_has_space(0) {
