@@ -136,3 +136,21 @@ def test_child_interpreter_gets_the_packages_of_its_script(tmp_path: Path) -> No
             print(*swarm.map(work, [0]))
     """
     assert run_script(script, tmp_path).stdout == "0\n"
+
+
+@pytest.mark.parametrize("guard", ['__name__ == "__main__"', "True"])
+def test_seed_and_exit_handler_of_an_import_are_not_repeated(
+    tmp_path: Path, guard: str
+) -> None:
+    (tmp_path / "report.py").write_text(
+        "import atexit, random\nrandom.seed(1)\ndef draw(_): return random.random()\n"
+        "atexit.register(lambda: open('log', 'a').write('x'))"
+    )
+    script = f"""
+        import multiprocessing, report
+        if {guard}:
+            multiprocessing.set_start_method("fork")
+            print(report.draw(0) in swarm.map(report.draw, [0]))
+    """
+    assert run_script(script, tmp_path).stdout == "False\n"
+    assert (tmp_path / "log").read_text() == "x"

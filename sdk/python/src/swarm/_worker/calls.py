@@ -15,7 +15,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence, Set
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -172,7 +173,8 @@ class CallRunner:
             sys.breakpointhook = refuse_breakpoint
         self.connection = connection
         self.modules = ModuleChecker()
-        self.context = InheritedContext(self.modules.record_import)
+        self.context = InheritedContext(self.importing_module)
+        self.forked_modules: Set[str] = set()
         self.workspace = WorkspaceObserver()
         self.truncation_guard = TruncationGuard(closed_files)
         self.loader = CallLoader()
@@ -210,6 +212,9 @@ class CallRunner:
             self.startup_payload = settings.startup
             startup = task.read_startup()
             self.modules.expect(startup.module_digests, startup.lazy_digests)
+            self.forked_modules = set(
+                startup.module_digests if startup.would_fork else ()
+            )
             if startup.library_settings != self.library_settings:
                 self.library_settings = self.pending_settings = startup.library_settings
         if settings.pool_id != self.pool_id:
@@ -217,6 +222,15 @@ class CallRunner:
                 self.truncation_guard.paths.clear()
             self.pool_id = settings.pool_id
             self.loader.begin_pool()
+
+    @contextlib.contextmanager
+    def importing_module(self, module: types.ModuleType) -> Iterator[None]:
+        """Wrap the execution of one of the user's modules, which a fork might have inherited."""
+        with contextlib.ExitStack() as stack:
+            if module.__name__ in self.forked_modules:
+                stack.enter_context(self.workspace.repeating_import(would_fork=True))
+            yield
+        self.modules.record_import(module)
 
     def import_script(self, task: TaskDirectory, *, can_revert: bool) -> None:
         """Run the top level of the caller's script, whatever it raises."""

@@ -29,12 +29,14 @@ METADATA_MODULES = ("importlib.metadata", "importlib_metadata")
 PLAIN_FORMATTER = logging.Formatter()
 PLAIN_TYPES = (str, int, float, bool, types.NoneType)
 
+ImportWrapper = Callable[[types.ModuleType], contextlib.AbstractContextManager[None]]
+
 
 class InheritedContext:
     """Applies a `_wire.CallerContext` to this process."""
 
-    def __init__(self, on_import: Callable[[types.ModuleType], None]) -> None:
-        """`on_import` gets each of the user's modules after it has been executed."""
+    def __init__(self, around_import: ImportWrapper) -> None:
+        """`around_import` wraps the execution of each of the user's modules."""
         self.new_lookups: list[Event] = []
         self.earlier_lookups: tuple[Event, ...] = ()
         self.current: _wire.CallerContext | None = None
@@ -45,7 +47,7 @@ class InheritedContext:
             "stderr": sys.stderr,
         }
         self.stream_records: list[bytes] = []
-        self.finder = OwnModuleFinder(on_import)
+        self.finder = OwnModuleFinder(around_import)
         sys.meta_path.insert(0, self.finder)
         sys.meta_path.append(MissedImportFinder(self.new_lookups))
         warnings.showwarning = self.record_warning
@@ -181,11 +183,11 @@ class OwnModuleFinder:
     Code that looks for a file next to itself then finds it in the workspace.
     """
 
-    def __init__(self, on_import: Callable[[types.ModuleType], None]) -> None:
+    def __init__(self, around_import: ImportWrapper) -> None:
         self.module_files: dict[str, str] = {}
         # The entries of `sys.path` that the caller has already searched.
         self.known_path = set(sys.path)
-        self.on_import = on_import
+        self.around_import = around_import
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: object = None
@@ -198,7 +200,7 @@ class OwnModuleFinder:
         if not spec or not (spec.origin or "").endswith(".py"):
             return None
         spec.loader = OwnModuleLoader(name, spec.origin or "")
-        spec.loader.on_import = self.on_import
+        spec.loader.around_import = self.around_import
         spec.origin = self.original_path(spec.origin or "")
         return spec
 
@@ -225,13 +227,13 @@ class OwnModuleFinder:
 
 
 class OwnModuleLoader(SourceFileLoader):
-    """Reports a module once it has been executed."""
+    """Executes a module inside a context manager."""
 
-    on_import: Callable[[types.ModuleType], None]
+    around_import: ImportWrapper
 
     def exec_module(self, module: types.ModuleType) -> None:
-        super().exec_module(module)
-        self.on_import(module)
+        with self.around_import(module):
+            super().exec_module(module)
 
 
 class MissedImportFinder:

@@ -10,6 +10,7 @@ import functools
 import logging
 import multiprocessing.util
 import os
+import random
 import stat
 import sys
 import threading
@@ -59,16 +60,35 @@ class WorkspaceObserver:
         forked worker would not repeat those, so its variables get their values back.
         """
         inherited = dict(os.environ) if would_fork else {}
-        self.exit_handlers.is_ignoring = True
         try:
-            with self.checking_variables():
+            with (
+                self.checking_variables(),
+                self.repeating_import(would_fork=would_fork),
+            ):
                 yield
         finally:
-            self.exit_handlers.is_ignoring = False
             for name in self._environment.changed_by_user & inherited.keys():
                 os.environ[name] = inherited[name]
             self._environment.changed_by_user = frozenset()
             os.chdir(self._working_directory)
+
+    @contextlib.contextmanager
+    def repeating_import(self, *, would_fork: bool) -> Iterator[None]:
+        """Ignore the exit handlers of a block that the caller has run too.
+
+        A fork reseeds `random`, so with `would_fork`, the block's seed does not outlast it.
+        """
+        if self.exit_handlers.is_ignoring:
+            yield
+            return
+        random_state = random.getstate()
+        self.exit_handlers.is_ignoring = True
+        try:
+            yield
+        finally:
+            self.exit_handlers.is_ignoring = False
+            if would_fork:
+                random.setstate(random_state)
 
     def take_usage(self, value: object) -> _wire.FileUsage | None:
         """Describe the call that has just returned `value`, or raised."""
