@@ -154,3 +154,26 @@ def test_seed_and_exit_handler_of_an_import_are_not_repeated(
     """
     assert run_script(script, tmp_path).stdout == "False\n"
     assert (tmp_path / "log").read_text() == "x"
+
+
+@pytest.mark.parametrize("change", ["pass", "stage.label = 1"])
+def test_destructors_run_only_for_the_objects_of_calls(
+    tmp_path: Path, change: str
+) -> None:
+    script = f"""
+        import os, shutil
+        class Staging:
+            def __init__(self, path):
+                self.path = path
+                os.makedirs(path, exist_ok=True)
+            def __del__(self): shutil.rmtree(self.path)
+        stage = Staging("stage")
+        def work(name):
+            Staging(name)
+            return os.path.exists(name), os.path.exists(stage.path)
+        if __name__ == "__main__":
+            {change}
+            print(*swarm.map(work, ["own"]), os.path.exists("stage"))
+            del stage
+    """
+    assert run_script(script, tmp_path).stdout == "(False, True) True\n"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import gc
 import io
 import os
 import pickle
@@ -27,6 +28,7 @@ import cloudpickle
 from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
+from .destructors import skip_destructors
 from .files import (
     TruncationGuard,
     WorkspaceObserver,
@@ -258,6 +260,7 @@ class CallRunner:
             )
         if os.getpid() != self.pid:
             os._exit(0)
+        skip_destructors(gc.get_objects())
         self.files_of_import = flush_open_files()
 
     def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:

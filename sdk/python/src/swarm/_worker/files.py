@@ -323,12 +323,16 @@ def is_used_by_user() -> bool:
         "collections.abc",
     ):
         frame = frame.f_back
+    return bool(frame and is_user_code(frame.f_code))
+
+
+def is_user_code(code: types.CodeType) -> bool:
     library_directories = (
         *_paths.installation_directories(),
         _wire.PORTABLE_SITE,
         "<frozen",
     )
-    return bool(frame and not frame.f_code.co_filename.startswith(library_directories))
+    return not code.co_filename.startswith(library_directories)
 
 
 def flush_streams() -> None:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from .. import _wire
 from .._canonical import CACHED_FUNCTION
+from .destructors import skip_destructors
 from .script import ImportedScript, SentVariable
 from .task import TaskDirectory
 
@@ -210,8 +211,11 @@ class CallUnpickler(_wire.PayloadUnpickler):
 
     def load_keeping_memo(self) -> Any:
         loaded = super().load_keeping_memo()
-        if self.definitions and self.references.task.settings.dynamic:
-            unpickled = self.memo.copy().values()
+        if not self.definitions:
+            return loaded
+        unpickled = list(self.memo.copy().values())
+        skip_destructors(unpickled)
+        if self.references.task.settings.dynamic:
             members = (it for it in unpickled if issubclass(type(it), DEFINITION_TYPES))
             self.definitions.members = list(members)
         return loaded
