@@ -1,0 +1,73 @@
+"""Fails a call that uses the access or change time of a file which was sent.
+
+Those are the times of the node's copy, so `max(files, key=os.path.getctime)` would pick any file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from .._errors import WorkspaceError
+from .files import is_user_code
+
+UNSENT_FIELDS = ("st_atime", "st_atime_ns", "st_ctime", "st_ctime_ns")
+# The kernel stamps files with a coarse clock.
+CLOCK_TICK_SECONDS = 0.01
+
+
+class FileTimeGuard:
+    """Watches the fields of `os.stat_result`. A process has one, for as long as it lives."""
+
+    def __init__(self) -> None:
+        self._call_started_at: float | None = None
+        self._error: WorkspaceError | None = None
+        self._fields = {name: getattr(os.stat_result, name) for name in UNSENT_FIELDS}
+        for name in UNSENT_FIELDS:
+            setattr(os.stat_result, name, property(functools.partial(self._read, name)))
+
+    @contextlib.contextmanager
+    def checking(self, *, has_real_files: bool) -> Iterator[None]:
+        """Fail the block even if it catches the error, unless it may also see real files."""
+        self._error = None
+        self._call_started_at = None if has_real_files else time.time()
+        try:
+            yield
+        finally:
+            self._call_started_at = None
+        if self._error:
+            raise self._error
+
+    def _read(self, name: str, status: os.stat_result) -> Any:
+        frame = sys._getframe(1)
+        if frame.f_globals.get("__name__") == "genericpath":
+            frame = frame.f_back or frame
+        # Code that sets the modification time has to pass an access time too.
+        is_passed_on = "atime" in name and "utime" in frame.f_code.co_names
+        is_called_directly = frame.f_globals.get("__package__") in (
+            "swarm",
+            __package__,
+        )
+        is_used = is_called_directly or (
+            is_user_code(frame.f_code) and not is_passed_on
+        )
+        if is_used and self._is_of_copy(status):
+            self._error = WorkspaceError(
+                f"a call uses the `{name}` of a file, which is not sent\n"
+                "hint: use `st_mtime` or `os.path.getmtime`, or read the time in the caller"
+            )
+            raise self._error
+        return self._fields[name].__get__(status)
+
+    def _is_of_copy(self, status: os.stat_result) -> bool:
+        """Return whether a file was given an earlier modification time before the call."""
+        return (
+            self._call_started_at is not None
+            and status.st_mtime < self._call_started_at - CLOCK_TICK_SECONDS
+            and status.st_mtime_ns != self._fields["st_ctime_ns"].__get__(status)
+        )
