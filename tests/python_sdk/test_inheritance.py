@@ -200,3 +200,14 @@ def test_times_that_are_not_sent_fail_the_call(tmp_path: Path) -> None:
     assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 3 + [
         "NoneType"
     ]
+
+
+def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
+    script = """
+        def work(x): return x * work.scale + sum(work.offsets)
+        work.scale = 1
+        if __name__ == "__main__":
+            work.scale, work.offsets = 10, [5]
+            print(*swarm.map(work, [2]))
+    """
+    assert run_script(script, tmp_path).stdout == "25\n"

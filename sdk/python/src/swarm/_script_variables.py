@@ -1,8 +1,8 @@
 """Finds the variables of an imported script that a call uses, and pickles them after it.
 
 The script's functions and classes are sent by name, so their pickles have no variables. A
-variable is a global one, an attribute of one of the script's classes, or a default value or
-free variable that is the same object as a global one.
+variable is a global one, an attribute of one of the script's classes or functions, or a default
+value or free variable that is the same object as a global one.
 
 See also: `_worker.script` assigns those that differ from the worker's.
 """
@@ -160,6 +160,11 @@ class ScriptVariables:
             self._add_those_found_by_name(function.__code__, needs.strings)
         if is_defined_by_import(self.script, function):
             self._add_shared_values(function)
+            for name, value in list(vars(function).items()):
+                # Decorators such as `functools.singledispatch` keep their machinery there.
+                is_data = not (callable(value) or type(value) is types.MappingProxyType)
+                if is_data and not is_special(name):
+                    self.add(_wire.VariableKey(function, f".{name}"))
 
     def _add_those_found_by_name(
         self, code: types.CodeType, strings: Iterable[str]

@@ -458,8 +458,9 @@ def closure_cells(function: types.FunctionType) -> dict[str, types.CellType]:
 
 
 def bound_values(function: types.FunctionType) -> dict[str, Any]:
-    """Return a function's default values, and those of its free variables."""
+    """Return a function's default values, free variables and, after a dot, attributes."""
     values = default_values(function)
+    values.update({f".{name}": it for name, it in vars(function).items()})
     for name, cell in closure_cells(function).items():
         with contextlib.suppress(ValueError):  # it is empty
             values[name] = cell.cell_contents

@@ -211,6 +211,9 @@ class ImportedScript:
 
 
 def set_bound_value(function: types.FunctionType, parameter: str, value: Any) -> None:
+    if parameter.startswith("."):
+        setattr(function, parameter.removeprefix("."), value)
+        return
     if cell := _wire.closure_cells(function).get(parameter):
         cell.cell_contents = value
         return
