@@ -211,3 +211,24 @@ def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
             print(*swarm.map(work, [2]))
     """
     assert run_script(script, tmp_path).stdout == "25\n"
+
+
+def test_private_attributes_and_databases_in_memory_are_compared(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "config.py").write_text(
+        "class Settings:\n _shared = {}\n def __init__(self): self._own = {}\ncurrent = Settings()"
+    )
+    script = """
+        import config, multiprocessing, sqlite3
+        memory, disk = sqlite3.connect(":memory:"), sqlite3.connect("file.db")
+        def work(_): return bool(config.current and memory and disk)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            config.current._own[1] = config.current._shared[1] = 1
+            for database in (memory, disk):
+                database.executescript("create table t(k); insert into t values(1)")
+            list(swarm.map(work, [0]))
+    """
+    names = "`config.Settings._shared`, `config.current._own`, `memory`"
+    assert f"of {names}, because" in run_script(script, tmp_path).stderr

@@ -123,7 +123,26 @@ def digest_lazy_state(
     """Return the digests of `lazy_state`. The script's variables are sent, so it has none."""
     is_script = module is sys.modules["__main__"]
     state = lazy_state(vars(module), with_variables=not is_script)
+    if not is_script:
+        state.update(private_attributes(module, packages))
     return {name: digest(value, packages) for name, value in state.items()}
+
+
+def private_attributes(
+    module: types.ModuleType, packages: Container[str]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the private data of the user's classes and objects in a module, by qualified names."""
+    for name, value in list(vars(module).items()):
+        is_class = issubclass(type(value), type)
+        kind = value if is_class else type(value)
+        if str(kind.__module__).partition(".")[0] not in packages or issubclass(
+            kind, enum.Enum
+        ):
+            continue
+        attributes = vars(value) if is_class else attributes_of(value)
+        for inner_name, inner in list(attributes.items()):
+            if PRIVATE_NAME.match(str(inner_name)) and not callable(inner):
+                yield f"{name}.{inner_name}", inner
 
 
 def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -178,6 +197,12 @@ def own_content(value: Any) -> bytes:
     if issubclass(kind, (io.BufferedIOBase, io.FileIO, io.TextIOWrapper)):
         with contextlib.suppress(AttributeError, ValueError):  # unnamed or detached
             return ascii(value.name).encode()
+    sqlite3 = sys.modules.get("sqlite3")
+    if sqlite3 and kind is sqlite3.Connection:
+        with contextlib.suppress(sqlite3.Error):  # closed, or another thread's
+            # Unlike `cursor()`, this ignores the user's row factory.
+            (_, _, file), *_ = sqlite3.Cursor(value).execute("PRAGMA database_list")
+            return b"" if file else b"%d" % value.total_changes
     numpy = sys.modules.get("numpy")
     if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.number)):
         count = (
