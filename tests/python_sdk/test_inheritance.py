@@ -232,3 +232,18 @@ def test_private_attributes_and_databases_in_memory_are_compared(
     """
     names = "`config.Settings._shared`, `config.current._own`, `memory`"
     assert f"of {names}, because" in run_script(script, tmp_path).stderr
+
+
+def test_caller_continues_a_file_after_the_rows_of_calls(tmp_path: Path) -> None:
+    script = """
+        import multiprocessing
+        table = open("table", "w", buffering=1)
+        print("header", file=table)
+        def work(row): print(row, file=table)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            list(swarm.map(work, ["row"]))
+            print("total", file=table)
+    """
+    run_script(script, tmp_path)
+    assert (tmp_path / "table").read_text() == "header\nrow\ntotal\n"

@@ -22,6 +22,7 @@ from typing import Any
 
 from . import (
     _environment,
+    _file_offsets,
     _in_place,
     _models,
     _module_state,
@@ -223,6 +224,7 @@ class JobSubmitter:
             return self._startup[1]
         if self.would_fork and self._script:
             _string_hashes.warn_if_used(self._script)
+            _file_offsets.note_open_files()
         compared = own_modules if self.compares_modules else frozenset()
         for name, module in _module_state.imported_modules(compared):
             if name not in self._module_digests:

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from . import _wire
+from . import _file_offsets, _wire
 from ._errors import Error, WorkspaceError, describe_remedy, print_message
 from ._node import Connection
 from ._options import JobOptions, as_strings
@@ -206,7 +206,8 @@ def deliver(
     }
     try:
         send = functools.partial(connection.helper.request, "deliver", request)
-        problems = connection.client.retry(send)["problems"]
+        with _file_offsets.following_appends():
+            problems = connection.client.retry(send)["problems"]
     except Error as error:
         message = (
             f"cannot deliver the files of a call: {error}\n"
