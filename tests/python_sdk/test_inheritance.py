@@ -247,3 +247,19 @@ def test_caller_continues_a_file_after_the_rows_of_calls(tmp_path: Path) -> None
     """
     run_script(script, tmp_path)
     assert (tmp_path / "table").read_text() == "header\nrow\ntotal\n"
+
+
+def test_file_that_only_the_import_of_a_worker_opens_is_reported(
+    tmp_path: Path,
+) -> None:
+    script = """
+        import logging, multiprocessing
+        for name in (__name__, "common"):
+            logging.getLogger("app").addHandler(logging.FileHandler(f"{name}.log"))
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            list(swarm.map(abs, [0]))
+    """
+    assert (
+        "of `open('__mp_main__.log')`, because" in run_script(script, tmp_path).stderr
+    )

@@ -188,6 +188,7 @@ class CallRunner:
         self.pool_id: str | None = None
         self.import_failure: _wire.CallOutcome | None = None
         self.files_of_import: list[OpenFile] = []
+        self.own_files: list[str] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
         self.pid = os.getpid()
 
@@ -266,7 +267,10 @@ class CallRunner:
         self.files_of_import = flush_open_files()
 
     def run_calls(self, task: TaskDirectory, request: RunRequest) -> RequestFinished:
-        reopen_replaced(self.files_of_import)
+        created = reopen_replaced(self.files_of_import)
+        if created and task.read_startup().would_fork:
+            paths = map(os.path.relpath, created)
+            self.own_files = [it for it in paths if not it.startswith("../")]
         self.files_of_import = []
         threads = set(threading.enumerate())
         seconds = 0.0
@@ -386,8 +390,12 @@ class CallRunner:
     def take_differences(self) -> list[str]:
         """Return the variables that were found to have other values than in the caller."""
         script = self.loader.script
-        return self.modules.take_differences() + (
-            script.take_differences() if script else []
+        files = [f"open({name!r})" for name in self.own_files]
+        self.own_files = []
+        return (
+            files
+            + self.modules.take_differences()
+            + (script.take_differences() if script else [])
         )
 
 

@@ -75,8 +75,13 @@ def flush_open_files() -> list[OpenFile]:
     return [OpenFile(it, descriptor_path(it)) for it in descriptors]
 
 
-def reopen_replaced(files: Sequence[OpenFile]) -> None:
-    """Point the descriptors of files that the node has reverted at their paths again."""
+def reopen_replaced(files: Sequence[OpenFile]) -> list[str]:
+    """Point the descriptors of files that the node has reverted at their paths again.
+
+    Returns:
+        The paths that the caller lacks, such as that of a log with the time in its name.
+    """
+    created = []
     for descriptor, path in files:
         if os.fstat(descriptor).st_nlink > 0:
             continue
@@ -85,9 +90,15 @@ def reopen_replaced(files: Sequence[OpenFile]) -> None:
         if flags & os.O_ACCMODE == os.O_WRONLY:
             flags |= os.O_APPEND
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        reopened = os.open(path, flags | os.O_CREAT, 0o666)
+        # A test for its existence would keep the appends of calls from being merged.
+        try:
+            reopened = os.open(path, flags)
+        except FileNotFoundError:
+            reopened = os.open(path, flags | os.O_CREAT, 0o666)
+            created.append(path)
         os.dup2(reopened, descriptor, inheritable=os.get_inheritable(descriptor))
         os.close(reopened)
+    return created
 
 
 class WriteGuard:
