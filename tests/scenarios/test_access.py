@@ -519,6 +519,15 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run '{line}' ::: in/*")
         assert ("each other's changes" in run.stderr) == is_reported
 
+    def test_task_that_misses_the_status_of_another_is_reported(self, machine):
+        machine.write({"status": "searching\n"})
+        gate = Gate()
+        line = f"grep -q found status || if [ {{}} = a ]; then echo found > status; else {gate}; fi"
+        run = machine.start(f"swarm run '{line}' ::: a b")
+        run.wait_until("the delivery", lambda: machine.read("status") == "found\n")
+
+        assert "such as `status`" in assert_succeeded(gate.open_for(run)).stderr
+
     @pytest.mark.parametrize(
         "name, warning",
         [

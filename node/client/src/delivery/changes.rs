@@ -355,6 +355,12 @@ impl TaskChangeWriter {
             violations.map(|it| DeliveryProblem::of_violation(it, &manifest.working_directory)),
         );
         let Some(applier) = self.applier.as_mut().filter(|_| !report.changes.is_empty()) else {
+            if let Some(applier) = &mut self.applier {
+                applier.check_reads(&task, &report);
+                for warning in applier.take_warnings() {
+                    self.client.frontend.warn(sanitize(&warning));
+                }
+            }
             // The archive's hash is verified at its end.
             io::copy(&mut archive, &mut io::sink()).map_err(|error| failed(&error))?;
             return Ok(problems);
@@ -389,6 +395,7 @@ impl TaskChangeWriter {
             let applied = applied.map_err(|error| failed(&error))?;
             problems.extend(applied.problems.iter().map(DeliveryProblem::from));
         }
+        applier.check_reads(&task, &report);
         for warning in applier.take_warnings() {
             self.client.frontend.warn(sanitize(&warning));
         }

@@ -563,6 +563,7 @@ impl DeliveryWorker {
         for task in batch.iter() {
             if let Some(report) = &task.report {
                 self.applier.check_absences(job.task(task.position), report);
+                self.applier.check_reads(job.task(task.position), report);
             }
         }
         for warning in self.applier.take_warnings() {

@@ -2,11 +2,13 @@
 //!
 //! If two local processes each change a directory and then list it, at
 //! least one sees the other's change. Here neither does. That is only a warning, since a wildcard for
-//! a task's own files lists the directory too. The same holds if each rewrites a file that the other reads.
+//! a task's own files lists the directory too. Other signs of coordination get one as well.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_protocol::workspace::{AccessKinds, FileChangeKind, WorkspacePath};
+use swarm_protocol::workspace::{
+    AccessKinds, FileChange, FileChangeKind, WorkspacePath, WorkspaceReport, WorkspaceTask,
+};
 
 use super::{ChangeApplier, TaskChanges};
 
@@ -14,9 +16,8 @@ use super::{ChangeApplier, TaskChanges};
 pub(super) struct ListingMonitor {
     /// The directories that the tasks so far have changed and then listed.
     directories: BTreeSet<WorkspacePath>,
-    /// The files that those which rewrite others have read.
-    read_files: BTreeSet<WorkspacePath>,
-    rewritten_files: BTreeSet<WorkspacePath>,
+    /// The sent files that they have changed, each with what its task has done to it.
+    rewritten_files: BTreeMap<WorkspacePath, AccessKinds>,
     has_warned: bool,
 }
 
@@ -35,40 +36,56 @@ impl ChangeApplier {
                 "several tasks changed `{directory}` and then examined its entries, without seeing each other's changes; if they need to, do that step after the job"
             ));
             self.listings.has_warned = true;
-        } else if let Some(path) = self.find_mutual_read(result) {
+        }
+    }
+
+    /// Warns once per delivery if a task has read a file that an earlier one has changed, such as a status.
+    /// Is called for each result in turn, even without changes.
+    pub fn check_reads(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
+        if self.listings.has_warned {
+            return;
+        }
+        let is_changed = |path: &WorkspacePath| {
+            report
+                .changes
+                .binary_search_by(|it| it.path.cmp(path))
+                .is_ok()
+        };
+        let rewritten = &mut self.listings.rewritten_files;
+        let accesses = report.accesses.iter().flat_map(|it| &it.paths);
+        let read =
+            accesses.filter_map(|(path, kinds)| kinds.contains(AccessKinds::READ).then_some(path));
+        // The log of a task without changes omits named files. It has probably read what others have.
+        let named = self
+            .manifest
+            .named_inputs
+            .iter()
+            .take_while(|_| report.changes.is_empty() && !rewritten.is_empty());
+        let named = named.filter(|it| {
+            rewritten
+                .get(*it)
+                .is_some_and(|it| it.contains(AccessKinds::READ))
+        });
+        // If it has changed the file too, that is a conflict.
+        if let Some(path) = read
+            .chain(named)
+            .find(|it| rewritten.contains_key(*it) && !is_changed(it))
+        {
             let path = path.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
                 "several tasks read files such as `{path}` without seeing each other's changes to them; if they need to, use `-j1`"
             ));
             self.listings.has_warned = true;
         }
-    }
-
-    /// An earlier task's file that this one has read, if an earlier one has read one of its files too.
-    fn find_mutual_read(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
-        let changes = result.report.changes.iter();
-        let rewritten = changes.filter(|it| {
-            it.content_len() > 0 && self.manifest.entry(result.task, &it.path).is_some()
-        });
-        let rewritten = BTreeSet::from_iter(rewritten.map(|it| &it.path));
-        let log = result
-            .report
-            .accesses
-            .as_ref()
-            .filter(|_| !rewritten.is_empty())?;
-        let read = log.paths.iter().filter_map(|(path, kinds)| {
-            (kinds.contains(AccessKinds::READ) && !rewritten.contains(path)).then_some(path)
-        });
-        let monitor = &mut self.listings;
-        let was_read = rewritten.iter().any(|it| monitor.read_files.contains(*it));
-        let mutual = read
-            .clone()
-            .find(|it| was_read && monitor.rewritten_files.contains(*it));
-        monitor.read_files.extend(read.cloned());
-        monitor
-            .rewritten_files
-            .extend(rewritten.into_iter().cloned());
-        mutual.cloned()
+        for FileChange { path, .. } in report.changes.iter().filter(|it| it.content_len() > 0) {
+            // A change that has only refreshed git's index is not delivered, and has no claim.
+            if let Some(log) = &report.accesses
+                && self.manifest.entry(task, path).is_some()
+                && self.journal.claims().contains_key(path)
+            {
+                rewritten.insert(path.clone(), log.kinds(path));
+            }
+        }
     }
 
     /// The directories to which a task has added an entry or from which it has removed one for good,
