@@ -519,6 +519,24 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run '{line}' ::: in/*")
         assert ("each other's changes" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "line, is_reported",
+        [
+            ("n=9; until mkdir out/$n; do let n++; done; cp {} out/$n", True),
+            ("n=0; until mkdir run_$n; do let n++; done; cp {} run_$n", True),
+            ("[ $(ls out | wc -l) -gt 1 ] || cp {} out", True),
+            ("mkdir -p out/1; cp {} out/1", False),
+            ("set -- in/?; cat $1 > {}.first", False),
+        ],
+    )
+    def test_tasks_that_choose_a_free_place_are_reported(
+        self, machine, line, is_reported
+    ):
+        machine.write({"in/a": "1\n", "in/b": "2\n", "in/c": "3\n", "out/9/old": ""})
+
+        run = machine.succeed(f"swarm run '{line}' ::: in/*")
+        assert ("each other's changes" in run.stderr) == is_reported
+
     def test_task_that_misses_the_status_of_another_is_reported(self, machine):
         machine.write({"status": "searching\n"})
         gate = Gate()

@@ -1,5 +1,6 @@
 //! Selects the part of a task's accesses that its submitter needs.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::sync::Arc;
@@ -71,9 +72,12 @@ impl WorkspaceTree {
         let recorder = self.recorder.as_ref()?;
         let has_lock = recorder.has_access(|path, kinds| definition.manifest.is_mutex(path, kinds));
         let decisive = AccessKinds::decisive(has_lock, changes);
+        let changed_directories =
+            BTreeSet::from_iter(changes.iter().filter_map(|it| it.path.parent()));
         let mut log = recorder.log(|path, kinds| {
             let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
-            let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE);
+            let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
+                || (kinds.contains(AccessKinds::LISTED) && changed_directories.contains(path));
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
                 || ((kinds.intersects(decisive) || may_expect_others)

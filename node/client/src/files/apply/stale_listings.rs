@@ -7,15 +7,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_protocol::workspace::{
-    AccessKinds, FileChange, FileChangeKind, WorkspacePath, WorkspaceReport, WorkspaceTask,
+    AccessKinds, CommandPart, FileChange, FileChangeKind, WorkspacePath, WorkspaceReport,
+    WorkspaceTask,
 };
 
 use super::{ChangeApplier, TaskChanges};
+
+/// With fewer tasks, a local run could well have had all of them list a directory before any wrote.
+const LISTING_TASKS_MIN: usize = 3;
+/// What programs put before the number when they create the next free directory.
+const NUMBERED_DIRECTORY_STEMS: [&str; 8] = [
+    "",
+    "attempt",
+    "exp",
+    "experiment",
+    "job",
+    "run",
+    "trial",
+    "version",
+];
 
 #[derive(Default)]
 pub(super) struct ListingMonitor {
     /// The directories that the tasks so far have changed and then listed.
     directories: BTreeSet<WorkspacePath>,
+    /// How many of them have listed each output directory, and then added to it.
+    listing_tasks: BTreeMap<WorkspacePath, usize>,
+    numbered_directories: BTreeSet<WorkspacePath>,
     /// The sent files that they have changed, each with what its task has done to it.
     rewritten_files: BTreeMap<WorkspacePath, AccessKinds>,
     has_warned: bool,
@@ -30,13 +48,84 @@ impl ChangeApplier {
         }
         let mut listed = self.listed_after_change(result).into_iter();
         let shared = listed.find_map(|it| self.listings.directories.replace(it));
+        let shared = shared.or_else(|| self.count_listings_of_outputs(result));
         if let Some(directory) = shared {
             let directory = directory.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
-                "several tasks changed `{directory}` and then examined its entries, without seeing each other's changes; if they need to, do that step after the job"
+                "several tasks changed `{directory}` and examined its entries, without seeing each other's changes; if they need to, do that step after the job"
+            ));
+            self.listings.has_warned = true;
+        } else if let Some(directory) = self.find_shared_number(result) {
+            let directory = directory.display_from(&self.manifest.working_directory);
+            self.warnings.push(format!(
+                "several tasks created `{directory}` without seeing each other's changes; if each needs its own directory, name it after the item"
             ));
             self.listings.has_warned = true;
         }
+    }
+
+    /// Returns a directory that enough tasks have listed and added to, without reading from it.
+    fn count_listings_of_outputs(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
+        let log = result.report.accesses.as_ref()?;
+        let changes = result.report.changes.iter();
+        let created = changes.filter(|it| self.manifest.entry(result.task, &it.path).is_none());
+        let mut listed = BTreeSet::from_iter(created.filter_map(|it| it.path.parent()));
+        listed.retain(|it| {
+            log.kinds(it).contains(AccessKinds::LISTED) && *it != self.manifest.working_directory
+        });
+        let has_input = |directory: &WorkspacePath| {
+            let mut inside = log
+                .paths
+                .range(directory..)
+                .take_while(|(it, _)| it.starts_with(directory));
+            inside.any(|(path, kinds)| {
+                path != directory && kinds.intersects(AccessKinds::READ | AccessKinds::MOVED)
+            })
+        };
+        listed
+            .into_iter()
+            .filter(|it| !has_input(it))
+            .find(|directory| {
+                let count = self
+                    .listings
+                    .listing_tasks
+                    .entry(directory.clone())
+                    .or_default();
+                *count += 1;
+                *count >= LISTING_TASKS_MIN
+            })
+    }
+
+    /// A directory that both this task and an earlier one may have created as the next free one.
+    fn find_shared_number(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
+        let is_next = |path: &WorkspacePath| {
+            let (parent, name) = path.parent().zip(path.file_name())?;
+            let name = str::from_utf8(name).ok()?;
+            let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
+            let (number, width) = (
+                name[stem.len()..].parse::<u32>().ok()?,
+                name.len() - stem.len(),
+            );
+            let was_taken = |width: usize| {
+                let previous = parent.join(format!("{stem}{:0width$}", number - 1).as_bytes());
+                previous.is_ok_and(|it| self.manifest.entry(result.task, &it).is_some())
+            };
+            // A month or a day.
+            let is_date = parent.file_name()?.iter().all(u8::is_ascii_digit);
+            let is_counter =
+                NUMBERED_DIRECTORY_STEMS.contains(&stem.trim_end_matches(['-', '_'])) && !is_date;
+            let is_named = is_in_command(
+                result.task,
+                &path.display_from(&self.manifest.working_directory),
+            );
+            Some(is_counter && !is_named && (number <= 1 || was_taken(width) || was_taken(0)))
+        };
+        let changes = result.report.changes.iter();
+        changes
+            .filter(|it| {
+                it.kind == FileChangeKind::CreateDirectory && is_next(&it.path) == Some(true)
+            })
+            .find_map(|it| self.listings.numbered_directories.replace(it.path.clone()))
     }
 
     /// Warns once per delivery if a task has read a file that an earlier one has changed, such as a status.
@@ -106,4 +195,11 @@ impl ChangeApplier {
             .filter(|it| *it != self.manifest.working_directory)
             .collect()
     }
+}
+
+fn is_in_command(task: &WorkspaceTask, text: &str) -> bool {
+    let mut parts = task.commands.iter().flat_map(|it| &it.line);
+    parts.any(
+        |it| matches!(it, CommandPart::Text(code) if String::from_utf8_lossy(code).contains(text)),
+    )
 }
