@@ -537,6 +537,12 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run '{line}' ::: in/*")
         assert ("each other's changes" in run.stderr) == is_reported
 
+    def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
+        machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
+
+        run = machine.run("swarm run 'cp -b {}/result all && rm -r {}' ::: a b")
+        assert_failed(run, "conflict")
+
     def test_task_that_misses_the_status_of_another_is_reported(self, machine):
         machine.write({"status": "searching\n"})
         gate = Gate()

@@ -345,7 +345,11 @@ impl TaskPlanner<'_> {
             // Two tasks that each increment a counter write the same.
             PathVerdict::Conflict(_) if self.has_read(change) => false,
             // `mv -n` and `mv --backup` would have kept both of the user's files.
-            PathVerdict::Conflict(ConflictCause::OtherTask) if self.is_move(change.change) => false,
+            PathVerdict::Conflict(ConflictCause::OtherTask)
+                if self.is_move(change.change) || self.is_copy_of_removed(path, &staged) =>
+            {
+                false
+            }
             PathVerdict::Conflict(_) => true,
             // A new time would make the later steps of a pipeline run again.
             PathVerdict::Obsolete(file) => {
@@ -403,6 +407,17 @@ impl TaskPlanner<'_> {
     fn is_move(&self, change: &FileChange) -> bool {
         let changes = &self.result.report.changes;
         matches!(&change.kind, FileChangeKind::Link { source } if changes.binary_search_by(|it| it.path.cmp(source)).is_ok())
+    }
+
+    /// Whether the task has removed a file with the same name and content, as `cp` and `rm` do.
+    fn is_copy_of_removed(&self, path: &WorkspacePath, staged: &StagedFile) -> bool {
+        let changes = self.result.report.changes.iter();
+        changes
+            .filter(|it| {
+                it.kind == FileChangeKind::Remove && it.path.file_name() == path.file_name()
+            })
+            .filter_map(|it| self.manifest.entry(self.result.task, &it.path))
+            .any(|it| FileVersion::of(it) == staged.version)
     }
 
     /// Whether a task has read the file that it changes in place. A new one counts if the task has
