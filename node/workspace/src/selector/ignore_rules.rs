@@ -140,6 +140,16 @@ impl IgnoreRules {
         })
     }
 
+    pub(super) fn assume_patterns(&mut self, directory: &WorkspacePath, text: &str) {
+        let lines = text
+            .trim_start_matches('\u{feff}')
+            .lines()
+            .map(str::to_owned);
+        if let Ok(patterns) = PatternList::new(directory, lines.collect()) {
+            self.files.insert(directory.clone(), Some(patterns));
+        }
+    }
+
     /// The ignore files that have been looked for, whether or not they exist.
     pub(super) fn examined_files(&self) -> impl Iterator<Item = WorkspacePath> {
         let directories = self.files.keys();

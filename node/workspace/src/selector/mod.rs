@@ -157,6 +157,11 @@ impl FileSelector {
         Ok(self)
     }
 
+    /// Takes `text` for the content of the ignore file in `directory`, unless it is invalid.
+    pub fn assume_patterns(&mut self, directory: &WorkspacePath, text: &str) {
+        self.ignore_rules.assume_patterns(directory, text);
+    }
+
     /// Adds directories that nodes share with tasks. Those that this machine lacks are ignored.
     pub fn add_shared_directories(&mut self, directories: &[PathBuf]) {
         let real_paths = directories.iter().filter_map(|it| real_path(it));

@@ -275,7 +275,7 @@ impl ChangeApplier {
         undo: &mut RollbackLog<'a>,
     ) -> Result<(), ApplyError> {
         let context = &self.context(plan);
-        self.remember_former_rules(plan);
+        self.remember_former_rules(plan)?;
         self.keep_journaled_databases(context, plan)?;
         for step in &plan.appends {
             self.append(context, step, undo)?;

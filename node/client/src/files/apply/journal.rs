@@ -56,6 +56,8 @@ pub(super) enum JournalRecord {
     /// The plan's steps were undone.
     RolledBack(ResultKey),
     Finished(ResultKey),
+    /// The text of this directory's ignore file before the run first changed it.
+    FormerRules(WorkspacePath, String),
 }
 
 /// The latest successful result of a task that has been applied.
@@ -78,6 +80,7 @@ pub(super) struct Journal {
     overwriting: BTreeSet<(ResultKey, WorkspacePath)>,
     claims: BTreeMap<WorkspacePath, PathClaim>,
     staging_directories: BTreeSet<WorkspacePath>,
+    former_rules: BTreeMap<WorkspacePath, String>,
 }
 
 impl ResultKey {
@@ -123,6 +126,7 @@ impl Journal {
             overwriting: BTreeSet::new(),
             claims: BTreeMap::new(),
             staging_directories: BTreeSet::new(),
+            former_rules: BTreeMap::new(),
         };
         journal.replay(root).map_err(to_error)?;
         journal.record(JournalRecord::Opened(root.cloned()))?;
@@ -219,6 +223,10 @@ impl Journal {
         &self.staging_directories
     }
 
+    pub(super) const fn former_rules(&self) -> &BTreeMap<WorkspacePath, String> {
+        &self.former_rules
+    }
+
     fn replay(&mut self, root: Option<&WorkspacePath>) -> io::Result<()> {
         let mut reader = BufReader::new(self.file.try_clone()?);
         let magic = read_up_to(&mut reader, MAGIC.len() as u64)?;
@@ -244,6 +252,9 @@ impl Journal {
         match record {
             JournalRecord::Opened(_) => {}
             JournalRecord::Staging(directory) => drop(self.staging_directories.insert(directory)),
+            JournalRecord::FormerRules(directory, text) => {
+                drop(self.former_rules.insert(directory, text))
+            }
             JournalRecord::Swept => self.staging_directories.clear(),
             JournalRecord::Planned(plan) => {
                 let (key, problems) = (plan.key.clone(), plan.problems.clone());

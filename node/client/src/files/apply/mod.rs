@@ -230,6 +230,9 @@ impl ChangeApplier {
             syncs: PendingSyncs::default(),
             summary: ApplySummary::default(),
         };
+        for (directory, text) in applier.journal.former_rules().clone() {
+            applier.assume_former_rules(&directory, &text);
+        }
         for plan in applier.journal.unfinished_plans() {
             // A plan that fails stays unfinished, and `apply` reports the error for its task.
             let _ = applier.resume(&plan);

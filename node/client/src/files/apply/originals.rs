@@ -11,7 +11,7 @@ use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
 use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
-use super::journal::ResultKey;
+use super::journal::{JournalRecord, ResultKey};
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
 use crate::files::trash::{KeepError, TrashPurpose, hash_excluded_entries, spare_copy_path};
@@ -349,14 +349,29 @@ impl ChangeApplier {
         self.syncs.add(file)
     }
 
-    /// Reads the ignore files that a plan is about to change.
-    pub(super) fn remember_former_rules(&mut self, plan: &TaskPlan) {
+    /// Journals the ignore files that a plan is about to change.
+    pub(super) fn remember_former_rules(&mut self, plan: &TaskPlan) -> Result<(), ApplyError> {
         for path in plan.paths().filter(|it| is_ignore_file(it)) {
-            let selector = self
-                .former_selector
-                .get_or_insert_with(|| FileSelector::for_ignore_files(&self.delivery.directory));
-            let _only_loads_them = selector.excluding_directories(path, false);
+            let directory = path.parent().unwrap_or_else(WorkspacePath::root);
+            if self.journal.former_rules().contains_key(&directory) {
+                continue;
+            }
+            let file = Some(as_std_path(path)).filter(|it| it.is_file());
+            // One that is unreadable stops every job, so no file relies on its patterns.
+            let text = file
+                .and_then(|it| std::fs::read_to_string(it).ok())
+                .unwrap_or_default();
+            self.assume_former_rules(&directory, &text);
+            self.journal
+                .record(JournalRecord::FormerRules(directory, text))?;
         }
+        Ok(())
+    }
+
+    pub(super) fn assume_former_rules(&mut self, directory: &WorkspacePath, text: &str) {
+        self.former_selector
+            .get_or_insert_with(|| FileSelector::for_ignore_files(&self.delivery.directory))
+            .assume_patterns(directory, text);
     }
 
     /// Like [`Self::is_excluded`], but without the changes of this delivery to the rules.

@@ -482,6 +482,28 @@ fn excluded_original_is_not_written_into_a_link_that_has_become_public() {
 }
 
 #[test]
+fn resumed_delivery_knows_the_patterns_that_it_has_removed() {
+    for points in 0.. {
+        let mut run = TestRun::new()
+            .sent(".swarmignore", "secret")
+            .placeholder("secret", "1");
+        run.manifest.writable.insert(run.path(".swarmignore"));
+        let result = run
+            .result(0)
+            .write(".swarmignore", "other")
+            .remove("secret");
+        if run_until_point(points, || run.apply(&[&result])) {
+            break;
+        }
+        assert_eq!(run.apply(&[&result]), NO_PROBLEMS);
+        fs::write(run.local(".swarmignore"), "an edit").unwrap();
+
+        undo_latest(&run);
+        assert!(!run.local("secret").exists(), "point {points}");
+    }
+}
+
+#[test]
 fn other_link_of_an_overwritten_and_removed_file_is_reported() {
     let run = TestRun::new().sent("a", "1");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
