@@ -1053,6 +1053,18 @@ class TestLaterRuns:
         listing = machine.succeed("swarm run --dry-run ls ::: data").stderr
         assert "  data/data.csv (" in listing and "  data/data.secret (" not in listing
 
+    @pytest.mark.parametrize(
+        "line, between",
+        [("sed -i.bak s/x/y/", "rm a.bak"), ("sed -i s/x/y/", "ln a a.bak")],
+    )
+    def test_reused_result_is_separate_from_a_backup(self, machine, line, between):
+        machine.write({"a": "original"})
+        command = f"swarm run --reuse {line} ::: a"
+        run = machine.succeed(f"{command} && {between} && {command} && echo edit > a")
+
+        assert "1 of 1 reused" in run.stderr
+        assert machine.read("a.bak") == "original"
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

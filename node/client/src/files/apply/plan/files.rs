@@ -219,13 +219,16 @@ impl TaskPlanner<'_> {
         self.deliver(change, &place, staged, effect).map(drop)
     }
 
-    /// Remembers the source of a link if it is a placeholder, before any change to it is planned.
-    pub(super) fn note_linked_placeholder(
+    /// Remembers the source of a link, before any change to it is planned.
+    pub(super) fn note_link_source(
         &mut self,
         change: &AcceptedChange<'_>,
     ) -> Result<(), ApplyError> {
-        if let FileChangeKind::Link { source } = &change.change.kind
-            && let Some(entry) = self.manifest.entry(self.result.task, source)
+        let FileChangeKind::Link { source } = &change.change.kind else {
+            return Ok(());
+        };
+        self.link_sources.insert(source.clone());
+        if let Some(entry) = self.manifest.entry(self.result.task, source)
             && FileVersion::of(entry).is_stamped()
             && let Some(OriginalFile::Local(path, status)) = self.find_original(source)?
         {
@@ -351,9 +354,12 @@ impl TaskPlanner<'_> {
                 false
             }
             PathVerdict::Conflict(_) => true,
-            // A new time would make the later steps of a pipeline run again.
+            // A new time would make the later steps of a pipeline run again. But the task's file is
+            // separate from the original's other names.
             PathVerdict::Obsolete(file) => {
                 self.result.is_reused
+                    && file.status.links == 1
+                    && !self.link_sources.contains(&change.change.path)
                     && file.status.inode != staged.inode
                     && self
                         .status(&staged.path)?

@@ -46,6 +46,8 @@ struct TaskPlanner<'a> {
     linked: BTreeMap<WorkspacePath, FileStatus>,
     /// The inodes of local files that stand in for identical files of the task.
     adopted: BTreeSet<u64>,
+    /// The workspace paths of the files to which the task has given new names.
+    link_sources: BTreeSet<WorkspacePath>,
 }
 
 /// Whether a task may change what is at a path.
@@ -103,6 +105,7 @@ impl ChangeApplier {
             directories: BTreeMap::new(),
             linked: BTreeMap::new(),
             adopted: BTreeSet::new(),
+            link_sources: BTreeSet::new(),
         };
         let planned = planner.plan_changes(&changes, &mut content);
         let is_withdrawn = !planner.plan.problems.is_empty() && planner.renames_files();
@@ -173,7 +176,7 @@ impl TaskPlanner<'_> {
     ) -> Result<(), ApplyError> {
         let accepted = || changes.iter().flatten();
         for change in accepted() {
-            self.note_linked_placeholder(change)?;
+            self.note_link_source(change)?;
         }
         for (reported, change) in self.result.report.changes.iter().zip(changes) {
             let mut content = content.take(reported.content_len());
