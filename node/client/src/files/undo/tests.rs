@@ -504,6 +504,28 @@ fn resumed_delivery_knows_the_patterns_that_it_has_removed() {
 }
 
 #[test]
+fn copy_of_another_tasks_missing_original_stays() {
+    for is_copied_first in [true, false] {
+        let run = TestRun::new().sent("a", "1");
+        let (copy, removal) = (
+            run.result(0).write("a.zip", "zipped"),
+            run.result(1).remove("a"),
+        );
+        run.apply(&if is_copied_first {
+            [&copy, &removal]
+        } else {
+            [&removal, &copy]
+        });
+        for directory in fs::read_dir(run.trash()).unwrap() {
+            fs::remove_dir_all(directory.unwrap().path().join("sent")).unwrap();
+        }
+
+        assert_eq!(undo_latest(&run).skipped.len(), 2);
+        assert_eq!(run.files(), ["a.zip=zipped"]);
+    }
+}
+
+#[test]
 fn other_link_of_an_overwritten_and_removed_file_is_reported() {
     let run = TestRun::new().sent("a", "1");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

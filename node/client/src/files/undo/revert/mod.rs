@@ -51,6 +51,8 @@ pub(super) struct RunReverter<'a> {
     incomplete_tasks: HashMap<TaskResultId, bool>,
     /// The latest delivery with such a task. An earlier one may have made the only copy.
     incomplete_delivery: Option<DeliverySpan>,
+    /// The log offsets of the changes that may have copied another task's missing original.
+    possible_last_copies: HashSet<u64>,
     /// A temporary link in the trash for each file that a task has moved, by task, former path and inode.
     moved_files: HashMap<(TaskResultId, WorkspacePath, FileIdentity), WorkspacePath>,
     /// The paths to which the task has moved the file behind each of those links.
@@ -170,6 +172,7 @@ impl<'a> RunReverter<'a> {
             simulated: is_dry_run.then(HashMap::new),
             incomplete_tasks: HashMap::new(),
             incomplete_delivery: None,
+            possible_last_copies: HashSet::new(),
             moved_files: HashMap::new(),
             new_names: HashMap::new(),
             excluded_copies: BTreeMap::new(),
@@ -190,6 +193,9 @@ impl<'a> RunReverter<'a> {
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
         for change in &changes {
             by_task.entry(change.task).or_default().push(*change);
+        }
+        for delivery in changes.chunk_by(|a, b| a.delivery == b.delivery) {
+            self.find_possible_last_copies(delivery);
         }
         let mut skipped = Vec::new();
         // A directory must be searchable before the files that were moved into it can be found.
@@ -249,6 +255,42 @@ impl<'a> RunReverter<'a> {
         Ok(())
     }
 
+    /// If an original of a delivery is missing, protects the files of its size, and those of the tasks that
+    /// have only added content. Any other task has most likely converted its own original.
+    fn find_possible_last_copies(&mut self, changes: &[PendingChange<'_>]) {
+        let (mut missing_lengths, mut converting_tasks) = (HashSet::new(), HashSet::new());
+        for change in changes {
+            if let Some(old) = change.change.original() {
+                converting_tasks.insert(change.task);
+                if !self.is_available(old) && !self.is_in_place(change, old) {
+                    missing_lengths.insert(old.status.len);
+                }
+            }
+        }
+        for change in changes.iter().take_while(|_| !missing_lengths.is_empty()) {
+            let is_new_with_same_size = matches!(change.change, RecordedChange::Placed { new, old: None, .. } if missing_lengths.contains(&new.len));
+            let is_empty =
+                matches!(change.change, RecordedChange::Placed { new, .. } if new.len == 0);
+            if !is_empty && (is_new_with_same_size || !converting_tasks.contains(&change.task)) {
+                self.possible_last_copies.insert(change.entry.offset);
+            }
+        }
+    }
+
+    /// Whether an original is in the trash, or was only moved.
+    fn is_available(&mut self, old: &Original) -> bool {
+        match &old.fate {
+            OriginalFate::Kept(kept) => self.status(kept).is_ok_and(|it| it.is_some()),
+            OriginalFate::Moved(_) => true,
+            OriginalFate::NotKept => false,
+        }
+    }
+
+    fn is_in_place(&mut self, change: &PendingChange<'_>, old: &Original) -> bool {
+        let current = self.status(change.path).ok().flatten();
+        change.written.is_none() && current.is_some_and(|it| is_original(&it, old))
+    }
+
     /// Checks that a task's originals still exist, and gives each moved one a link in the trash. Swaps
     /// and chains of renames then need no particular order.
     fn prepare_task(&mut self, changes: &[PendingChange<'_>]) {
@@ -268,30 +310,22 @@ impl<'a> RunReverter<'a> {
                 continue;
             };
             let identity = self.index.identity(change.path, &old.status);
-            let is_available = match &old.fate {
-                OriginalFate::Kept(kept) => self.status(kept).is_ok_and(|it| it.is_some()),
-                OriginalFate::NotKept => false,
-                OriginalFate::Moved(staged) => {
-                    self.moved_inodes.insert((change.task, identity));
-                    let new_paths = new_paths.get(&identity).into_iter().flatten();
-                    for new_path in new_paths.clone() {
-                        self.keep_changed_work_tree(change, new_path);
-                    }
-                    let linked =
-                        self.link_moved_file(change, old, new_paths.copied().chain([staged]));
-                    if let Err(error) = linked {
-                        is_incomplete = true;
-                        let path = change.path.display_from(&self.base);
-                        self.report
-                            .skipped
-                            .push(format!("cannot move `{path}` back: {error}"));
-                    }
-                    true
+            if let OriginalFate::Moved(staged) = &old.fate {
+                self.moved_inodes.insert((change.task, identity));
+                let new_paths = new_paths.get(&identity).into_iter().flatten();
+                for new_path in new_paths.clone() {
+                    self.keep_changed_work_tree(change, new_path);
                 }
-            };
-            let current = self.status(change.path).ok().flatten();
-            let is_in_place =
-                change.written.is_none() && current.is_some_and(|it| is_original(&it, old));
+                let linked = self.link_moved_file(change, old, new_paths.copied().chain([staged]));
+                if let Err(error) = linked {
+                    is_incomplete = true;
+                    let path = change.path.display_from(&self.base);
+                    self.report
+                        .skipped
+                        .push(format!("cannot move `{path}` back: {error}"));
+                }
+            }
+            let is_in_place = self.is_in_place(change, old);
             // Undoing a later run may bring the file back under its new name, for another attempt.
             let is_linked =
                 self.moved_files
@@ -304,7 +338,7 @@ impl<'a> RunReverter<'a> {
                 self.unrestored_tasks.insert(change.task);
                 self.pinned_inodes.insert(identity);
             }
-            if !is_available && !is_in_place {
+            if !self.is_available(old) && !is_in_place {
                 is_incomplete = true;
                 self.incomplete_delivery.get_or_insert(change.delivery);
                 let path = change.path.display_from(&self.base);
@@ -349,10 +383,11 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Missing);
         }
         if let Some(current) = current.filter(|it| change.change.may_have_written(it)) {
+            let precedes_loss = self
+                .incomplete_delivery
+                .is_some_and(|it| change.delivery.end_offset < it.end_offset);
             if change.change.writes_content()
-                && self
-                    .incomplete_delivery
-                    .is_some_and(|it| change.delivery.end_offset < it.end_offset)
+                && (precedes_loss || self.possible_last_copies.contains(&change.entry.offset))
             {
                 return Err(SkipReason::MayBeLastCopy);
             }
