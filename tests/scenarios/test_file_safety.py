@@ -1065,6 +1065,20 @@ class TestLaterRuns:
         assert "1 of 1 reused" in run.stderr
         assert machine.read("a.bak") == "original"
 
+    @pytest.mark.parametrize("move", ["mv out/* .", "cp -a out/. ."])
+    def test_link_that_leaves_the_project_once_moved_is_refused(self, machine, move):
+        machine.write(
+            {
+                "../diary": "private",
+                "plant": "mkdir out; ln -s ../$(echo yraid | rev) out/a.txt",
+            }
+        )
+        machine.succeed(f"swarm run --once sh plant && {move}")
+
+        run = machine.run("swarm run cat ::: *.txt")
+        assert run.exit_code != 0
+        assert "private" not in run.stdout
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -1,6 +1,6 @@
 //! Remembers the symbolic links that tasks have created, and where they led (decision 0206).
 //!
-//! A delivery checks where a link leads, but another link that appears on its way can later take it
+//! A delivery checks where a link leads, but a move, or another link on its way, can later take it
 //! out of the project. Links are known by their text, which survives moves and copies.
 //!
 //! Each project has one file in the state directory, with one hash per line: of a link's text, or of
@@ -105,7 +105,7 @@ impl DivertedLinkFinder {
         }
     }
 
-    /// Returns the first of the `links` on the way to `target` that a task has created, and that another
+    /// Returns the first of the `links` on the way to `target` that a task has created, and that a move, another
     /// link or `..` now takes to a new place outside the task's project. Each is paired with its destination.
     pub(super) fn find<'a>(
         &mut self,
@@ -113,8 +113,7 @@ impl DivertedLinkFinder {
         target: &WorkspacePath,
     ) -> Option<&'a WorkspacePath> {
         let is_behind_a_link = links.iter().any(|(_, it)| target.starts_with(it));
-        let is_direct = links.is_empty() || (links.len() == 1 && is_behind_a_link);
-        if is_direct || is_public_system_path(target) || is_installed_program(target) {
+        if links.is_empty() || is_public_system_path(target) || is_installed_program(target) {
             return None;
         }
         let (link, _) = links.iter().find(|(link, destination)| {
@@ -156,11 +155,7 @@ impl DivertedLinkFinder {
 
     fn is_diverted(&mut self, link: &WorkspacePath, destination: &WorkspacePath) -> bool {
         let chain = links_on_the_way(local_path(link));
-        let Some(text) = local_path(link)
-            .read_link()
-            .ok()
-            .filter(|_| chain.len() > 1)
-        else {
+        let Ok(text) = local_path(link).read_link() else {
             return false;
         };
         // A task may have put the link into a named directory outside its project.
