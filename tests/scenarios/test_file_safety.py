@@ -1079,6 +1079,16 @@ class TestLaterRuns:
         assert run.exit_code != 0
         assert "private" not in run.stdout
 
+    def test_outside_original_is_not_written_into_a_link_in_the_project(self, machine):
+        machine.write({"../other/a": "private"})
+        machine.succeed(
+            "ln ../other/a ../other/b && swarm run --once 'printf public > ../other/a'"
+        )
+        machine.succeed("mv ../other/b .")
+
+        assert_failed(machine.run("swarm undo"), "another hard link")
+        assert machine.read("b") == "public"
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -21,7 +21,7 @@ use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
 use self::dependents::DependentFileFinder;
-use self::exclusions::run_directory;
+use self::exclusions::{change_time, run_directory};
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
@@ -837,7 +837,11 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Changed);
         }
         self.check_has_no_writer(change)?;
-        let was_withheld = old.was_excluded || self.selector.is_within_credential(path);
+        // Renaming one of its links, perhaps into the project, renews the change time.
+        let is_outside = !path.starts_with(&self.run_directory)
+            && change_time(&as_std_path(path).symlink_metadata()?) > self.delivered_at;
+        let was_withheld =
+            is_outside || old.was_excluded || self.selector.is_within_credential(path);
         if was_withheld && current.links > 1 && !is_half_restored && self.has_sent_name(path) {
             return Err(SkipReason::LinkedToSentFile);
         }
