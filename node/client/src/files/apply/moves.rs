@@ -55,8 +55,14 @@ impl ChangeApplier {
         rename: RenameOperation,
     ) -> Result<(), ApplyError> {
         let at = ApplyError::at(path);
-        if let Some(PendingMove { source, status, .. }) = self.pending_move(context, staged) {
+        if let Some(PendingMove {
+            source,
+            status,
+            is_edited,
+        }) = self.pending_move(context, staged)
+        {
             let original = Original {
+                content: context.moved_content(source).filter(|_| !is_edited),
                 status,
                 fate: OriginalFate::Moved(staged.clone()),
                 was_excluded: self.was_excluded(source, &status),

@@ -12,6 +12,7 @@ use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
 use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
 use super::journal::{JournalRecord, ResultKey};
+use super::version::{ClaimedEffect, FileVersion};
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
 use crate::files::trash::{KeepError, TrashPurpose, hash_excluded_entries, spare_copy_path};
@@ -27,6 +28,8 @@ pub(super) struct PlanContext<'a> {
     new_names: HashMap<&'a WorkspacePath, Vec<&'a PlacementStep>>,
     move_sources: HashMap<&'a WorkspacePath, (&'a WorkspacePath, FileStatus)>,
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
+    /// The hashes of the files that the plan puts at each path, unless they were not sent.
+    new_content: HashMap<&'a WorkspacePath, Hash>,
     /// The sent files whose paths get another file or a link, and the databases that a journal will change.
     rewritten: HashSet<&'a WorkspacePath>,
 }
@@ -38,6 +41,12 @@ impl<'a> PlanContext<'a> {
         staged: &WorkspacePath,
     ) -> Option<(&'a WorkspacePath, FileStatus)> {
         self.move_sources.get(staged).copied()
+    }
+
+    /// The hash of a sent file that gets a new name.
+    pub(super) fn moved_content(&self, source: &WorkspacePath) -> Option<Hash> {
+        let mut steps = self.new_names.get(source)?.iter();
+        steps.find_map(|step| self.new_content.get(&step.path).copied())
     }
 
     /// Whether a step places a link, rather than content that a task has written.
@@ -86,7 +95,15 @@ impl ChangeApplier {
             .placements
             .iter()
             .filter(|step| step.replaces.is_some_and(|it| !it.is_only_copy));
+        let new_content = plan
+            .claims
+            .iter()
+            .filter_map(|(path, claim)| match claim.effect {
+                ClaimedEffect::Wrote(FileVersion::Hashed { hash, .. }) => Some((path, hash)),
+                _ => None,
+            });
         PlanContext {
+            new_content: new_content.collect(),
             rewritten: rewritten
                 .map(|step| &step.path)
                 .chain(plan.linked_databases())
@@ -148,6 +165,7 @@ impl ChangeApplier {
             was_excluded: false,
             excluded_entries: BTreeSet::new(),
             copy: None,
+            content: None,
         };
         self.log(context, path, RecordedChange::Removed(original))
     }
@@ -201,6 +219,9 @@ impl ChangeApplier {
             status,
             fate,
             copy: staged.and_then(|_| self.copy_if_rewritten(context, path, &status)),
+            content: context
+                .moved_content(path)
+                .filter(|_| status.is_unchanged_since(&file.status)),
             was_excluded: self.was_excluded(path, &status),
             excluded_entries: if status.is_directory() {
                 hash_excluded_entries(path, path)

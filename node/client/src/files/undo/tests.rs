@@ -526,6 +526,19 @@ fn copy_of_another_tasks_missing_original_stays() {
 }
 
 #[test]
+fn moved_file_stays_after_an_edit_that_keeps_its_size_and_time() {
+    let run = TestRun::new().sent("template", "public");
+    run.apply(&[&run.result(0).link(".env", "template").remove("template")]);
+    let file = fs::File::open(run.local(".env")).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    fs::write(run.local(".env"), "secret").unwrap();
+    file.set_modified(modified).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert_eq!(run.files(), [".env=secret"]);
+}
+
+#[test]
 fn other_link_of_an_overwritten_and_removed_file_is_reported() {
     let run = TestRun::new().sent("a", "1");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

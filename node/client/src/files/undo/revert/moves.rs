@@ -12,7 +12,7 @@ use swarm_workspace::selector::{
 };
 
 use super::index::{FileIdentity, UndoLogIndex};
-use super::{PendingChange, RunReverter, SkipReason, StepResult, has_same_stamp};
+use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash, has_same_stamp};
 use crate::files::apply::is_open_for_writing;
 use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
@@ -97,7 +97,7 @@ impl<'a> RunReverter<'a> {
         let link = link.cloned().ok_or(SkipReason::MovedAndChanged)?;
         self.check_new_names_are_removable(change, old)?;
         if self.would_alias_withheld_path(change.path, old, &link)?
-            || self.differs_from_copy(old, &link)
+            || self.has_other_content(old, &link)
         {
             return Err(SkipReason::MovedAndChanged);
         }
@@ -121,8 +121,12 @@ impl<'a> RunReverter<'a> {
         has_same_stamp(&current, logged).then(|| copy.clone())
     }
 
-    /// Whether a copy shows that the moved file at `link` was edited, even if it has kept its size and time.
-    fn differs_from_copy(&mut self, old: &Original, link: &WorkspacePath) -> bool {
+    /// Whether its hash or a copy shows that the moved file at `link` was edited, even if it has kept its size and time.
+    fn has_other_content(&mut self, old: &Original, link: &WorkspacePath) -> bool {
+        if let Some(hash) = old.content.filter(|_| !self.is_simulated(link)) {
+            let file = self.tree.open(link, OFlags::RDONLY);
+            return matches!(file.and_then(|it| has_hash(it, &hash)), Ok(false));
+        }
         let Some(copy) = self.copy_of_moved_file(old) else {
             return false;
         };
