@@ -10,7 +10,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
-use super::commit::{ObsoleteFile, PlacementStep, RemovalStep, TaskPlan};
+use super::commit::{ObsoleteFile, PlacementStep, PreparationStep, RemovalStep, TaskPlan};
 use super::journal::{JournalRecord, ResultKey};
 use super::version::{ClaimedEffect, FileVersion};
 use super::{ApplyError, ChangeApplier};
@@ -30,7 +30,7 @@ pub(super) struct PlanContext<'a> {
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
     /// The hashes of the files that the plan puts at each path, unless they were not sent.
     new_content: HashMap<&'a WorkspacePath, Hash>,
-    /// The sent files whose paths get another file or a link, and the databases that a journal will change.
+    /// The sent files whose paths get another entry, and the databases that a journal will change.
     rewritten: HashSet<&'a WorkspacePath>,
 }
 
@@ -95,6 +95,10 @@ impl ChangeApplier {
             .placements
             .iter()
             .filter(|step| step.replaces.is_some_and(|it| !it.is_only_copy));
+        let evicted = plan.preparations.iter().filter_map(|step| match step {
+            PreparationStep::Evict(it) if !it.file.is_only_copy => Some(&it.path),
+            _ => None,
+        });
         let new_content = plan
             .claims
             .iter()
@@ -106,6 +110,7 @@ impl ChangeApplier {
             new_content: new_content.collect(),
             rewritten: rewritten
                 .map(|step| &step.path)
+                .chain(evicted)
                 .chain(plan.linked_databases())
                 .collect(),
             move_sources: move_sources.collect(),

@@ -539,6 +539,16 @@ fn moved_file_stays_after_an_edit_that_keeps_its_size_and_time() {
 }
 
 #[test]
+fn file_that_gave_way_to_a_directory_returns_without_its_backup() {
+    let run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).directory("a").link("a.bak", "a")]);
+    fs::remove_file(run.local("a.bak")).unwrap();
+
+    undo_latest(&run);
+    assert_eq!(run.files(), ["a=1"]);
+}
+
+#[test]
 fn other_link_of_an_overwritten_and_removed_file_is_reported() {
     let run = TestRun::new().sent("a", "1");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
