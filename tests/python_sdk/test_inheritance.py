@@ -179,11 +179,12 @@ def test_destructors_run_only_for_the_objects_of_calls(
     assert run_script(script, tmp_path).stdout == "(False, True) True\n"
 
 
-def test_times_that_are_not_sent_fail_the_call(tmp_path: Path) -> None:
+def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
     (tmp_path / "old").touch()
     script = """
         import os, shutil
         def latest(name): return max([name], key=os.path.getctime)
+        def links(name): return os.stat(name).st_nlink
         def tolerant(name):
             try: return os.stat(name).st_atime
             except Exception: return 0
@@ -194,10 +195,10 @@ def test_times_that_are_not_sent_fail_the_call(tmp_path: Path) -> None:
             return os.path.getctime("new")
         if __name__ == "__main__":
             with swarm.Executor() as pool:
-                for function in (latest, tolerant, os.path.getctime, copying):
+                for function in (latest, links, tolerant, os.path.getctime, copying):
                     print(type(pool.submit(function, "old").exception()).__name__)
     """
-    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 3 + [
+    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 4 + [
         "NoneType"
     ]
 

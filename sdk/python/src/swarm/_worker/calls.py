@@ -29,7 +29,7 @@ from .. import _settings, _stand_ins, _wire
 from .._errors import SerializationError
 from .context import InheritedContext, keep_warning_filters
 from .destructors import skip_destructors
-from .file_times import FileTimeGuard
+from .file_metadata import FileMetadataGuard
 from .files import (
     TruncationGuard,
     WorkspaceObserver,
@@ -180,7 +180,7 @@ class CallRunner:
         self.forked_modules: Set[str] = set()
         self.workspace = WorkspaceObserver()
         self.truncation_guard = TruncationGuard(closed_files)
-        self.file_times = FileTimeGuard()
+        self.file_metadata = FileMetadataGuard()
         self.loader = CallLoader()
         self.startup_payload: _wire.Payload | None = None
         self.library_settings: dict[str, bytes] = {}
@@ -341,7 +341,7 @@ class CallRunner:
                 self.workspace.checking_variables(),
                 _stand_ins.failing_on_use(),
                 self.truncation_guard,
-                self.file_times.checking(
+                self.file_metadata.checking(
                     has_real_files=bool(task.settings.workspace.shared_directories)
                 ),
             ):

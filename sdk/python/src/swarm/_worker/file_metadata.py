@@ -1,6 +1,6 @@
-"""Fails a call that uses the access or change time of a file which was sent.
+"""Fails a call that uses the access time, change time or link count of a file which was sent.
 
-Those are the times of the node's copy, so `max(files, key=os.path.getctime)` would pick any file.
+Those belong to the node's copy, so `max(files, key=os.path.getctime)` would pick any file.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any
 from .._errors import WorkspaceError
 from .files import is_user_code
 
-UNSENT_FIELDS = ("st_atime", "st_atime_ns", "st_ctime", "st_ctime_ns")
+UNSENT_FIELDS = ("st_atime", "st_atime_ns", "st_ctime", "st_ctime_ns", "st_nlink")
 # The kernel stamps files with a coarse clock.
 CLOCK_TICK_SECONDS = 0.01
 
 
-class FileTimeGuard:
+class FileMetadataGuard:
     """Watches the fields of `os.stat_result`. A process has one, for as long as it lives."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class FileTimeGuard:
         if is_used and self._is_of_copy(status):
             self._error = WorkspaceError(
                 f"a call uses the `{name}` of a file, which is not sent\n"
-                "hint: use `st_mtime` or `os.path.getmtime`, or read the time in the caller"
+                "hint: read it in the caller; of the times, only `st_mtime` is sent"
             )
             raise self._error
         return self._fields[name].__get__(status)
