@@ -264,3 +264,22 @@ def test_file_that_only_the_import_of_a_worker_opens_is_reported(
     assert (
         "of `open('__mp_main__.log')`, because" in run_script(script, tmp_path).stderr
     )
+
+
+@pytest.mark.parametrize(
+    "reset", ["open('out/table', 'w')", "shutil.rmtree('out'); os.mkdir('out')"]
+)
+def test_import_in_a_call_erases_nothing(tmp_path: Path, reset: str) -> None:
+    (tmp_path / "out").mkdir()
+    (tmp_path / "report.py").write_text(f"import os, shutil; {reset}")
+    script = """
+        import multiprocessing
+        def work(): import report
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            work()
+            open("out/table", "a").write("row")
+            print(swarm.Executor().submit(work).exception())
+    """
+    assert "importing `report` again" in run_script(script, tmp_path).stdout
+    assert (tmp_path / "out/table").read_text() == "row"

@@ -234,6 +234,9 @@ class CallRunner:
         with contextlib.ExitStack() as stack:
             if module.__name__ in self.forked_modules:
                 stack.enter_context(self.workspace.repeating_import(would_fork=True))
+                stack.enter_context(
+                    self.truncation_guard.repeating_import(module.__name__)
+                )
             yield
         self.modules.record_import(module)
 

@@ -206,15 +206,26 @@ class TruncationGuard:
     """
 
     def __init__(self, paths: Set[str]) -> None:
-        scratch = (*TEMPORARY_DIRECTORIES, os.path.expanduser("~/."))
-        project = os.path.join(os.getcwd(), "")
-        self.paths = {
-            it for it in paths if it.startswith(project) or not it.startswith(scratch)
-        }
+        self._scratch = (*TEMPORARY_DIRECTORIES, os.path.expanduser("~/."))
+        self._project = os.path.join(os.getcwd(), "")
+        self.paths = set(filter(self._is_result, paths))
         self._is_active = False
+        self._has_hook = False
+        self._repeated_module: str | None = None
         self._error: WorkspaceError | None = None
         if self.paths:
-            sys.addaudithook(self._check)
+            self._install_hook()
+
+    @contextlib.contextmanager
+    def repeating_import(self, module: str) -> Iterator[None]:
+        """Protect all files from the import of a module that the caller has imported already."""
+        if self._is_active:
+            self._install_hook()
+        outer, self._repeated_module = self._repeated_module, module
+        try:
+            yield
+        finally:
+            self._repeated_module = outer
 
     def __enter__(self) -> None:
         self._is_active, self._error = True, None
@@ -224,21 +235,44 @@ class TruncationGuard:
         if self._error:  # even if the block has caught it
             raise self._error
 
+    def _install_hook(self) -> None:
+        if not self._has_hook:
+            self._has_hook = True
+            sys.addaudithook(self._check)
+
+    def _is_result(self, path: str) -> bool:
+        return path.startswith(self._project) or not path.startswith(self._scratch)
+
     def _check(self, event: str, args: tuple[Any, ...]) -> None:
-        if not self._is_active or event != "open":
+        if not self._is_active or not (self.paths or self._repeated_module):
             return
-        name, _mode, flags = args
-        if isinstance(name, int) or not flags & os.O_TRUNC:
+        is_removal = self._repeated_module and event in ("os.remove", "shutil.rmtree")
+        if not is_removal and not (event == "open" and args[2] & os.O_TRUNC):
+            return
+        name = args[0]
+        # `shutil.rmtree` removes entries by way of descriptors, and has been checked as a whole.
+        if isinstance(name, int) or (event == "os.remove" and args[1] >= 0):
             return
         directory, entry = os.path.split(os.fsdecode(name))
         path = os.path.join(os.path.realpath(directory), entry)
-        if path in self.paths and os.path.exists(path) and os.path.getsize(path):
+        if self._repeated_module and self._is_result(path) and has_content(path):
+            self._error = WorkspaceError(
+                f"importing `{self._repeated_module}` again in a worker would erase `{path}`\n"
+                "hint: do that in a function, or import the module at the top of a script "
+                'that has an `if __name__ == "__main__"` block'
+            )
+            raise self._error
+        if path in self.paths and has_content(path):
             self._error = WorkspaceError(
                 f"opening `{path}` again would erase what earlier calls have written; their "
                 "worker had to exit, so that the open file could be delivered\n"
                 'hint: open it with mode "a", or return the data and write it in your program'
             )
             raise self._error
+
+
+def has_content(path: str) -> bool:
+    return os.path.exists(path) and os.path.getsize(path) > 0
 
 
 def open_result_files() -> set[str]:
