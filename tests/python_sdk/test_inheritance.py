@@ -283,3 +283,24 @@ def test_import_in_a_call_erases_nothing(tmp_path: Path, reset: str) -> None:
     """
     assert "importing `report` again" in run_script(script, tmp_path).stdout
     assert (tmp_path / "out/table").read_text() == "row"
+
+
+def test_slots_library_objects_and_defaults_of_methods_are_compared(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "config.py").write_text(
+        "import configparser, threading\nclass Options: __slots__ = ['dry_run']\n"
+        "options, parser, event = Options(), configparser.ConfigParser(), threading.Event()"
+    )
+    script = """
+        import config, dataclasses, multiprocessing, uuid
+        @dataclasses.dataclass
+        class Row: run: str = uuid.uuid4().hex
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            config.options.dry_run = True
+            config.parser["main"] = {"scale": "2"}
+            list(swarm.map(abs, [0]))
+    """
+    names = "`Row.__init__(run=)`, `config.options`, `config.parser`"
+    assert f"of {names}, because" in run_script(script, tmp_path).stderr

@@ -88,13 +88,15 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
     They are the plain default values of its functions, the results that `functools.cache` has
     for those without parameters and, `with_variables`, its private containers and objects.
     """
-    state = {}
+    state: dict[str, Any] = {}
     for name, value in list(namespace.items()):
         kind = type(value)
         if kind is types.FunctionType and value.__globals__ is namespace:
-            for parameter, default in default_values(value).items():
-                if type(default) in SETTING_TYPES:
-                    state[f"{name}({parameter}=)"] = default
+            state.update(plain_defaults(name, value))
+        elif issubclass(kind, type) and value.__module__ == namespace["__name__"]:
+            for inner_name, inner in list(vars(value).items()):
+                if type(inner) is types.FunctionType:
+                    state.update(plain_defaults(f"{name}.{inner_name}", inner))
         elif kind is CACHED_FUNCTION_TYPE and has_cached_result(value):
             state[f"{name}()"] = value()
         elif (
@@ -105,6 +107,11 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
         ):
             state[name] = value
     return state
+
+
+def plain_defaults(name: str, function: types.FunctionType) -> dict[str, Any]:
+    defaults = default_values(function).items()
+    return {f"{name}({key}=)": it for key, it in defaults if type(it) in SETTING_TYPES}
 
 
 def has_cached_result(function: Any) -> bool:
@@ -123,9 +130,23 @@ def digest_lazy_state(
     """Return the digests of `lazy_state`. The script's variables are sent, so it has none."""
     is_script = module is sys.modules["__main__"]
     state = lazy_state(vars(module), with_variables=not is_script)
+    digests = {}
     if not is_script:
         state.update(private_attributes(module, packages))
-    return {name: digest(value, packages) for name, value in state.items()}
+        for name, value in public_data(vars(module)):
+            if is_library_object(value, packages):
+                digests[name] = digest_deeply(value)
+    return digests | {name: digest(value, packages) for name, value in state.items()}
+
+
+def is_library_object(value: Any, packages: Container[str]) -> bool:
+    """Return whether only `digest_deeply` looks inside an object, such as a `ConfigParser`."""
+    package = str(type(value).__module__).partition(".")[0]
+    is_record = package in RECORD_MODULES or package in packages
+    is_definition = callable(value)
+    return not (is_record or is_definition or own_content(value)) and bool(
+        attributes_of(value)
+    )
 
 
 def private_attributes(
@@ -224,11 +245,22 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
     if issubclass(kind, SINGLETON_TYPES):
         return (), True
     package = str(kind.__module__).partition(".")[0]
+    is_record = package in RECORD_MODULES or package in (packages or ())
+    # Libraries also keep caches in slots, as `pathlib` does.
+    attributes = attributes_of(value) | (slots_of(value) if is_record else {})
     if packages is None:
-        return list(attributes_of(value).items()), False
-    if package in RECORD_MODULES or package in packages:
-        return list(public_data(attributes_of(value))), False
-    return (), True
+        return list(attributes.items()), False
+    return (list(public_data(attributes)), False) if is_record else ((), True)
+
+
+def slots_of(value: Any) -> dict[str, Any]:
+    slots = {}
+    for base in (it for it in type(value).__mro__ if "__slots__" in vars(it)):
+        for name, member in vars(base).items():
+            if type(member) is types.MemberDescriptorType:
+                with contextlib.suppress(AttributeError):  # it is unset
+                    slots[name] = member.__get__(value)
+    return slots
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
