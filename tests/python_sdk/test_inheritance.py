@@ -304,3 +304,13 @@ def test_slots_library_objects_and_defaults_of_methods_are_compared(
     """
     names = "`Row.__init__(run=)`, `config.options`, `config.parser`"
     assert f"of {names}, because" in run_script(script, tmp_path).stderr
+
+
+def test_disabled_log_levels_are_inherited(tmp_path: Path) -> None:
+    script = """
+        import logging, multiprocessing
+        multiprocessing.set_start_method("fork")
+        logging.disable(logging.ERROR)
+        print(*swarm.map(lambda it: logging.root.isEnabledFor(it), [40, 50]))
+    """
+    assert run_script(script, tmp_path).stdout == "False True\n"

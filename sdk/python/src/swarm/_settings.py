@@ -126,6 +126,11 @@ GROUPS = {
             locale.setlocale(getattr(locale, k), v) for k, v in values.items()
         ],
     ),
+    "logging": SettingsGroup(
+        "logging",
+        lambda it: changed({"": it.root.manager.disable}, {"": it.NOTSET}),
+        lambda logging, values: logging.disable(values[""]),
+    ),
     "matplotlib": SettingsGroup(
         "matplotlib", read_matplotlib, lambda it, values: it.rcParams.update(values)
     ),
