@@ -594,7 +594,8 @@ class TestSharedFiles:
         assert len(machine.succeed("find -name r").stdout.split()) == 2
 
     @pytest.mark.parametrize(
-        "first, is_reported", [("x,y", True), ("{},0", False), ("start", False)]
+        "first, is_reported",
+        [("x,y", True), ("\ufeff{}", True), ("{},0", False), ("start", False)],
     )
     def test_repeated_header_is_reported(self, machine, first, is_reported):
         run = machine.succeed(f"swarm run '(echo {first}; echo {{}},1) >> all' ::: a b")

@@ -12,6 +12,7 @@ use super::commit::AppendStep;
 /// How much of a longer first line is compared.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 const COLUMN_SEPARATORS: &[u8] = b",;\t";
+const BYTE_ORDER_MARKS: [&[u8]; 2] = [b"\xef\xbb\xbf", b"\xff\xfe"];
 
 impl ChangeApplier {
     /// Warns once per delivery if a step appends the first row of its file again, followed by others.
@@ -27,6 +28,10 @@ impl ChangeApplier {
                 .take(HEADER_BYTES_MAX)
                 .read_until(b'\n', &mut line)
                 .ok()?;
+            // Python's encoders write it only at the start of a file.
+            if let Some(mark) = BYTE_ORDER_MARKS.iter().find(|it| line.starts_with(it)) {
+                return Some(mark.to_vec());
+            }
             let has_columns = is_table || line.iter().any(|it| COLUMN_SEPARATORS.contains(it));
             let has_rows = !reader.fill_buf().ok()?.is_empty();
             (has_columns && has_rows).then_some(line)
@@ -36,7 +41,7 @@ impl ChangeApplier {
         {
             self.has_reported_header = true;
             self.warnings.push(format!(
-                "several tasks found `{}` empty and began it with the same line; if that is a header, write it before the job",
+                "several tasks found `{}` empty and began it with the same line or byte order mark; if that is a header, write it before the job",
                 self.layout.display(&step.path)
             ));
         }
