@@ -505,6 +505,9 @@ class TestSharedFiles:
             ("mv {} out; rmdir --ignore-fail-on-non-empty in", True),
             ("cp {} .; if [ -e a -a -e b ]; then cat a b > all; fi", True),
             ("echo done > {}; grep -q [12] in/* || touch all", True),
+            ("[ -e out/seen ] || { echo new {}; touch out/seen; }", True),
+            ("echo $(( $(cat out/n) + 1 )) > out/n; : {}", True),
+            ("touch out/marker; : {}", False),
             ("cat out/old > {}", False),
             ("cp {} out; [ -e out/stop ] || cp {} out/{/}.2", False),
             # Locally too, both tasks may list it before either has written.

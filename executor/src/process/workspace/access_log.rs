@@ -75,7 +75,8 @@ impl WorkspaceTree {
         let changed_directories =
             BTreeSet::from_iter(changes.iter().filter_map(|it| it.path.parent()));
         let mut log = recorder.log(|path, kinds| {
-            let is_used = kinds.intersects(AccessKinds::READ | LASTING_ACCESSES);
+            let is_used =
+                kinds.intersects(AccessKinds::READ | AccessKinds::INSPECTED | LASTING_ACCESSES);
             let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
                 || (kinds.contains(AccessKinds::LISTED) && changed_directories.contains(path));
             definition.may_be_missed(&self.task, path, kinds)

@@ -163,7 +163,7 @@ pub(crate) fn late_file_warning(
                 .is_ok();
             !is_own_file
                 && manifest.was_found_absent(task, path, **kinds)
-                && as_std_path(path).is_file()
+                && as_std_path(path).exists()
         })?;
     Some(format!(
         "a task did not find `{}`, which was created after its submission; tasks see neither your later changes nor each other's changes",

@@ -64,6 +64,29 @@ impl ChangeApplier {
         }
     }
 
+    /// Warns once per delivery if a task has created the same file as another one, after testing for it.
+    pub(super) fn warn_about_repeated_creation(
+        &mut self,
+        report: &WorkspaceReport,
+        path: &WorkspacePath,
+    ) {
+        let kinds = report
+            .accesses
+            .as_ref()
+            .map(|it| it.kinds(path))
+            .unwrap_or_default();
+        let has_tested = kinds.contains(AccessKinds::INSPECTED)
+            || (kinds.contains(AccessKinds::READ) && !kinds.contains(AccessKinds::CREATED));
+        let path = path.display_from(&self.manifest.working_directory);
+        // Whether another process has filled a cache affects only the time.
+        let is_cache = kinds.contains(AccessKinds::RENAMED_TO) || path.contains("cache");
+        if has_tested && !is_cache && !std::mem::replace(&mut self.listings.has_warned, true) {
+            self.warnings.push(format!(
+                "several tasks found `{path}` missing and created it, without seeing each other's changes; if they need to, use `-j1`"
+            ));
+        }
+    }
+
     /// Returns a directory that enough tasks have listed and added to, without reading from it.
     fn count_listings_of_outputs(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
         let log = result.report.accesses.as_ref()?;
