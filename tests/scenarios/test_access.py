@@ -604,6 +604,18 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run '(echo {first}; echo {{}},1) >> all' ::: a b")
         assert ("if that is a header" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "command, is_reported", [("cp -a", True), ("cp", False), ("mv", False)]
+    )
+    def test_copy_without_extended_attributes_is_reported(
+        self, machine, command, is_reported
+    ):
+        machine.write({"a": "1"})
+        os.setxattr(machine.path("a"), "user.tag", b"red")
+
+        run = machine.succeed(f"swarm run {command} {{}} b ::: a")
+        assert ("extended attributes" in run.stderr) == is_reported
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

@@ -10,6 +10,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::ChangeApplier;
+use super::overwrite::has_extended_attributes;
 use super::version::{FileVersion, starts_with};
 use crate::files::tree::{LocalFileKind, as_std_path};
 
@@ -26,6 +27,7 @@ pub(super) struct InputMonitor {
     valid_until: Option<Instant>,
     reported: BTreeSet<WorkspacePath>,
     has_reported_late_file: bool,
+    has_reported_attributes: bool,
 }
 
 impl ChangeApplier {
@@ -89,6 +91,34 @@ impl ChangeApplier {
         {
             self.inputs.has_reported_late_file = true;
             self.warnings.push(warning);
+        }
+    }
+
+    /// Warns once if a task has copied a file with its time, as `cp -a` does, which locally would
+    /// have copied its extended attributes too.
+    pub(super) fn warn_about_lost_attributes(
+        &mut self,
+        task: &WorkspaceTask,
+        report: &WorkspaceReport,
+    ) {
+        if self.inputs.has_reported_attributes || !self.layout.is_in_place() {
+            return;
+        }
+        let written = BTreeSet::from_iter(
+            report
+                .changes
+                .iter()
+                .map(|it| (it.content_len(), it.modified)),
+        );
+        let is_copied = |entry: &WorkspaceEntry| matches!(entry.kind, EntryKind::File { len: len @ 1.., .. } if written.contains(&(len, entry.modified)));
+        let mut used = report.accesses.iter().flat_map(|it| it.paths.keys());
+        if let Some(path) = used.find(|it| {
+            self.manifest.entry(task, it).is_some_and(is_copied)
+                && has_extended_attributes(as_std_path(it))
+        }) {
+            self.inputs.has_reported_attributes = true;
+            let path = self.layout.display(path);
+            self.warnings.push(format!("copies of files such as `{path}` lack their extended attributes and ACLs, which are not sent"));
         }
     }
 

@@ -339,6 +339,7 @@ impl ChangeApplier {
                     Ok(plan) => {
                         self.warn_about_uncopied_cache(&result);
                         self.warn_about_stale_listing(&result);
+                        self.warn_about_lost_attributes(result.task, result.report);
                         group.push(position, plan);
                     }
                     Err(error) => drop(outcomes.insert(position, Err(error))),

@@ -197,11 +197,15 @@ pub(super) fn has_own_attributes(path: &WorkspacePath) -> bool {
         true => directory.gid(),
         false => rustix::process::getegid().as_raw(),
     };
+    file.gid() != new_group || has_extended_attributes(path)
+}
+
+/// Whether a file has an ACL, or extended attributes of the user.
+pub(super) fn has_extended_attributes(path: &Path) -> bool {
     let mut names = vec![0_u8; ATTRIBUTE_NAMES_BYTES_MAX];
     let len = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
     let mut names = names[..len].split(|byte| *byte == 0);
-    file.gid() != new_group
-        || names.any(|it| it.starts_with(b"user.") || it == b"system.posix_acl_access")
+    names.any(|it| it.starts_with(b"user.") || it == b"system.posix_acl_access")
 }
 
 /// Whether some process is known to have a regular file open for writing.
