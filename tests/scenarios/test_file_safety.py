@@ -1089,6 +1089,15 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm undo"), "another hard link")
         assert machine.read("b") == "public"
 
+    @pytest.mark.parametrize("line", ["sh step", "sh step .swarmignore"])
+    def test_ignore_file_of_another_destination_is_guarded(self, machine, line):
+        machine.write({".swarmignore": "/secret\n", "out/.swarmignore": "/secret\n"})
+        machine.write({"step": 'rm -r out; echo "!secret" >> .swarmignore'})
+        job = machine.detach(f"--once {line}")
+
+        assert_failed(machine.run(f"swarm attach {job} --to out"), ".swarmignore")
+        assert machine.read("out/.swarmignore") == "/secret\n"
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -385,7 +385,8 @@ impl ResultPolicy<'_> {
     fn creates_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
         let path = &accepted.change.path;
         let is_moved = matches!(&accepted.change.kind, FileChangeKind::Link { source } if is_ignore_file(source));
-        is_ignore_file(path) && accepted.baseline.is_none() && !is_moved && !self.is_granted(path)
+        let is_new = accepted.baseline.is_none() && accepted.change.kind != FileChangeKind::Remove;
+        is_ignore_file(path) && is_new && !is_moved && !self.is_granted(path)
     }
 
     /// Whether an ignore file goes with its directory. Another task may
@@ -407,6 +408,10 @@ impl ResultPolicy<'_> {
         let is_named = path
             .ancestors()
             .any(|it| self.is_granted(&it) && guarded_file(&it) == guarded_file(path));
+        // Elsewhere, it is another file than the named one, and its directory has other entries.
+        let is_intended = (is_named
+            && (*path == accepted.target || guard != GuardedFile::IgnoreFile))
+            || (!self.is_redirected && self.is_removed(&owner));
         let mut exists = |path| self.tree.status(path).is_ok_and(|it| it.is_some());
         let is_harmless = match guard {
             // A new ignore file can only exclude more.
@@ -416,7 +421,7 @@ impl ResultPolicy<'_> {
             }
             GuardedFile::CacheTag | GuardedFile::GitConfiguration => false,
         };
-        (exists(&owner) && !(is_named || is_harmless || self.is_removed(&owner))).then_some(guard)
+        (exists(&owner) && !(is_intended || is_harmless)).then_some(guard)
     }
 
     /// Whether a local path belongs to a node whose data directory is among the user's files. A task
@@ -432,9 +437,9 @@ impl ResultPolicy<'_> {
     fn is_aliased_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
         let path = &accepted.change.path;
         !is_ignore_file(path)
-            && !path
-                .parent()
-                .is_some_and(|it| self.is_removed(&it) && self.loses_ignore_file(&it))
+            && !path.parent().is_some_and(|it| {
+                !self.is_redirected && self.is_removed(&it) && self.loses_ignore_file(&it)
+            })
             && self.context.is_behind_ignore_file(&accepted.target)
     }
 
