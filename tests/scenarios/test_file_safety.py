@@ -1098,6 +1098,26 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm attach {job} --to out"), ".swarmignore")
         assert machine.read("out/.swarmignore") == "/secret\n"
 
+    @pytest.mark.parametrize(
+        "step",
+        [
+            "touch public; ln -s public secret",
+            "ln -s secret public",
+            "ln same public",
+            "touch -h link",
+        ],
+    )
+    def test_links_are_judged_by_the_patterns_of_their_destination(self, machine, step):
+        machine.write(
+            {"out/.swarmignore": "secret\nsame\n", "step": step, "../diary": "private"}
+        )
+        machine.write({"same": "1", "out/same": "1"})
+        machine.succeed("ln -s ~/diary link")
+        machine.run(f"swarm attach {machine.detach('--once sh step')} --to out")
+        machine.succeed("echo private | tee out/secret out/same")
+
+        assert "private" not in machine.run("cat out/public out/link").stdout
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

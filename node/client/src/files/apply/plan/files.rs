@@ -581,6 +581,7 @@ impl TaskPlanner<'_> {
         // A hard link shares its mode and time, so the task must be allowed to change the source.
         let task = self.result.task;
         let may_change_source = self.manifest.write_scope(task, source) == WriteScope::Result
+            && self.is_in_place()
             && self.result.subdirectory.is_none();
         let (OriginalFile::Local(local, _), true) = (original, may_change_source) else {
             return Ok(None);

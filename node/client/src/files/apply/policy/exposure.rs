@@ -449,7 +449,7 @@ impl ResultPolicy<'_> {
     }
 
     /// The innermost of a path and the directories around it that a run withholds unless it names it.
-    fn withheld_region(
+    pub(super) fn withheld_region(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,

@@ -128,19 +128,28 @@ impl ResultPolicy<'_> {
         self.local_status(&destination).map(|_| destination)
     }
 
-    /// In another directory, a relative link must not lead to a file that is there by chance.
+    /// In another directory, other patterns apply, and a relative link must not lead to a file that is there by chance.
     pub(super) fn check_redirected_symlink(
         &mut self,
         path: &WorkspacePath,
         local: &WorkspacePath,
         target: &[u8],
     ) -> Result<(), Refusal> {
-        if !self.is_redirected || target.starts_with(b"/") {
+        if !self.is_redirected {
             return Ok(());
         }
         // The link's own directory may not exist yet.
         let actual = first_hop(local, target).ok_or(Refusal::AmbiguousLink)?;
-        if !as_std_path(&actual).exists() || self.tree.read_link(local).is_ok_and(|it| it == target)
+        // What the user saves under a withheld name must not appear under another one.
+        if !is_software(&actual)
+            && self.withheld_region(local, true) != self.withheld_region(&actual, true)
+        {
+            return Err(Refusal::AliasOfSentFile);
+        }
+        self.check_link_in_pattern(local, &actual)?;
+        if target.starts_with(b"/")
+            || !as_std_path(&actual).exists()
+            || self.tree.read_link(local).is_ok_and(|it| it == target)
         {
             return Ok(());
         }
@@ -193,7 +202,7 @@ impl ResultPolicy<'_> {
                 .is_some_and(|it| !(self.is_in_project(it) || self.is_sent(it) || is_software(it)));
             let is_in_reach = (self.is_in_project(original) && !has_private_target)
                 || self.is_within_named(original);
-            let is_visible = original == path
+            let is_visible = (original == path && !self.is_redirected)
                 || (is_in_reach
                     && self
                         .withheld_ancestors(original)
