@@ -1118,6 +1118,24 @@ class TestLaterRuns:
 
         assert "private" not in machine.run("cat out/public out/link").stdout
 
+    @pytest.mark.parametrize(
+        "step",
+        [
+            "mv a b; ln -s public b/secret",
+            "mv a b; ln b/public b/secret",
+            "rm -r out; ln -s ../store out",
+            "mv gh open",
+        ],
+    )
+    def test_moved_directory_keeps_its_names_private(self, machine, step):
+        machine.write(
+            {".swarmignore": "*.private\n", "a/.swarmignore": "secret\n", "step": step}
+        )
+        machine.write({"gh/.swarmignore": "hosts.yml\n", "gh/hosts.yml": "token"})
+        machine.write(dict.fromkeys(["a/public", "out/old", "../store/old"], "1"))
+
+        assert_failed(machine.run("swarm run --once sh step ../store gh"), "refused")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

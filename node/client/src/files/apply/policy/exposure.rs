@@ -229,8 +229,8 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Whether a link leads to a directory of the project to which an ignore file around it does not apply,
-    /// or for which one makes exceptions.
+    /// Whether a link leads to a directory to which an ignore file around it does not apply,
+    /// or for which one makes exceptions. One out of the project counts only if it replaces a directory.
     fn leaves_ignore_file(&mut self, path: &WorkspacePath, target: &WorkspacePath) -> bool {
         let is_file = match self.changes.get(target) {
             Some(change) => matches!(
@@ -245,7 +245,7 @@ impl ResultPolicy<'_> {
             .ancestors()
             .skip(1)
             .take_while(|it| !target.starts_with(it));
-        if is_file || !self.is_in_project(target) {
+        if is_file || !(self.is_in_project(target) || self.is_local_directory(path)) {
             return false;
         }
         let mut entered = target.ancestors().take_while(|it| !path.starts_with(it));
@@ -553,7 +553,10 @@ impl ResultPolicy<'_> {
                     .contains(CONFLICT_INFIX);
                 is_conflict_copy || self.local_status(it).is_some_and(|it| !it.is_directory())
             });
-        if is_obstructed {
+        // Unlike a credential, an excluded file is sent when a string names it.
+        if is_obstructed
+            || (self.is_within_credential(withheld) && !self.is_within_credential(&new_path))
+        {
             return false;
         }
         // Another ignore file may be one that a task has written, and can change again.
@@ -569,6 +572,27 @@ impl ResultPolicy<'_> {
         lost_anchors
             .iter()
             .all(|old| moved(old).is_some_and(|new| self.moves_ignore_file(old, &new)))
+    }
+
+    /// Applies the ignore files that the result moves at their new paths too. Returns whether there are any.
+    pub(super) fn assume_moved_rules(&mut self) -> bool {
+        let moved = Vec::from_iter(self.changes.iter().filter_map(|(path, kind)| {
+            match kind {
+                FileChangeKind::Link { source }
+                    if is_ignore_file(path) && as_std_path(source).is_file() =>
+                {
+                    path.parent()
+                        .zip(std::fs::read_to_string(as_std_path(source)).ok())
+                }
+                _ => None,
+            }
+        }));
+        for (directory, text) in &moved {
+            if let Some(selector) = self.selector() {
+                selector.assume_patterns(directory, text);
+            }
+        }
+        !moved.is_empty()
     }
 
     /// Whether the ignore file of the directory `old` arrives in `new`.

@@ -182,15 +182,21 @@ impl ChangeApplier {
                 ));
             }
         }
-        if !manifest.excludes.is_empty() {
-            (policy.excludes, policy.selector) = (&manifest.excludes, None);
-            for change in accepted.iter().flatten() {
+        let check_again = |policy: &mut ResultPolicy<'_>| {
+            accepted.iter().flatten().try_for_each(|change| {
                 let refused = |refusal| {
                     self.layout
                         .problem(&change.target, ProblemKind::Refused(refusal))
                 };
-                policy.check_exposure(change).map_err(refused)?;
-            }
+                policy.check_exposure(change).map_err(refused)
+            })
+        };
+        if policy.assume_moved_rules() {
+            check_again(&mut policy)?;
+        }
+        if !manifest.excludes.is_empty() {
+            (policy.excludes, policy.selector) = (&manifest.excludes, None);
+            check_again(&mut policy)?;
         }
         self.warnings.append(&mut warnings);
         Ok(policy.approved_links)
