@@ -23,8 +23,7 @@ use parking_lot::Mutex;
 use swarm_api::display::format_bytes;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath};
 use swarm_protocol::{Hash, codec};
-use swarm_workspace::selector::FileSelector;
-use swarm_workspace::selector::is_reserved_name;
+use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 use walkdir::WalkDir;
 
 pub use self::log::DeliveredJob;
@@ -217,7 +216,13 @@ impl RunTrash {
         for directory in changed_directories.iter().flatten() {
             self.log_directory(tree, directory)?;
         }
+        let outer_directories = path
+            .ancestors()
+            .take_while(|_| is_ignore_file(path))
+            .skip(2);
+        let candidates = outer_directories.flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()));
         self.append(&UndoRecord::Change {
+            outer_ignore_files: candidates.filter(|it| as_std_path(it).exists()).collect(),
             task,
             path: path.clone(),
             change: Box::new(change),

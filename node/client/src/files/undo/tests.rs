@@ -549,6 +549,18 @@ fn file_that_gave_way_to_a_directory_returns_without_its_backup() {
 }
 
 #[test]
+fn ignore_file_stays_if_the_one_above_it_is_gone() {
+    let run = TestRun::new()
+        .sent(".swarmignore", "secret")
+        .placeholder("d/secret", "1");
+    run.apply(&[&run.result(0).write("d/.swarmignore", "secret")]);
+    fs::remove_file(run.local(".swarmignore")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert!(run.local("d/.swarmignore").exists());
+}
+
+#[test]
 fn other_link_of_an_overwritten_and_removed_file_is_reported() {
     let run = TestRun::new().sent("a", "1");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

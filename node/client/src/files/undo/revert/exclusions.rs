@@ -78,10 +78,11 @@ impl RunReverter<'_> {
     /// A file that is newer than the run must not lose its exclusion.
     pub(super) fn check_ignore_file_is_unneeded(
         &self,
-        ignore_file: &WorkspacePath,
+        change: &PendingChange<'_>,
         status: &FileStatus,
         directory: &WorkspacePath,
     ) -> StepResult {
+        let ignore_file = change.path;
         // A task may have dated it in the future, but cannot set its change time.
         let changed_at = change_time(&as_std_path(ignore_file).symlink_metadata()?);
         let written_at = status.modified.min(self.delivered_at).min(changed_at);
@@ -103,6 +104,13 @@ impl RunReverter<'_> {
                 && rustix::fs::stat(as_std_path(&other).join(IGNORE_FILE_NAME))
                     .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at)
         };
+        let is_removed = |it: &WorkspacePath| {
+            !as_std_path(it).exists() && !self.index.logged_times.contains_key(it)
+        };
+        let has_lost_outer_rules = matches!(
+            &change.entry.record,
+            UndoRecord::Change { outer_ignore_files, .. } if outer_ignore_files.iter().any(is_removed)
+        );
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(directory)).into_iter();
         for entry in entries
@@ -120,7 +128,8 @@ impl RunReverter<'_> {
                 .ancestors()
                 .skip(1)
                 .take_while(|it| it.starts_with(directory));
-            let is_newer = path.ancestors().skip(1).any(has_newer_rules)
+            let is_newer = has_lost_outer_rules
+                || path.ancestors().skip(1).any(has_newer_rules)
                 || parents.any(|it| self.index.created_paths.contains(&it))
                 || self.has_arrived_since(&path, directory, ignore_file, written_at);
             let may_be_or_hide_file =

@@ -392,7 +392,7 @@ impl<'a> RunReverter<'a> {
                 return Err(SkipReason::MayBeLastCopy);
             }
             for directory in self.directories_with_rules_in(change.path) {
-                self.check_ignore_file_is_unneeded(change.path, &current, &directory)?;
+                self.check_ignore_file_is_unneeded(change, &current, &directory)?;
             }
         }
         self.dependents.check_change(change, &self.index)?;
@@ -1266,7 +1266,9 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
         .skip(1);
     for entry in entries {
         match &entry.record {
-            UndoRecord::Change { task, path, change } => {
+            UndoRecord::Change {
+                task, path, change, ..
+            } => {
                 if matches!(
                     **change,
                     RecordedChange::Appended { .. } | RecordedChange::Overwritten { .. }

@@ -367,7 +367,10 @@ pub(super) fn undone_moves(
     let undone = entries.iter().filter(|it| it.state == RecordState::Undone);
     undone
         .filter_map(|entry| {
-            let UndoRecord::Change { task, path, change } = &entry.record else {
+            let UndoRecord::Change {
+                task, path, change, ..
+            } = &entry.record
+            else {
                 return None;
             };
             let old = change.original()?;
