@@ -1136,6 +1136,17 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once sh step ../store gh"), "refused")
 
+    @pytest.mark.parametrize("text, is_written", [("#", False), ("#\n", True)])
+    def test_downloaded_ignore_file_cannot_swallow_a_pattern(
+        self, machine, text, is_written
+    ):
+        machine.write({"rules": text})
+
+        run = machine.run("swarm blob get $(swarm blob put rules -o id) .swarmignore")
+        assert (
+            (run.exit_code == 0) == machine.path(".swarmignore").exists() == is_written
+        )
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

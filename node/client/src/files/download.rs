@@ -14,6 +14,7 @@ use std::collections::HashSet;
 use std::fs::{File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use rustix::fs::OFlags;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::STAGING_PREFIX;
+use swarm_workspace::selector::{STAGING_PREFIX, is_ignore_file};
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
@@ -196,6 +197,16 @@ impl DownloadTarget {
             part.set_permissions(Permissions::from_mode(mode & 0o777))?;
             part.sync_all()?;
             let (path, partial) = self.paths()?;
+            if is_ignore_file(&path) && self.len > 0 {
+                let mut last_byte = [0];
+                part.read_exact_at(&mut last_byte, self.len - 1)?;
+                if last_byte != *b"\n" {
+                    self.tree().remove_file(&partial)?;
+                    return Err(io::Error::other(
+                        "its last line is unterminated, and would disable the next pattern that you append",
+                    ));
+                }
+            }
             match replace {
                 true => self.tree().replace(&partial, &path),
                 false => self.tree().rename(&partial, &path),
