@@ -616,6 +616,14 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run {command} {{}} b ::: a")
         assert ("extended attributes" in run.stderr) == is_reported
 
+    def test_withheld_variable_in_a_makefile_is_reported(self, machine):
+        machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
+
+        assert (
+            "mentions `SPLIT_TOKEN`"
+            in machine.succeed("SPLIT_TOKEN=x swarm run --once make").stderr
+        )
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

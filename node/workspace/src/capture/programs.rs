@@ -11,7 +11,7 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::file_system::{ResolvedPath, local_path};
 use super::plan::{PathUses, WorkspacePlanner};
-use super::scripts::ScriptKind;
+use super::scripts::{MAKEFILE_NAMES, ScriptKind};
 use super::shell::{self, LineAnalysis, PATH_DIRECTORIES, ShellEnvironment, UNKNOWN, WordRole};
 use super::{CaptureError, SoftwareSource};
 
@@ -82,6 +82,16 @@ impl WorkspacePlanner<'_> {
         is_required: bool,
         uses: &mut PathUses,
     ) -> Result<(), CaptureError> {
+        let find_file = |name: &&[u8]| {
+            self.file_system
+                .resolve(&self.working_directory, name)
+                .filter(ResolvedPath::is_file)
+        };
+        if name == "make"
+            && let Some(makefile) = MAKEFILE_NAMES.iter().find_map(find_file)
+        {
+            self.check_script_variables(&makefile, ScriptKind::Interpreted)?;
+        }
         let found = self.find_program(name);
         if let Some(program) = &found {
             self.check_script_variables(program, ScriptKind::Executable)?;

@@ -14,6 +14,8 @@ use super::{CaptureError, WithheldReason, shell};
 
 /// Larger files are programs or self-extracting archives, rather than scripts that users write.
 const SCRIPT_BYTES_MAX: u64 = 1_000_000;
+/// The files that `make` runs unasked, in order of preference.
+pub(super) const MAKEFILE_NAMES: [&[u8]; 3] = [b"GNUmakefile", b"makefile", b"Makefile"];
 
 /// How a line runs a file.
 #[derive(Clone, Copy)]
