@@ -314,3 +314,19 @@ def test_disabled_log_levels_are_inherited(tmp_path: Path) -> None:
         print(*swarm.map(lambda it: logging.root.isEnabledFor(it), [40, 50]))
     """
     assert run_script(script, tmp_path).stdout == "False True\n"
+
+
+def test_changed_buffers_keep_their_views_and_writers(tmp_path: Path) -> None:
+    script = """
+        import csv, io, numpy
+        state, text = numpy.zeros(2), io.StringIO()
+        position, writer = state[:1], csv.writer(text, lineterminator=";")
+        def step(distance):
+            state[:] += distance
+            writer.writerow([int(position[0])])
+            return text.getvalue()
+        if __name__ == "__main__":
+            step(1)
+            print(*swarm.map(step, [2]))
+    """
+    assert run_script(script, tmp_path).stdout == "1;3;\n"

@@ -137,7 +137,9 @@ def analyze(main: types.ModuleType, code: types.CodeType) -> MainScript | None:
     spec_name = main.__spec__.name if main.__spec__ else None
     return MainScript(
         namespace=vars(main),
-        wire=_wire.Script(marshal.dumps(code), path, spec_name),
+        wire=_wire.Script(
+            marshal.dumps(code), path, spec_name, tuple(sorted(assigned - reassigned))
+        ),
         modules=frozenset(modules),
         paths=_paths.in_pickled([path, *strings]),
         constant_names=frozenset(assigned - reassigned),

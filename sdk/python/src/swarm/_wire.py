@@ -96,11 +96,13 @@ class Script(NamedTuple):
         code: Its marshalled code object.
         path: Its `__file__`.
         module_name: Its name, if it was started with ``python -m``.
+        constant_names: The variables that its import assigns, and nothing else does.
     """
 
     code: bytes
     path: str
     module_name: str | None
+    constant_names: tuple[str, ...]
 
 
 class Startup(NamedTuple):

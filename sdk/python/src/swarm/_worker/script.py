@@ -25,6 +25,7 @@ from .. import _stand_ins, _wire
 from .._canonical import CanonicalPickler
 from .._errors import SerializationError, import_hint
 from .._module_state import digest_deeply
+from . import buffers
 
 IMMUTABLE_TYPES = (bool, bytes, float, int, str, types.NoneType)
 CONTAINER_TYPES = (argparse.Namespace, dict, list, tuple, types.SimpleNamespace)
@@ -64,13 +65,19 @@ class ImportedScript:
         self._digests: dict[_wire.VariableKey, str | None] = {}
         self._earlier_keys: set[_wire.VariableKey] = set()
         self._pinned: set[_wire.VariableKey] = set()
+        self._constant_names = script.constant_names
+        self._buffers: dict[_wire.VariableKey, Any] = {}
         self._unsent: dict[str, str] = {}
         self._initial_digests: dict[_wire.VariableKey, bytes] = {}
 
     def execute(self) -> None:
         """Run the script's top level."""
         sys.modules["__main__"] = sys.modules[_wire.SCRIPT_MODULE] = self._module
-        exec(self._code, vars(self._module))
+        namespace = vars(self._module)
+        exec(self._code, namespace)
+        constants = {name: namespace.get(name) for name in self._constant_names}
+        for name, buffer in buffers.find_shared(constants).items():
+            self._buffers[_wire.VariableKey(None, name)] = buffer
 
     def find_definition(self, qualified_name: str) -> Any:
         """Return one of the script's functions or classes."""
@@ -125,7 +132,7 @@ class ImportedScript:
         Raises:
             StaleProcessError: If the call needs a new process.
         """
-        changed = []
+        changed = {}
         compared = set()
         kept = []
         for variable in variables:
@@ -136,12 +143,17 @@ class ImportedScript:
                 if key in self._earlier_keys and self._digests[key] != variable.digest:
                     raise StaleProcessError
             if key not in self._pinned and self._digests[key] != variable.digest:
-                changed.append(variable)
+                changed[key] = variable
             elif key.name in namespace and type(variable.value) not in IMMUTABLE_TYPES:
                 kept.append((variable, namespace[key.name]))
+        for key, own in self._buffers.items():
+            if key in changed and buffers.update(own, changed[key].value):
+                setattr(self._module, key.name, own)
+                self._digests[key] = changed[key].digest
+                kept.append((changed.pop(key), own))
         # A new value that contains an unchanged one must contain this process's object.
         kept_objects = {id(it.value): own for it, own in kept if it.value is not own}
-        for variable in changed:
+        for variable in changed.values():
             if not kept_objects.keys().isdisjoint(
                 {id(variable.value), *variable.referenced_ids}
             ):
@@ -154,7 +166,7 @@ class ImportedScript:
                 setattr(owner or self._module, name, variable.value)
             self._digests[variable.key] = variable.digest
         for variable, own in kept:
-            if variable.key in compared:
+            if variable.key in compared and variable.key not in self._buffers:
                 variable.value = own  # this frees the copy
 
     def take_differences(self) -> list[str]:
