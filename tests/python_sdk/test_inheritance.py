@@ -127,11 +127,14 @@ def test_filter_of_a_handler_sees_the_context_of_the_call(tmp_path: Path) -> Non
     assert "a checked" in run_script(script, tmp_path).stderr
 
 
-def test_child_interpreter_gets_the_packages_of_its_script(tmp_path: Path) -> None:
+@pytest.mark.parametrize("arguments", ['"tool.py"', '"-m", "tool"'])
+def test_child_interpreter_gets_the_packages_of_its_script(
+    tmp_path: Path, arguments: str
+) -> None:
     (tmp_path / "tool.py").write_text("import tqdm")
-    script = """
+    script = f"""
         import subprocess, sys
-        def work(_): return subprocess.call([sys.executable, "tool.py"])
+        def work(_): return subprocess.call([sys.executable, {arguments}])
         if __name__ == "__main__":
             print(*swarm.map(work, [0]))
     """

@@ -244,7 +244,11 @@ def needs_of(instructions: Sequence[dis.Instruction]) -> CodeNeeds:
 def imports_of_scripts(strings: frozenset[str]) -> set[str]:
     """Return the imports of the scripts that a command names. A child process reports no miss."""
     modules: set[str] = set()
-    for word in " ".join(strings).split():
+    words = " ".join(strings).split()
+    if "-m" in words:
+        stems = [word.replace(".", "/") for word in words]
+        words += [stem + suffix for stem in stems for suffix in (".py", "/__main__.py")]
+    for word in words:
         if word.endswith(".py") and os.path.isfile(word):
             with contextlib.suppress(OSError):
                 modules |= _packages.source_imports(Path(word).absolute())
