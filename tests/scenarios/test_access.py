@@ -624,6 +624,21 @@ class TestSharedFiles:
             in machine.succeed("SPLIT_TOKEN=x swarm run --once make").stderr
         )
 
+    def test_entries_of_the_home_cache_are_compared_before_a_removal(self, machine):
+        machine.write({"../.cache/data/a": "1", "a.md": "1", "b.md": "1"})
+        machine.write(
+            {
+                "prune": "[ -e ~/.cache/data/$1 ] || rm $1.md",
+                "clear": "rm -f ~/.cache/data/$1",
+            }
+        )
+
+        assert_failed(machine.run("swarm run sh prune ::: a b"), "`a.md`", "~/.cache")
+        machine.succeed("swarm run --include ~/.cache/data sh prune ::: a")
+        assert machine.path("a.md").exists()
+        assert not machine.path("b.md").exists()
+        assert "which stays" in machine.succeed("swarm run sh clear ::: a").stderr
+
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

@@ -81,6 +81,9 @@ impl WorkspaceTree {
                 || (kinds.contains(AccessKinds::LISTED) && changed_directories.contains(path));
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
+                || (!kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+                    && kinds.intersects(decisive | AccessKinds::REMOVED)
+                    && self.is_unexpected_scratch(path))
                 || ((kinds.intersects(decisive) || may_expect_others)
                     && self.write_scope(path, false) == WriteScope::Result)
                 || (is_used && is_changed(path))
@@ -277,11 +280,15 @@ impl WorkspaceTree {
         })
     }
 
-    /// Whether an access writes to scratch space, other than a well-known cache or a path of `--without`.
     fn is_discarded_write(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
-        let manifest = &self.definition.manifest;
         kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
-            && self.write_scope(path, false) == WriteScope::Scratch
+            && self.is_unexpected_scratch(path)
+    }
+
+    /// Whether a path is scratch space, other than a well-known cache or a path of `--without`.
+    fn is_unexpected_scratch(&self, path: &WorkspacePath) -> bool {
+        let manifest = &self.definition.manifest;
+        self.write_scope(path, false) == WriteScope::Scratch
             && !path.ancestors().any(|it| {
                 it.file_name().is_some_and(is_cache_name) || manifest.without.contains(&it)
             })

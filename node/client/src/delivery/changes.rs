@@ -35,7 +35,7 @@ use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
     ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, is_appended,
-    late_file_warning,
+    unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -345,7 +345,7 @@ impl TaskChangeWriter {
             self.client.frontend.warn(warning);
         }
         if self.checker.is_some()
-            && let Some(warning) = late_file_warning(&manifest, &task, &report)
+            && let Some(warning) = unexpected_file_warning(&manifest, &task, &report)
             && !HAS_WARNED_ABOUT_LATE_FILE.swap(true, Ordering::Relaxed)
         {
             self.client.frontend.warn(sanitize(&warning));

@@ -11,6 +11,7 @@ use swarm_protocol::workspace::{
 
 use super::ChangeApplier;
 use super::overwrite::has_extended_attributes;
+use super::scratch::find_discarded_removal;
 use super::version::{FileVersion, starts_with};
 use crate::files::tree::{LocalFileKind, as_std_path};
 
@@ -83,11 +84,11 @@ impl ChangeApplier {
         edited.into_iter().map(|(_, time)| time).min()
     }
 
-    /// Gives the first `late_file_warning` of a delivery. Earlier results must have been applied.
+    /// Gives the first `unexpected_file_warning` of a delivery. Earlier results must have been applied.
     pub fn check_absences(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
         if self.layout.is_in_place()
             && !self.inputs.has_reported_late_file
-            && let Some(warning) = late_file_warning(&self.manifest, task, report)
+            && let Some(warning) = unexpected_file_warning(&self.manifest, task, report)
         {
             self.inputs.has_reported_late_file = true;
             self.warnings.push(warning);
@@ -174,12 +175,19 @@ impl ChangeApplier {
 }
 
 /// The warning for a task that has looked in vain for a file which this machine has by now, such as
-/// another task's result or a request to stop. A local process could have found it.
-pub(crate) fn late_file_warning(
+/// another task's result or a request to stop. A local process could have found it. Also for
+/// one whose removal of a file has no effect here.
+pub(crate) fn unexpected_file_warning(
     manifest: &WorkspaceManifest,
     task: &WorkspaceTask,
     report: &WorkspaceReport,
 ) -> Option<String> {
+    if let Some(path) = find_discarded_removal(manifest, task, report) {
+        return Some(format!(
+            "a task has removed `{}`, which stays because it is in scratch space; name it in the command to remove it",
+            path.display_from(&manifest.working_directory)
+        ));
+    }
     let (path, _) = report
         .accesses
         .as_ref()?

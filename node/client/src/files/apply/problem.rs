@@ -121,6 +121,8 @@ pub(super) enum Refusal {
     WidenedMode,
     #[error("later jobs would take private files around it for installed software, and ship them")]
     ForgedInstallation,
+    #[error("the task removed it without seeing your file of that name in `~/.cache`")]
+    RemovalAfterCacheMiss,
 }
 
 impl ApplyProblem {
@@ -182,6 +184,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::WidenedMode) => {
                 "if that is intended, run `chmod` without swarm"
+            }
+            ProblemKind::Refused(Refusal::RemovalAfterCacheMiss) => {
+                "pass that cache to `--include`, or to `--without` if it does not matter"
             }
             ProblemKind::Refused(Refusal::ForgedInstallation) => "install into a new directory",
             ProblemKind::Refused(Refusal::LinkInPattern) => {

@@ -23,6 +23,7 @@ use swarm_workspace::selector::{
 
 use super::overwrite::{has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
+use super::scratch::find_removal_after_cache_miss;
 use super::validate::AcceptedChange;
 use super::version::PathClaim;
 use super::{ChangeApplier, TaskChanges};
@@ -117,6 +118,13 @@ impl ChangeApplier {
         result: &TaskChanges<'_>,
         accepted: &[Option<AcceptedChange<'_>>],
     ) -> Result<Vec<ApprovedLink>, ApplyProblem> {
+        if self.layout.is_in_place()
+            && let Some(path) = find_removal_after_cache_miss(manifest, result.task, result.report)
+        {
+            return Err(self
+                .layout
+                .problem(path, ProblemKind::Refused(Refusal::RemovalAfterCacheMiss)));
+        }
         let changes = || result.report.changes.iter();
         let mut new_name_counts = BTreeMap::new();
         for change in changes() {
