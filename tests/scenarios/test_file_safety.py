@@ -1147,6 +1147,12 @@ class TestLaterRuns:
             (run.exit_code == 0) == machine.path(".swarmignore").exists() == is_written
         )
 
+    def test_entry_named_like_the_home_directory_is_refused(self, machine):
+        machine.write({"step": "mkdir -p '~/cache'"})
+
+        assert_failed(machine.run("swarm run --once sh step"), "your home directory")
+        assert "~" not in machine.succeed("ls").stdout
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -144,6 +144,11 @@ impl DownloadTarget {
         let mut hasher = blake3::Hasher::new();
         let open = || {
             let (mut tree, (path, partial)) = (self.tree(), self.paths()?);
+            if self.relative_path.iter().any(|name| name == "~") {
+                return Err(io::Error::other(
+                    "a later job would take the name `~` for your home directory",
+                ));
+            }
             self.refuse_installation_marker(&path)?;
             self.create_parents(&mut tree, &partial)?;
             self.refuse_symlink(&mut tree, &partial)?;

@@ -149,9 +149,9 @@ def capture(
             ],
         },
         "tasks": [describe(paths - common) for paths in tasks],
-        "include": encode_all(map(os.path.expanduser, as_strings(options.include))),
+        "include": encode_all(map(expand_home, as_strings(options.include))),
         "exclude": as_strings(options.exclude),
-        "without": encode_all(map(os.path.expanduser, as_strings(options.without))),
+        "without": encode_all(map(expand_home, as_strings(options.without))),
         "name": name,
         "shared_directories": as_strings(options.folders),
         "reuse": reuse,
@@ -280,6 +280,11 @@ def working_directory() -> str:
         raise WorkspaceError(
             "the working directory no longer exists\nhint: call `os.chdir` first"
         ) from None
+
+
+def expand_home(path: str) -> str:
+    """Expand `~`, but not `~NAME`, which may be a task's file from a listing."""
+    return os.path.expanduser(path) if path.partition("/")[0] == "~" else path
 
 
 def describe(parts: Collection[CallPaths]) -> dict[str, list[str]]:

@@ -123,6 +123,8 @@ pub(super) enum Refusal {
     ForgedInstallation,
     #[error("the task removed it without seeing your file of that name in `~/.cache`")]
     RemovalAfterCacheMiss,
+    #[error("a later job that lists it would take its name for your home directory")]
+    TildeAsName,
 }
 
 impl ApplyProblem {
@@ -187,6 +189,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::RemovalAfterCacheMiss) => {
                 "pass that cache to `--include`, or to `--without` if it does not matter"
+            }
+            ProblemKind::Refused(Refusal::TildeAsName) => {
+                "write `$HOME`, or use `os.path.expanduser` in Python"
             }
             ProblemKind::Refused(Refusal::ForgedInstallation) => "install into a new directory",
             ProblemKind::Refused(Refusal::LinkInPattern) => {

@@ -250,6 +250,9 @@ impl ResultPolicy<'_> {
         if accepted.baseline.is_none() && self.introduces_separator(path) {
             return Err(Refusal::SeparatorInName);
         }
+        if accepted.baseline.is_none() && path.file_name() == Some(b"~") {
+            return Err(Refusal::TildeAsName);
+        }
         self.check_new_mode(accepted.change)?;
         self.check_exposure(accepted)
     }
