@@ -1153,6 +1153,17 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once sh step"), "your home directory")
         assert "~" not in machine.succeed("ls").stdout
 
+    def test_pack_stays_once_its_loose_objects_are_deleted(self, machine):
+        machine.succeed(
+            "git init -q; git -c user.name=a -c user.email=a@b commit --allow-empty -m a"
+        )
+        machine.succeed(
+            "swarm run --include .git --once git repack -a && git prune-packed"
+        )
+
+        assert_failed(machine.run("swarm undo"), "repository")
+        machine.succeed("git log")
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

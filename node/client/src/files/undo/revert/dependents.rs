@@ -132,12 +132,23 @@ impl<'a> DependentFileFinder<'a> {
         // A local clone, or the undo of a later run, renews only change times.
         let is_written =
             |modified: FileTime, changed: FileTime| modified.min(changed) > delivery.started_at;
+        // git deletes the loose objects that are in a pack, which may be the run's.
+        let has_lost_objects = |path: &WorkspacePath| {
+            as_std_path(path).starts_with(as_std_path(directory).join("objects"))
+                && !index.logged_times.contains_key(path)
+                && rustix::fs::lstat(as_std_path(path)).is_ok_and(|stat| {
+                    let status = FileStatus::from_stat(&stat);
+                    status.is_directory() && status.modified > delivery.started_at
+                })
+        };
         let change = walk
             .into_iter()
             .flatten()
             .flatten()
             .flat_map(|entry| to_workspace_path(entry.path()))
-            .filter(|path| self.is_foreign(path, delivery, index, is_written))
+            .filter(|path| {
+                self.is_foreign(path, delivery, index, is_written) || has_lost_objects(path)
+            })
             .map(|path| match path.file_name() {
                 Some(b"index") => RepositoryChange::Index,
                 _ => RepositoryChange::History,
