@@ -1164,6 +1164,26 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm undo"), "repository")
         machine.succeed("git log")
 
+    @pytest.mark.parametrize(
+        "directory, line, rules, former",
+        [
+            (".", "mv {} b ::: a", "/b/target", "a/target/secret"),
+            ("draft", "sed -i.bak d ::: notes", "*.bak", "draft/notes"),
+        ],
+    )
+    def test_moved_file_returns_only_to_an_excluded_path(
+        self, machine, directory, line, rules, former
+    ):
+        machine.write({".swarmignore": "target\ndraft\n", former: "private"})
+        machine.write(
+            {"a/target/CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55"}
+        )
+        machine.succeed(f"cd {directory}; swarm run {line} && rm -f notes.bak")
+        machine.write({".swarmignore": rules})
+
+        assert_failed(machine.run(f"cd {directory}; swarm undo"), "would not exclude")
+        assert "private" not in machine.run(f"cat {former}").stdout
+
     def test_link_is_judged_without_changes_that_may_conflict(self, machine):
         plant = "#!/bin/sh\nln -sf /dev/null .env; ln -s .env cert.pem\n"
         machine.write({"../diary": "private\n", "plant": plant})

@@ -498,7 +498,8 @@ impl ChangeApplier {
             PreparationStep::MoveCache { from, path } => {
                 let status = self.tree.status(from).map_err(ApplyError::at(from))?;
                 if let Some(status) = status.filter(FileStatus::is_directory) {
-                    let is_excluded = self.is_excluded(path, &status);
+                    let is_excluded =
+                        self.is_excluded(path, &status) && !self.was_excluded(from, &status);
                     undo.is_irreversible = true;
                     self.log(
                         context,

@@ -104,7 +104,7 @@ pub(in crate::files) enum RecordedChange {
         inode: u64,
         /// See [`hash_stamps`](super::hash_stamps).
         stamps: Option<Hash>,
-        /// Whether an ignore file matched the path, or a directory around it.
+        /// Whether an ignore file matched the path or a directory around it, but none matched `from`.
         #[serde(default)]
         is_excluded: bool,
     },

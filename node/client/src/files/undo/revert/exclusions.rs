@@ -156,8 +156,7 @@ impl RunReverter<'_> {
             !matches!(is_excluded, Ok(true)) && !self.has_simulated_rules(path)
         };
         let mut excluded_directories = self.index.excluded_directories.iter();
-        let was_in_excluded_directory = matches!(old.fate, OriginalFate::Kept(_))
-            && excluded_directories.any(|it| path.starts_with(it));
+        let was_in_excluded_directory = excluded_directories.any(|it| path.starts_with(it));
         (old.was_excluded && is_sent_from(&self.run_directory))
             || (was_in_excluded_directory && is_sent_from(&WorkspacePath::root()))
     }
