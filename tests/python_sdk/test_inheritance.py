@@ -6,6 +6,8 @@ import pytest
 
 from tests.python_sdk.support import run_script
 
+pytestmark = pytest.mark.variants_in_full
+
 
 @pytest.mark.parametrize("method, output", [("fork", "high x"), ("spawn", "low xx")])
 def test_variables_that_the_top_level_sets(
@@ -25,6 +27,7 @@ def test_variables_that_the_top_level_sets(
 
 
 @pytest.mark.parametrize("seed", ["random", "7"])
+@pytest.mark.full
 def test_workers_agree_on_the_hashes_of_strings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: str
 ) -> None:
@@ -43,6 +46,7 @@ def test_workers_agree_on_the_hashes_of_strings(
     assert ("`bucket` uses `hash`" in run.stderr) == (seed == "random")
 
 
+@pytest.mark.full
 def test_state_that_only_the_caller_has_is_reported(tmp_path: Path) -> None:
     (tmp_path / "settings.py").write_text("_values, _cache, _fixed = {}, {}, [1]")
     script = """
@@ -76,6 +80,7 @@ def test_log_of_the_caller_is_no_edited_input(tmp_path: Path) -> None:
     assert "has changed" not in run_script(script, tmp_path).stderr
 
 
+@pytest.mark.full
 def test_values_of_the_standard_library_are_compared(tmp_path: Path) -> None:
     (tmp_path / "config.py").write_text(
         "import datetime, re\nSINCE = UNTIL = datetime.date.min\nNAME = re.compile('a')"
@@ -91,6 +96,7 @@ def test_values_of_the_standard_library_are_compared(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.full
 def test_variables_of_decorators_and_subclasses_are_sent(tmp_path: Path) -> None:
     script = """
         import functools
@@ -128,6 +134,7 @@ def test_filter_of_a_handler_sees_the_context_of_the_call(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("arguments", ['"tool.py"', '"-m", "tool"'])
+@pytest.mark.full
 def test_child_interpreter_gets_the_packages_of_its_script(
     tmp_path: Path, arguments: str
 ) -> None:
@@ -206,6 +213,7 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.full
 def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
     script = """
         def work(x): return x * work.scale + sum(work.offsets)
@@ -217,6 +225,7 @@ def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
     assert run_script(script, tmp_path).stdout == "25\n"
 
 
+@pytest.mark.full
 def test_private_attributes_and_databases_in_memory_are_compared(
     tmp_path: Path,
 ) -> None:
@@ -253,6 +262,7 @@ def test_caller_continues_a_file_after_the_rows_of_calls(tmp_path: Path) -> None
     assert (tmp_path / "table").read_text() == "header\nrow\ntotal\n"
 
 
+@pytest.mark.full
 def test_file_that_only_the_import_of_a_worker_opens_is_reported(
     tmp_path: Path,
 ) -> None:
@@ -288,6 +298,7 @@ def test_import_in_a_call_erases_nothing(tmp_path: Path, reset: str) -> None:
     assert (tmp_path / "out/table").read_text() == "row"
 
 
+@pytest.mark.full
 def test_slots_library_objects_and_defaults_of_methods_are_compared(
     tmp_path: Path,
 ) -> None:
@@ -309,6 +320,7 @@ def test_slots_library_objects_and_defaults_of_methods_are_compared(
     assert f"of {names}, because" in run_script(script, tmp_path).stderr
 
 
+@pytest.mark.full
 def test_disabled_log_levels_are_inherited(tmp_path: Path) -> None:
     script = """
         import logging, multiprocessing
