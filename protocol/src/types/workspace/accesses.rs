@@ -28,7 +28,8 @@ pub struct AccessLog {
     /// [may be special files](WorkspaceManifest::may_be_special_file), or that the task has changed, locked,
     /// [observed after a change](AccessKinds::OBSERVED_AFTER_CHANGE)
     /// or used in a [decisive](AccessKinds::decisive) way, and a limited number of those that it has
-    /// read or [found absent](WorkspaceManifest::was_found_absent).
+    /// read or [found absent](WorkspaceManifest::was_found_absent). Also the directories that it has
+    /// listed and changed, and what it has tried to remove in scratch space.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
     /// For a task that has failed, some of the paths that it did not find in system directories and
