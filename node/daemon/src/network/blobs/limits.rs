@@ -30,6 +30,11 @@ const CHUNKS_PER_SECOND: u64 = 50;
 /// A bandwidth limit in bytes per second, or `None` for unlimited.
 pub(super) type ByteRate = Option<NonZeroU64>;
 
+/// Transfers queue at the mutex, so that the rate limiter never has more than one waiter. In
+/// `leaky-bucket` 1.1.2, a second waiter that is polled just as it gets its tokens stays in an
+/// intrusive list after it has been freed.
+type TokenBucket = tokio::sync::Mutex<RateLimiter>;
+
 /// The bandwidth limits for either uploads or downloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BandwidthLimits {
@@ -43,17 +48,17 @@ pub struct BandwidthLimits {
 #[derive(Debug, Default)]
 pub(in crate::network) struct BandwidthLimiter {
     rates: BandwidthLimits,
-    total: Option<Arc<RateLimiter>>,
+    total: Option<Arc<TokenBucket>>,
     /// The rate limiters of peers with an active transfer.
-    peers: Mutex<HashMap<NodeId, Weak<RateLimiter>>>,
+    peers: Mutex<HashMap<NodeId, Weak<TokenBucket>>>,
     immediate_traffic: Arc<ImmediateTraffic>,
 }
 
 /// The rate limiters that apply to one blob transfer.
 #[derive(Debug)]
 pub(in crate::network) struct TransferLimiter {
-    total: Option<Arc<RateLimiter>>,
-    peer_bucket: Option<Arc<RateLimiter>>,
+    total: Option<Arc<TokenBucket>>,
+    peer_bucket: Option<Arc<TokenBucket>>,
     chunk_bytes: usize,
     pub(super) gate: TransferPriorityGate,
 }
@@ -85,7 +90,7 @@ impl BandwidthLimiter {
         self.immediate_traffic.wait_for_pause().await;
     }
 
-    fn bucket_of(&self, peer: NodeId, rate: NonZeroU64) -> Arc<RateLimiter> {
+    fn bucket_of(&self, peer: NodeId, rate: NonZeroU64) -> Arc<TokenBucket> {
         let mut peers = self.peers.lock();
         if let Some(known) = peers.get(&peer).and_then(Weak::upgrade) {
             return known;
@@ -121,10 +126,10 @@ impl TransferLimiter {
         self.acquire(self.total.as_ref(), bytes).await;
     }
 
-    async fn acquire(&self, bucket: Option<&Arc<RateLimiter>>, bytes: usize) {
+    async fn acquire(&self, bucket: Option<&Arc<TokenBucket>>, bytes: usize) {
         for chunk_bytes in self.chunks(bytes) {
             if let Some(bucket) = bucket {
-                bucket.acquire(chunk_bytes).await;
+                bucket.lock().await.acquire(chunk_bytes).await;
             }
         }
     }
@@ -137,26 +142,29 @@ fn chunk_bytes_for(rate: ByteRate) -> usize {
     chunk_bytes.clamp(*CHUNK_BYTES.start(), *CHUNK_BYTES.end())
 }
 
-fn bucket(rate: NonZeroU64) -> Arc<RateLimiter> {
+fn bucket(rate: NonZeroU64) -> Arc<TokenBucket> {
     let per_refill = rate
         .get()
         .saturating_mul(REFILL_INTERVAL.as_millis() as u64)
         / 1000;
     let refill = usize::try_from(per_refill).unwrap_or(usize::MAX).max(1);
     let max = refill.saturating_mul(10).max(BURST_BYTES_MIN);
-    Arc::new(
+    Arc::new(TokenBucket::new(
         RateLimiter::builder()
             .interval(REFILL_INTERVAL)
             .refill(refill)
             .max(max)
             .initial(refill)
             .build(),
-    )
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Instant;
+
+    use futures::FutureExt;
+    use tokio::task::JoinSet;
 
     use super::*;
 
@@ -188,6 +196,26 @@ mod tests {
         let started_at = Instant::now();
         tokio::join!(one.throttle(1_000_000), two.throttle(1_000_000));
         assert!(started_at.elapsed() >= Duration::from_millis(150));
+    }
+
+    /// A transfer is polled whenever its stream wakes it, which can coincide with its turn.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn transfers_that_are_polled_without_a_wakeup_finish() {
+        let limits = BandwidthLimiter::new(BandwidthLimits {
+            total: rate(1_000_000),
+            per_peer: None,
+        });
+        let mut transfers = JoinSet::new();
+        for _ in 0..4 {
+            let limiter = limits.for_peer(NodeId::from_bytes([1; 32]));
+            transfers.spawn_blocking(move || {
+                for _ in 0..100 {
+                    let mut waiting = Box::pin(limiter.throttle(4000));
+                    while waiting.as_mut().now_or_never().is_none() {}
+                }
+            });
+        }
+        transfers.join_all().await;
     }
 
     #[test]
