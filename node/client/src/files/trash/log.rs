@@ -39,9 +39,9 @@ pub(in crate::files) enum UndoRecord {
         task: TaskResultId,
         path: WorkspacePath,
         change: Box<RecordedChange>,
-        /// For an ignore file, the others in the directories above it.
+        /// For an ignore file, the others in the directories above and below it, with their hashes.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        outer_ignore_files: Vec<WorkspacePath>,
+        related_ignore_files: Vec<(WorkspacePath, Hash)>,
     },
     /// The file at `path` after the latest append or overwrite was completed.
     Written {

@@ -58,6 +58,8 @@ pub struct RunTrash {
     has_unsynced_records: bool,
     /// The mounts of the directories that this batch has kept files from.
     mounts: HashMap<WorkspacePath, MountId>,
+    /// The result of [`find_related_ignore_files`] for each directory whose rules this batch has changed.
+    related_ignore_files: HashMap<WorkspacePath, Vec<(WorkspacePath, Hash)>>,
     accounts: HashMap<MountId, RootAccount>,
 }
 
@@ -126,6 +128,7 @@ impl RunTrash {
             logged_directories: HashSet::new(),
             has_unsynced_records: false,
             mounts: HashMap::new(),
+            related_ignore_files: HashMap::new(),
             accounts: HashMap::new(),
         }
     }
@@ -148,6 +151,7 @@ impl RunTrash {
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
         self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| delivery.clone());
+        self.related_ignore_files.clear();
         self.mounts.clear();
         self.accounts.retain(|_, account| {
             account.is_in_use = false;
@@ -216,13 +220,16 @@ impl RunTrash {
         for directory in changed_directories.iter().flatten() {
             self.log_directory(tree, directory)?;
         }
-        let outer_directories = path
-            .ancestors()
-            .take_while(|_| is_ignore_file(path))
-            .skip(2);
-        let candidates = outer_directories.flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()));
+        let related_ignore_files = match path.parent().filter(|_| is_ignore_file(path)) {
+            Some(directory) => self
+                .related_ignore_files
+                .entry(directory)
+                .or_insert_with_key(find_related_ignore_files)
+                .clone(),
+            None => Vec::new(),
+        };
         self.append(&UndoRecord::Change {
-            outer_ignore_files: candidates.filter(|it| as_std_path(it).exists()).collect(),
+            related_ignore_files,
             task,
             path: path.clone(),
             change: Box::new(change),
@@ -400,6 +407,32 @@ impl RootAccount {
         self.evicted.push(candidate.section);
         true
     }
+}
+
+/// The ignore files in the directories above and below `directory`, with their hashes.
+fn find_related_ignore_files(directory: &WorkspacePath) -> Vec<(WorkspacePath, Hash)> {
+    let outer = directory
+        .ancestors()
+        .skip(1)
+        .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()));
+    let inner = WalkDir::new(as_std_path(directory))
+        .into_iter()
+        .filter_entry(|it| !is_reserved_name(it.file_name().as_bytes()))
+        .flatten()
+        .filter(|it| it.depth() > 1 && it.file_name() == IGNORE_FILE_NAME)
+        .flat_map(|it| to_workspace_path(it.path()));
+    outer
+        .chain(inner)
+        .filter_map(|path| hash_ignore_file(&path).map(|hash| (path, hash)))
+        .collect()
+}
+
+/// Hashes the content of an ignore file, unless there is no readable regular file behind `path`.
+pub(super) fn hash_ignore_file(path: &WorkspacePath) -> Option<Hash> {
+    let path = Some(as_std_path(path)).filter(|it| it.is_file())?;
+    let file = std::fs::File::open(path).ok()?;
+    let hash = blake3::Hasher::new().update_reader(file).ok()?.finalize();
+    Some(Hash::from_bytes(*hash.as_bytes()))
 }
 
 /// The path of the copy of an original that has other hard links, beside the link that is `kept`.

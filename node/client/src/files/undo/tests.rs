@@ -549,15 +549,32 @@ fn file_that_gave_way_to_a_directory_returns_without_its_backup() {
 }
 
 #[test]
-fn ignore_file_stays_if_the_one_above_it_is_gone() {
-    let run = TestRun::new()
-        .sent(".swarmignore", "secret")
-        .placeholder("d/secret", "1");
-    run.apply(&[&run.result(0).write("d/.swarmignore", "secret")]);
-    fs::remove_file(run.local(".swarmignore")).unwrap();
+fn ignore_file_stays_if_it_has_taken_over_from_another() {
+    let (outer, inner) = (".swarmignore", "d/.swarmignore");
+    for (former, added) in [(outer, inner), (inner, outer)] {
+        for fate in ["removed", "replaced", "unchanged"] {
+            let run = TestRun::new()
+                .sent(former, "secret")
+                .sent("older", "tmp")
+                .placeholder("d/secret", "1");
+            wait_for_later_file_time(&run);
+            let mut result = run.result(0).write(added, "secret");
+            result.entries[0].0.modified.seconds = i64::from(i32::MAX);
+            run.apply(&[&result]);
+            match fate {
+                "removed" => fs::remove_file(run.local(former)).unwrap(),
+                "replaced" => fs::rename(run.local("older"), run.local(former)).unwrap(),
+                _ => {}
+            }
 
-    assert_eq!(undo_latest(&run).skipped.len(), 1);
-    assert!(run.local("d/.swarmignore").exists());
+            undo_latest(&run);
+            assert_eq!(
+                run.local(added).exists(),
+                fate != "unchanged",
+                "{former} {fate}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -1373,6 +1390,16 @@ fn fill_disk(run: &TestRun, free_bytes: u64) {
         vec![0; (available - free_bytes) as usize],
     )
     .unwrap();
+}
+
+/// Waits until the file system's coarse clock has advanced, so that all existing files count as older.
+fn wait_for_later_file_time(run: &TestRun) {
+    let now = || {
+        let file = tempfile::tempfile_in(&run.root).unwrap();
+        file.metadata().unwrap().modified().unwrap()
+    };
+    let start = now();
+    while now() == start {}
 }
 
 fn undo_latest(run: &TestRun) -> UndoReport {

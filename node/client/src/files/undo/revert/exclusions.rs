@@ -14,7 +14,7 @@ use walkdir::{DirEntry, WalkDir};
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash};
 use crate::files::apply::identities_behind;
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
-use crate::files::trash::{hash_excluded_entries, hash_stamps};
+use crate::files::trash::{hash_excluded_entries, hash_ignore_file, hash_stamps};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
 
 impl RunReverter<'_> {
@@ -104,13 +104,7 @@ impl RunReverter<'_> {
                 && rustix::fs::stat(as_std_path(&other).join(IGNORE_FILE_NAME))
                     .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at)
         };
-        let is_removed = |it: &WorkspacePath| {
-            !as_std_path(it).exists() && !self.index.logged_times.contains_key(it)
-        };
-        let has_lost_outer_rules = matches!(
-            &change.entry.record,
-            UndoRecord::Change { outer_ignore_files, .. } if outer_ignore_files.iter().any(is_removed)
-        );
+        let with_changed_rules = self.directories_with_changed_rules(change);
         let mut selector = FileSelector::without_project();
         let entries = WalkDir::new(as_std_path(directory)).into_iter();
         for entry in entries
@@ -128,7 +122,7 @@ impl RunReverter<'_> {
                 .ancestors()
                 .skip(1)
                 .take_while(|it| it.starts_with(directory));
-            let is_newer = has_lost_outer_rules
+            let is_newer = with_changed_rules.iter().any(|it| path.starts_with(it))
                 || path.ancestors().skip(1).any(has_newer_rules)
                 || parents.any(|it| self.index.created_paths.contains(&it))
                 || self.has_arrived_since(&path, directory, ignore_file, written_at);
@@ -139,6 +133,23 @@ impl RunReverter<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The other directories whose ignore files the user has changed or removed since a `change` to one.
+    fn directories_with_changed_rules(&self, change: &PendingChange<'_>) -> Vec<WorkspacePath> {
+        let UndoRecord::Change {
+            related_ignore_files,
+            ..
+        } = &change.entry.record
+        else {
+            return Vec::new();
+        };
+        related_ignore_files
+            .iter()
+            .filter(|(path, _)| !self.index.logged_times.contains_key(path))
+            .filter(|(path, hash)| hash_ignore_file(path) != Some(*hash))
+            .filter_map(|(path, _)| path.parent())
+            .collect()
     }
 
     /// Whether later runs would send an original that was excluded when it was taken from `path`.
