@@ -1239,6 +1239,21 @@ fn results_of_an_earlier_job_stay_if_a_later_one_has_lost_an_original() {
 }
 
 #[test]
+fn conflict_is_undone_although_the_kept_file_was_touched_through_a_link() {
+    let run = TestRun::new().sent("a", "1").sent("b", "1");
+    fs::remove_file(run.local("b")).unwrap();
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    let before = snapshot(&run);
+    let second = run.result(1).write("out", "2").remove("a");
+    let second = second.change("b", FileChangeKind::Metadata, "");
+    run.apply(&[&run.result(0).write("out", "1"), &second]);
+    assert!(run.local("a").exists());
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+}
+
+#[test]
 fn copy_stays_if_the_user_has_finished_a_removal() {
     for removed in [None, Some("a"), Some("b")] {
         let run = TestRun::new();

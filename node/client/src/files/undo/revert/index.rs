@@ -1,6 +1,6 @@
 //! What the steps of an undo need to know about the other records of its log.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 use swarm_workspace::selector::IGNORE_FILE_NAME;
@@ -9,7 +9,7 @@ use crate::files::trash::log::{LogEntry, RecordedChange, UndoRecord};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind};
 
 /// Tells a file from one with the same inode number on another file system.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct FileIdentity {
     device: Option<u64>,
     pub(super) inode: u64,
@@ -35,6 +35,8 @@ pub(super) struct UndoLogIndex<'a> {
     pub(super) latest_arrivals: HashMap<&'a WorkspacePath, &'a RecordedChange>,
     /// The modification times that the run has found or left at each path.
     pub(super) logged_times: HashMap<&'a WorkspacePath, Vec<FileTime>>,
+    /// The modification times that the run has given each inode, through any of its names.
+    pub(super) assigned_times: BTreeSet<(FileIdentity, FileTime)>,
     /// The offset of the record with each of those times.
     time_offsets: HashMap<&'a WorkspacePath, Vec<u64>>,
     /// How many deliveries had started when the run first and last logged each path.
@@ -138,6 +140,14 @@ impl<'a> UndoLogIndex<'a> {
                 .entry(identity(old.status.inode))
                 .or_default()
                 .push(path);
+        }
+        if let RecordedChange::Metadata {
+            old,
+            modified: Some(modified),
+            ..
+        } = change
+        {
+            self.assigned_times.insert((identity(old.inode), *modified));
         }
         match change {
             RecordedChange::Placed { new, old, .. } => {

@@ -287,8 +287,17 @@ impl<'a> RunReverter<'a> {
     }
 
     fn is_in_place(&mut self, change: &PendingChange<'_>, old: &Original) -> bool {
-        let current = self.status(change.path).ok().flatten();
-        change.written.is_none() && current.is_some_and(|it| is_original(&it, old))
+        let Ok(Some(mut current)) = self.status(change.path) else {
+            return false;
+        };
+        // The task may have touched another link to a file that it could not remove.
+        let assignment = (self.index.identity(change.path, &current), current.modified);
+        if matches!(old.fate, OriginalFate::NotKept)
+            && self.index.assigned_times.contains(&assignment)
+        {
+            current.modified = old.status.modified;
+        }
+        change.written.is_none() && is_original(&current, old)
     }
 
     /// Checks that a task's originals still exist, and gives each moved one a link in the trash. Swaps
