@@ -1699,6 +1699,18 @@ class TestLaterRuns:
         assert_failed(run, "credentials")
         assert "canary" not in run.stdout
 
+    @pytest.mark.parametrize(
+        "command", ["submit --wait job.toml", "run --once grep -r . d"]
+    )
+    def test_state_directory_in_the_project_is_not_sent(self, machine, command):
+        job = 'name = "j"\n[task.t]\ncommand = ["grep", "-R", ".", "."]\n'
+        job += 'inputs.d = { dir = "d" }\n'
+        machine.write({"job.toml": job, "d/a": "1", "d/swarm/notes": "canary"})
+
+        run = machine.run(f"XDG_STATE_HOME=$PWD/d swarm {command}")
+        assert "d/swarm" in run.stderr and "credentials" in run.stderr, str(run)
+        assert "canary" not in run.stdout
+
     @pytest.mark.parametrize("name", [".swarmignore", "rules"])
     def test_forced_download_replaces_no_ignore_file(self, machine, name):
         job = f'name = "j"\n[task.t]\ncommand = ["touch", "{name}"]\n'

@@ -1,6 +1,7 @@
 //! Locates the directory in which the client keeps its state between commands.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use etcetera::BaseStrategy as _;
 
@@ -16,4 +17,21 @@ pub fn preferred_state_directory() -> Option<PathBuf> {
 pub fn fallback_state_directory() -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
     std::env::temp_dir().join(format!("swarm-state-{user}"))
+}
+
+/// Whether `directory`, which has no symbolic links, is one of the user's state directories.
+pub(crate) fn is_state_directory(directory: &Path) -> bool {
+    static CANDIDATES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+        Vec::from_iter(
+            preferred_state_directory()
+                .into_iter()
+                .chain([fallback_state_directory()]),
+        )
+    });
+
+    // Comparing the names first saves system calls in a walk.
+    CANDIDATES.iter().any(|candidate| {
+        candidate.file_name() == directory.file_name()
+            && candidate.canonicalize().is_ok_and(|it| it == directory)
+    })
 }

@@ -32,6 +32,7 @@ pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
 };
 use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent};
+use crate::state::is_state_directory;
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
 const TEMPORARY_DIRECTORIES: [&[u8]; 4] =
@@ -367,8 +368,9 @@ impl FileSelector {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
-        let has_node_data = is_directory && is_node_data_directory(path);
-        Ok(if is_credential(path) || has_node_data {
+        let has_other_jobs =
+            is_directory && (is_node_data_directory(path) || is_state_directory(local_path(path)));
+        Ok(if is_credential(path) || has_other_jobs {
             Some(WithheldFileReason::Credential)
         } else if path.file_name().is_some_and(is_reserved_name) {
             Some(WithheldFileReason::Trash)
