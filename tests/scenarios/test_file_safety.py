@@ -808,6 +808,16 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once ./plant"), "link`")
         assert not machine.path("link").is_symlink()
 
+    def test_job_log_replaces_only_a_job_log(self, machine):
+        machine.write({"step.sh": "true", "log": ""})
+
+        assert_failed(
+            machine.run("swarm run --joblog step.sh true ::: 1"), "not a job log"
+        )
+        assert machine.read("step.sh") == "true"
+        for _ in range(2):
+            machine.succeed("swarm run --joblog log true ::: 1")
+
     def test_job_log_is_not_created_through_a_link(self, machine):
         machine.succeed("ln -s ~/.bash_aliases log")
 

@@ -34,7 +34,7 @@ impl JobLogWriter {
     ) -> Result<Self, ApiError> {
         let file = (target.path != Path::new(STDOUT_PATH)).then(|| {
             let path = working_directory.join(&target.path);
-            check_is_no_alias(&path)?;
+            check_destination(&path, target.append)?;
             OpenOptions::new()
                 .create(true)
                 .write(true)
@@ -104,9 +104,9 @@ impl JobLogWriter {
     }
 }
 
-/// Fails if `path` is another name for a file that is no job log. A task may have planted the link, and
-/// no undo covers the log.
-fn check_is_no_alias(path: &Path) -> io::Result<()> {
+/// Fails if the log would replace a file that is no job log, or reach one through a link, which a task
+/// may have planted. No undo covers the log.
+fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
     let Ok(entry) = path.symlink_metadata() else {
         let directory = path.parent().filter(|it| it.is_dir());
         return directory.map_or(Ok(()), |it| resolve_destination(it).map(drop));
@@ -117,17 +117,25 @@ fn check_is_no_alias(path: &Path) -> io::Result<()> {
         .iter()
         .any(|it| path.starts_with(it));
     let is_stream = is_descriptor || path.metadata().is_ok_and(|it| !it.is_file());
-    let is_job_log = || {
-        let mut start = [0; HEADER.len()];
-        let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
-        read.is_ok() && start == HEADER.as_bytes()
-    };
-    match !is_link || is_stream || is_job_log() {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    if is_stream || is_job_log(path) {
+        Ok(())
+    } else if is_link {
+        Err(io::Error::other(
             "it leads through a link to a file that is not a job log",
-        )),
+        ))
+    } else if entry.len() > 0 && !appends {
+        Err(io::Error::other(
+            "it would replace a file that is not a job log",
+        ))
+    } else {
+        Ok(())
     }
+}
+
+fn is_job_log(path: &Path) -> bool {
+    let mut start = [0; HEADER.len()];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
+    read.is_ok() && start == HEADER.as_bytes()
 }
 
 fn format_line(
@@ -205,7 +213,7 @@ mod tests {
         std::os::unix::fs::symlink("documents", path("logs")).unwrap();
         std::os::unix::fs::symlink("documents/tax", path("alias")).unwrap();
 
-        let is_accepted = |name| check_is_no_alias(&path(name)).is_ok();
+        let is_accepted = |name| check_destination(&path(name), true).is_ok();
         assert_eq!(["alias", "logs/tax"].map(is_accepted), [false; 2]);
         assert_eq!(["logs/log", "logs/new"].map(is_accepted), [true; 2]);
     }
