@@ -345,3 +345,26 @@ def test_changed_buffers_keep_their_views_and_writers(tmp_path: Path) -> None:
             print(*swarm.map(step, [2]))
     """
     assert run_script(script, tmp_path).stdout == "1;3;\n"
+
+
+def test_write_during_a_delivery_overwrites_no_row(tmp_path: Path) -> None:
+    script = """
+        import contextlib, multiprocessing
+        from swarm import _file_offsets
+        table = open("table", "w", buffering=1)
+        def work(row): print(row, file=table)
+        if __name__ == "__main__":
+            @contextlib.contextmanager
+            def interleaved(*arguments, original=_file_offsets.following_appends):
+                with original(*arguments):
+                    yield
+                    print("progress", file=table)
+            _file_offsets.following_appends = interleaved
+            multiprocessing.set_start_method("fork")
+            list(swarm.map(work, ["row"]))
+            table.seek(0)
+            table.write("R")
+            table.close()
+    """
+    run_script(script, tmp_path)
+    assert (tmp_path / "table").read_text() == "Row\nprogress\n"

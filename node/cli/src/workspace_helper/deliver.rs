@@ -1,6 +1,7 @@
 //! Applies the changes of one task of a persistent worker, and keeps the journals of recent jobs open.
 
 use std::collections::VecDeque;
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -80,6 +81,26 @@ impl<'a> ChangeDeliverer<'a> {
         &mut self,
         request: &DeliverRequest,
     ) -> Result<DeliverResponse, ApiError> {
+        let problems = self.with_writer(request, TaskChangeWriter::apply)?;
+        Ok(DeliverResponse { problems })
+    }
+
+    pub(super) fn list_appends(
+        &mut self,
+        request: &DeliverRequest,
+    ) -> Result<Vec<ByteString>, ApiError> {
+        let paths = self.with_writer(request, |writer, changes| writer.appended_paths(changes))?;
+        Ok(paths
+            .iter()
+            .map(|it| ByteString(OsStr::from_bytes(it.as_bytes()).to_owned()))
+            .collect())
+    }
+
+    fn with_writer<T>(
+        &mut self,
+        request: &DeliverRequest,
+        operation: impl FnOnce(&mut TaskChangeWriter, &TaskResultChanges<'_>) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
         // The same journal may be open for another directory, and could not be locked twice.
         self.jobs
             .retain(|job| job.id != request.job || job.attached_in == request.attached_in);
@@ -88,18 +109,21 @@ impl<'a> ChangeDeliverer<'a> {
             Some(job) => job,
             None => self.open_job(request)?,
         };
-        let problems = job.writer.apply(&TaskResultChanges {
-            task: TaskId {
-                stage: 0,
-                index: request.task,
+        let result = operation(
+            &mut job.writer,
+            &TaskResultChanges {
+                task: TaskId {
+                    stage: 0,
+                    index: request.task,
+                },
+                archive: &request.changes,
+                holders: &request.holders,
+                is_success: request.is_success,
             },
-            archive: &request.changes,
-            holders: &request.holders,
-            is_success: request.is_success,
-        });
+        );
         self.jobs.push_front(job);
         self.jobs.truncate(RECENT_JOBS_MAX);
-        problems.map(|problems| DeliverResponse { problems })
+        result
     }
 
     fn open_job(&self, request: &DeliverRequest) -> Result<OpenJob, ApiError> {

@@ -43,6 +43,8 @@ const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 enum HelperRequest {
     Capture(Box<CaptureCallsRequest>),
     Deliver(Box<DeliverRequest>),
+    /// Asks to which files the same request would append as a `Deliver`.
+    ListAppends(Box<DeliverRequest>),
     Pack(Box<PackSoftwareRequest>),
 }
 
@@ -67,6 +69,9 @@ enum HelperReply {
 enum HelperResult {
     Captured(CaptureCallsResponse),
     Delivered(DeliverResponse),
+    Appends {
+        paths: Vec<ByteString>,
+    },
     /// The value of the job file key `environment`.
     Packed(JobFileTable),
 }
@@ -126,6 +131,9 @@ fn handle_requests(node: &BlockingNodeClient) -> io::Result<()> {
             HelperRequest::Deliver(request) => {
                 deliverer.deliver(&request).map(HelperResult::Delivered)
             }
+            HelperRequest::ListAppends(request) => deliverer
+                .list_appends(&request)
+                .map(|paths| HelperResult::Appends { paths }),
             HelperRequest::Pack(request) => pack(node, *request).map(HelperResult::Packed),
         });
         match reply(&result.map_or_else(HelperReply::Error, HelperReply::Result)) {

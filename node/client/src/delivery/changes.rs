@@ -34,7 +34,7 @@ use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
-    ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, is_appended,
+    ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, is_append, is_appended,
     unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
@@ -241,13 +241,39 @@ impl TaskChangeWriter {
         &mut self,
         changes: &TaskResultChanges<'_>,
     ) -> Result<Vec<DeliveryProblem>, ApiError> {
-        let downloader = Arc::clone(&self.downloader);
-        let archive = TaskResultReader::new(
-            downloader,
+        self.apply_archive(
+            changes.task,
+            self.open_archive(changes)?,
+            changes.is_success,
+            false,
+        )
+    }
+
+    /// The files to which a task claims to have appended, at the paths that it saw. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the changes cannot be read.
+    pub fn appended_paths(
+        &self,
+        changes: &TaskResultChanges<'_>,
+    ) -> Result<Vec<WorkspacePath>, ApiError> {
+        let report = WorkspaceReport::read_header(&mut self.open_archive(changes)?)
+            .map_err(|error| library_error(ErrorCode::Failed, &error, None))?;
+        let task = self.workspace.task(changes.task);
+        let appends = report
+            .changes
+            .iter()
+            .filter(|change| task.is_some_and(|(_, task)| is_append(task, &report, change)));
+        Ok(appends.map(|it| it.path.clone()).collect())
+    }
+
+    fn open_archive(&self, changes: &TaskResultChanges<'_>) -> Result<TaskResultReader, ApiError> {
+        Ok(TaskResultReader::new(
+            Arc::clone(&self.downloader),
             changes.archive.content()?,
             changes.holders.into(),
-        );
-        self.apply_archive(changes.task, archive, changes.is_success, false)
+        ))
     }
 
     /// Returns the problems of a task that has missed files, and remembers those that may be sent.

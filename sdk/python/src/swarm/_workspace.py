@@ -204,10 +204,18 @@ def deliver(
         "is_success": record["state"] == "done",
         "attached_in": attached_in and encode(attached_in),
     }
+
+    def send(kind: str) -> Any:
+        return connection.client.retry(
+            functools.partial(connection.helper.request, kind, request)
+        )
+
+    def list_appends() -> Iterable[str]:
+        return map(decode, send("list_appends")["paths"])
+
     try:
-        send = functools.partial(connection.helper.request, "deliver", request)
-        with _file_offsets.following_appends():
-            problems = connection.client.retry(send)["problems"]
+        with _file_offsets.following_appends(list_appends):
+            problems = send("deliver")["problems"]
     except Error as error:
         message = (
             f"cannot deliver the files of a call: {error}\n"

@@ -465,11 +465,16 @@ impl CommitGroup {
 
 /// Whether a result appends to a file, so that it must be applied after those of all earlier tasks.
 pub fn needs_task_order(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
-    report.changes.iter().any(|change| match change.kind {
+    report.changes.iter().any(|it| is_append(task, report, it))
+}
+
+/// Whether one of a report's changes adds to the end of a file, which may be a new one.
+pub fn is_append(task: &WorkspaceTask, report: &WorkspaceReport, change: &FileChange) -> bool {
+    match change.kind {
         FileChangeKind::Append { .. } => true,
         FileChangeKind::Write { .. } => is_appended(task, report, &change.path),
         _ => false,
-    })
+    }
 }
 
 /// Whether a task has only appended to a file that was empty or absent, so that its content is an
