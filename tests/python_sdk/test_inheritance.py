@@ -368,3 +368,24 @@ def test_write_during_a_delivery_overwrites_no_row(tmp_path: Path) -> None:
     """
     run_script(script, tmp_path)
     assert (tmp_path / "table").read_text() == "Row\nprogress\n"
+
+
+@pytest.mark.parametrize("function", ["steps.run", "work"])
+def test_registered_callback_sees_the_current_variables(
+    tmp_path: Path, function: str
+) -> None:
+    (tmp_path / "steps.py").write_text(
+        "STEPS = {}\ndef run(name): return STEPS[name]()\n"
+    )
+    script = f"""
+        import steps
+        SCALE = OFFSET = 1
+        class Shift:
+            def __call__(self): return OFFSET
+        steps.STEPS.update(scale=lambda: SCALE, shift=Shift())
+        def work(name): return steps.run(name)
+        if __name__ == "__main__":
+            SCALE, OFFSET = 10, 20
+            print(*swarm.map({function}, ["scale", "shift"]))
+    """
+    assert run_script(script, tmp_path).stdout == "10 20\n"

@@ -176,6 +176,27 @@ def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
+def objects_in(
+    value: Any, packages: Container[str], objects_max: int = OBJECTS_MAX, depth: int = 0
+) -> Iterator[Any]:
+    """Yield an object and those inside it, within the same bounds as `digest`."""
+    yield value
+    children, _ = find_children(value, packages)
+    if 0 < len(children) <= objects_max and depth < DEPTH_MAX:
+        share = objects_max // len(children)
+        for child in list(children):
+            yield from objects_in(child, packages, share, depth + 1)
+
+
+def module_and_class_attributes(module: types.ModuleType) -> Iterator[Any]:
+    """Yield the values in a module and in its classes, which is where registries are."""
+    for name, value in list(vars(module).items()):
+        if name != "__builtins__":
+            yield value
+        if issubclass(type(value), type):
+            yield from list(vars(value).values())
+
+
 def digest_deeply(value: Any) -> bytes:
     """Return a digest that also covers private attributes and the objects of libraries."""
     return digest(value, None)

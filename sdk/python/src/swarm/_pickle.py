@@ -236,6 +236,7 @@ class DependencyPickler(cloudpickle.Pickler):
         if type(value) is RemainingVariables:
             if self.variables_start == sys.maxsize:
                 self.variables_start = len(self.memo.copy())
+            variables.add_those_of_callbacks(self.output.modules)
             return variables.reduce_remaining()
         if type(value) is PendingVariable:
             is_random = is_random_generator(variables.value(value.key))
@@ -258,6 +259,8 @@ class DependencyPickler(cloudpickle.Pickler):
             reduced = self.reduce_by_value(value)
             if reduced is NotImplemented:
                 self.output.modules |= required_modules(value)
+                if self.variables:
+                    self.variables.add_those_of_callbacks(self.output.modules)
             if reduced is NotImplemented or not is_referenced:
                 return reduced
         self.definitions[id(value)] = value

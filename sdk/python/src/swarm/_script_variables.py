@@ -21,10 +21,15 @@ from typing import Any, NamedTuple
 
 from cloudpickle import cloudpickle as cloudpickle_internals
 
-from . import _wire
+from . import _packages, _wire
 from ._machine_local import MachineLocalStateError, reject_shared_object
 from ._main_script import MainScript, needs_of_function, nested_code, uses_reflection
-from ._module_state import digest_deeply, imported_modules
+from ._module_state import (
+    digest_deeply,
+    imported_modules,
+    module_and_class_attributes,
+    objects_in,
+)
 from ._partial_copy import partial_copy
 from ._stand_ins import Original, UnsentObject
 
@@ -93,6 +98,13 @@ class ScriptVariables:
             self._add_those_of_function(definition)
         for inner in wrapped_objects(definition):
             self.add_those_of(inner)
+
+    def add_those_of_callbacks(self, modules: set[str]) -> None:
+        """Add what the script's code may use if one of these top-level modules calls it."""
+        own_modules, callbacks = find_callbacks(self.script)
+        if callbacks and not own_modules.isdisjoint(modules | self.modules):
+            for callback in callbacks:
+                self.add_those_of(callback)
 
     def reduce_remaining(self) -> tuple[Any, ...]:
         """Reduce the variables that are known, and then those that their pickles reveal."""
@@ -227,6 +239,23 @@ class ScriptNamespace:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _wire.script_namespace, ()
+
+
+@functools.lru_cache(maxsize=1)
+def find_callbacks(script: MainScript) -> tuple[frozenset[str], list[Any]]:
+    """Return the user's modules, and the script's functions and classes that they refer to."""
+    packages = frozenset(_packages.select(script.modules).own_modules)
+    callbacks = []
+    for _, module in imported_modules(packages):
+        if vars(module) is script.namespace:
+            continue
+        for attribute in module_and_class_attributes(module):
+            for value in objects_in(attribute, packages):
+                is_definition = issubclass(type(value), (type, types.FunctionType))
+                definition = value if is_definition else type(value)
+                if definition.__module__ == "__main__":
+                    callbacks.append(definition)
+    return packages, list({id(it): it for it in callbacks}.values())
 
 
 def is_defined_by_import(script: MainScript, definition: Any) -> bool:
