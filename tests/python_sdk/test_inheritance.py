@@ -389,3 +389,22 @@ def test_registered_callback_sees_the_current_variables(
             print(*swarm.map({function}, ["scale", "shift"]))
     """
     assert run_script(script, tmp_path).stdout == "10 20\n"
+
+
+@pytest.mark.parametrize("place", ["main", "top", "initializer"])
+def test_functions_that_a_library_has_been_given(tmp_path: Path, place: str) -> None:
+    script = f"""
+        import json, multiprocessing, sqlite3
+        def configure(place):
+            if place == "{place}":
+                sqlite3.register_adapter(bool, lambda it: str(it))
+                json.JSONEncoder.default = lambda _, it: str(it)
+        configure("top")
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            configure("main")
+            with swarm.Pool(1, configure, ["initializer"]) as pool:
+                pool.map(abs, [1])
+    """
+    errors = run_script(script, tmp_path).stderr
+    assert ("`json`, `sqlite3`" in errors) == (place == "main"), errors

@@ -36,6 +36,8 @@ DEPTH_MAX = 6
 # Of a string or an array, only the length and this many bytes count.
 CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
+# CPython's `Py_TPFLAGS_IMMUTABLETYPE`.
+IMMUTABLE_TYPE_FLAG = 1 << 8
 SCALAR_TYPES = (bool, complex, float, range, types.NoneType)
 PRINTABLE_TYPES = (
     datetime.date,
@@ -51,6 +53,8 @@ SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath, *PRINTABLE_TYPES)
 CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
 PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
+# Their hooks decide only how the caller reports errors.
+REPORTING_MODULES = ("sys", "threading", "warnings")
 # Each process has its own, which lead to most other objects.
 SINGLETON_TYPES = (logging.Logger, type, types.FunctionType, types.ModuleType)
 
@@ -130,13 +134,43 @@ def digest_lazy_state(
     """Return the digests of `lazy_state`. The script's variables are sent, so it has none."""
     is_script = module is sys.modules["__main__"]
     state = lazy_state(vars(module), with_variables=not is_script)
-    digests = {}
-    if not is_script:
+    digests: ModuleDigests = {}
+    if is_script:
+        digests.update(digest_library_callbacks(module, packages))
+    else:
         state.update(private_attributes(module, packages))
         for name, value in public_data(vars(module)):
             if is_library_object(value, packages):
                 digests[name] = digest_deeply(value)
     return digests | {name: digest(value, packages) for name, value in state.items()}
+
+
+def digest_library_callbacks(
+    script: types.ModuleType, packages: Container[str]
+) -> Iterator[tuple[str, bytes]]:
+    """Yield each library that the script has imported, with a digest of the user's functions in it.
+
+    That covers registries and patched methods. The digest is empty if there are none.
+    """
+
+    def is_users(value: Any) -> bool:
+        return type(value) is types.FunctionType and (
+            value.__globals__ is vars(script)
+            or str(value.__module__).partition(".")[0] in packages
+        )
+
+    for library in list(vars(script).values()):
+        if type(library) is not types.ModuleType or library is script:
+            continue
+        package = library.__name__.partition(".")[0]
+        if package in packages or package in REPORTING_MODULES:
+            continue
+        names: set[str] = set()
+        for value in module_and_class_attributes(library):
+            is_registry = type(value) is dict and len(value) <= OBJECTS_MAX
+            candidates = list(value.values()) if is_registry else [value]
+            names.update([it.__name__ for it in candidates if is_users(it)])
+        yield library.__name__, digest(names, packages) if names else b""
 
 
 def is_library_object(value: Any, packages: Container[str]) -> bool:
@@ -193,7 +227,7 @@ def module_and_class_attributes(module: types.ModuleType) -> Iterator[Any]:
     for name, value in list(vars(module).items()):
         if name != "__builtins__":
             yield value
-        if issubclass(type(value), type):
+        if issubclass(type(value), type) and not value.__flags__ & IMMUTABLE_TYPE_FLAG:
             yield from list(vars(value).values())
 
 

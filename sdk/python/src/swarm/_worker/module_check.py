@@ -93,5 +93,6 @@ class ModuleChecker:
             for key in expected.keys() & current.keys():
                 # A variable that calls or the initializer fill is a cache, or meant to differ.
                 is_filled_here = imported.get(key, current[key]) != current[key]
-                if expected[key] != current[key] and not is_filled_here:
+                # With an empty digest, the caller has nothing that a worker could lack.
+                if expected[key] not in (b"", current[key]) and not is_filled_here:
                     yield f"{name}.{key}".removeprefix("__main__.")
