@@ -44,6 +44,19 @@ const SEARCH_ACCESS: OFlags = OFlags::RDONLY;
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileTree {
     directories: HashMap<WorkspacePath, Arc<OwnedFd>>,
+    /// See [`Self::if_unchanged`].
+    preconditions: Vec<(WorkspacePath, FileStatus)>,
+}
+
+/// The payload of the I/O error of [`FileTree::if_unchanged`].
+#[derive(Debug, thiserror::Error)]
+#[error("another program has just changed it")]
+pub(super) struct ConcurrentChangeError;
+
+impl ConcurrentChangeError {
+    pub(super) fn is_in(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|it| it.is::<Self>())
+    }
 }
 
 /// The metadata of a local file.
@@ -192,6 +205,20 @@ impl FileTree {
         Ok(names)
     }
 
+    /// Makes a `change`, unless there is another file than the `examined` one at `path`. That is checked
+    /// right before the system call, since copying or hashing leaves an editor time to save. Calls can be nested.
+    pub(super) fn if_unchanged(
+        &mut self,
+        path: &WorkspacePath,
+        examined: &FileStatus,
+        change: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.preconditions.push((path.clone(), *examined));
+        let result = change(self);
+        self.preconditions.pop();
+        result
+    }
+
     /// Renames a file, replacing whatever is at `to`.
     pub(super) fn replace(&mut self, from: &WorkspacePath, to: &WorkspacePath) -> io::Result<()> {
         let (old_parent, old) = self.resolve(from)?;
@@ -289,9 +316,18 @@ impl FileTree {
     fn resolve_for_change<'a>(
         &mut self,
         path: &'a WorkspacePath,
-    ) -> Result<(Arc<OwnedFd>, &'a [u8]), Errno> {
+    ) -> io::Result<(Arc<OwnedFd>, &'a [u8])> {
         interruption_point();
-        self.resolve(path)
+        let resolved = self.resolve(path)?;
+        for (path, examined) in self.preconditions.clone() {
+            if self
+                .status(&path)?
+                .is_some_and(|it| !it.is_unchanged_since(&examined))
+            {
+                return Err(io::Error::other(ConcurrentChangeError));
+            }
+        }
+        Ok(resolved)
     }
 
     /// The directory that contains `path`, and the name within it.

@@ -27,9 +27,12 @@ use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
+use crate::files::trash::KeepError;
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
-use crate::files::tree::{COPY_BUFFER_BYTES, FileStatus, FileTree, LocalFileKind, contains_at};
+use crate::files::tree::{
+    COPY_BUFFER_BYTES, ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, contains_at,
+};
 
 pub(super) const SETGID: u32 = 0o2000;
 
@@ -535,6 +538,23 @@ impl ChangeApplier {
     }
 
     fn place(&mut self, context: &PlanContext<'_>, step: &PlacementStep) -> Result<(), ApplyError> {
+        match self.try_place(context, step) {
+            // The second attempt sees the user's file, and reports the conflict.
+            Err(ApplyError::File { source, .. })
+                if ConcurrentChangeError::is_in(&source)
+                    || source.kind() == io::ErrorKind::AlreadyExists =>
+            {
+                self.try_place(context, step)
+            }
+            placed => placed,
+        }
+    }
+
+    fn try_place(
+        &mut self,
+        context: &PlanContext<'_>,
+        step: &PlacementStep,
+    ) -> Result<(), ApplyError> {
         let PlacementStep { staged, path, .. } = step;
         let at = ApplyError::at(path);
         let current = self.tree.status(path).map_err(&at)?;
@@ -609,10 +629,16 @@ impl ChangeApplier {
         };
         self.log(context, path, change)?;
         self.link_original_in_transit(context, path, &original);
-        if self.keep_before_replacing(path, &original, file).is_err() {
-            return Ok(Some(ConflictCause::TrashFailed));
+        match self.keep_before_replacing(path, &original, file) {
+            Ok(()) => {}
+            Err(KeepError::Remove(error)) if ConcurrentChangeError::is_in(&error) => {
+                return Ok(Some(ConflictCause::ChangedLocally));
+            }
+            Err(_) => return Ok(Some(ConflictCause::TrashFailed)),
         }
-        self.rename_into_place(context, staged, path, FileTree::replace)?;
+        self.rename_into_place(context, staged, path, |tree, from, to| {
+            tree.if_unchanged(to, &old, |tree| tree.replace(from, to))
+        })?;
         self.summary.files_replaced += 1;
         Ok(None)
     }

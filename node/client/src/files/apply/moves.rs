@@ -15,9 +15,6 @@ use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, FileTree};
 
-/// [`FileTree::rename`] or [`FileTree::replace`].
-type RenameOperation = fn(&mut FileTree, &WorkspacePath, &WorkspacePath) -> io::Result<()>;
-
 /// A file that a plan moves, and that still has its former name.
 pub(super) struct PendingMove<'a> {
     pub(super) source: &'a WorkspacePath,
@@ -52,7 +49,7 @@ impl ChangeApplier {
         context: &PlanContext<'_>,
         staged: &WorkspacePath,
         path: &WorkspacePath,
-        rename: RenameOperation,
+        rename: impl FnOnce(&mut FileTree, &WorkspacePath, &WorkspacePath) -> io::Result<()>,
     ) -> Result<(), ApplyError> {
         let at = ApplyError::at(path);
         if let Some(PendingMove {
@@ -70,7 +67,9 @@ impl ChangeApplier {
                 copy: self.copy_if_rewritten(context, source, &status),
             };
             self.log(context, source, RecordedChange::Removed(original))?;
-            rename(&mut self.tree, source, path).map_err(ApplyError::at(source))?;
+            self.tree
+                .if_unchanged(source, &status, |tree| rename(tree, source, path))
+                .map_err(ApplyError::at(source))?;
             self.summary.files_removed += 1;
             return self.tree.remove_file(staged).map_err(at);
         }

@@ -16,7 +16,7 @@ use super::version::{ClaimedEffect, FileVersion};
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
 use crate::files::trash::{KeepError, TrashPurpose, hash_excluded_entries, spare_copy_path};
-use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
+use crate::files::tree::{ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// What the steps of one plan have in common.
 pub(super) struct PlanContext<'a> {
@@ -264,7 +264,9 @@ impl ChangeApplier {
             && !self.has_new_name(context, path)
             && let Some(link) = self.transit_link(context, path, &original.status)
         {
-            let _may_exist_already = self.tree.hard_link(path, &link);
+            let _may_exist_already = self
+                .tree
+                .if_unchanged(path, &original.status, |tree| tree.hard_link(path, &link));
         }
     }
 
@@ -430,9 +432,15 @@ impl ChangeApplier {
                 .status(kept)?
                 .is_some_and(|it| it.inode == original.status.inode);
             if !is_linked {
-                match self.tree.rename(path, kept) {
+                match self
+                    .tree
+                    .if_unchanged(path, &original.status, |tree| tree.rename(path, kept))
+                {
                     Ok(()) => return Ok(()),
-                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    Err(error)
+                        if error.kind() == io::ErrorKind::PermissionDenied
+                            || ConcurrentChangeError::is_in(&error) =>
+                    {
                         return Err(KeepError::Remove(error));
                     }
                     Err(error) => self.give_up(path, file, error.into())?,
@@ -441,7 +449,10 @@ impl ChangeApplier {
         }
         match original.status.is_directory() {
             true => std::fs::remove_dir_all(as_std_path(path)).map_err(KeepError::Remove),
-            false => self.tree.remove_file(path).map_err(KeepError::Remove),
+            false => self
+                .tree
+                .if_unchanged(path, &original.status, |tree| tree.remove_file(path))
+                .map_err(KeepError::Remove),
         }
     }
 
@@ -453,12 +464,13 @@ impl ChangeApplier {
         original: &Original,
         file: &ObsoleteFile,
     ) -> Result<(), KeepError> {
-        match &original.fate {
-            OriginalFate::Kept(kept) if self.tree.hard_link(path, kept).is_err() => {
-                self.remove_original(path, original, file)
-            }
-            _ => Ok(()),
-        }
+        let OriginalFate::Kept(kept) = &original.fate else {
+            return Ok(());
+        };
+        let link = |tree: &mut FileTree| tree.hard_link(path, kept);
+        self.tree
+            .if_unchanged(path, &original.status, link)
+            .or_else(|_| self.remove_original(path, original, file))
     }
 
     /// Accepts that an original is not kept, unless it exists nowhere else.

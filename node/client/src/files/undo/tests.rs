@@ -243,6 +243,51 @@ fn line_that_is_appended_at_any_point_of_an_undo_survives() {
 }
 
 #[test]
+fn file_that_is_saved_at_any_point_of_a_delivery_or_an_undo_stays() {
+    let scenarios: [fn(TestResult<'_>) -> TestResult<'_>; 7] = [
+        |it| it.write("a", "3").write("new", "4"),
+        |it| it.write("linked", "3"),
+        |it| it.remove("a").remove("linked"),
+        |it| it.link("new", "a").write("a", "3"),
+        |it| it.link("b", "a").remove("a"),
+        |it| it.link("a", "b").link("b", "a"),
+        |it| it.link("new", "a"),
+    ];
+    let names = ["a", "b", "linked", "new"];
+    for (index, changes) in scenarios.iter().enumerate() {
+        for points in 0.. {
+            let run = TestRun::new()
+                .sent("a", "1")
+                .sent("b", "2")
+                .sent("linked", "5");
+            fs::hard_link(run.local("linked"), run.root.join("link")).unwrap();
+            let directory = run.local("");
+            let save_all = move || {
+                for name in names {
+                    fs::write(directory.join("draft"), format!("saved {name}")).unwrap();
+                    fs::rename(directory.join("draft"), directory.join(name)).unwrap();
+                }
+            };
+            let deliver_and_undo = || {
+                run.apply(&[&changes(run.result(0))]);
+                try_undo(&run, None, false)
+            };
+            if !interfere_at_point(points, save_all, deliver_and_undo) {
+                break;
+            }
+            let files = run.files();
+            for name in names {
+                let saved = format!("{name}=saved {name}");
+                assert!(
+                    files.contains(&saved),
+                    "scenario {index}, point {points}: {files:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn original_of_a_file_that_was_changed_twice_is_named_or_restored() {
     let mut run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).write("a", "2")]);

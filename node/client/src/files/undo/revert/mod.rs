@@ -32,7 +32,9 @@ use crate::files::trash::log::{
 };
 use crate::files::trash::roots::DiskSpace;
 use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare_copy_path};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
+use crate::files::tree::{
+    ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path, contains_at,
+};
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -137,7 +139,10 @@ type StepResult<T = ()> = Result<T, SkipReason>;
 
 impl From<io::Error> for SkipReason {
     fn from(error: io::Error) -> Self {
-        Self::Failed(error)
+        match ConcurrentChangeError::is_in(&error) {
+            true => Self::Changed,
+            false => Self::Failed(error),
+        }
     }
 }
 
@@ -574,7 +579,7 @@ impl<'a> RunReverter<'a> {
             self.warn_about_edited_original(path, kept);
         }
         if !self.simulate(path, Some(old.status)) {
-            self.rename_back(&source, path, old.status.inode)?;
+            self.rename_back(&source, path, &old.status)?;
             if old.status.links > 1 {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }
@@ -660,11 +665,14 @@ impl<'a> RunReverter<'a> {
             return Ok(());
         }
         if status.links > 1 {
-            return self.tree.remove_file(path);
+            return self
+                .tree
+                .if_unchanged(path, status, |tree| tree.remove_file(path));
         }
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
-        self.tree.replace(path, &kept)?;
+        self.tree
+            .if_unchanged(path, status, |tree| tree.replace(path, &kept))?;
         self.report
             .trash_directories
             .extend(kept.parent().map(|it| it.to_string()));

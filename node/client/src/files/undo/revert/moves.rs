@@ -163,10 +163,12 @@ impl<'a> RunReverter<'a> {
         &mut self,
         source: &WorkspacePath,
         path: &WorkspacePath,
-        inode: u64,
+        original: &FileStatus,
     ) -> io::Result<()> {
         for name in self.new_names.remove(source).unwrap_or_default() {
-            let is_there = self.status(&name)?.is_some_and(|it| it.inode == inode);
+            let is_there = self
+                .status(&name)?
+                .is_some_and(|it| it.inode == original.inode);
             // An ignore file must stay until the files that it excludes have left.
             if !is_there
                 || !self.directories_with_rules_in(&name).is_empty()
@@ -174,7 +176,8 @@ impl<'a> RunReverter<'a> {
             {
                 continue;
             }
-            self.tree.rename(&name, path)?;
+            self.tree
+                .if_unchanged(&name, original, |tree| tree.rename(&name, path))?;
             self.note(&name, UndoAction::Removed);
             return self.tree.remove_file(source);
         }
@@ -272,8 +275,8 @@ impl<'a> RunReverter<'a> {
         if !has_returned || !names.contains(&path) || names.iter().all(|it| *it == path) {
             return Ok(());
         }
+        let current = self.status(path)?.ok_or(io::ErrorKind::NotFound)?;
         if self.directories_with_rules_in(path).is_empty() {
-            let current = self.status(path)?.ok_or(io::ErrorKind::NotFound)?;
             return self.discard(change.task, path, &current);
         }
         let copy = self
@@ -282,7 +285,8 @@ impl<'a> RunReverter<'a> {
             .map_err(io::Error::other)?;
         let mut rules = self.tree.open(path, OFlags::RDONLY)?;
         self.tree.copy_to(&mut rules, &copy, new)?;
-        self.tree.replace(&copy, path)
+        self.tree
+            .if_unchanged(path, &current, |tree| tree.replace(&copy, path))
     }
 
     /// Removes the links to moved files that did not go back. One without another name leaves the
