@@ -133,6 +133,14 @@ class TestUndo:
         assert_failed(run, "`log`", "open for writing")
         assert machine.files() == {"log": "one\ntwo\n"}
 
+    @pytest.mark.full
+    def test_needed_pattern_stays_although_size_and_time_are_as_before(self, machine):
+        write = "echo {} > .swarmignore; touch -d 2020-01-01 .swarmignore"
+        machine.succeed(write.format("a") + "; ln .swarmignore ../rules")
+        machine.succeed(f"swarm run --once '{write.format('b')}'; echo private > b")
+
+        assert_failed(machine.run("swarm undo"), "excludes newer files")
+
     def test_pattern_stays_if_it_has_replaced_an_outer_one(self, machine):
         machine.write({".swarmignore": "d/secret\n", "d/secret": "private\n"})
         machine.succeed("swarm run --once 'echo secret > d/.swarmignore'")

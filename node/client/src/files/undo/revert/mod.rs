@@ -396,7 +396,12 @@ impl<'a> RunReverter<'a> {
         if current.is_none() && self.has_vanished(change)? {
             return Err(SkipReason::Missing);
         }
-        if let Some(current) = current.filter(|it| change.change.may_have_written(it)) {
+        // A task may have kept the size and the time of a file that it has overwritten.
+        let is_complete_write =
+            change.written.is_some() && change.entry.state == RecordState::Pending;
+        if let Some(current) =
+            current.filter(|it| is_complete_write || change.change.may_have_written(it))
+        {
             let precedes_loss = self
                 .incomplete_delivery
                 .is_some_and(|it| change.delivery.end_offset < it.end_offset);
