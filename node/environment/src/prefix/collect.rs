@@ -391,7 +391,8 @@ impl PrefixCollector<'_> {
         if !path.is_dir() || self.is_in_workspace(&path) {
             return self.add_source(&path);
         }
-        let modules = editable::importable_children(&path)?;
+        let mut modules = editable::importable_children(&path)?;
+        modules.retain(|it| self.accepts_module(it));
         if modules.len() <= MODULE_MOUNTS_MAX {
             return modules.iter().try_for_each(|it| self.add_source(it));
         }
@@ -407,7 +408,7 @@ impl PrefixCollector<'_> {
             return Ok(());
         }
         let path = self.resolve(path)?;
-        if self.is_shipped(&path) || self.is_in_workspace(&path) {
+        if self.is_shipped(&path) || self.is_in_workspace(&path) || !self.accepts_module(&path) {
             return Ok(());
         }
         let metadata = fs::metadata(&path).map_err(PrefixError::reading(&path))?;
@@ -422,6 +423,16 @@ impl PrefixCollector<'_> {
             vec![ListedFile { path, file_type }]
         };
         self.add_tree(&path, files, &PackageIndex::default(), &[])
+    }
+
+    /// Whether the user's patterns allow a module or package. Reports it if not.
+    fn accepts_module(&mut self, path: &Path) -> bool {
+        let reason = credentials::withholds_module(&mut self.options.shell.selector(), path);
+        let is_excluded = reason == Some(WithheldFileReason::Excluded);
+        if is_excluded {
+            self.omit(Omission::Excluded, path);
+        }
+        !is_excluded
     }
 
     /// Whether a path that `site-packages` refers to can be source code. Reports it if not.

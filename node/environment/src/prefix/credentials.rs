@@ -69,7 +69,10 @@ pub fn withhold_files(
 
 /// Why a whole module or package of the user is not shipped. An `import` does not name it, since that
 /// may be in any file. `root` has no links.
-fn withholds_module(selector: &mut FileSelector, root: &Path) -> Option<WithheldFileReason> {
+pub(super) fn withholds_module(
+    selector: &mut FileSelector,
+    root: &Path,
+) -> Option<WithheldFileReason> {
     // Virtual environments are often excluded, and have modules that no package lists.
     if root
         .ancestors()

@@ -147,6 +147,25 @@ fn editable_install_ships_importable_source_unless_the_workspace_has_it() {
 }
 
 #[test]
+fn editable_install_ships_no_excluded_module_or_package() {
+    let tree = tree_with_venv();
+    tree.write(format!("{SITE}/p.pth"), "@/p\n");
+    tree.write(
+        format!("{SITE}/__editable___a.py"),
+        "MAPPING = {'a': '@/p/mapped'}",
+    );
+    tree.write("p/.swarmignore", "private/\nmapped\nsettings.py\n");
+    tree.touch(
+        "p",
+        "top.py settings.py private/a.py private/a.csv mapped/__init__.py",
+    );
+
+    let contents = contents_of(&tree, "venv/bin/python", Some("elsewhere"));
+    assert_eq!(mounts(&tree, &contents), "p/top.py python venv");
+    assert!(contents.warnings[0].contains("p/private"));
+}
+
+#[test]
 fn import_hooks_and_egg_links_are_followed_or_reported() {
     let tree = tree_with_venv();
     tree.touch("p", "a/__init__.py b.py b.txt c/__init__.py unmapped.py");
