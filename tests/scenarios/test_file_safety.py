@@ -1293,6 +1293,32 @@ class TestLaterRuns:
         listing = machine.succeed("swarm run --dry-run wc ::: ../docs/a*").stderr
         assert "docs/" in listing and "tax.py" not in listing
 
+    @pytest.mark.full
+    def test_excluded_script_on_the_path_is_not_shipped(self, machine):
+        machine.write(
+            {
+                "run": "#!/bin/sh\n. ~/bin/tokens.sh\n",
+                "../bin/tokens.sh": "#!/bin/sh\necho canary\n",
+                "../.swarmignore": "tokens.sh\n",
+            }
+        )
+
+        run = machine.run("PATH=$PATH:~/bin swarm run --once ./run")
+        assert_failed(run, "excluded")
+        assert "canary" not in run.stdout
+
+    @pytest.mark.full
+    def test_private_file_does_not_become_a_program(self, machine):
+        machine.write(
+            {
+                "step": "chmod u+x ${1%/*}/*",
+                "../.app/a.sh": "1",
+                "../.app/tokens.sh": "2",
+            }
+        )
+
+        assert_failed(machine.run("swarm run sh step ::: ~/.app/a.sh"), "for a program")
+
     def test_script_does_not_have_an_excluded_binary_shipped(self, machine):
         machine.write({".swarmignore": "tool\n", "run": "#!/bin/sh\n./tool\n"})
         machine.succeed("cp /bin/true tool")

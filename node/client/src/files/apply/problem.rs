@@ -119,6 +119,8 @@ pub(super) enum Refusal {
     ReservedPath,
     #[error("its new mode would open a private file or directory to other users")]
     WidenedMode,
+    #[error("later jobs would take this private file for a program, and ship it")]
+    ForgedProgram,
     #[error("later jobs would take private files around it for installed software, and ship them")]
     ForgedInstallation,
     #[error("the task removed it without seeing your file of that name in `~/.cache`")]
@@ -184,7 +186,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::AliasOfSentFile) => {
                 "have the task make a copy, or pass the directory of a new link to it as an argument"
             }
-            ProblemKind::Refused(Refusal::WidenedMode) => {
+            ProblemKind::Refused(Refusal::WidenedMode | Refusal::ForgedProgram) => {
                 "if that is intended, run `chmod` without swarm"
             }
             ProblemKind::Refused(Refusal::RemovalAfterCacheMiss) => {

@@ -315,8 +315,11 @@ impl ProgramSelection<'_> {
         if *format == ProgramFormat::Elf && self.is_in_workspace(file) {
             return self.files.provides(file) || self.is_named(file) || !is_excluded();
         }
-        if self.is_meant_for_tasks(route) {
+        if self.is_chosen(file) {
             return true;
+        }
+        if self.is_on_path(route) {
+            return *format == ProgramFormat::Elf || !is_excluded();
         }
         let extension = file.extension().and_then(|it| it.to_str());
         let is_program = matches!(format, ProgramFormat::Script(_))
@@ -336,7 +339,8 @@ impl ProgramSelection<'_> {
         }
         let is_withheld = self.request.for_volunteers
             && *format != ProgramFormat::Elf
-            && !self.is_meant_for_tasks(route);
+            && !self.is_chosen(&route.target)
+            && !self.is_on_path(route);
         is_withheld.then(|| format!(
             "`{file}`, which a script names, is not shipped to volunteers; name it in the `with` option \
              if it may be public"
@@ -367,22 +371,27 @@ impl ProgramSelection<'_> {
         route.paths().any(is_private)
     }
 
-    /// Whether a file is installed software, is chosen by the user, or is left to the workspace.
-    fn is_meant_for_tasks(&self, route: &LinkRoute) -> bool {
-        let file = &route.target;
-        let leads_to_file = |word: &str| {
-            self.locate(word)
-                .and_then(|it| self.root.resolve(&it))
-                .as_ref()
-                == Some(file)
-        };
+    /// Whether a file is the system's, is named by the user, or is left to the workspace.
+    fn is_chosen(&self, file: &Path) -> bool {
         let mut required = self.request.programs.iter().filter(|it| it.is_required);
         is_system_path(file)
             || self.files.provides(file)
             || self.is_in_workspace(file)
             || self.is_named(file)
-            || route.paths().any(|it| leads_to_file(file_name(it)))
-            || required.any(|it| leads_to_file(&it.name))
+            || required.any(|it| self.runs(&it.name, file))
+    }
+
+    fn is_on_path(&self, route: &LinkRoute) -> bool {
+        route
+            .paths()
+            .any(|it| self.runs(file_name(it), &route.target))
+    }
+
+    /// Whether a shell would run `file` for the command `word`.
+    fn runs(&self, word: &str, file: &Path) -> bool {
+        self.locate(word)
+            .and_then(|it| self.root.resolve(&it))
+            .is_some_and(|it| it == file)
     }
 
     fn is_in_workspace(&self, path: &Path) -> bool {

@@ -368,7 +368,7 @@ impl MissChecker {
     }
 
     /// Whether an access may be the search for a program, for which the job's environment is responsible.
-    fn is_program_search(&self, path: &WorkspacePath) -> bool {
+    fn is_program_search(&mut self, path: &WorkspacePath) -> bool {
         // Python lists the directory of every script that it runs.
         if self.search_path.contains(path) {
             return true;
@@ -377,6 +377,8 @@ impl MissChecker {
         is_on_search_path(path, &self.search_path)
             && local.is_file()
             && rustix::fs::access(local, Access::EXEC_OK).is_ok()
+            // The environment leaves an excluded script out.
+            && matches!(self.selector.is_excluded(path, false), Ok(false))
     }
 
     /// Whether a file is one that a search upward from the working directory finds, as dotenv's does.

@@ -310,9 +310,11 @@ impl ResultPolicy<'_> {
     }
 
     /// Checks that other local users get no access to a private file that is withheld from tasks, and no
-    /// more access to the home directory, unless that is an item.
+    /// more access to the home directory, unless that is an item. A withheld file outside the project must not
+    /// become a program either, since those are shipped.
     pub(super) fn check_new_mode(&mut self, change: &FileChange) -> Result<(), Refusal> {
         const GROUP_AND_OTHERS: u32 = 0o077;
+        const EXECUTABLE: u32 = 0o111;
 
         let path = match &change.kind {
             FileChangeKind::Metadata => &change.path,
@@ -323,6 +325,16 @@ impl ResultPolicy<'_> {
             return Ok(());
         };
         let (old_mode, new_mode) = (entry.mode, change.mode);
+        let becomes_program =
+            !entry.is_directory() && old_mode & EXECUTABLE == 0 && new_mode & EXECUTABLE != 0;
+        if becomes_program
+            && !self.is_in_project(path)
+            && !self.is_sent(path)
+            && !self.is_named(path)
+            && self.withheld_region(path, false).is_some()
+        {
+            return Err(Refusal::ForgedProgram);
+        }
         if new_mode & !old_mode & GROUP_AND_OTHERS == 0 || self.task.items.contains(path) {
             return Ok(());
         }
