@@ -1319,6 +1319,15 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run sh step ::: ~/.app/a.sh"), "for a program")
 
+    @pytest.mark.full
+    def test_excluded_file_does_not_enter_an_environment_from_its_root(self, machine):
+        machine.write(
+            {".swarmignore": "secret\n", "pyvenv.cfg": "", "conf/secret": "1"}
+        )
+
+        assert_failed(machine.run("swarm run --once mv conf share"), "refused")
+        assert machine.path("conf/secret").exists()
+
     def test_script_does_not_have_an_excluded_binary_shipped(self, machine):
         machine.write({".swarmignore": "tool\n", "run": "#!/bin/sh\n./tool\n"})
         machine.succeed("cp /bin/true tool")

@@ -46,8 +46,9 @@ impl ResultPolicy<'_> {
         let withheld = self.withheld_ancestors(source);
         // An environment is shipped whole, whatever the ignore files say.
         let enters_environment = !withheld.is_empty()
-            && self.enclosing_environment(path).is_some()
-            && self.enclosing_environment(source).is_none();
+            && self
+                .environment_section(path)
+                .is_some_and(|it| Some(it) != self.environment_section(source));
         let mut stays_withheld = |it: &WorkspacePath| {
             !self.is_redirected && self.moves_with_its_directory(it, source, path)
         };
@@ -656,17 +657,18 @@ impl ResultPolicy<'_> {
         directories.and_then(Result::ok).unwrap_or_default()
     }
 
-    /// The virtual environment around `path`, now or after the result.
-    fn enclosing_environment(&self, path: &WorkspacePath) -> Option<WorkspacePath> {
+    /// The top-level name, such as `lib`, under which `path` is in a virtual environment, now or after the result.
+    fn environment_section<'p>(&self, path: &'p WorkspacePath) -> Option<&'p [u8]> {
         let is_present = |marker: WorkspacePath| {
             self.changes.contains_key(&marker) || as_std_path(&marker).exists()
         };
-        path.ancestors().skip(1).find(|directory| {
+        let environment = path.ancestors().skip(1).find(|directory| {
             let markers = ENVIRONMENT_MARKERS.iter();
             markers
                 .flat_map(|it| directory.join(it.as_bytes()))
                 .any(is_present)
-        })
+        })?;
+        path.components().nth(environment.components().count())
     }
 
     /// Whether a file is removed, and then has at most one name.
