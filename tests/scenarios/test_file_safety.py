@@ -1328,6 +1328,13 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once mv conf share"), "refused")
         assert machine.path("conf/secret").exists()
 
+    @pytest.mark.full
+    def test_link_into_a_data_directory_sends_nothing(self, machine):
+        machine.write({"n/identity.key": "1", "n/db/CURRENT": "1", "n/token": "2"})
+
+        run = machine.run("ln -s n/token a.txt; swarm run cat ::: *.txt")
+        assert_failed(run, "credentials")
+
     def test_script_does_not_have_an_excluded_binary_shipped(self, machine):
         machine.write({".swarmignore": "tool\n", "run": "#!/bin/sh\n./tool\n"})
         machine.succeed("cp /bin/true tool")

@@ -235,7 +235,9 @@ impl FileSelector {
         };
         // `/proc/self/environ` has the variables that are withheld.
         let is_credential = |path: &WorkspacePath| {
-            self.is_within_credential(path) || path.components().next() == Some(b"proc")
+            self.is_within_credential(path)
+                || path.components().next() == Some(b"proc")
+                || (!links.is_empty() && self.own_ancestors(path).any(|it| has_other_jobs(&it)))
         };
         // A link's own name proves nothing, since wildcards match it too. But `~/.ssh` may be a link.
         let is_users_own = |link: &WorkspacePath| {
@@ -368,20 +370,20 @@ impl FileSelector {
         is_directory: bool,
         named: Option<&WorkspacePath>,
     ) -> Result<Option<WithheldFileReason>, IgnorePatternError> {
-        let has_other_jobs =
-            is_directory && (is_node_data_directory(path) || is_state_directory(local_path(path)));
-        Ok(if is_credential(path) || has_other_jobs {
-            Some(WithheldFileReason::Credential)
-        } else if path.file_name().is_some_and(is_reserved_name) {
-            Some(WithheldFileReason::Trash)
-        } else if is_hidden(path) && path.parent() == self.home {
-            Some(WithheldFileReason::HiddenInHome)
-        } else {
-            let anchors = self
-                .ignore_rules
-                .excluding_directories(path, is_directory, named)?;
-            (!anchors.is_empty()).then_some(WithheldFileReason::Excluded)
-        })
+        Ok(
+            if is_credential(path) || (is_directory && has_other_jobs(path)) {
+                Some(WithheldFileReason::Credential)
+            } else if path.file_name().is_some_and(is_reserved_name) {
+                Some(WithheldFileReason::Trash)
+            } else if is_hidden(path) && path.parent() == self.home {
+                Some(WithheldFileReason::HiddenInHome)
+            } else {
+                let anchors = self
+                    .ignore_rules
+                    .excluding_directories(path, is_directory, named)?;
+                (!anchors.is_empty()).then_some(WithheldFileReason::Excluded)
+            },
+        )
     }
 
     /// The directories whose patterns match the path itself.
@@ -637,6 +639,11 @@ pub fn is_node_data_directory(directory: &WorkspacePath) -> bool {
     DATA_DIRECTORY_MARKERS
         .iter()
         .all(|it| local_path(directory).join(it).exists())
+}
+
+/// Whether a local directory is one in which a node or the client keeps the data of jobs.
+fn has_other_jobs(directory: &WorkspacePath) -> bool {
+    is_node_data_directory(directory) || is_state_directory(local_path(directory))
 }
 
 /// Whether a file is a native program in a `bin` directory that has a `lib` beside it.
