@@ -13,6 +13,7 @@
 //! - A result is applied exactly once, wherever the process is killed.
 
 mod commit;
+mod coordination;
 mod databases;
 mod error;
 mod headers;
@@ -27,7 +28,6 @@ mod policy;
 mod problem;
 mod scratch;
 mod staging;
-mod stale_listings;
 mod stale_reads;
 #[cfg(test)]
 mod tests;
@@ -50,6 +50,7 @@ use swarm_workspace::selector::{DeliveredLinks, FileSelector};
 
 use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
+use self::coordination::CoordinationMonitor;
 pub use self::error::ApplyError;
 use self::inputs::InputMonitor;
 pub(crate) use self::inputs::unexpected_file_warning;
@@ -62,7 +63,6 @@ use self::policy::PolicyContext;
 pub(super) use self::policy::{has_ignore_rules, identities_behind};
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
-use self::stale_listings::ListingMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;
 use super::trash::log::DeliveryRecord;
@@ -151,7 +151,7 @@ pub struct ChangeApplier {
     trash: SharedTrash,
     delivery: DeliveryRecord,
     inputs: InputMonitor,
-    listings: ListingMonitor,
+    coordination: CoordinationMonitor,
     policy_context: PolicyContext,
     delivered_links: DeliveredLinks,
     /// Knows the ignore files as they were when the batch first needed them.
@@ -222,7 +222,7 @@ impl ChangeApplier {
             delivery,
             former_selector: None,
             inputs: InputMonitor::default(),
-            listings: ListingMonitor::default(),
+            coordination: CoordinationMonitor::default(),
             warnings: Vec::new(),
             has_reported_uncopied_cache: false,
             has_reported_header: false,

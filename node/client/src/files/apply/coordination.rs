@@ -1,4 +1,4 @@
-//! Notices tasks that expect each other's files in a directory, as when the last one merges them.
+//! Notices tasks that coordinate through files, as when the last one merges those of the others.
 //!
 //! If two local processes each change a directory and then list it, at
 //! least one sees the other's change. Here neither does. That is only a warning, since a wildcard for
@@ -28,7 +28,7 @@ const NUMBERED_DIRECTORY_STEMS: [&str; 8] = [
 ];
 
 #[derive(Default)]
-pub(super) struct ListingMonitor {
+pub(super) struct CoordinationMonitor {
     /// The directories that the tasks so far have changed and then listed.
     directories: BTreeSet<WorkspacePath>,
     /// How many of them have listed each output directory, and then added to it.
@@ -36,31 +36,36 @@ pub(super) struct ListingMonitor {
     numbered_directories: BTreeSet<WorkspacePath>,
     /// The sent files that they have changed, each with what its task has done to it.
     rewritten_files: BTreeMap<WorkspacePath, AccessKinds>,
-    has_warned: bool,
+    has_reported_directory: bool,
+    has_reported_creation: bool,
+    has_reported_read: bool,
 }
 
 impl ChangeApplier {
     /// Warns once per delivery.
     pub(super) fn warn_about_stale_listing(&mut self, result: &TaskChanges<'_>) {
         // Each machine of `--on-all` has its own files, and a failed task may have another result.
-        if self.listings.has_warned || result.subdirectory.is_some() || !result.is_success {
+        if self.coordination.has_reported_directory
+            || result.subdirectory.is_some()
+            || !result.is_success
+        {
             return;
         }
         let mut listed = self.listed_after_change(result).into_iter();
-        let shared = listed.find_map(|it| self.listings.directories.replace(it));
+        let shared = listed.find_map(|it| self.coordination.directories.replace(it));
         let shared = shared.or_else(|| self.count_listings_of_outputs(result));
         if let Some(directory) = shared {
             let directory = directory.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
                 "several tasks changed `{directory}` and examined its entries, without seeing each other's changes; if they need to, do that step after the job"
             ));
-            self.listings.has_warned = true;
+            self.coordination.has_reported_directory = true;
         } else if let Some(directory) = self.find_shared_number(result) {
             let directory = directory.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
                 "several tasks created `{directory}` without seeing each other's changes; if each needs its own directory, name it after the item"
             ));
-            self.listings.has_warned = true;
+            self.coordination.has_reported_directory = true;
         }
     }
 
@@ -80,7 +85,10 @@ impl ChangeApplier {
         let path = path.display_from(&self.manifest.working_directory);
         // Whether another process has filled a cache affects only the time.
         let is_cache = kinds.contains(AccessKinds::RENAMED_TO) || path.contains("cache");
-        if has_tested && !is_cache && !std::mem::replace(&mut self.listings.has_warned, true) {
+        if has_tested
+            && !is_cache
+            && !std::mem::replace(&mut self.coordination.has_reported_creation, true)
+        {
             self.warnings.push(format!(
                 "several tasks found `{path}` missing and created it, without seeing each other's changes; if they need to, use `-j1`"
             ));
@@ -110,7 +118,7 @@ impl ChangeApplier {
             .filter(|it| !has_input(it))
             .find(|directory| {
                 let count = self
-                    .listings
+                    .coordination
                     .listing_tasks
                     .entry(directory.clone())
                     .or_default();
@@ -148,13 +156,17 @@ impl ChangeApplier {
             .filter(|it| {
                 it.kind == FileChangeKind::CreateDirectory && is_next(&it.path) == Some(true)
             })
-            .find_map(|it| self.listings.numbered_directories.replace(it.path.clone()))
+            .find_map(|it| {
+                self.coordination
+                    .numbered_directories
+                    .replace(it.path.clone())
+            })
     }
 
     /// Warns once per delivery if a task has read a file that an earlier one has changed, such as a status.
     /// Is called for each result in turn, even without changes.
     pub fn check_reads(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
-        if self.listings.has_warned {
+        if self.coordination.has_reported_read {
             return;
         }
         let is_changed = |path: &WorkspacePath| {
@@ -163,7 +175,7 @@ impl ChangeApplier {
                 .binary_search_by(|it| it.path.cmp(path))
                 .is_ok()
         };
-        let rewritten = &mut self.listings.rewritten_files;
+        let rewritten = &mut self.coordination.rewritten_files;
         let accesses = report.accesses.iter().flat_map(|it| &it.paths);
         let read =
             accesses.filter_map(|(path, kinds)| kinds.contains(AccessKinds::READ).then_some(path));
@@ -187,7 +199,7 @@ impl ChangeApplier {
             self.warnings.push(format!(
                 "several tasks read files such as `{path}` without seeing each other's changes to them; if they need to, use `-j1`"
             ));
-            self.listings.has_warned = true;
+            self.coordination.has_reported_read = true;
         }
         for FileChange { path, .. } in report.changes.iter().filter(|it| it.content_len() > 0) {
             // A change that has only refreshed git's index is not delivered, and has no claim.
