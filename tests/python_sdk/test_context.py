@@ -76,6 +76,7 @@ def test_log_records_reach_the_callers_handlers(
 
 
 @pytest.mark.filterwarnings("error")
+@pytest.mark.full
 def test_imported_random_functions_do_not_repeat_their_numbers() -> None:
     def draw(_: int) -> tuple[float, float]:
         return gauss(0, 1), normal()

@@ -144,6 +144,7 @@ def test_joblib_batches_tiny_calls_despite_a_long_round_trip() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*adjusting the input task iterator")
+@pytest.mark.full
 def test_joblib_reads_an_endless_input_lazily() -> None:
     taken = itertools.count()
 

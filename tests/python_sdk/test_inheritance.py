@@ -392,6 +392,7 @@ def test_registered_callback_sees_the_current_variables(
 
 
 @pytest.mark.parametrize("place", ["main", "top", "initializer"])
+@pytest.mark.full
 def test_functions_that_a_library_has_been_given(tmp_path: Path, place: str) -> None:
     script = f"""
         import json, multiprocessing, sqlite3

@@ -26,6 +26,7 @@ def one_slot() -> Iterator[None]:
         yield
 
 
+@pytest.mark.full
 def test_array_snapshot_is_not_aliased_by_in_place_updates(
     tmp_path: Path,
 ) -> None:

@@ -11,7 +11,7 @@ use crate::support::assert_invariants_hold;
 
 /// The seeds of each mode that `make test` runs. Seed 0 is not among them, because a sweep runs it
 /// twice with a full trace.
-const QUICK_SEEDS: Range<u64> = 1..10;
+const QUICK_SEEDS: Range<u64> = 1..4;
 /// The seeds of each mode that `make test-full` runs.
 const FULL_SEEDS: Range<u64> = 0..40;
 /// How many seeds to run so that every kind of fault occurs.
