@@ -29,6 +29,9 @@ const INDEX_EXTENSIONS: [(&str, &[&str]); 6] = [
     ("fna", &["dict"]),
     ("shp", &["cpg", "dbf", "prj", "shx"]),
 ];
+/// Extensions of the indexes that BLAST, Bowtie, BWA, HISAT2 and PLINK take by their common prefix.
+const PREFIXED_INDEX_EXTENSIONS: &str = "amb ann bed bim bt2 bt2l bwt ebwt fam ht2 ht2l nal ndb nhr \
+    nin not nsq ntf nto pac pal pdb pgen phr pin pot psam psq ptf pto pvar sa";
 
 impl WorkspacePlanner<'_> {
     /// `name_parts` are parts of the word that come from the name of an item, and so are no paths.
@@ -497,6 +500,10 @@ impl WorkspacePlanner<'_> {
             let indexes = formats.flat_map(|(_, indexes)| *indexes);
             sidecars.extend(indexes.map(|index| [stem, b".", index.as_bytes()].concat()));
         }
+        // A missing path is more often an output, and `../out.sql` has nothing to do with `../out`.
+        if !self.selector.is_in_project(path) && self.file_system.file(named_target).is_none() {
+            sidecars.retain(|it| has_extension(it, PREFIXED_INDEX_EXTENSIONS));
+        }
         let sidecars = sidecars.iter().filter_map(|it| directory.join(it).ok());
         for sidecar in sidecars {
             let target = self.file_system.follow(&sidecar);
@@ -738,9 +745,14 @@ pub(super) fn split_extension(name: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 pub(super) fn is_script(path: &WorkspacePath) -> bool {
-    let extension = path.file_name().and_then(split_extension);
-    let mut known = SCRIPT_EXTENSIONS.split(' ');
-    extension.is_some_and(|(_, extension)| known.any(|it| it.as_bytes() == extension))
+    path.file_name()
+        .is_some_and(|it| has_extension(it, SCRIPT_EXTENSIONS))
+}
+
+/// Whether a name has one of the `extensions`, which are separated by spaces.
+fn has_extension(name: &[u8], extensions: &str) -> bool {
+    let mut known = extensions.split(' ');
+    split_extension(name).is_some_and(|(_, extension)| known.any(|it| it.as_bytes() == extension))
 }
 
 /// The text up to and including its last `/`.

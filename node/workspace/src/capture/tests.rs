@@ -68,6 +68,13 @@ fn paths_are_found_in_globs_lists_and_program_text() {
 }
 
 #[test]
+fn missing_path_outside_the_project_sends_no_namesake() {
+    let submitter = TestSubmitter::with_files(&["../d/out.sql", "../d/x.tar.gz"]);
+    let captured = submitter.run("mkdir ../d/out; tar cf ../d/x.tar {}", &["1"]);
+    captured.assert_sees(0, "placeholder", "../d/out.sql ../d/x.tar.gz");
+}
+
+#[test]
 fn old_output_is_not_sent_but_an_appended_file_is() {
     let submitter = TestSubmitter::with_files(&["../d/x", "../d/log"]);
     submitter.file("../d/x.gz", HUGE);
