@@ -897,6 +897,15 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./peek"), "may hold credentials")
 
+    def test_unnamed_directory_with_private_files_does_not_become_a_package(
+        self, machine
+    ):
+        step = '#!/bin/sh\ntouch "${1%/*}/__init__.py"\n'
+        machine.write({"../lib/d/a": "1", "../lib/d/pay.csv": "private", "step": step})
+
+        assert_failed(machine.run("swarm run ./step ::: ../lib/d/a"), "refused")
+        machine.succeed("swarm run ./step ::: ../lib/d/")
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

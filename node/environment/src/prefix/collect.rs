@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::credentials::withholds_source;
 use super::credentials::{self, has_credential_name, has_no_secret, is_within_credential};
-use super::editable::{self, EditableSources};
+use super::editable::{self, EditableSources, ModuleSelection};
 use super::layout::{self, VenvConfig};
 use super::packages::{CondaRecord, PackageIndex};
 use super::paths::{self, ListedFile, ResolvedPath, is_system_path, name_of};
@@ -64,6 +64,7 @@ enum Omission {
     LinkToOwnFile,
     ActivationScript,
     NotSource,
+    NamespaceData,
     Unrelated,
 }
 
@@ -111,6 +112,7 @@ impl Omission {
                 "paths that Python is told to import from are not shipped, because they may be \
                  private or are not modules"
             }
+            Self::NamespaceData => "data files in packages without `__init__.py` are not shipped",
             Self::Unrelated => "paths that are not part of the conda environment are not shipped",
         };
         let listed = paths.iter().take(LISTED_PATHS_MAX);
@@ -393,11 +395,20 @@ impl PrefixCollector<'_> {
         }
         let mut modules = editable::importable_children(&path)?;
         modules.retain(|it| self.accepts_module(it));
-        if modules.len() <= MODULE_MOUNTS_MAX {
-            return modules.iter().try_for_each(|it| self.add_source(it));
+        let mut selection = ModuleSelection::default();
+        modules.iter().try_for_each(|it| selection.add(it))?;
+        let has_separate_mounts = selection.code.len() <= MODULE_MOUNTS_MAX;
+        // Otherwise a task that needs them misses them, and the rules for the user's files decide.
+        if !has_separate_mounts || self.workspace.is_none() {
+            for file in &selection.data {
+                self.omit(Omission::NamespaceData, file);
+            }
+        }
+        if has_separate_mounts {
+            return selection.code.iter().try_for_each(|it| self.add_source(it));
         }
         let files = self.list_sources(&path, |it| {
-            it.parent() != Some(&path) || is_one_of(it, &modules)
+            (it.parent() != Some(&path) || is_one_of(it, &modules)) && !selection.data.contains(it)
         })?;
         self.add_tree(&path, files, &PackageIndex::default(), &[])
     }

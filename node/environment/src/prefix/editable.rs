@@ -57,6 +57,42 @@ impl EditableSources {
     }
 }
 
+/// Importable paths, without the data files of namespace packages. One script makes any directory
+/// such a package, which says nothing about its other files.
+#[derive(Default)]
+pub(super) struct ModuleSelection {
+    /// Modules, regular packages, and namespace packages that have nothing else.
+    pub(super) code: Vec<PathBuf>,
+    /// The other entries of namespace packages.
+    pub(super) data: BTreeSet<PathBuf>,
+}
+
+impl ModuleSelection {
+    /// Adds one of the [`importable_children`] of a directory.
+    pub(super) fn add(&mut self, module: &Path) -> Result<(), PrefixError> {
+        let is_namespace = module.symlink_metadata().is_ok_and(|it| it.is_dir())
+            && !is_metadata(name_of(module))
+            && !module.join("__init__.py").exists();
+        let mut inner = Self::default();
+        if is_namespace {
+            for ListedFile { path, .. } in paths::list(module)?.into_iter().filter(is_source) {
+                if is_module(name_of(&path)) || has_code(&path, &is_module, NAMESPACE_DEPTH_MAX) {
+                    inner.add(&path)?;
+                } else {
+                    inner.data.insert(path);
+                }
+            }
+        }
+        if inner.data.is_empty() {
+            self.code.push(module.to_owned());
+        } else {
+            self.code.extend(inner.code);
+            self.data.extend(inner.data);
+        }
+        Ok(())
+    }
+}
+
 /// The entries of a directory on `sys.path` that Python can import or reads metadata from.
 pub(super) fn importable_children(directory: &Path) -> Result<Vec<PathBuf>, PrefixError> {
     let is_project = PROJECT_FILES.iter().any(|it| directory.join(it).exists());

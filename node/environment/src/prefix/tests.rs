@@ -147,6 +147,26 @@ fn editable_install_ships_importable_source_unless_the_workspace_has_it() {
 }
 
 #[test]
+fn script_does_not_get_the_files_beside_it_shipped() {
+    let tree = tree_with_venv();
+    tree.write(format!("{SITE}/p.pth"), "@/p\n");
+    tree.touch(
+        "p",
+        "code/a.py reports/a.py reports/pay.csv reports/old/pay.csv",
+    );
+    tree.touch("p/reports/pkg", "__init__.py table.csv");
+
+    for workspace in [Some("elsewhere"), None] {
+        let contents = contents_of(&tree, "venv/bin/python", workspace);
+        assert_eq!(
+            mounts(&tree, &contents),
+            "p/code p/reports/a.py p/reports/pkg python venv"
+        );
+        assert_eq!(contents.warnings.is_empty(), workspace.is_some());
+    }
+}
+
+#[test]
 fn editable_install_ships_no_excluded_module_or_package() {
     let tree = tree_with_venv();
     tree.write(format!("{SITE}/p.pth"), "@/p\n");

@@ -25,7 +25,7 @@ use walkdir::{DirEntry, WalkDir};
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
 use crate::files::apply::version::{ClaimedEffect, FileVersion};
-use crate::files::installations::{directory_claimed_by, environment_marked_by};
+use crate::files::installations::{directory_claimed_by, environment_marked_by, package_marked_by};
 use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 impl ResultPolicy<'_> {
@@ -130,7 +130,8 @@ impl ResultPolicy<'_> {
             return Err(Refusal::ForgedInstallation);
         }
         // The patterns and the names of credentials still apply to such a package.
-        match directory_claimed_by(path) {
+        let new_package = package_marked_by(path).filter(|_| self.local_status(path).is_none());
+        match directory_claimed_by(path).or(new_package) {
             Some(directory) if self.has_file_private_by_location(&directory) => {
                 Err(Refusal::ForgedInstallation)
             }
