@@ -84,7 +84,7 @@ fn log_has_each_kind_of_access_under_its_real_path() {
     }
     assert!(log.kinds(&path("sub")).contains(AccessKinds::LISTED));
     let outside = |text| log.kinds(&WorkspacePath::new(text).unwrap());
-    assert!(outside("/home/anna/tool").contains(AccessKinds::READ));
+    assert!(outside("/home/anna/tool").contains(AccessKinds::LOOKED_UP));
     assert_eq!(outside("/home/anna/out"), AccessKinds::LOOKED_UP);
 }
 

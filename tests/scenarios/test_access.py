@@ -201,6 +201,14 @@ class TestMissesElsewhere:
         run = machine.run("PATH=~/bin:$PATH swarm run --once ./check.sh")
         assert_failed(run, os.path.basename(path))
 
+    @pytest.mark.parametrize("reader", ["source", "grep a"])
+    def test_program_that_is_read_as_a_file_counts(self, machine, reader):
+        body = f"for file in ~/bin/${{1}}gs; do {reader} $file; done; true"
+        machine.write({"../bin/settings": script("a=1"), "check.sh": script(body)})
+
+        run = machine.run("PATH=~/bin:$PATH swarm run ./check.sh ::: settin")
+        assert_failed(run, "--include", "settings")
+
     def test_empty_marker_directory_counts(self, machine):
         machine.write(
             {

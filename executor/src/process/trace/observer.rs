@@ -316,7 +316,9 @@ impl PathOperation {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
             (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
-            (Self::Execute, _) => PathAccess::of(AccessKinds::READ),
+            (Self::Execute, LookupState::Found { .. }) => PathAccess::of(AccessKinds::READ),
+            // `execvp` tries each directory of `PATH`.
+            (Self::Execute, _) => PathAccess::of(AccessKinds::LOOKED_UP),
             (Self::TakeAway(kinds), _) => replacing(kinds),
         };
         (lookup.path.clone(), access)

@@ -185,7 +185,11 @@ impl MissChecker {
         let mut programs = None;
         paths.any(|(path, kinds)| {
             manifest.is_unverified(task, path, *kinds)
-                && !is_on_search_path(path, programs.get_or_insert_with(|| search_path(manifest)))
+                && (kinds.contains(AccessKinds::READ)
+                    || !is_on_search_path(
+                        path,
+                        programs.get_or_insert_with(|| search_path(manifest)),
+                    ))
         })
     }
 
@@ -326,7 +330,7 @@ impl MissChecker {
         };
         let location = &resolved.path;
         let is_in_project = self.selector.is_in_project(location);
-        let is_program = !self.selector.is_in_project(path) && self.is_program_search(path);
+        let is_program = !self.selector.is_in_project(path) && self.is_program_search(path, kinds);
         if is_program || self.is_omitted(location) {
             return;
         }
@@ -368,13 +372,14 @@ impl MissChecker {
     }
 
     /// Whether an access may be the search for a program, for which the job's environment is responsible.
-    fn is_program_search(&mut self, path: &WorkspacePath) -> bool {
+    fn is_program_search(&mut self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
         // Python lists the directory of every script that it runs.
         if self.search_path.contains(path) {
             return true;
         }
         let local = local_path(path);
         is_on_search_path(path, &self.search_path)
+            && !kinds.contains(AccessKinds::READ)
             && local.is_file()
             && rustix::fs::access(local, Access::EXEC_OK).is_ok()
             // The environment leaves an excluded script out.
