@@ -826,6 +826,14 @@ class TestLaterRuns:
         for _ in range(2):
             machine.succeed("swarm run --joblog log true ::: 1")
 
+    @pytest.mark.parametrize("log", ["thesis", "missing/log"])
+    def test_job_with_an_unusable_log_is_not_submitted(self, machine, log):
+        machine.write({"thesis": "years of work"})
+
+        line = f"swarm run --name unlogged --joblog {log} true ::: 1"
+        assert_failed(machine.run(line), "job log")
+        assert "unlogged" not in machine.succeed("swarm ls").stdout
+
     def test_job_log_is_not_created_through_a_link(self, machine):
         machine.succeed("ln -s ~/.bash_aliases log")
 

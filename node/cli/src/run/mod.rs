@@ -27,7 +27,8 @@ use std::time::SystemTime;
 use swarm_api::ApiError;
 use swarm_api::view::{StageReuse, SubmitResponse};
 use swarm_client::delivery::{
-    DeliveryRole, DeliverySession, WorkspaceJob, check_before_detaching, record_submission,
+    DeliveryRole, DeliverySession, WorkspaceJob, check_before_detaching, check_job_log,
+    record_submission,
 };
 use swarm_client::environment::BuiltEnvironment;
 use swarm_client::files::apply::Destination;
@@ -59,6 +60,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RunArgs) -> Result<(), ApiEr
     program::reject_non_commands(args)?;
     if !(args.parallel.output().progress || args.parallel.dry_run) {
         terminal::show_progress_only_on_terminal();
+    }
+    if let Some(log) = &args.parallel.output().joblog {
+        check_job_log(log)?;
     }
     let target = RunTarget::discover(global, args).await?;
     let Some(job) = prepare(args, &target)? else {

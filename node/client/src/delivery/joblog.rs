@@ -104,6 +104,23 @@ impl JobLogWriter {
     }
 }
 
+/// Checks the job log of a job that is about to be submitted from the current directory.
+///
+/// # Errors
+///
+/// If its directory is missing, or it would replace a file that is not a job log.
+pub fn check_job_log(target: &JobLogTarget) -> Result<(), ApiError> {
+    if target.path == Path::new(STDOUT_PATH) {
+        return Ok(());
+    }
+    let check = || {
+        let path = std::path::absolute(&target.path)?;
+        path.parent().map(Path::metadata).transpose()?;
+        check_destination(&path, target.append)
+    };
+    check().map_err(|error| write_error(&target.path, &error))
+}
+
 /// Fails if the log would replace a file that is no job log, or reach one through a link, which a task
 /// may have planted. No undo covers the log.
 fn check_destination(path: &Path, appends: bool) -> io::Result<()> {

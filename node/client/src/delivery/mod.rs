@@ -44,6 +44,7 @@ pub use self::changes::{
     DeliveryProblem, DeliveryProblemKind, TaskChangeWriter, TaskResultChanges,
 };
 pub use self::fetch::{attach_to_commands, below};
+pub use self::joblog::check_job_log;
 pub use self::misses::CONTINUATIONS_MAX;
 pub use self::problems::abbreviate_item;
 pub use self::project_record::{ProjectRecord, resolve_without};
