@@ -624,6 +624,21 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run {command} {{}} b ::: a")
         assert ("extended attributes" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "command, is_reported",
+        [
+            ("gzip d/a", True),
+            ("tar cf t d", True),
+            ("cp d/a c", False),
+            ("mv d e", False),
+        ],
+    )
+    def test_use_of_hard_links_is_reported(self, machine, command, is_reported):
+        machine.succeed("mkdir d; echo 1 > d/a; ln d/a d/b")
+
+        run = machine.succeed(f"swarm run --once {command}")
+        assert ("hard links" in run.stderr) == is_reported
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

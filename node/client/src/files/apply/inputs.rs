@@ -1,12 +1,13 @@
 //! Notices that a file which a task has used has changed or appeared, so that its result is outdated.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Instant;
 
 use swarm_protocol::workspace::{
-    AccessKinds, EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspaceManifest,
-    WorkspacePath, WorkspaceReport, WorkspaceTask,
+    AccessKinds, EntryKind, FileChangeKind, FileContent, FileTime, WorkspaceEntry,
+    WorkspaceManifest, WorkspacePath, WorkspaceReport, WorkspaceTask,
 };
 
 use super::ChangeApplier;
@@ -29,6 +30,7 @@ pub(super) struct InputMonitor {
     reported: BTreeSet<WorkspacePath>,
     has_reported_late_file: bool,
     has_reported_attributes: bool,
+    has_reported_hard_link: bool,
 }
 
 impl ChangeApplier {
@@ -120,6 +122,38 @@ impl ChangeApplier {
             self.inputs.has_reported_attributes = true;
             let path = self.layout.display(path);
             self.warnings.push(format!("copies of files such as `{path}` lack their extended attributes and ACLs, which are not sent"));
+        }
+    }
+
+    /// Warns once if a task has made its files from hard links in a way that depends on them: `tar` and
+    /// `cp -a` keep two names as one file, and `gzip` leaves a file with other names alone.
+    /// Must precede the plan, which adds links of its own.
+    pub(super) fn warn_about_hard_links(&mut self, report: &WorkspaceReport) {
+        let changes = &report.changes;
+        let has_content = changes.iter().any(|it| it.content_len() > 0);
+        if self.inputs.has_reported_hard_link || !self.layout.is_in_place() || !has_content {
+            return;
+        }
+        let is_removed = |path: &WorkspacePath| {
+            let position = changes.binary_search_by(|it| it.path.cmp(path));
+            position.is_ok_and(|it| changes[it].kind == FileChangeKind::Remove)
+        };
+        let accesses = report.accesses.iter().flat_map(|it| &it.paths);
+        let read = accesses.filter(|(_, kinds)| {
+            kinds.contains(AccessKinds::READ) && !kinds.contains(AccessKinds::MOVED)
+        });
+        let mut inodes = BTreeSet::new();
+        for (path, _) in read {
+            if let Ok(file) = as_std_path(path).symlink_metadata()
+                && file.is_file()
+                && file.nlink() > 1
+                && (!inodes.insert((file.dev(), file.ino())) || is_removed(path))
+            {
+                self.inputs.has_reported_hard_link = true;
+                let path = self.layout.display(path);
+                self.warnings.push(format!("tasks saw hard links such as `{path}` as separate files, which changes what programs such as `gzip`, `tar` and `cp -a` do"));
+                return;
+            }
         }
     }
 

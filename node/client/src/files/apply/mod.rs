@@ -336,6 +336,7 @@ impl ChangeApplier {
             } else if let Some(plan) = self.journal.unfinished_plan(&key) {
                 outcomes.insert(position, self.resume(&plan));
             } else {
+                self.warn_about_hard_links(result.report);
                 match self.plan(&mut result) {
                     Ok(plan) => {
                         self.warn_about_uncopied_cache(&result);
