@@ -50,6 +50,22 @@ class TestUndo:
         assert machine.read("a") == "old"
         machine.succeed("grep -rx own .")
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "echo more >> a; mv d/e d/twin",
+            "echo more >> a; mv d/e d/twin; echo new > d/e",
+            "mv d/e t; rm -r d; mv t d; echo new > a",
+        ],
+    )
+    def test_moved_original_does_not_become_a_conflict_copy(self, machine, line):
+        machine.succeed("mkdir d; echo a > a; echo e > d/e; ln a d/twin")
+        before = machine.files()
+        assert_failed(machine.run(f"swarm run --once '{line}'"), "conflict")
+
+        machine.succeed("find . -name '*conflict*' -delete; swarm undo")
+        assert machine.files() == before
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(

@@ -583,6 +583,13 @@ impl ChangeApplier {
             (Some(_), _) => Some(ConflictCause::ChangedLocally),
         };
         if let Some(cause) = conflict {
+            // The user may delete a conflict copy, so an original does not become one.
+            if let Some(moved) = self.pending_move(context, staged) {
+                let resolution = ConflictResolution::NotMoved(self.layout.display(moved.source));
+                self.report(context.key, path, ProblemKind::Conflict(cause, resolution))?;
+                self.discard([staged]);
+                return Ok(());
+            }
             self.keep_beside(context, staged, path, cause)?;
         }
         self.summary.files_written += 1;

@@ -64,6 +64,8 @@ pub(super) enum ConflictResolution {
     AppendedBytesKeptAs(String),
     Recreated,
     NotRemoved,
+    /// The file that was to take its place, which has this path.
+    NotMoved(String),
     MetadataNotSet,
     NothingApplied,
 }
@@ -318,6 +320,7 @@ impl fmt::Display for ConflictResolution {
             ),
             Self::Recreated => f.write_str("it was created again"),
             Self::NotRemoved => f.write_str("it was not removed"),
+            Self::NotMoved(source) => write!(f, "`{source}` was not moved there"),
             Self::MetadataNotSet => f.write_str("its mode and time were not changed"),
         }
     }
