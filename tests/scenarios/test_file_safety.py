@@ -930,6 +930,20 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run ./step ::: ../lib/d/a"), "refused")
         machine.succeed("swarm run ./step ::: ../lib/d/")
 
+    @pytest.mark.parametrize("path", ["./tools", "tools/tax"])
+    def test_excluded_file_is_not_shipped_through_a_link(self, machine, path):
+        machine.write({".swarmignore": "private/\n", "private/tax": "1"})
+        machine.succeed("ln -s private tools")
+
+        run = machine.run(f"swarm run --with {path} --once true")
+        assert_failed(run, "by way of the link")
+
+    def test_state_directory_is_not_shipped(self, machine):
+        machine.succeed("swarm run touch ::: a")
+
+        run = machine.succeed("swarm run --with ~/.local --once 'find ~/.local'")
+        assert "state/swarm" not in run.stdout
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

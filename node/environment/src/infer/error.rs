@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::InvalidEnvironmentManifest;
 
 use super::{AUTO_SHIP_BYTES_MAX, gigabytes};
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::WithheldFileReason;
+
 use crate::{LayerPackError, PrefixError};
 
 /// Why [`infer_environment`](super::infer_environment) failed.
@@ -17,8 +20,12 @@ pub enum InferenceError {
     NotFound(String),
     #[error("cannot ship `{0}`, whose name suggests a credential")]
     Credential(PathBuf),
-    #[error("cannot ship `{0}`, to which another user's symbolic link leads")]
-    ForeignLink(PathBuf),
+    #[error("cannot ship `{target}` by way of the link `{link}`, because it {reason}")]
+    LinkToWithheldFile {
+        reason: WithheldFileReason,
+        link: WorkspacePath,
+        target: WorkspacePath,
+    },
     #[error("cannot ship all of `{0}`, which may hold private files")]
     PrivateDirectory(PathBuf),
     #[error("cannot ship `{0}`, which contains the working directory")]
@@ -58,7 +65,7 @@ impl InferenceError {
             Self::Credential(_) => {
                 "give credentials to nodes with `swarm start --secret`; rename any other file"
             }
-            Self::ForeignLink(_) => "name that path itself if you want to ship it",
+            Self::LinkToWithheldFile { .. } => "name that path itself if you want to ship it",
             Self::PrivateDirectory(_) => "name only the directories that the program needs",
             Self::ContainsWorkingDirectory(_) => {
                 "shipped files are read-only; send data as inputs instead, or work from another directory"

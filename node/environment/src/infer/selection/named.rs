@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 
-use swarm_workspace::selector::{
-    WithheldFileReason, is_foreign_link, is_reserved_name, links_on_the_way,
-};
+use swarm_workspace::selector::{NamedPath, WithheldFileReason, is_reserved_name};
 
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::InferenceError;
@@ -49,12 +47,7 @@ impl ProgramSelection<'_> {
             return Err(InferenceError::Credential(credential.clone()));
         }
         let file = &route.target;
-        if links_on_the_way(&path)
-            .iter()
-            .any(|(link, _)| is_foreign_link(link))
-        {
-            return Err(InferenceError::ForeignLink(file.clone()));
-        }
+        self.check_links(&path)?;
         let metadata = fs::metadata(file).map_err(|source| InferenceError::read(file, source))?;
         self.found_programs.push(word.to_owned());
         if metadata.is_dir() {
@@ -75,6 +68,7 @@ impl ProgramSelection<'_> {
         let route = self.root.route(&self.working_directory.join(path));
         let route = route.ok_or_else(|| InferenceError::NotFound(path.display().to_string()))?;
         let directory = route.target;
+        self.check_links(&self.working_directory.join(path))?;
         if self.is_private_directory(&directory) {
             return Err(InferenceError::PrivateDirectory(directory));
         }
@@ -92,6 +86,25 @@ impl ProgramSelection<'_> {
         }
     }
 
+    /// Holds the links on the way to a named path to the rules for a named input.
+    fn check_links(&self, path: &Path) -> Result<(), InferenceError> {
+        let classified = self.request.shell.selector().classify_named_path(path);
+        match classified
+            .map_err(|error| InferenceError::read(path, std::io::Error::other(error)))?
+        {
+            NamedPath::Disguised {
+                reason,
+                link,
+                target,
+            } => Err(InferenceError::LinkToWithheldFile {
+                reason,
+                link,
+                target,
+            }),
+            NamedPath::Ordinary | NamedPath::Credential | NamedPath::Trash => Ok(()),
+        }
+    }
+
     /// Ships a directory outside the system directories as one layer.
     pub(super) fn add_directory(&mut self, directory: &Path) -> Result<(), InferenceError> {
         if self.files.is_within_complete_path(directory) {
@@ -105,8 +118,10 @@ impl ProgramSelection<'_> {
                 || has_credential_name(path)
                 || is_reserved_name(file_name(path).as_bytes())
                 || (is_named
-                    && withholds_source(&mut selector, path, directory)
-                        == Some(WithheldFileReason::Excluded))
+                    && matches!(
+                        withholds_source(&mut selector, path, directory),
+                        Some(WithheldFileReason::Excluded | WithheldFileReason::Credential)
+                    ))
         };
         let tree = DirectoryTree::read(directory, is_private)?;
         self.files.add_complete_mount(directory.to_owned());
