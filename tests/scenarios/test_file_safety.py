@@ -944,6 +944,13 @@ class TestLaterRuns:
         run = machine.succeed("swarm run --with ~/.local --once 'find ~/.local'")
         assert "state/swarm" not in run.stdout
 
+    def test_link_in_place_of_a_program_sends_only_its_target(self, machine):
+        machine.write({"../docs/a": "#!/bin/sh\n", "../docs/tax": "private"})
+        machine.succeed("mkdir ../tools; ln -s ../docs/a ../tools/step")
+
+        run = machine.succeed("swarm run --dry-run ../tools/step ::: 1")
+        assert "tax" not in run.stderr
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

@@ -283,11 +283,7 @@ impl WorkspacePlanner<'_> {
             self.parent_directories.extend(path.parent());
         }
         // A task may have planted the link, so it must not bring the neighbors of its target along.
-        let leaves_project = !self.selector.is_in_project(path)
-            && resolved
-                .link
-                .as_ref()
-                .is_some_and(|it| role != WordRole::Program || self.selector.is_in_project(it));
+        let leaves_project = !self.selector.is_in_project(path) && resolved.link.is_some();
         if resolved.is_file() && role == WordRole::Overwritten {
             uses.insert((PathUse::Output, path.clone()));
         } else if resolved.is_file() {
