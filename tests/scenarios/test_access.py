@@ -39,6 +39,14 @@ class TestMissesInTheProject:
         states = re.findall(r"listed-twice\S* +(\w+)", listing.expandtabs())
         assert states == ["done", "continued"], listing
 
+    def test_placeholder_has_the_disk_usage_of_its_file(self, machine):
+        body = "truncate -s 1M d/hole; du d/*; stat -c %b d/*; find d/a -printf %k; rm d/hole"
+        machine.write({".gitignore": "d\n", "d/a": "x" * 70_000, "size": script(body)})
+
+        run = machine.succeed("swarm run ./size ::: 1 2 3")
+        assert run.stdout == "72\td/a\n0\td/hole\n144\n0\n72" * 3
+        assert "d/a" not in sent_files(machine, "./size ::: 1")
+
     def test_git_log_works_at_the_first_try(self, machine):
         require_installed("git scenario", ["git"])
         machine.write({"a": "text\n"})

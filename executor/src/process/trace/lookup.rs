@@ -30,6 +30,8 @@ pub(super) struct PathLookup {
     /// The directory of `path`, if it exists and is not the root.
     directory: Option<OwnedFd>,
     pub(super) state: LookupState,
+    /// The inode and length of a regular file.
+    pub(super) file: Option<(u64, u64)>,
 }
 
 #[derive(Clone, Copy)]
@@ -61,6 +63,7 @@ impl SandboxRoot {
             detours: Vec::new(),
             symlinks: Vec::new(),
             directory: None,
+            file: None,
             state: LookupState::Found {
                 is_executable_file: false,
             },
@@ -138,6 +141,9 @@ impl PathLookup {
 
     /// Ends the walk at something that is not a directory to enter.
     fn end_at(&mut self, status: Option<Stat>, pending: Vec<Vec<u8>>) -> Option<()> {
+        self.file = status
+            .filter(|it| file_type(it) == FileType::RegularFile)
+            .map(|it| (it.st_ino, it.st_size.cast_unsigned()));
         self.state = match status {
             Some(status) => LookupState::Found {
                 is_executable_file: file_type(&status) == FileType::RegularFile

@@ -9,10 +9,13 @@ use std::{fs, io};
 use libc::c_int;
 use swarm_protocol::workspace::{AccessKinds, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
 
+use super::block_counts::BlockCountCorrection;
 use super::lookup::{LookupState, PathLookup, SandboxRoot};
 use super::process_ids::SandboxProcessIds;
 use super::recorder::{AccessRecorder, PathAccess, PathOwner};
-use super::syscalls::{AT, LastSymlink, PLAIN, PathArgument, SECOND_AT, SyscallWidth, TracedCall};
+use super::syscalls::{
+    AT, LastSymlink, PLAIN, PathArgument, SECOND_AT, StatusBuffer, SyscallWidth, TracedCall,
+};
 
 /// Memory is read in aligned blocks of this size, so that none crosses into an unmapped page.
 const BLOCK_BYTES: u64 = 256;
@@ -38,12 +41,15 @@ pub(super) struct SyscallObserver {
     /// For paths whose resolution cannot change, where they lead if nothing is there.
     software_paths: HashMap<(Vec<u8>, bool), Option<WorkspacePath>>,
     pub(super) process_ids: SandboxProcessIds,
+    /// For the threads whose current calls must be stopped again when they return.
+    pub(super) corrections: HashMap<i32, BlockCountCorrection>,
 }
 
 /// What a call does, depending on what it finds.
 #[derive(Clone, Copy)]
 enum PathOperation {
     Use(AccessKinds),
+    Inspect(StatusBuffer),
     Execute,
     /// Creates the path unless it exists, and then uses it.
     OpenOrCreate(AccessKinds),
@@ -61,13 +67,27 @@ impl SyscallObserver {
             root: None,
             software_paths: HashMap::new(),
             process_ids: SandboxProcessIds::default(),
+            corrections: HashMap::new(),
         }
     }
 
     pub(super) fn observe(&mut self, call: io::Result<StoppedCall>) {
-        let Err(error) = call.and_then(|call| self.interpret(&call)) else {
-            return;
-        };
+        if let Err(error) = call.and_then(|call| self.interpret(&call)) {
+            self.on_error(&error);
+        }
+    }
+
+    /// Handles the return of a call that has one of the `corrections`.
+    pub(super) fn finish_call(&mut self, thread: i32, has_succeeded: bool) {
+        if let Some(correction) = self.corrections.remove(&thread)
+            && has_succeeded
+            && let Err(error) = correction.apply(thread)
+        {
+            self.on_error(&error);
+        }
+    }
+
+    fn on_error(&self, error: &io::Error) {
         // The thread has been killed, or its call will fail for an invalid pointer or descriptor.
         let is_harmless = matches!(
             error.raw_os_error(),
@@ -80,7 +100,7 @@ impl SyscallObserver {
     }
 
     fn interpret(&mut self, call: &StoppedCall) -> io::Result<()> {
-        use PathOperation::{Create, Execute, Overwrite, TakeAway, Use};
+        use PathOperation::{Create, Execute, Inspect, Overwrite, TakeAway, Use};
 
         self.process_ids.note_thread(call.thread);
         let mut traced_calls = call.width.traced_calls();
@@ -92,9 +112,12 @@ impl SyscallObserver {
             TracedCall::Use(path, last, kinds) => {
                 self.on_path(call, path, call.follows(last), Use(kinds))
             }
+            TracedCall::Inspect(path, last, buffer) => {
+                self.on_path(call, path, call.follows(last), Inspect(buffer))
+            }
             TracedCall::StatAt => {
                 let follows = call.follows(LastSymlink::FollowUnlessFlag(3));
-                self.on_path(call, AT, follows, Use(AccessKinds::INSPECTED))
+                self.on_path(call, AT, follows, Inspect(StatusBuffer::Stat(2)))
             }
             TracedCall::Open { path, flags } => self.on_open(call, path, call.integer(flags)),
             TracedCall::OpenHow => {
@@ -184,6 +207,13 @@ impl SyscallObserver {
             self.on_process(call, pid);
         }
         let lookup = self.record(call, text, follows_last, operation)?;
+        if let PathOperation::Inspect(buffer) = operation
+            && let Some((inode, len)) = lookup.as_ref().and_then(|it| it.file)
+            && self.recorder.is_placeholder(inode, len)
+            && let Some(correction) = BlockCountCorrection::new(call, buffer, len)
+        {
+            self.corrections.insert(call.thread, correction);
+        }
         // The kernel opens the interpreter of a script by itself.
         if matches!(operation, PathOperation::Execute)
             && let Some(interpreter) = lookup.and_then(|it| it.interpreter())
@@ -316,6 +346,7 @@ impl PathOperation {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
             (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
+            (Self::Inspect(_), _) => PathAccess::of(AccessKinds::INSPECTED),
             (Self::Execute, LookupState::Found { .. }) => PathAccess::of(AccessKinds::READ),
             // `execvp` tries each directory of `PATH`.
             (Self::Execute, _) => PathAccess::of(AccessKinds::LOOKED_UP),

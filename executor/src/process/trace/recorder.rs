@@ -26,6 +26,8 @@ pub(in crate::process) struct AccessRecorder {
     /// If set, accesses are judged at once instead of being recorded.
     is_forbidden: Option<Box<AccessPredicate>>,
     file_list_limit: FileListLimit,
+    /// The length of each placeholder, by inode.
+    placeholders: Mutex<HashMap<u64, u64>>,
     state: Mutex<RecordedAccesses>,
 }
 
@@ -94,6 +96,18 @@ impl AccessRecorder {
             is_forbidden: Some(is_forbidden),
             ..Self::default()
         }
+    }
+
+    pub(in crate::process) fn add_placeholder(&self, inode: u64, len: u64) {
+        self.placeholders.lock().insert(inode, len);
+    }
+
+    pub(in crate::process) fn forget_placeholder(&self, inode: u64) {
+        self.placeholders.lock().remove(&inode);
+    }
+
+    pub(super) fn is_placeholder(&self, inode: u64, len: u64) -> bool {
+        self.placeholders.lock().get(&inode) == Some(&len)
     }
 
     /// The path of the first forbidden access.

@@ -3,15 +3,17 @@
 use swarm_protocol::workspace::AccessKinds;
 
 use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
+use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
-    Connect, Create, Execute, FileControl, Link, List, Lock, Open, OpenHow, ProbeProcess, Ptrace,
-    Remove, Rename, RenameWithFlags, StatAt, Truncate, Use,
+    Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open, OpenHow, ProbeProcess,
+    Ptrace, Remove, Rename, RenameWithFlags, StatAt, Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::process) enum TracedCall {
     Use(PathArgument, LastSymlink, AccessKinds),
+    Inspect(PathArgument, LastSymlink, StatusBuffer),
     /// `fstatat`, which some C libraries also use for `fstat`.
     StatAt,
     Open {
@@ -46,6 +48,13 @@ pub(in crate::process) struct PathArgument {
     pub(super) path: usize,
 }
 
+/// The structure in which a call returns a file's status, with the position of its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::process) enum StatusBuffer {
+    Stat(usize),
+    Statx(usize),
+}
+
 /// Whether a call follows a symbolic link at the end of its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::process) enum LastSymlink {
@@ -69,7 +78,6 @@ pub(super) const PLAIN: PathArgument = PathArgument::plain(0);
 pub(super) const AT: PathArgument = PathArgument::at(0);
 const SECOND: PathArgument = PathArgument::plain(1);
 pub(super) const SECOND_AT: PathArgument = PathArgument::at(2);
-const INSPECTED: AccessKinds = AccessKinds::INSPECTED;
 const LOOKED_UP: AccessKinds = AccessKinds::LOOKED_UP;
 const READ: AccessKinds = AccessKinds::READ;
 /// The architecture lacks the call.
@@ -89,14 +97,14 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([257, 295, 56, 322], Open { path: AT, flags: 2 }), // openat
     ([437, 437, 437, 437], OpenHow),                    // openat2
     ([85, 8, NONE, 8], Truncate),                       // creat
-    ([4, 106, NONE, 106], Use(PLAIN, Follow, INSPECTED)), // stat
-    ([NONE, 195, NONE, 195], Use(PLAIN, Follow, INSPECTED)), // stat64
-    ([6, 107, NONE, 107], Use(PLAIN, NoFollow, INSPECTED)), // lstat
-    ([NONE, 196, NONE, 196], Use(PLAIN, NoFollow, INSPECTED)), // lstat64
+    ([4, 106, NONE, 106], Inspect(PLAIN, Follow, Stat(1))), // stat
+    ([NONE, 195, NONE, 195], Inspect(PLAIN, Follow, Stat(1))), // stat64
+    ([6, 107, NONE, 107], Inspect(PLAIN, NoFollow, Stat(1))), // lstat
+    ([NONE, 196, NONE, 196], Inspect(PLAIN, NoFollow, Stat(1))), // lstat64
     ([262, 300, 79, 327], StatAt),                      // newfstatat
     (
         [332, 383, 291, 397],
-        Use(AT, FollowUnlessFlag(2), INSPECTED),
+        Inspect(AT, FollowUnlessFlag(2), Statx(4)),
     ), // statx
     ([21, 33, NONE, 33], Use(PLAIN, Follow, LOOKED_UP)), // access
     ([269, 307, 48, 334], Use(AT, Follow, LOOKED_UP)),  // faccessat

@@ -21,12 +21,16 @@ use crate::process::seccomp::{NATIVE_ARCHITECTURE, X32_BIT};
 
 // The C libraries disagree about the type of a request, so these are passed to the kernel directly.
 const PTRACE_CONT: c_long = 7;
+const PTRACE_SYSCALL: c_long = 24;
 const PTRACE_GETSIGINFO: c_long = 0x4202;
 const PTRACE_SEIZE: c_long = 0x4206;
 const PTRACE_LISTEN: c_long = 0x4208;
 const PTRACE_GET_SYSCALL_INFO: c_long = 0x420e;
 const PTRACE_EVENT_STOP: c_int = 128;
+/// The signal with which `PTRACE_O_TRACESYSGOOD` reports the return of a call.
+const SYSCALL_STOP: c_int = libc::SIGTRAP | 0x80;
 const OPTIONS: c_int = libc::PTRACE_O_TRACESECCOMP
+    | libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
     | libc::PTRACE_O_TRACECLONE
@@ -47,6 +51,7 @@ struct SyscallInfo {
     architecture: u32,
     _instruction_pointer: u64,
     _stack_pointer: u64,
+    /// When a call returns, its result.
     number: u64,
     arguments: [u64; 6],
     _filter_data: u64,
@@ -86,12 +91,19 @@ impl SandboxTracer {
 fn follow(recorder: &Arc<AccessRecorder>, is_terminated: &AtomicBool) {
     let mut observer = SyscallObserver::new(Arc::clone(recorder));
     while let Some((thread, status)) = wait_for_tracee() {
+        let signal = libc::WSTOPSIG(status);
+        let has_returned = libc::WIFSTOPPED(status) && signal == SYSCALL_STOP;
+        // After any other event, the thread that made the call is gone.
+        observer.finish_call(
+            thread,
+            has_returned && syscall_info(thread).is_ok_and(|it| it.number == 0),
+        );
         if !libc::WIFSTOPPED(status) {
             continue;
         }
-        let signal = libc::WSTOPSIG(status);
         // Requests fail only if the thread has been killed in the meantime.
         let _killed = match status >> 16 {
+            0 if has_returned => request(PTRACE_CONT, thread, 0),
             0 => {
                 if signal == libc::SIGTERM && is_sent_from_outside(thread) {
                     is_terminated.store(true, Ordering::Release);
@@ -103,7 +115,10 @@ fn follow(recorder: &Arc<AccessRecorder>, is_terminated: &AtomicBool) {
                 if recorder.forbidden_path().is_some() {
                     return; // the kernel kills all processes, and the call is never made
                 }
-                request(PTRACE_CONT, thread, 0)
+                match observer.corrections.contains_key(&thread) {
+                    true => request(PTRACE_SYSCALL, thread, 0),
+                    false => request(PTRACE_CONT, thread, 0),
+                }
             }
             libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE => {
                 observer.process_ids.count_fork();
@@ -165,7 +180,7 @@ fn request(operation: c_long, thread: pid_t, data: c_int) -> io::Result<()> {
 }
 
 #[expect(unsafe_code, reason = "rustix lacks `ptrace`")]
-fn stopped_call(thread: pid_t) -> io::Result<StoppedCall> {
+fn syscall_info(thread: pid_t) -> io::Result<SyscallInfo> {
     let mut info = SyscallInfo::default();
     // SAFETY: the kernel writes at most the given number of bytes, and any bits are valid for `info`.
     let result = unsafe {
@@ -180,6 +195,11 @@ fn stopped_call(thread: pid_t) -> io::Result<StoppedCall> {
     if result == -1 {
         return Err(io::Error::last_os_error());
     }
+    Ok(info)
+}
+
+fn stopped_call(thread: pid_t) -> io::Result<StoppedCall> {
+    let info = syscall_info(thread)?;
     let (width, arguments) = match info.architecture {
         NATIVE_ARCHITECTURE => (SyscallWidth::Native, info.arguments),
         _ => (

@@ -390,6 +390,9 @@ impl WorkspaceTree {
         set_metadata(&file, entry.mode, entry.modified)?;
         let status = EntryStatus::from(&file.metadata()?);
         self.files_by_inode.insert(status.inode, path.clone());
+        if let Some(recorder) = self.recorder.as_ref().filter(|_| access_watch.is_some()) {
+            recorder.add_placeholder(status.inode, len);
+        }
         self.remember(
             path,
             CreatedEntry {
@@ -466,6 +469,11 @@ impl WorkspaceTree {
             if paths.get(&created.status.inode) == Some(path) {
                 paths.remove(&created.status.inode);
             }
+        }
+        if let Some(recorder) = &self.recorder
+            && !self.files_by_inode.contains_key(&created.status.inode)
+        {
+            recorder.forget_placeholder(created.status.inode);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Refuses lines that would print the disk usage of placeholders.
 //!
-//! A placeholder has the size of its file, but occupies no blocks. Reading that number raises no
-//! event on the node, so `du` would silently report zero.
+//! A placeholder has the size of its file, but occupies no blocks. Without a tracer, `du` would
+//! silently report zero, and with one it gets an estimate that ignores holes (decision 0210).
 
 use std::ops::Bound;
 
