@@ -647,6 +647,17 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run --once {command}")
         assert ("hard links" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "command, is_reported", [("ls", True), ("echo *.gz", True), ("make", False)]
+    )
+    def test_listing_of_the_changed_working_directory_is_reported(
+        self, machine, command, is_reported
+    ):
+        machine.write({"Makefile": "all:\n"})
+
+        run = machine.succeed(f"swarm run 'touch {{}}.gz; {command}' ::: a b")
+        assert ("examined its entries" in run.stderr) == is_reported
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

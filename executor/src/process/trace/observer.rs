@@ -25,6 +25,8 @@ const KNOWN_SOFTWARE_PATHS_MAX: usize = 10_000;
 const SOCKET_ADDRESS_BYTES_MAX: u64 = 110;
 /// How `/proc/net/tcp` writes the state of a listening socket.
 const LISTEN_STATE: &str = "0A";
+/// Programs that list a directory only when a script tells them to.
+const LISTING_PROGRAMS: [&str; 6] = ["bash", "busybox", "dash", "find", "ls", "zsh"];
 
 /// A system call of a stopped thread.
 pub(super) struct StoppedCall {
@@ -151,7 +153,7 @@ impl SyscallObserver {
                 self.on_path(call, SECOND_AT, false, at_destination)?;
                 self.on_path(call, SECOND_AT, false, Use(AccessKinds::RENAMED_TO))
             }
-            TracedCall::List => self.on_descriptor(call, AccessKinds::LISTED),
+            TracedCall::List => self.on_list(call),
             TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),
             TracedCall::FileControl => self.on_lock(call, call.is_write_lock_from_start()?),
             TracedCall::Connect => self.on_connect(call),
@@ -230,19 +232,30 @@ impl SyscallObserver {
         }
     }
 
+    fn on_list(&self, call: &StoppedCall) -> io::Result<()> {
+        if let Some(directory) = self.workspace_path_of_descriptor(call)? {
+            self.recorder
+                .record_listing(directory, || call.is_from(&LISTING_PROGRAMS));
+        }
+        Ok(())
+    }
+
     fn on_lock(&self, call: &StoppedCall, is_mutex: bool) -> io::Result<()> {
         let mut kinds = AccessKinds::LOCKED;
         kinds.set(AccessKinds::MUTEX, is_mutex);
-        self.on_descriptor(call, kinds)
-    }
-
-    fn on_descriptor(&self, call: &StoppedCall, kinds: AccessKinds) -> io::Result<()> {
-        if let Ok(path) = WorkspacePath::new(call.path_of(call.integer(0))?)
-            && self.recorder.owner_of(&path) == PathOwner::Workspace
-        {
+        if let Some(path) = self.workspace_path_of_descriptor(call)? {
             self.recorder.record(path, PathAccess::of(kinds));
         }
         Ok(())
+    }
+
+    /// The path of a call's first argument, if it is in the workspace.
+    fn workspace_path_of_descriptor(
+        &self,
+        call: &StoppedCall,
+    ) -> io::Result<Option<WorkspacePath>> {
+        let path = WorkspacePath::new(call.path_of(call.integer(0))?).ok();
+        Ok(path.filter(|it| self.recorder.owner_of(it) == PathOwner::Workspace))
     }
 
     fn on_connect(&mut self, call: &StoppedCall) -> io::Result<()> {
@@ -369,6 +382,11 @@ impl StoppedCall {
                 self.integer(flags) & libc::AT_SYMLINK_NOFOLLOW == 0
             }
         }
+    }
+
+    fn is_from(&self, programs: &[&str]) -> bool {
+        let executable = fs::read_link(format!("/proc/{}/exe", self.thread));
+        executable.is_ok_and(|path| programs.iter().any(|it| path.ends_with(it)))
     }
 
     /// Examines the `struct flock` of an `fcntl`. For a 32-bit program, in which the position of

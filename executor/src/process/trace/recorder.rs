@@ -236,10 +236,7 @@ impl AccessRecorder {
             return;
         }
         let state = &mut *self.state.lock();
-        if access
-            .kinds
-            .intersects(AccessKinds::LISTED | AccessKinds::REMOVED)
-            && state.changed_directories.contains(&path)
+        if access.kinds.contains(AccessKinds::REMOVED) && state.changed_directories.contains(&path)
         {
             access.kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;
         }
@@ -281,6 +278,21 @@ impl AccessRecorder {
             state.path_bytes = path_bytes;
             state.paths.insert(path, access);
         }
+    }
+
+    /// Python, make and many libraries list the working directory by themselves, so there a listing
+    /// after a change is noted only if it `is_deliberate`.
+    pub(super) fn record_listing(
+        &self,
+        directory: WorkspacePath,
+        is_deliberate: impl FnOnce() -> bool,
+    ) {
+        let is_changed = self.state.lock().changed_directories.contains(&directory);
+        let mut kinds = AccessKinds::LISTED;
+        if is_changed && (self.working_directory.as_ref() != Some(&directory) || is_deliberate()) {
+            kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;
+        }
+        self.record(directory, PathAccess::of(kinds));
     }
 
     pub(super) fn record_missing_software(&self, path: WorkspacePath) {

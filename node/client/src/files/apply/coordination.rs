@@ -226,8 +226,6 @@ impl ChangeApplier {
             })
             .filter_map(|it| it.path.parent())
             .filter(|it| log.kinds(it).contains(AccessKinds::OBSERVED_AFTER_CHANGE))
-            // Python and make list it by themselves, usually after a redirection has created a file.
-            .filter(|it| *it != self.manifest.working_directory)
             .collect()
     }
 }
