@@ -621,7 +621,14 @@ class TestSharedFiles:
         assert ("if that is a header" in run.stderr) == is_reported
 
     @pytest.mark.parametrize(
-        "command, is_reported", [("cp -a", True), ("cp", False), ("mv", False)]
+        "command, is_reported",
+        [
+            ("cp -a {} b", True),
+            ("gzip", True),
+            ("sed -i s/1/2/", True),
+            ("cp {} b", False),
+            ("mv {} b", False),
+        ],
     )
     def test_copy_without_extended_attributes_is_reported(
         self, machine, command, is_reported
@@ -629,7 +636,7 @@ class TestSharedFiles:
         machine.write({"a": "1"})
         os.setxattr(machine.path("a"), "user.tag", b"red")
 
-        run = machine.succeed(f"swarm run {command} {{}} b ::: a")
+        run = machine.succeed(f"swarm run {command} ::: a")
         assert ("extended attributes" in run.stderr) == is_reported
 
     @pytest.mark.parametrize(

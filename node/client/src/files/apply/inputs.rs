@@ -11,7 +11,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::ChangeApplier;
-use super::overwrite::has_extended_attributes;
+use super::overwrite::has_own_attributes;
 use super::scratch::find_discarded_removal;
 use super::version::{FileVersion, starts_with};
 use crate::files::tree::{LocalFileKind, as_std_path};
@@ -97,8 +97,8 @@ impl ChangeApplier {
         }
     }
 
-    /// Warns once if a task has copied a file with its time, as `cp -a` does, which locally would
-    /// have copied its extended attributes too.
+    /// Warns once if a task has given a file's time to another, as `cp -a` and `gzip` do, or replaced it
+    /// as `sed -i` does. Locally, they keep its owner, group and extended attributes too.
     pub(super) fn warn_about_lost_attributes(
         &mut self,
         task: &WorkspaceTask,
@@ -107,21 +107,30 @@ impl ChangeApplier {
         if self.inputs.has_reported_attributes || !self.layout.is_in_place() {
             return;
         }
-        let written = BTreeSet::from_iter(
-            report
-                .changes
-                .iter()
-                .map(|it| (it.content_len(), it.modified)),
-        );
-        let is_copied = |entry: &WorkspaceEntry| matches!(entry.kind, EntryKind::File { len: len @ 1.., .. } if written.contains(&(len, entry.modified)));
-        let mut used = report.accesses.iter().flat_map(|it| it.paths.keys());
-        if let Some(path) = used.find(|it| {
-            self.manifest.entry(task, it).is_some_and(is_copied)
-                && has_extended_attributes(as_std_path(it))
-        }) {
+        let written = report.changes.iter().filter(|it| it.content_len() > 0);
+        let times = BTreeSet::from_iter(written.clone().map(|it| it.modified));
+        let replaced = written.filter(|it| {
+            matches!(
+                it.kind,
+                FileChangeKind::Write {
+                    keeps_inode: false,
+                    ..
+                }
+            )
+        });
+        let accesses = report.accesses.iter().flat_map(|it| it.paths.keys());
+        let copied = accesses.filter(|path| {
+            let entry = self.manifest.entry(task, path);
+            entry.is_some_and(|it| !it.is_directory() && times.contains(&it.modified))
+        });
+        if let Some(path) = replaced
+            .map(|it| &it.path)
+            .chain(copied)
+            .find(|it| self.manifest.entry(task, it).is_some() && has_own_attributes(it))
+        {
             self.inputs.has_reported_attributes = true;
             let path = self.layout.display(path);
-            self.warnings.push(format!("copies of files such as `{path}` lack their extended attributes and ACLs, which are not sent"));
+            self.warnings.push(format!("copies and new versions of files such as `{path}` lack their owner, group, extended attributes and ACLs, which are not sent"));
         }
     }
 
