@@ -696,7 +696,9 @@ class TestSharedFiles:
             "python3 query.py db 'pragma journal_mode=wal; create table t(a)'"
         )
 
-        machine.succeed("swarm run ./read.sh ::: a b")
+        # The second run finds the index that the first one has left.
+        for _ in range(2):
+            machine.succeed("swarm run ./read.sh ::: a b")
 
     def test_lock_of_a_single_task_causes_no_conflict(self, machine):
         body = "exec 9> $1.lock; flock 9; ls -l; gzip $1"

@@ -27,6 +27,7 @@ use crate::files::apply::staging::{CopyError, StagedKind};
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::apply::version::{ClaimedEffect, FileVersion, starts_with};
 use crate::files::apply::{ApplyError, is_appended};
+use crate::files::compound::journal_of_index;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 
 /// A temporary file, hard link or symbolic link.
@@ -442,7 +443,9 @@ impl TaskPlanner<'_> {
         let has_content = change.change.content_len() > 0;
         let is_shared =
             change.baseline.is_some() || (kinds.contains(AccessKinds::MUTEX) && has_content);
-        self.is_in_place() && is_shared && kinds.contains(AccessKinds::READ)
+        // Every reader of a SQLite database builds the index of its write-ahead log.
+        let is_index = journal_of_index(&change.change.path).is_some();
+        self.is_in_place() && is_shared && !is_index && kinds.contains(AccessKinds::READ)
     }
 
     fn is_identical(
