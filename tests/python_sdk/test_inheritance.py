@@ -409,3 +409,24 @@ def test_functions_that_a_library_has_been_given(tmp_path: Path, place: str) -> 
     """
     errors = run_script(script, tmp_path).stderr
     assert ("`json`, `sqlite3`" in errors) == (place == "main"), errors
+
+
+def test_formatter_gets_the_exception_of_a_record(tmp_path: Path) -> None:
+    script = """
+        import logging
+        class Handler(logging.Handler):
+            def emit(self, record):
+                text = logging.Formatter().formatException(record.exc_info)
+                print([it for it in text.splitlines() if it.strip(" ~^")], record.exc_info[0])
+        def work(name):
+            try:
+                try: {}[name]
+                except KeyError: open(name)
+            except OSError: logging.exception("failed")
+        if __name__ == "__main__":
+            logging.root.addHandler(Handler())
+            work("absent")
+            list(swarm.map(work, ["absent"]))
+    """
+    local, remote = run_script(script, tmp_path).stdout.splitlines()
+    assert remote == local

@@ -31,6 +31,7 @@ from ._errors import (
     print_message,
 )
 from ._installation import current_installation
+from ._logged_exceptions import rebuild_logged_exception
 from ._receipts import Receipt
 
 FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
@@ -306,6 +307,9 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         warnings.showwarning(message, category, event.filename, event.line)  # type: ignore[arg-type]
         return
     record = logging.makeLogRecord(event.fields)
+    if event.exception:
+        error = rebuild_logged_exception(event.exception)
+        record.exc_info = (type(error), error, error.__traceback__)
     if event.context_fields:
         record = ContextRecord(record, event.context_fields)
     logger = logging.getLogger(record.name)

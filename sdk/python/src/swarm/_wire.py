@@ -270,12 +270,14 @@ class LogRecord(NamedTuple):
         is_handled: Whether a handler of a logger other than the root has emitted it.
         applied_filters: The `filter_name` of each filter of its logger that it has passed.
         context_fields: The fields that the filters of the script's handlers have added.
+        exception: Its `exc_info`, as `describe_exception` returns it.
     """
 
     fields: dict[str, Any]
     is_handled: bool
     applied_filters: Sequence[str] = ()
     context_fields: Sequence[str] = ()
+    exception: dict[str, Any] | None = None
 
 
 class MissedImport(NamedTuple):

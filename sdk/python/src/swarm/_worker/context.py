@@ -20,6 +20,7 @@ from typing import Any
 
 from .. import _wire
 from .._entry_points import entry_point_modules
+from .._logged_exceptions import describe_exception
 from .._wire import Event
 
 LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
@@ -329,6 +330,9 @@ class LogForwarder(logging.Handler):
             context = self.find_context(record)
             # This also stores the formatted traceback in the record.
             PLAIN_FORMATTER.format(record)
+            exception = describe_exception(
+                record.exc_info[1] if record.exc_info else None
+            )
             fields = {
                 name: value if survives_json(value) else str(value)
                 for name, value in (vars(record) | context).items()
@@ -343,7 +347,7 @@ class LogForwarder(logging.Handler):
         filters = list(map(_wire.filter_name, logging.getLogger(record.name).filters))
         self.writer.write(
             _wire.LogRecord(
-                fields, has_own_handler(record.name), filters, list(context)
+                fields, has_own_handler(record.name), filters, list(context), exception
             )
         )
 

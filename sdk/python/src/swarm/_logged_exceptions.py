@@ -1,0 +1,77 @@
+"""Carries the exception of a log record as JSON, for formatters that use `exc_info`.
+
+The caller gets a stand-in with the same class name, message, frames and causes.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import sys
+import traceback
+import types
+from typing import Any
+
+from ._wire import builtin_base
+
+CHAIN_LENGTH_MAX = 8
+# Tracebacks print these from attributes that a stand-in lacks.
+STRUCTURED_CLASSES = (
+    "BaseExceptionGroup",
+    "ExceptionGroup",
+    "IndentationError",
+    "SyntaxError",
+    "TabError",
+)
+FRAME_CODE = compile("current_frame()", "", "eval")
+
+
+def describe_exception(
+    error: BaseException | None, depth: int = 0
+) -> dict[str, Any] | None:
+    """Return the input of `rebuild_logged_exception`."""
+    if error is None or depth == CHAIN_LENGTH_MAX:
+        return None
+    message = "<exception str() failed>"
+    with contextlib.suppress(Exception):
+        message = str(error)
+    context = None if error.__suppress_context__ else error.__context__
+    return {
+        "module": type(error).__module__.replace("__mp_main__", "__main__"),
+        "name": type(error).__qualname__,
+        "base": builtin_base(type(error)).__name__,
+        "message": message,
+        "frames": [
+            (frame.f_code.co_filename, frame.f_code.co_name, line or 0)
+            for frame, line in traceback.walk_tb(error.__traceback__)
+        ],
+        "cause": describe_exception(error.__cause__, depth + 1),
+        "context": describe_exception(context, depth + 1),
+    }
+
+
+def rebuild_logged_exception(description: dict[str, Any]) -> BaseException:
+    """Return an exception that is formatted like the described one."""
+    base_name = description["base"]
+    base = (
+        Exception
+        if base_name in STRUCTURED_CLASSES
+        else getattr(builtins, base_name, Exception)
+    )
+    attributes = {
+        "__module__": description["module"],
+        "__qualname__": description["name"],
+        "__init__": BaseException.__init__,
+        "__str__": BaseException.__str__,
+    }
+    stand_in_class = type(description["name"].rpartition(".")[2], (base,), attributes)
+    error: BaseException = stand_in_class(description["message"])
+    for filename, function, line in reversed(description["frames"]):
+        code = FRAME_CODE.replace(co_filename=filename, co_name=function)
+        frame = eval(code, {"current_frame": sys._getframe})
+        error.__traceback__ = types.TracebackType(error.__traceback__, frame, -1, line)
+    if description["context"]:
+        error.__context__ = rebuild_logged_exception(description["context"])
+    if description["cause"]:
+        error.__cause__ = rebuild_logged_exception(description["cause"])
+    return error
