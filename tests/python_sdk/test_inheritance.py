@@ -430,3 +430,29 @@ def test_formatter_gets_the_exception_of_a_record(tmp_path: Path) -> None:
     """
     local, remote = run_script(script, tmp_path).stdout.splitlines()
     assert remote == local
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "value, change",
+    [
+        ("dict.fromkeys(range(20_000), 1.0)", "[7] = 0.5"),
+        ("dict.fromkeys(range(8_000), 'a')", "[7] = 'b'"),
+        ("list(range(20_000))", ".reverse()"),
+        ("contextvars.ContextVar('unit')", ".set(1000)"),
+        ("sqlite3.connect('db')", ".execute('pragma case_sensitive_like=on')"),
+        ("sqlite3.connect('db')", ".row_factory = sqlite3.Row"),
+    ],
+)
+def test_large_and_native_objects_are_compared(
+    tmp_path: Path, value: str, change: str
+) -> None:
+    (tmp_path / "config.py").write_text(
+        f"import contextvars, sqlite3\nCHANGED, SAME = {value}, {value}"
+    )
+    script = f"""
+        import config, sqlite3
+        config.CHANGED{change}
+        list(swarm.map(lambda _: bool(config.CHANGED), [0]))
+    """
+    assert "of `config.CHANGED`, because" in run_script(script, tmp_path).stderr

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import contextvars
 import datetime
 import decimal
 import enum
@@ -16,7 +17,10 @@ import functools
 import hashlib
 import inspect
 import io
+import itertools
 import logging
+import marshal
+import operator
 import pathlib
 import re
 import sys
@@ -33,6 +37,12 @@ ModuleDigests = dict[str, bytes]
 # Of a container with more objects, or of deeper ones, only the length counts.
 OBJECTS_MAX = 10_000
 DEPTH_MAX = 6
+# A container of only `FLAT_TYPES` is hashed without Python code, and may be this much longer.
+FLAT_LENGTH_FACTOR = 50
+FLAT_TEXT_LENGTH_MAX = 16 << 20
+FLAT_TYPES = {bool, bytes, float, int, str, types.NoneType}
+# Later formats depend on the identities of objects.
+MARSHAL_VERSION = 2
 # Of a string or an array, only the length and this many bytes count.
 CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
@@ -53,6 +63,8 @@ SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath, *PRINTABLE_TYPES)
 CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
 PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
+# What a SQLite connection does not get from its file.
+CONNECTION_PRAGMAS = ("collation_list", "foreign_keys", "function_list", "query_only")
 # Their hooks decide only how the caller reports errors.
 REPORTING_MODULES = ("sys", "threading", "warnings")
 # Each process has its own, which lead to most other objects.
@@ -250,7 +262,25 @@ def digest(
         share = objects_max // len(children)
         digests = [digest(it, packages, share, depth + 1) for it in list(children)]
         parts += digests if is_ordered else sorted(digests)
+    elif 0 < len(children) <= objects_max * FLAT_LENGTH_FACTOR:
+        parts.append(
+            flat_content(children, is_ordered, are_pairs=issubclass(kind, dict))
+        )
     return hashlib.blake2b(b"\0".join(parts), digest_size=DIGEST_BYTES).digest()
+
+
+def flat_content(
+    children: Iterable[Any], is_ordered: bool, *, are_pairs: bool
+) -> bytes:
+    """Encode numbers and strings. Returns nothing if there are other objects, or too many bytes."""
+    items = list(children)
+    values = list(itertools.chain.from_iterable(items)) if are_pairs else items
+    if not FLAT_TYPES.issuperset(map(type, values)):
+        return b""
+    if sum(map(operator.length_hint, values)) > FLAT_TEXT_LENGTH_MAX:
+        return b""
+    encoded = map(marshal.dumps, items, itertools.repeat(MARSHAL_VERSION))
+    return b"".join(encoded if is_ordered else sorted(encoded))
 
 
 def own_content(value: Any) -> bytes:
@@ -277,8 +307,14 @@ def own_content(value: Any) -> bytes:
     if sqlite3 and kind is sqlite3.Connection:
         with contextlib.suppress(sqlite3.Error):  # closed, or another thread's
             # Unlike `cursor()`, this ignores the user's row factory.
-            (_, _, file), *_ = sqlite3.Cursor(value).execute("PRAGMA database_list")
-            return b"" if file else b"%d" % value.total_changes
+            cursor = sqlite3.Cursor(value)
+            (_, _, file), *_ = cursor.execute("PRAGMA database_list")
+            state = [
+                0 if file else value.total_changes,
+                own_content(value.row_factory),
+                *(sorted(cursor.execute(f"PRAGMA {it}")) for it in CONNECTION_PRAGMAS),
+            ]
+            return ascii(state).encode()
     numpy = sys.modules.get("numpy")
     if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.number)):
         count = (
@@ -297,6 +333,8 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return value, False
     if issubclass(kind, dict):
         return dict.items(value), False
+    if kind is contextvars.ContextVar:
+        return [value.get(None)], True
     if issubclass(kind, SINGLETON_TYPES):
         return (), True
     package = str(kind.__module__).partition(".")[0]
