@@ -192,9 +192,10 @@ def test_destructors_run_only_for_the_objects_of_calls(
 def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
     (tmp_path / "old").touch()
     script = """
-        import os, shutil
+        import os, pathlib, shutil
         def latest(name): return max([name], key=os.path.getctime)
         def links(name): return os.stat(name).st_nlink
+        def owner(name): return pathlib.Path(name).owner()
         def tolerant(name):
             try: return os.stat(name).st_atime
             except Exception: return 0
@@ -205,10 +206,10 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
             return os.path.getctime("new")
         if __name__ == "__main__":
             with swarm.Executor() as pool:
-                for function in (latest, links, tolerant, os.path.getctime, copying):
+                for function in (latest, links, owner, tolerant, os.path.getctime, copying):
                     print(type(pool.submit(function, "old").exception()).__name__)
     """
-    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 4 + [
+    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 5 + [
         "NoneType"
     ]
 

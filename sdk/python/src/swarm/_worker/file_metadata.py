@@ -1,4 +1,4 @@
-"""Fails a call that uses the access time, change time or link count of a file which was sent.
+"""Fails a call that uses the access time, change time, link count or owner of a sent file.
 
 Those belong to the node's copy, so `max(files, key=os.path.getctime)` would pick any file.
 """
@@ -16,7 +16,17 @@ from typing import Any
 from .._errors import WorkspaceError
 from .files import is_user_code
 
-UNSENT_FIELDS = ("st_atime", "st_atime_ns", "st_ctime", "st_ctime_ns", "st_nlink")
+UNSENT_FIELDS = (
+    "st_atime",
+    "st_atime_ns",
+    "st_ctime",
+    "st_ctime_ns",
+    "st_gid",
+    "st_nlink",
+    "st_uid",
+)
+# These read a field on behalf of their caller.
+HELPER_PACKAGES = ("genericpath", "pathlib")
 # The kernel stamps files with a coarse clock.
 CLOCK_TICK_SECONDS = 0.01
 
@@ -45,10 +55,16 @@ class FileMetadataGuard:
 
     def _read(self, name: str, status: os.stat_result) -> Any:
         frame = sys._getframe(1)
-        if frame.f_globals.get("__name__") == "genericpath":
-            frame = frame.f_back or frame
+        while (
+            frame.f_back
+            and str(frame.f_globals.get("__name__")).partition(".")[0]
+            in HELPER_PACKAGES
+        ):
+            frame = frame.f_back
         # Code that sets the modification time has to pass an access time too.
         is_passed_on = "atime" in name and "utime" in frame.f_code.co_names
+        # The delivery warns if a new version of a file lacks its owner.
+        is_passed_on |= name.endswith("id") and "chown" in frame.f_code.co_names
         is_called_directly = frame.f_globals.get("__package__") in (
             "swarm",
             __package__,
