@@ -951,6 +951,17 @@ class TestLaterRuns:
         run = machine.succeed("swarm run --dry-run ../tools/step ::: 1")
         assert "tax" not in run.stderr
 
+    def test_program_outside_the_project_brings_only_the_scripts_beside_it(
+        self, machine
+    ):
+        machine.write(
+            {"../t/go": "#!/bin/sh\n. ${0%/*}/lib.sh\n", "../t/lib.sh": "echo loaded"}
+        )
+        machine.write({"../t/tax": "private", "../t/other/tax": "private"})
+
+        assert machine.succeed("swarm run --once ../t/go").stdout == "loaded\n"
+        assert "tax" not in machine.succeed("swarm run --dry-run --once ../t/go").stderr
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

@@ -289,11 +289,13 @@ impl WorkspacePlanner<'_> {
         } else if resolved.is_file() {
             self.send(path.clone(), PathUse::Sent, uses);
             // A task may have chosen the name, so outside the project an extension proves nothing.
-            let is_project_script = self.selector.is_in_project(path)
-                && is_script(path)
-                && resolved.link.as_ref().is_none_or(is_script);
-            if is_project_script || (role == WordRole::Program && !leaves_project) {
+            let is_named_like_script =
+                is_script(path) && resolved.link.as_ref().is_none_or(is_script);
+            let is_program = role == WordRole::Program;
+            if self.selector.is_in_project(path) && (is_program || is_named_like_script) {
                 self.named_directories.extend(path.parent());
+            } else if is_program && !leaves_project {
+                self.script_directories.extend(path.parent());
             }
         }
         // A missing path may be the prefix of an index, as in `bowtie2 -x ref/genome`.
