@@ -29,9 +29,11 @@ const INDEX_EXTENSIONS: [(&str, &[&str]); 6] = [
     ("fna", &["dict"]),
     ("shp", &["cpg", "dbf", "prj", "shx"]),
 ];
-/// Extensions of the indexes that BLAST, Bowtie, BWA, HISAT2 and PLINK take by their common prefix.
-const PREFIXED_INDEX_EXTENSIONS: &str = "amb ann bed bim bt2 bt2l bwt ebwt fam ht2 ht2l nal ndb nhr \
-    nin not nsq ntf nto pac pal pdb pgen phr pin pot psam psq ptf pto pvar sa";
+/// Extensions of indexes and checksums that are added to the name of their file, or to a common
+/// prefix as by BLAST, Bowtie, BWA, HISAT2 and PLINK.
+const ADDED_INDEX_EXTENSIONS: &str = "amb ann bai bed bim bt2 bt2l bwt crai csi ebwt fai fam gzi ht2 \
+    ht2l idx md5 nal ndb nhr nin not nsq ntf nto ovr pac pal pdb pgen phr pin pot psam psq ptf pto \
+    pvar sa sha256 tbi";
 
 impl WorkspacePlanner<'_> {
     /// `name_parts` are parts of the word that come from the name of an item, and so are no paths.
@@ -492,15 +494,15 @@ impl WorkspacePlanner<'_> {
         };
         let names = self.file_system.names(&directory).unwrap_or_default();
         let mut sidecars = names_with_prefix(&names, &[name, b"."].concat()).to_vec();
+        // `../out.sql` has nothing to do with `../out`.
+        if !self.selector.is_in_project(path) {
+            sidecars.retain(|it| has_extension(it, ADDED_INDEX_EXTENSIONS));
+        }
         if let Some((stem, extension)) = split_extension(name) {
             let formats = INDEX_EXTENSIONS.iter();
             let formats = formats.filter(|(format, _)| format.as_bytes() == extension);
             let indexes = formats.flat_map(|(_, indexes)| *indexes);
             sidecars.extend(indexes.map(|index| [stem, b".", index.as_bytes()].concat()));
-        }
-        // A missing path is more often an output, and `../out.sql` has nothing to do with `../out`.
-        if !self.selector.is_in_project(path) && self.file_system.file(named_target).is_none() {
-            sidecars.retain(|it| has_extension(it, PREFIXED_INDEX_EXTENSIONS));
         }
         let sidecars = sidecars.iter().filter_map(|it| directory.join(it).ok());
         for sidecar in sidecars {

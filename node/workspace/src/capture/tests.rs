@@ -68,8 +68,8 @@ fn paths_are_found_in_globs_lists_and_program_text() {
 }
 
 #[test]
-fn missing_path_outside_the_project_sends_no_namesake() {
-    let submitter = TestSubmitter::with_files(&["../d/out.sql", "../d/x.tar.gz"]);
+fn path_outside_the_project_sends_no_namesake() {
+    let submitter = TestSubmitter::with_files(&["../d/out.sql", "../d/x.tar", "../d/x.tar.gz"]);
     let captured = submitter.run("mkdir ../d/out; tar cf ../d/x.tar {}", &["1"]);
     captured.assert_sees(0, "placeholder", "../d/out.sql ../d/x.tar.gz");
 }
