@@ -962,6 +962,15 @@ class TestLaterRuns:
         assert machine.succeed("swarm run --once ../t/go").stdout == "loaded\n"
         assert "tax" not in machine.succeed("swarm run --dry-run --once ../t/go").stderr
 
+    @pytest.mark.parametrize("name", [".env", "secret"])
+    def test_withheld_file_is_not_linked_into_an_excluded_directory(
+        self, machine, name
+    ):
+        machine.write({".swarmignore": "build/\nsecret\n", name: "1", "build/a": ""})
+
+        assert_failed(machine.run(f"swarm run --once ln {name} build/b"), "refused")
+        assert not machine.path("build/b").exists()
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})
@@ -1888,7 +1897,8 @@ class TestLaterRuns:
         script = f"#!/bin/sh\nln $1 public; mv $1 {new}\n"
         machine.write({".swarmignore": "d\n", old: "1\n", "s": script})
 
-        assert_failed(machine.run(f"swarm run ./s ::: {old}"), "`public` was refused")
+        assert_failed(machine.run(f"swarm run ./s ::: {old}"), "a link between")
+        assert not machine.path("public").exists()
 
     def test_new_ignore_file_is_reported(self, machine):
         machine.write({"s": "#!/bin/sh\nprintf '# note' > .swarmignore\n"})

@@ -291,8 +291,8 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Checks that a credential or an excluded file which stays gets no harmless name, under which its
-    /// next version would be sent.
+    /// Checks that a credential or an excluded file which stays gets no name outside its withheld
+    /// directory. Naming any other, even an excluded one, would send its next version.
     pub(super) fn check_link_to_withheld_file(
         &mut self,
         path: &WorkspacePath,
@@ -303,8 +303,9 @@ impl ResultPolicy<'_> {
             !self.is_removed(source) || (self.is_sent(source) && !self.is_renamed(source));
         let is_exposed = !self.is_redirected
             && keeps_other_name
-            && self.withheld_region(source, false).is_some()
-            && self.withheld_region(path, false).is_none();
+            && self
+                .withheld_region(source, false)
+                .is_some_and(|it| !path.starts_with(&it));
         match is_exposed {
             true => Err(Refusal::AliasOfSentFile),
             false => Ok(()),
