@@ -387,7 +387,17 @@ impl PrefixCollector<'_> {
         if matches!(name_of(&path), "site-packages" | "dist-packages") {
             let sites = [path.clone()];
             let packages = index_distributions(PackageIndex::default(), &sites)?;
-            self.add_tree(&path, list_site(&path)?, &packages, &[])?;
+            let mut files = list_site(&path)?;
+            match InstallationPrefix::containing(&path) {
+                Some(InstallationPrefix {
+                    path: root,
+                    kind: PrefixKind::VirtualEnvironment | PrefixKind::Conda,
+                }) => {
+                    self.omit_withheld_files(&root, &mut files, |it| is_software_of(&root, it));
+                }
+                _ => self.omit_withheld_files(&path, &mut files, |_| false),
+            }
+            self.add_tree(&path, files, &packages, &[])?;
             return self.add_editable_installs(&sites);
         }
         if !path.is_dir() || self.is_in_workspace(&path) {

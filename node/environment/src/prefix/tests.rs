@@ -167,6 +167,17 @@ fn script_does_not_get_the_files_beside_it_shipped() {
 }
 
 #[test]
+fn package_record_outside_an_environment_cannot_claim_a_credential() {
+    let tree = tree_with_venv();
+    tree.write(format!("{SITE}/p.pth"), "@/p/site-packages\n");
+    tree.write("p/site-packages/a-1.dist-info/RECORD", ".env,,\n");
+    tree.write("p/site-packages/.env", "KEY=1");
+
+    let contents = contents_of(&tree, "venv/bin/python", None);
+    assert!(contents.warnings[0].contains("site-packages/.env"));
+}
+
+#[test]
 fn editable_install_ships_no_excluded_module_or_package() {
     let tree = tree_with_venv();
     tree.write(format!("{SITE}/p.pth"), "@/p\n");
