@@ -971,6 +971,14 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm run --once ln {name} build/b"), "refused")
         assert not machine.path("build/b").exists()
 
+    def test_download_does_not_turn_a_directory_into_a_package(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["touch", "__init__.py"]\noutputs = ["__init__.py"]\n'
+        machine.write({"job.toml": job, "../lib/t/tax": "private"})
+
+        run = machine.run("swarm submit job.toml --get ../lib")
+        assert_failed(run, "installed software")
+        machine.succeed("swarm submit job.toml --get ../new")
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

@@ -28,7 +28,7 @@ use swarm_workspace::selector::{STAGING_PREFIX, is_ignore_file};
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
-use super::installations::{directory_claimed_by, environment_marked_by};
+use super::installations::{directory_claimed_by, environment_marked_by, package_marked_by};
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -283,8 +283,15 @@ impl DownloadTarget {
     /// Fails if a file or its new parents would turn one of the user's directories into an installation.
     fn refuse_installation_marker(&self, path: &WorkspacePath) -> io::Result<()> {
         let new_paths = path.ancestors().take_while(|it| !as_std_path(it).exists());
-        let mut marked = new_paths
-            .filter_map(|it| environment_marked_by(&it).or_else(|| directory_claimed_by(&it)));
+        // The files of the project are sent anyway.
+        let is_outside_project = |directory: &WorkspacePath| {
+            !std::env::current_dir().is_ok_and(|it| as_std_path(directory).starts_with(it))
+        };
+        let mut marked = new_paths.filter_map(|it| {
+            environment_marked_by(&it)
+                .or_else(|| directory_claimed_by(&it))
+                .or_else(|| package_marked_by(&it).filter(is_outside_project))
+        });
         let is_users_own = |it: &WorkspacePath| {
             as_std_path(it).exists() && !self.directory.new_directories.lock().contains(it)
         };
