@@ -457,3 +457,19 @@ def test_large_and_native_objects_are_compared(
         list(swarm.map(lambda _: bool(config.CHANGED), [0]))
     """
     assert "of `config.CHANGED`, because" in run_script(script, tmp_path).stderr
+
+
+def test_objects_of_libraries_are_the_workers_own(tmp_path: Path) -> None:
+    script = """
+        import decimal, os
+        from os import environ
+        context = decimal.getcontext()
+        def work(digits):
+            environ["SAMPLE"], context.prec = "a", digits
+            return os.getenv("SAMPLE"), str(decimal.Decimal(2).sqrt()), "canary" in repr(environ)
+        if __name__ == "__main__":
+            environ["SOME_API_TOKEN"] = "canary"
+            decimal.Decimal(2).sqrt()
+            print(*swarm.map(work, [3]))
+    """
+    assert run_script(script, tmp_path).stdout == "('a', '1.41', False)\n"

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ._installation import SITE_ENTRY
+from ._library_objects import reduce_environment
 from ._machine_local import MachineLocalStateError, reject_machine_local
 from ._module_state import RECORD_MODULES, digest_deeply
 from ._packages import STANDARD_DIRECTORIES
@@ -49,6 +50,8 @@ class PartialPickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         reject_machine_local(value)
+        if reduced := reduce_environment(value):
+            return reduced
         self.visit(value)
         if is_divisible(value):
             return NotImplemented

@@ -29,6 +29,7 @@ from ._blobs import BlobPool, CapturedBlob, Fingerprint, fingerprint
 from ._canonical import CACHED_FUNCTION, is_special_module
 from ._errors import Error, SerializationError
 from ._future import Future
+from ._library_objects import reduce_environment, reduce_settings
 from ._machine_local import MachineLocalStateError, is_instance, reject_machine_local
 from ._results import classes_sent_by_value
 from ._script_variables import (
@@ -247,6 +248,9 @@ class DependencyPickler(cloudpickle.Pickler):
             return attributes and (_wire.module_sentinel, (tuple(attributes),))
         if is_wrapper(value) and is_defined_by_import(variables.script, value):
             return self.reduce_definition(value)
+        if variables.current and (reduced := reduce_settings(value)):
+            self.output.modules |= required_modules(value)
+            return reduced
         return None
 
     def reduce_definition(self, value: Any) -> Any:
@@ -318,7 +322,7 @@ class DependencyPickler(cloudpickle.Pickler):
             if legacy and value is legacy._rand:
                 return operator.attrgetter("_rand"), (legacy,)
             self.generators.append(value)
-        return NotImplemented
+        return reduce_environment(value) or NotImplemented
 
 
 class BodyPickler(DependencyPickler):

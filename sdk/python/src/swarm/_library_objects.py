@@ -1,0 +1,35 @@
+"""Pickles by reference the objects of which a library has one per process.
+
+After `from os import environ`, a copy would carry the withheld variables to the worker, and the
+library would not see what a call does to it.
+"""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+import sys
+from typing import Any
+
+# `_settings` transfers their state.
+SETTINGS_OBJECTS = [("matplotlib", "rcParams"), ("mpmath", "mp")]
+
+
+def reduce_environment(value: Any) -> Any:
+    """Reduce `os.environ` or `os.environb`, or return ``None``."""
+    if value is os.environ:
+        return pkgutil.resolve_name, ("os:environ",)
+    if value is os.environb:
+        return pkgutil.resolve_name, ("os:environb",)
+    return None
+
+
+def reduce_settings(value: Any) -> Any:
+    """Reduce the object that holds a library's current settings, or return ``None``."""
+    for module, name in SETTINGS_OBJECTS:
+        if value is getattr(sys.modules.get(module), name, None):
+            return pkgutil.resolve_name, (f"{module}:{name}",)
+    decimal = sys.modules.get("decimal")
+    if decimal and type(value) is decimal.Context and value is decimal.getcontext():
+        return decimal.getcontext, ()
+    return None
