@@ -473,3 +473,22 @@ def test_objects_of_libraries_are_the_workers_own(tmp_path: Path) -> None:
             print(*swarm.map(work, [3]))
     """
     assert run_script(script, tmp_path).stdout == "('a', '1.41', False)\n"
+
+
+@pytest.mark.full
+def test_callables_and_defaults_of_models_are_compared(tmp_path: Path) -> None:
+    (tmp_path / "m.py").write_text(
+        "import functools, numpy, pydantic, uuid\n"
+        "def first(): pass\ndef second(): pass\n"
+        "class Row(pydantic.BaseModel): run: str = uuid.uuid4().hex\n"
+        "_metric = _same = first\ncurve = same = numpy.poly1d([1])\n"
+        "pick, rounded = min, functools.partial(round, ndigits=1)"
+    )
+    script = """
+        import functools, m, numpy
+        m._metric, m.curve, m.pick = m.second, numpy.poly1d([2]), max
+        m.rounded = functools.partial(round, ndigits=2)
+        list(swarm.map(lambda _: m.first(), [0]))
+    """
+    names = "`m.Row(run=)`, `m._metric`, `m.curve`, `m.pick`, `m.rounded`"
+    assert f"of {names}, because" in run_script(script, tmp_path).stderr

@@ -61,6 +61,7 @@ PRINTABLE_TYPES = (
 )
 SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath, *PRINTABLE_TYPES)
 CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
+PYDANTIC_FIELD_TABLES = ("__pydantic_fields__", "model_fields")
 PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
 # What a SQLite connection does not get from its file.
@@ -109,10 +110,14 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
         kind = type(value)
         if kind is types.FunctionType and value.__globals__ is namespace:
             state.update(plain_defaults(name, value))
+            if with_variables and PRIVATE_NAME.match(name):
+                state[name] = value  # it may be bound to another function
         elif issubclass(kind, type) and value.__module__ == namespace["__name__"]:
             for inner_name, inner in list(vars(value).items()):
                 if type(inner) is types.FunctionType:
                     state.update(plain_defaults(f"{name}.{inner_name}", inner))
+                elif inner_name in PYDANTIC_FIELD_TABLES and type(inner) is dict:
+                    state.update(plain_field_defaults(name, inner))
         elif kind is CACHED_FUNCTION_TYPE and has_cached_result(value):
             state[f"{name}()"] = value()
         elif (
@@ -127,6 +132,11 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
 
 def plain_defaults(name: str, function: types.FunctionType) -> dict[str, Any]:
     defaults = default_values(function).items()
+    return {f"{name}({key}=)": it for key, it in defaults if type(it) in SETTING_TYPES}
+
+
+def plain_field_defaults(name: str, fields: Mapping[str, Any]) -> dict[str, Any]:
+    defaults = ((key, getattr(it, "default", None)) for key, it in fields.items())
     return {f"{name}({key}=)": it for key, it in defaults if type(it) in SETTING_TYPES}
 
 
@@ -189,7 +199,8 @@ def is_library_object(value: Any, packages: Container[str]) -> bool:
     """Return whether only `digest_deeply` looks inside an object, such as a `ConfigParser`."""
     package = str(type(value).__module__).partition(".")[0]
     is_record = package in RECORD_MODULES or package in packages
-    is_definition = callable(value)
+    # A decorator's result has the name of its function.
+    is_definition = callable(value) and "__name__" in attributes_of(value)
     return not (is_record or is_definition or own_content(value)) and bool(
         attributes_of(value)
     )
@@ -298,7 +309,7 @@ def own_content(value: Any) -> bytes:
         return str(value).encode()
     if issubclass(kind, enum.Enum):
         return ascii(value._name_).encode()
-    if issubclass(kind, (type, types.FunctionType)):
+    if issubclass(kind, (type, types.BuiltinFunctionType, types.FunctionType)):
         return ascii(value.__qualname__).encode()
     if issubclass(kind, (io.BufferedIOBase, io.FileIO, io.TextIOWrapper)):
         with contextlib.suppress(AttributeError, ValueError):  # unnamed or detached
@@ -333,6 +344,8 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return value, False
     if issubclass(kind, dict):
         return dict.items(value), False
+    if kind is functools.partial:
+        return [value.func, value.args, value.keywords], True
     if kind is contextvars.ContextVar:
         return [value.get(None)], True
     if issubclass(kind, SINGLETON_TYPES):
