@@ -492,3 +492,18 @@ def test_callables_and_defaults_of_models_are_compared(tmp_path: Path) -> None:
     """
     names = "`m.Row(run=)`, `m._metric`, `m.curve`, `m.pick`, `m.rounded`"
     assert f"of {names}, because" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_handler_that_the_main_block_adds_gets_the_records(tmp_path: Path) -> None:
+    script = """
+        import logging
+        log = logging.getLogger("app")
+        log.addHandler(logging.StreamHandler())
+        def work(text): log.warning(text)
+        if __name__ == "__main__":
+            log.addHandler(logging.FileHandler("run.log"))
+            list(swarm.map(work, ["rejected"]))
+    """
+    assert run_script(script, tmp_path).stderr == "rejected\n"
+    assert (tmp_path / "run.log").read_text() == "rejected\n"

@@ -320,10 +320,28 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
         handler.handle(record)
-    elif not event.is_handled:
+    elif not event.applied_handlers:
         without_filters(logger, event.applied_filters).handle(record)
-    elif logging.root.handlers:
-        logging.root.callHandlers(record)
+    else:
+        for added in (
+            added_handlers(logger, event.applied_handlers) + logging.root.handlers
+        ):
+            if record.levelno >= added.level:
+                added.handle(record)
+
+
+def added_handlers(
+    logger: logging.Logger, applied: Mapping[str, list[str]]
+) -> list[logging.Handler]:
+    """Return the handlers below the root that this process has added to those of the worker."""
+    added = []
+    while logger.parent:
+        names = applied.get(logger.name, [])
+        # Otherwise the worker has replaced them.
+        if _wire.handler_names(logger.handlers[: len(names)]) == names:
+            added += logger.handlers[len(names) :]
+        logger = logger.parent if logger.propagate else logging.root
+    return added
 
 
 def without_filters(logger: logging.Logger, names: Sequence[str]) -> logging.Logger:

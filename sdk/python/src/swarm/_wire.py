@@ -267,14 +267,14 @@ class LogRecord(NamedTuple):
 
     Attributes:
         fields: The input of `logging.makeLogRecord`.
-        is_handled: Whether a handler of a logger other than the root has emitted it.
+        applied_handlers: The `handler_names` of each logger below the root that has emitted it.
         applied_filters: The `filter_name` of each filter of its logger that it has passed.
         context_fields: The fields that the filters of the script's handlers have added.
         exception: Its `exc_info`, as `describe_exception` returns it.
     """
 
     fields: dict[str, Any]
-    is_handled: bool
+    applied_handlers: dict[str, list[str]]
     applied_filters: Sequence[str] = ()
     context_fields: Sequence[str] = ()
     exception: dict[str, Any] | None = None
@@ -488,6 +488,11 @@ def script_namespace() -> dict[str, Any]:
 def script_definition(qualified_name: str) -> Any:
     """Return a function or class of that script. The worker replaces this."""
     raise pickle.UnpicklingError("only a worker can unpickle a call")
+
+
+def handler_names(handlers: Sequence[object]) -> list[str]:
+    """Return the class names of a logger's handlers."""
+    return [type(it).__qualname__ for it in handlers]
 
 
 def filter_name(log_filter: object) -> str:

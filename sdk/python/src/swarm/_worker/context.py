@@ -347,7 +347,7 @@ class LogForwarder(logging.Handler):
         filters = list(map(_wire.filter_name, logging.getLogger(record.name).filters))
         self.writer.write(
             _wire.LogRecord(
-                fields, has_own_handler(record.name), filters, list(context), exception
+                fields, own_handlers(record.name), filters, list(context), exception
             )
         )
 
@@ -406,14 +406,15 @@ def propagates_to_root(logger: logging.Logger) -> bool:
     return logger is logging.root
 
 
-def has_own_handler(name: str) -> bool:
-    """Return whether a logger, or an ancestor other than the root, emits records."""
+def own_handlers(name: str) -> dict[str, list[str]]:
+    """Describe those of a logger and its ancestors below the root that emit records."""
     logger = logging.getLogger(name)
+    handlers = {}
     while logger.parent:
         if any(type(it) is not logging.NullHandler for it in logger.handlers):
-            return True
+            handlers[logger.name] = _wire.handler_names(logger.handlers)
         logger = logger.parent
-    return False
+    return handlers
 
 
 def set_warning_filters(filters: Sequence[_wire.WarningFilter]) -> None:
