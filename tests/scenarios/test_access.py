@@ -665,6 +665,14 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run 'touch {{}}.gz; {command}' ::: a b")
         assert ("examined its entries" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize("items", ["true 'chmod 700'", "'chmod 700' true"])
+    def test_chosen_mode_of_a_new_directory_wins(self, machine, items):
+        # Results that append are applied in order.
+        machine.write({"step": script("mkdir -p d; $1 d; echo >> log")})
+
+        run = machine.succeed(f"swarm run ./step ::: {items} && stat -c %a d")
+        assert run.stdout == "700\n"
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

@@ -9,7 +9,7 @@ use swarm_protocol::workspace::{WorkspaceEntry, WorkspacePath};
 
 use super::{PathVerdict, TaskPlanner, permitted_mode};
 use crate::files::apply::ApplyError;
-use crate::files::apply::commit::{MetadataStep, PreparationStep, RemovalStep};
+use crate::files::apply::commit::{MetadataStep, PreparationStep, RemovalStep, SETGID};
 use crate::files::apply::layout::conflict_suffix;
 use crate::files::apply::problem::{ConflictCause, ConflictResolution};
 use crate::files::apply::validate::AcceptedChange;
@@ -130,7 +130,10 @@ impl TaskPlanner<'_> {
         change: Option<&AcceptedChange<'_>>,
     ) -> Result<(), ApplyError> {
         let created = ClaimedEffect::Wrote(FileVersion::Directory);
-        if place.status.is_some_and(|it| it.is_directory()) {
+        if let Some(status) = place.status.filter(FileStatus::is_directory) {
+            if let Some(change) = change {
+                self.plan_mode_of_shared_directory(change, &place.path, &status);
+            }
             let (path, existing) = (place.path.clone(), place.path);
             let place = DirectoryPlace { path, existing };
             self.directories.insert(target.clone(), place);
@@ -158,6 +161,31 @@ impl TaskPlanner<'_> {
         let place = DirectoryPlace { path, existing };
         self.directories.insert(target.clone(), place);
         Ok(())
+    }
+
+    /// Gives a directory that an earlier task has created too the mode that this one has chosen.
+    fn plan_mode_of_shared_directory(
+        &mut self,
+        change: &AcceptedChange<'_>,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) {
+        let created = ClaimedEffect::Wrote(FileVersion::Directory);
+        let mode = permitted_mode(change.change, true) | (status.mode & SETGID);
+        let default_mode = (0o777 & !self.manifest.umask) | (status.mode & SETGID);
+        if mode != default_mode
+            && mode != status.mode
+            && self
+                .earlier_claim(path)
+                .is_some_and(|it| it.effect == created)
+        {
+            self.plan.metadata.push(MetadataStep {
+                path: path.clone(),
+                inode: Some(status.inode),
+                mode: Some(mode),
+                modified: None,
+            });
+        }
     }
 
     /// Returns the path at which a directory can be created.
