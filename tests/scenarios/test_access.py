@@ -673,6 +673,24 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run ./step ::: {items} && stat -c %a d")
         assert run.stdout == "700\n"
 
+    @pytest.mark.parametrize(
+        "body, is_reported",
+        [
+            ("mkdir seen/$(cat $1) && cp $1 $1.new", True),
+            ("ln $1 seen/$(cat $1)", True),
+            ("ls out; mkdir -p out; cp $1 out", True),
+            ("echo out/*; mkdir -p out; cp $1 out", True),
+            ("mkdir -p seen/failed out; cp $1 out", False),
+        ],
+    )
+    def test_claims_and_counts_are_reported(self, machine, body, is_reported):
+        machine.write(
+            {"a": "1", "b": "1", "c": "2", "seen/0": "", "step": script(body)}
+        )
+
+        run = machine.succeed("swarm run ./step ::: a b c")
+        assert ("each other's changes" in run.stderr) == is_reported
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

@@ -52,6 +52,7 @@ pub(super) struct SyscallObserver {
 enum PathOperation {
     Use(AccessKinds),
     Inspect(StatusBuffer),
+    OpenDirectory,
     Execute,
     /// Creates the path unless it exists, and then uses it.
     OpenOrCreate(AccessKinds),
@@ -185,6 +186,7 @@ impl SyscallObserver {
             false if has(libc::O_TRUNC) => {
                 PathOperation::TakeAway(AccessKinds::WRITTEN | AccessKinds::LOOKED_UP)
             }
+            false if has(libc::O_DIRECTORY) && !has(libc::O_PATH) => PathOperation::OpenDirectory,
             false => PathOperation::Use(kinds),
         };
         let follows = !(has(libc::O_NOFOLLOW) || has(libc::O_CREAT | libc::O_EXCL));
@@ -314,6 +316,11 @@ impl SyscallObserver {
             PathOwner::Workspace => {
                 let (path, mut access) = operation.access_for(&lookup);
                 access.kinds.set(AccessKinds::VIA_PROJECT_LINK, is_linked);
+                // The task learns that an absent directory has no entries.
+                let is_found = matches!(lookup.state, LookupState::Found { .. });
+                if !is_found && recorder.is_in_project(&path) && operation.precedes_listing(call) {
+                    access.kinds |= AccessKinds::LISTED;
+                }
                 recorder.record(path, access);
                 return Ok(Some(lookup));
             }
@@ -339,6 +346,14 @@ impl SyscallObserver {
 }
 
 impl PathOperation {
+    fn precedes_listing(self, call: &StoppedCall) -> bool {
+        match self {
+            Self::OpenDirectory => true,
+            Self::Inspect(_) => call.is_from(&["find", "ls"]),
+            _ => false,
+        }
+    }
+
     fn access_for(self, lookup: &PathLookup) -> (WorkspacePath, PathAccess) {
         let replacing = |kinds| PathAccess {
             kinds,
@@ -359,6 +374,7 @@ impl PathOperation {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
             (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
+            (Self::OpenDirectory, _) => PathAccess::of(AccessKinds::LOOKED_UP),
             (Self::Inspect(_), _) => PathAccess::of(AccessKinds::INSPECTED),
             (Self::Execute, LookupState::Found { .. }) => PathAccess::of(AccessKinds::READ),
             // `execvp` tries each directory of `PATH`.

@@ -34,11 +34,20 @@ pub(super) struct CoordinationMonitor {
     /// How many of them have listed each output directory, and then added to it.
     listing_tasks: BTreeMap<WorkspacePath, usize>,
     numbered_directories: BTreeSet<WorkspacePath>,
+    /// The empty directories that they have created, by parent.
+    markers: BTreeMap<WorkspacePath, MarkerDirectories>,
     /// The sent files that they have changed, each with what its task has done to it.
     rewritten_files: BTreeMap<WorkspacePath, AccessKinds>,
     has_reported_directory: bool,
     has_reported_creation: bool,
     has_reported_read: bool,
+}
+
+#[derive(Default)]
+struct MarkerDirectories {
+    created: BTreeSet<WorkspacePath>,
+    /// One that several tasks have created.
+    repeated: Option<WorkspacePath>,
 }
 
 impl ChangeApplier {
@@ -60,10 +69,13 @@ impl ChangeApplier {
                 "several tasks changed `{directory}` and examined its entries, without seeing each other's changes; if they need to, do that step after the job"
             ));
             self.coordination.has_reported_directory = true;
-        } else if let Some(directory) = self.find_shared_number(result) {
+        } else if let Some(directory) = self
+            .find_shared_number(result)
+            .or_else(|| self.find_shared_marker(result))
+        {
             let directory = directory.display_from(&self.manifest.working_directory);
             self.warnings.push(format!(
-                "several tasks created `{directory}` without seeing each other's changes; if each needs its own directory, name it after the item"
+                "several tasks created `{directory}` without seeing each other's changes; if each needs its own directory, name it after the item; if only one may create it, use `-j1`"
             ));
             self.coordination.has_reported_directory = true;
         }
@@ -73,14 +85,16 @@ impl ChangeApplier {
     pub(super) fn warn_about_repeated_creation(
         &mut self,
         report: &WorkspaceReport,
-        path: &WorkspacePath,
+        FileChange { path, kind, .. }: &FileChange,
     ) {
         let kinds = report
             .accesses
             .as_ref()
             .map(|it| it.kinds(path))
             .unwrap_or_default();
-        let has_tested = kinds.contains(AccessKinds::INSPECTED)
+        // Creating a link fails if the path exists.
+        let has_tested = matches!(kind, FileChangeKind::Link { .. })
+            || kinds.contains(AccessKinds::INSPECTED)
             || (kinds.contains(AccessKinds::READ) && !kinds.contains(AccessKinds::CREATED));
         let path = path.display_from(&self.manifest.working_directory);
         // Whether another process has filled a cache affects only the time.
@@ -161,6 +175,30 @@ impl ChangeApplier {
                     .numbered_directories
                     .replace(it.path.clone())
             })
+    }
+
+    /// An empty directory by which several tasks may have claimed the same key. Unlike one that all
+    /// tasks create just in case, it has siblings from the tasks with other keys.
+    fn find_shared_marker(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
+        let changes = &result.report.changes;
+        let mut child_counts = BTreeMap::<_, usize>::new();
+        for parent in changes.iter().filter_map(|it| it.path.parent()) {
+            *child_counts.entry(parent).or_default() += 1;
+        }
+        let mut empty = changes.iter().filter(|it| {
+            it.kind == FileChangeKind::CreateDirectory && !child_counts.contains_key(&it.path)
+        });
+        empty.find_map(|FileChange { path, .. }| {
+            let parent = path.parent().filter(|it| child_counts[it] == 1)?;
+            let markers = self.coordination.markers.entry(parent).or_default();
+            if !markers.created.insert(path.clone()) {
+                markers.repeated = Some(path.clone());
+            }
+            markers
+                .repeated
+                .clone()
+                .filter(|_| markers.created.len() > 1)
+        })
     }
 
     /// Warns once per delivery if a task has read a file that an earlier one has changed, such as a status.

@@ -379,7 +379,7 @@ impl TaskPlanner<'_> {
                 && change.baseline.is_none()
             {
                 self.applier
-                    .warn_about_repeated_creation(self.result.report, &change.change.path);
+                    .warn_about_repeated_creation(self.result.report, change.change);
             }
             // The local file may be one that other tasks append to.
             let earlier = self.earlier_claim(path);
