@@ -9,7 +9,7 @@ import pytest
 from tests.harness.fixture import HOME
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
-from tests.harness.prerequisites import require_installed
+from tests.harness.prerequisites import require_installed, skip_missing
 
 pytestmark = pytest.mark.variants_in_full
 
@@ -690,6 +690,16 @@ class TestSharedFiles:
 
         run = machine.succeed("swarm run ./step ::: a b c")
         assert ("each other's changes" in run.stderr) == is_reported
+
+    def test_archive_of_another_users_file_is_reported(self, machine):
+        if os.geteuid() != 0:
+            skip_missing("a file of another user", "needs root")
+        machine.write({"own": "1", "other": "2"})
+        os.chown(machine.path("other"), 4321, 4321)
+
+        line = "swarm run tar czf {}.tar.gz {} :::"
+        assert machine.succeed(f"{line} own").stderr == ""
+        assert "owners are not sent" in machine.succeed(f"{line} other").stderr
 
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})

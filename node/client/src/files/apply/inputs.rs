@@ -20,6 +20,8 @@ use crate::files::tree::{LocalFileKind, as_std_path};
 const RECHECK_FACTOR: u32 = 20;
 /// Maximum number of edited files that get a warning of their own.
 const WARNINGS_MAX: usize = 10;
+/// Extensions of the archives that record owners.
+const ARCHIVE_EXTENSIONS: [&[u8]; 5] = [b"cpio", b"tar", b"tbz2", b"tgz", b"txz"];
 
 #[derive(Default)]
 pub(super) struct InputMonitor {
@@ -31,6 +33,7 @@ pub(super) struct InputMonitor {
     has_reported_late_file: bool,
     has_reported_attributes: bool,
     has_reported_hard_link: bool,
+    has_reported_owner: bool,
 }
 
 impl ChangeApplier {
@@ -131,6 +134,32 @@ impl ChangeApplier {
             self.inputs.has_reported_attributes = true;
             let path = self.layout.display(path);
             self.warnings.push(format!("copies and new versions of files such as `{path}` lack their owner, group, extended attributes and ACLs, which are not sent"));
+        }
+    }
+
+    /// Warns once if a task has written an archive after reading a file with another owner or group.
+    pub(super) fn warn_about_archived_owners(&mut self, report: &WorkspaceReport) {
+        let written = report.changes.iter().filter(|it| it.content_len() > 0);
+        let names = written.filter_map(|it| it.path.file_name());
+        let mut extensions = names.flat_map(|name| name.split(|byte| *byte == b'.').skip(1));
+        if self.inputs.has_reported_owner
+            || !self.layout.is_in_place()
+            || !extensions.any(|it| ARCHIVE_EXTENSIONS.contains(&it))
+        {
+            return;
+        }
+        let user = &self.manifest.user;
+        let mut accesses = report.accesses.iter().flat_map(|it| &it.paths);
+        let foreign = accesses.find(|(path, kinds)| {
+            kinds.contains(AccessKinds::READ)
+                && as_std_path(path)
+                    .metadata()
+                    .is_ok_and(|it| (it.uid(), it.gid()) != (user.uid, user.gid))
+        });
+        if let Some((path, _)) = foreign {
+            self.inputs.has_reported_owner = true;
+            let path = self.layout.display(path);
+            self.warnings.push(format!("archives record your user and group for files such as `{path}`, because owners are not sent"));
         }
     }
 

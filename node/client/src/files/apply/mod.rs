@@ -342,6 +342,7 @@ impl ChangeApplier {
                         self.warn_about_uncopied_cache(&result);
                         self.warn_about_stale_listing(&result);
                         self.warn_about_lost_attributes(result.task, result.report);
+                        self.warn_about_archived_owners(result.report);
                         group.push(position, plan);
                     }
                     Err(error) => drop(outcomes.insert(position, Err(error))),
