@@ -390,6 +390,15 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed(query).stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
+    def test_other_conflict_does_not_separate_a_database_from_its_log(self, machine):
+        machine.succeed("./sql a 'insert into t values (7)' crash")
+        job = machine.detach("--once 'rm a a-*; touch a; echo 1 > note'")
+        machine.write({"note": "edited"})
+
+        assert_failed(machine.run(f"swarm attach {job}"), "conflict")
+        assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
+
+    @pytest.mark.usefixtures("database")
     def test_database_is_not_moved_next_to_another_log(self, machine):
         machine.succeed("cp a b; ./sql b 'drop table t' crash; rm b")
 

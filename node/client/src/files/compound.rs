@@ -38,8 +38,11 @@ pub(super) fn journal_of_index(path: &WorkspacePath) -> Option<WorkspacePath> {
     WorkspacePath::new([path.as_bytes().strip_suffix(b"-shm")?, b"-wal"].concat()).ok()
 }
 
-/// Whether a local regular file is a journal without which its SQLite database may be incomplete.
+/// Whether a local file is a journal without which its SQLite database may be incomplete.
 pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
+    if database_of_journal(path).is_none() || !as_std_path(path).is_file() {
+        return false;
+    }
     let mut signature = [0; 3];
     let read = File::open(as_std_path(path)).and_then(|mut it| it.read_exact(&mut signature));
     read.is_ok() && JOURNAL_SIGNATURES.contains(&signature)

@@ -28,6 +28,7 @@ use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
+use crate::files::compound::is_hot_journal;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use swarm_workspace::capture::is_download_directory;
 
@@ -108,7 +109,15 @@ impl ChangeApplier {
             link_sources: BTreeSet::new(),
         };
         let planned = planner.plan_changes(&changes, &mut content);
-        let is_withdrawn = !planner.plan.problems.is_empty() && planner.renames_files();
+        // A database and its journal change together or not at all.
+        let changes_journal = || {
+            changes
+                .iter()
+                .flatten()
+                .any(|it| is_hot_journal(&it.target))
+        };
+        let is_withdrawn =
+            !planner.plan.problems.is_empty() && (planner.renames_files() || changes_journal());
         if planned.is_err() || is_withdrawn {
             planner
                 .applier

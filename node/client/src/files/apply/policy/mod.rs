@@ -386,12 +386,13 @@ impl ResultPolicy<'_> {
     ) -> Option<WorkspacePath> {
         let path = &accepted.target;
         let is_file = |it: &WorkspacePath| as_std_path(it).is_file();
-        let is_hot = |it: &WorkspacePath| is_file(it) && is_hot_journal(it);
         let companion = match accepted.change.kind {
             FileChangeKind::Remove => database_of_journal(path)
-                .filter(|it| is_file(it) && is_hot(path))
-                .or_else(|| journal_of_index(path).filter(is_hot)),
-            FileChangeKind::Link { .. } => database_companions(path).into_iter().find(is_hot),
+                .filter(|it| is_file(it) && is_hot_journal(path))
+                .or_else(|| journal_of_index(path).filter(is_hot_journal)),
+            FileChangeKind::Link { .. } => {
+                database_companions(path).into_iter().find(is_hot_journal)
+            }
             _ => None,
         };
         companion.filter(|it| !self.is_redirected && !self.changes.contains_key(it))
