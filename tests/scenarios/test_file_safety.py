@@ -399,6 +399,23 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize(
+        "line, directory",
+        [
+            ("gzip a", "../copy"),
+            ("rm a-wal", "../copy"),
+            ("gzip a; chmod 600 a-wal", "."),
+        ],
+    )
+    def test_database_keeps_its_log_in_any_destination(self, machine, line, directory):
+        machine.succeed("./sql a 'insert into t values (7)' crash; cp -r . ../copy")
+        job = machine.detach(f"--once '{line}'")
+
+        run = machine.run(f"swarm attach {job} --to {directory}")
+        assert_failed(run, "corrupt a database")
+        assert machine.succeed(f"./sql {directory}/a 'select a from t'").stdout == "7\n"
+
+    @pytest.mark.usefixtures("database")
     def test_database_is_not_moved_next_to_another_log(self, machine):
         machine.succeed("cp a b; ./sql b 'drop table t' crash; rm b")
 
@@ -416,7 +433,9 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed(f"./sql {name} 'select a from t'").stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
-    @pytest.mark.parametrize("command", ["./sql a vacuum", "'touch a; rm a-wal a-shm'"])
+    @pytest.mark.parametrize(
+        "command", ["./sql a vacuum", "'touch a; truncate -s0 a-wal'"]
+    )
     def test_old_log_does_not_return_beside_another_database(self, machine, command):
         machine.succeed("cp a ../backup; ./sql ../backup 'insert into t values (7)'")
         machine.succeed("./sql a 'insert into t values (1)' crash")

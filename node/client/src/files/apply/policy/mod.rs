@@ -25,7 +25,7 @@ use super::overwrite::{has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::scratch::find_removal_after_cache_miss;
 use super::validate::AcceptedChange;
-use super::version::PathClaim;
+use super::version::{ClaimedEffect, PathClaim};
 use super::{ChangeApplier, TaskChanges};
 use crate::files::compound::{
     database_companions, database_of_journal, is_hot_journal, journal_of_index,
@@ -325,8 +325,7 @@ impl ResultPolicy<'_> {
     }
 
     fn removes_file_being_written(&mut self, accepted: &AcceptedChange<'_>) -> bool {
-        !self.is_redirected
-            && accepted.change.kind == FileChangeKind::Remove
+        accepted.change.kind == FileChangeKind::Remove
             && accepted
                 .baseline
                 .is_some_and(|it| matches!(it.kind, EntryKind::File { .. }))
@@ -351,31 +350,46 @@ impl ResultPolicy<'_> {
         &mut self,
         accepted: &AcceptedChange<'_>,
     ) -> Option<WorkspacePath> {
-        if self.is_redirected || accepted.change.kind == FileChangeKind::Metadata {
+        if accepted.change.kind == FileChangeKind::Metadata {
             return None;
         }
-        database_companions(&accepted.target)
+        let in_workspace = database_companions(&accepted.change.path);
+        let mut companions = database_companions(&accepted.target)
             .into_iter()
-            .find(|companion| {
-                let Some(status) = self.local_status(companion) else {
-                    return false;
-                };
-                let is_newer = match self.manifest.entry(self.task, companion) {
-                    Some(entry) => status.modified != entry.modified,
-                    // Its directory may not have been listed.
-                    None => accepted
-                        .baseline
-                        .is_some_and(|it| status.modified >= it.modified),
-                };
-                let is_left_behind = || {
-                    accepted.baseline.is_some()
-                        && !self.changes.contains_key(companion)
-                        && is_hot_journal(companion)
-                };
-                status.kind == LocalFileKind::Regular
-                    && !self.claims.contains_key(companion)
-                    && (is_newer || is_left_behind())
-            })
+            .zip(in_workspace);
+        let found = companions.find(|(local, companion)| {
+            let Some(status) = self.local_status(local) else {
+                return false;
+            };
+            let is_newer = match self.manifest.entry(self.task, companion) {
+                // The times of a copy say nothing.
+                _ if local != companion => false,
+                Some(entry) => status.modified != entry.modified,
+                // Its directory may not have been listed.
+                None => accepted
+                    .baseline
+                    .is_some_and(|it| status.modified >= it.modified),
+            };
+            let is_left_behind = || {
+                accepted.baseline.is_some()
+                    && !self.changes_content(companion)
+                    && is_hot_journal(local)
+            };
+            let is_separated = match self.claims.get(local).map(|it| &it.effect) {
+                None => is_newer || is_left_behind(),
+                Some(ClaimedEffect::Touched { .. }) => is_left_behind(),
+                Some(_) => false,
+            };
+            status.kind == LocalFileKind::Regular && is_separated
+        });
+        found.map(|(local, _)| local)
+    }
+
+    /// Whether the result changes more of a workspace path than its mode and time.
+    fn changes_content(&self, path: &WorkspacePath) -> bool {
+        self.changes
+            .get(path)
+            .is_some_and(|it| **it != FileChangeKind::Metadata)
     }
 
     /// The file that stays while a change takes its journal or that journal's index away, or a journal
@@ -395,7 +409,10 @@ impl ResultPolicy<'_> {
             }
             _ => None,
         };
-        companion.filter(|it| !self.is_redirected && !self.changes.contains_key(it))
+        let companion = companion?;
+        let directory = accepted.change.path.parent()?;
+        let in_workspace = directory.join(companion.file_name()?).ok()?;
+        (!self.changes_content(&in_workspace)).then_some(companion)
     }
 
     /// Whether a task has written an ignore file unasked. An unterminated last line would swallow the
