@@ -415,6 +415,14 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert_failed(run, "corrupt a database")
         assert machine.succeed(f"./sql {directory}/a 'select a from t'").stdout == "7\n"
 
+    def test_duckdb_file_keeps_its_log(self, machine):
+        machine.write(
+            {"a": "checksumDUCK", "a.wal": "rows", "b": "text", "b.wal": "text"}
+        )
+
+        assert_failed(machine.run("swarm run gzip ::: a"), "corrupt a database")
+        machine.succeed("swarm run gzip ::: b")
+
     @pytest.mark.usefixtures("database")
     def test_database_is_not_moved_next_to_another_log(self, machine):
         machine.succeed("cp a b; ./sql b 'drop table t' crash; rm b")

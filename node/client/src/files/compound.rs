@@ -2,7 +2,7 @@
 //! repository. A program can change such a file's meaning without writing to it.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::is_version_control_name;
@@ -13,6 +13,8 @@ use super::tree::as_std_path;
 const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
 /// How SQLite's write-ahead log and an unfinished rollback journal start (its file format, §3 and §4.1).
 const JOURNAL_SIGNATURES: [[u8; 3]; 2] = [[0x37, 0x7f, 0x06], [0xd9, 0xd5, 0x05]];
+/// A DuckDB file starts with a checksum.
+const DUCKDB_SIGNATURE_OFFSET: u64 = 8;
 /// The entries by which git recognizes a bare repository.
 const BARE_REPOSITORY_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
 
@@ -38,14 +40,25 @@ pub(super) fn journal_of_index(path: &WorkspacePath) -> Option<WorkspacePath> {
     WorkspacePath::new([path.as_bytes().strip_suffix(b"-shm")?, b"-wal"].concat()).ok()
 }
 
-/// Whether a local file is a journal without which its SQLite database may be incomplete.
+/// Whether a local file is a journal without which its database may be incomplete.
 pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
-    if database_of_journal(path).is_none() || !as_std_path(path).is_file() {
+    let Some(database) = database_of_journal(path) else {
         return false;
-    }
-    let mut signature = [0; 3];
-    let read = File::open(as_std_path(path)).and_then(|mut it| it.read_exact(&mut signature));
-    read.is_ok() && JOURNAL_SIGNATURES.contains(&signature)
+    };
+    // DuckDB's log has no signature.
+    let is_duckdb = || read_bytes(&database, DUCKDB_SIGNATURE_OFFSET) == Some(*b"DUCK");
+    read_bytes(path, 0).is_some_and(|start| JOURNAL_SIGNATURES.contains(&start) || is_duckdb())
+}
+
+/// Returns `None` unless the path leads to a regular file that is long enough.
+fn read_bytes<const LEN: usize>(path: &WorkspacePath, offset: u64) -> Option<[u8; LEN]> {
+    let path = Some(as_std_path(path)).filter(|it| it.is_file())?;
+    let mut bytes = [0; LEN];
+    File::open(path)
+        .ok()?
+        .read_exact_at(&mut bytes, offset)
+        .ok()?;
+    Some(bytes)
 }
 
 /// Whether a local directory is one such as `.git`, or a bare git repository.
