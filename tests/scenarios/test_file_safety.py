@@ -1015,6 +1015,13 @@ class TestLaterRuns:
         assert_failed(run, "installed software")
         machine.succeed("swarm submit job.toml --get ../new")
 
+    @pytest.mark.parametrize("command", ["rm", "truncate -s0"])
+    def test_loss_of_a_named_ignore_files_patterns_is_reported(self, machine, command):
+        machine.write({".swarmignore": "secret\n"})
+
+        run = machine.succeed(f"swarm run --once {command} .swarmignore")
+        assert "may send what it excluded" in run.stderr
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

@@ -171,6 +171,10 @@ impl ChangeApplier {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!("a task has moved or removed `{path}`, so its patterns no longer apply to new files there"));
             }
+            if policy.replaces_named_ignore_file(change) {
+                let path = self.layout.display(&change.target);
+                warnings.push(format!("a task has rewritten or removed `{path}`, so later jobs may send what it excluded"));
+            }
             if policy.replaces_private_entry(change.change) {
                 let path = self.layout.display(&change.target);
                 warnings.push(format!(
@@ -432,6 +436,19 @@ impl ResultPolicy<'_> {
             && accepted.change.kind == FileChangeKind::Remove
             && is_ignore_file(path)
             && !self.is_granted(path)
+    }
+
+    /// A command may name an ignore file only to read it, as with `--exclude-from`.
+    fn replaces_named_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
+        let path = &accepted.change.path;
+        let keeps_patterns = matches!(
+            accepted.change.kind,
+            FileChangeKind::Append { .. } | FileChangeKind::Metadata
+        );
+        is_ignore_file(path)
+            && self.is_granted(path)
+            && !keeps_patterns
+            && as_std_path(&accepted.target).exists()
     }
 
     /// What the change would affect, unless the command names it, or the task creates or removes the
