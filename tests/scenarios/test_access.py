@@ -701,6 +701,14 @@ class TestSharedFiles:
         assert machine.succeed(f"{line} own").stderr == ""
         assert "owners are not sent" in machine.succeed(f"{line} other").stderr
 
+    @pytest.mark.parametrize("removal", ["rm $1", "rm -v $1 >> log"])
+    def test_missed_list_in_the_home_cache_removes_nothing(self, machine, removal):
+        prune = f"grep -qsx $1 ~/.cache/site/used || {removal}"
+        machine.write({"../.cache/site/used": "a\n", "a": "1", "prune": prune})
+
+        assert_failed(machine.run("swarm run sh prune ::: a"), "~/.cache")
+        assert machine.path("a").exists()
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

@@ -125,7 +125,7 @@ pub(super) enum Refusal {
     ForgedProgram,
     #[error("later jobs would take private files around it for installed software, and ship them")]
     ForgedInstallation,
-    #[error("the task removed it without seeing your file of that name in `~/.cache`")]
+    #[error("the task removed it without seeing a file that you have in `~/.cache`")]
     RemovalAfterCacheMiss,
     #[error("a later job that lists it would take its name for your home directory")]
     TildeAsName,

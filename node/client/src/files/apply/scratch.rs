@@ -7,6 +7,7 @@ use swarm_protocol::workspace::{
     WriteScope,
 };
 
+use super::is_appended;
 use crate::files::tree::as_std_path;
 
 /// A file of the user that the task has tried to remove, and that stays.
@@ -19,7 +20,8 @@ pub(super) fn find_discarded_removal<'a>(
 }
 
 /// A file that the task has removed, perhaps because it did not find an entry of `~/.cache` that the
-/// user has. Programs look for their own caches all the time, so the names must be related.
+/// user has. Programs look for their own caches all the time, so if the task has written a file
+/// that may replace it, the names must be related.
 pub(super) fn find_removal_after_cache_miss<'a>(
     manifest: &'a WorkspaceManifest,
     task: &'a WorkspaceTask,
@@ -32,8 +34,16 @@ pub(super) fn find_removal_after_cache_miss<'a>(
     let missed = scratch_paths(manifest, task, report, AccessKinds::OBSERVED).filter(|it| {
         manifest.is_rebuilt(it) && !manifest.describes(task, it) && as_std_path(it).exists()
     });
-    let in_cache =
-        missed.flat_map(|path| path.ancestors().take_while(|it| manifest.is_rebuilt(it)));
+    let missed = Vec::from_iter(missed);
+    let has_new_file = report.changes.iter().any(|it| match it.kind {
+        FileChangeKind::Write { .. } => !is_appended(task, report, &it.path),
+        FileChangeKind::Link { .. } => true,
+        _ => false,
+    });
+    let may_be_pruned = !has_new_file && missed.iter().any(|it| as_std_path(it).is_file());
+    let in_cache = missed
+        .iter()
+        .flat_map(|path| path.ancestors().take_while(|it| manifest.is_rebuilt(it)));
     let missed_stems = BTreeSet::from_iter(in_cache.filter_map(|it| stem(&it)));
     let removed = report
         .changes
@@ -41,7 +51,7 @@ pub(super) fn find_removal_after_cache_miss<'a>(
         .filter(|it| it.kind == FileChangeKind::Remove);
     removed
         .map(|it| &it.path)
-        .find(|it| stem(it).is_some_and(|it| missed_stems.contains(&it)))
+        .find(|it| may_be_pruned || stem(it).is_some_and(|it| missed_stems.contains(&it)))
 }
 
 /// The paths outside well-known caches and `--without` that the task has used in one of these ways,
