@@ -700,6 +700,7 @@ class TestDroppedHalves:
             "cp a /dev/shm",
             "t=$(mktemp); gzip < a > $t; echo $t > index; rm a",
             "mkdir -p ~/.cache/old; cp a ~/.cache/old; sed -i s/1/2/ a",
+            "mkdir -p ~/.cache; cp a ~/.cache/f00; sed -i s/1/2/ a",
         ],
     )
     def test_printed_paths_backups_and_shared_memory_get_the_warning(

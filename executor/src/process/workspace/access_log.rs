@@ -265,18 +265,23 @@ impl WorkspaceTree {
         if originals.is_empty() {
             return None;
         }
-        let manifest = &self.definition.manifest;
-        let may_be_copy = |path: &WorkspacePath, kinds: AccessKinds| {
-            self.is_discarded_write(path, kinds)
-                && (!manifest.is_rebuilt(path)
-                    || originals.iter().any(|it| {
-                        it.kind == FileChangeKind::Remove || is_named_after(path, &it.path)
-                    }))
-        };
-        let mut paths = self.recorder.as_ref()?.log(may_be_copy).paths.into_keys();
+        let lengths = BTreeSet::from_iter(
+            originals
+                .iter()
+                .filter_map(|it| self.created.get(&it.path))
+                .map(|it| it.status.len),
+        );
+        let is_discarded = |path: &WorkspacePath, kinds| self.is_discarded_write(path, kinds);
+        let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
         paths.find(|path| {
+            let is_related = !self.definition.manifest.is_rebuilt(path)
+                || originals
+                    .iter()
+                    .any(|it| it.kind == FileChangeKind::Remove || is_named_after(path, &it.path));
             let status = self.root.status(path).ok().flatten();
-            status.is_some_and(|it| it.file_type.is_file() && it.len > 0)
+            status.is_some_and(|it| {
+                it.file_type.is_file() && it.len > 0 && (is_related || lengths.contains(&it.len))
+            })
         })
     }
 
