@@ -709,6 +709,12 @@ class TestSharedFiles:
         assert_failed(machine.run("swarm run sh prune ::: a"), "~/.cache")
         assert machine.path("a").exists()
 
+    def test_appends_through_a_link_are_merged(self, machine):
+        machine.succeed("echo 0 > log; ln -s log current")
+
+        machine.succeed("swarm run 'echo {} >> current' ::: 1 2")
+        assert machine.read("log") == "0\n1\n2\n"
+
     def test_withheld_variable_in_a_makefile_is_reported(self, machine):
         machine.write({"Makefile": "all:\n\t@echo $(SPLIT_TOKEN)\n"})
 

@@ -172,8 +172,10 @@ impl TaskPlanner<'_> {
             _ => 0,
         };
         let log = self.result.report.accesses.as_ref();
-        let is_blind =
-            log.is_none_or(|it| it.kinds(path) - AccessKinds::CREATED == AccessKinds::APPENDED);
+        let is_blind = log.is_none_or(|it| {
+            it.kinds(path) - AccessKinds::CREATED - AccessKinds::VIA_PROJECT_LINK
+                == AccessKinds::APPENDED
+        });
         if is_blind || original.len == seen_len {
             self.append_in_place(change, place, original, content)?;
             if let Some(step) = self.plan.appends.last().filter(|_| seen_len == 0) {
