@@ -507,3 +507,26 @@ def test_handler_that_the_main_block_adds_gets_the_records(tmp_path: Path) -> No
     """
     assert run_script(script, tmp_path).stderr == "rejected\n"
     assert (tmp_path / "run.log").read_text() == "rejected\n"
+
+
+def test_extra_fields_of_a_record_keep_their_types(tmp_path: Path) -> None:
+    script = """
+        import collections, datetime, http, json, logging, numpy, pathlib
+        class Handler(logging.Handler):
+            def emit(self, record):
+                print(record.values, json.dumps(record.values, default=str))
+        def work(count):
+            array = numpy.arange(count)
+            values = [
+                {1: array.mean(), "shape": array.shape}, array, array.sum(), {b"a"}, range(2),
+                collections.Counter("aab"), http.HTTPStatus.OK, pathlib.Path("a"),
+                datetime.datetime(2020, 1, 2), datetime.timedelta(seconds=-1.5),
+            ]
+            logging.error("done", extra={"values": values})
+        if __name__ == "__main__":
+            logging.root.addHandler(Handler())
+            work(3)
+            list(swarm.map(work, [3]))
+    """
+    local, remote = run_script(script, tmp_path).stdout.splitlines()
+    assert remote == local

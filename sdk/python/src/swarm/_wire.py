@@ -17,6 +17,8 @@ import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
+from ._log_fields import decode_field
+
 # Identifies this format in a job's labels, for `swarm.job`.
 FORMAT_VERSION = "5"
 # A pickle or buffer of at least this size is a blob of its own.
@@ -266,7 +268,7 @@ class LogRecord(NamedTuple):
     """A log record of a call.
 
     Attributes:
-        fields: The input of `logging.makeLogRecord`.
+        fields: The input of `logging.makeLogRecord`. Workers apply `encode_field` to each.
         applied_handlers: The `handler_names` of each logger below the root that has emitted it.
         applied_filters: The `filter_name` of each filter of its logger that it has passed.
         context_fields: The fields that the filters of the script's handlers have added.
@@ -521,8 +523,13 @@ def decode_live_event(line: bytes) -> LiveEvent | None:
     """Read such a line. Returns ``None`` if it was truncated, or mixed with other output."""
     try:
         fields = json.loads(line[1:])
-        return LIVE_EVENT_TYPES[fields.pop("swarm")](**fields)
-    except (KeyError, TypeError, ValueError):
+        event = LIVE_EVENT_TYPES[fields.pop("swarm")](**fields)
+        if isinstance(event, LogRecord):
+            event.fields.update(
+                {name: decode_field(it) for name, it in event.fields.items()}
+            )
+        return event
+    except Exception:
         return None
 
 

@@ -20,6 +20,7 @@ from typing import Any
 
 from .. import _wire
 from .._entry_points import entry_point_modules
+from .._log_fields import encode_field
 from .._logged_exceptions import describe_exception
 from .._wire import Event
 
@@ -28,7 +29,6 @@ LIBRARY_FILE = re.compile(rf".*/(site|dist)-packages/|{_wire.PORTABLE_SITE}/")
 REPEATED_LOOKUPS_MAX = 64
 METADATA_MODULES = ("importlib.metadata", "importlib_metadata")
 PLAIN_FORMATTER = logging.Formatter()
-PLAIN_TYPES = (str, int, float, bool, types.NoneType)
 
 ImportWrapper = Callable[[types.ModuleType], contextlib.AbstractContextManager[None]]
 
@@ -334,15 +334,14 @@ class LogForwarder(logging.Handler):
                 record.exc_info[1] if record.exc_info else None
             )
             fields = {
-                name: value if survives_json(value) else str(value)
+                name: encode_field(value)
                 for name, value in (vars(record) | context).items()
-                if name not in ("args", "exc_info")
+                if name not in ("args", "exc_info", "msg")
             }
         except Exception:
             self.handleError(record)
             return
         # The message comes first, for those who read `swarm logs`.
-        del fields["msg"]
         fields = {"msg": fields.pop("message"), **fields}
         filters = list(map(_wire.filter_name, logging.getLogger(record.name).filters))
         self.writer.write(
@@ -359,15 +358,6 @@ class LogForwarder(logging.Handler):
         return {
             name: it for name, it in vars(filtered).items() if name not in vars(record)
         }
-
-
-def survives_json(value: Any, depth_max: int = 8) -> bool:
-    """Return whether a value is the same after it has been encoded as JSON and decoded."""
-    if type(value) is dict and all(type(key) is str for key in value):
-        value = list(value.values())
-    if type(value) is list and depth_max:
-        return all(survives_json(item, depth_max - 1) for item in value)
-    return type(value) in PLAIN_TYPES
 
 
 def forward_logging(forwarder: LogForwarder) -> None:
