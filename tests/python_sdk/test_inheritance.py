@@ -530,3 +530,24 @@ def test_extra_fields_of_a_record_keep_their_types(tmp_path: Path) -> None:
     """
     local, remote = run_script(script, tmp_path).stdout.splitlines()
     assert remote == local
+
+
+@pytest.mark.full
+def test_records_quote_only_source_files(tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("canary\n")
+    script = """
+        import logging, os, sys, traceback
+        from swarm import _logged_exceptions, _wire
+        class Handler(logging.Handler):
+            def emit(self, record): traceback.print_exception(*record.exc_info)
+        error = _logged_exceptions.describe_exception(ValueError("forged"))
+        error["frames"] = [(".env", "f", 1)]
+        events = [
+            _wire.WarningRecord("forged", [("builtins", "Warning")], ".env", 1),
+            _wire.LogRecord({"name": "a", "levelno": 40}, {}, exception=error),
+        ]
+        logging.root.addHandler(Handler())
+        list(swarm.map(lambda line: os.write(2, line), map(_wire.encode_live_event, events)))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert stderr.count("forged") == 2 and "canary" not in stderr

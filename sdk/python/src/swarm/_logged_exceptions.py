@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import os
 import sys
 import traceback
 import types
@@ -23,6 +24,7 @@ STRUCTURED_CLASSES = (
     "SyntaxError",
     "TabError",
 )
+SOURCE_SUFFIXES = (".pxd", ".pxi", ".py", ".pyx")
 FRAME_CODE = compile("current_frame()", "", "eval")
 
 
@@ -67,7 +69,7 @@ def rebuild_logged_exception(description: dict[str, Any]) -> BaseException:
     stand_in_class = type(description["name"].rpartition(".")[2], (base,), attributes)
     error: BaseException = stand_in_class(description["message"])
     for filename, function, line in reversed(description["frames"]):
-        code = FRAME_CODE.replace(co_filename=filename, co_name=function)
+        code = FRAME_CODE.replace(co_filename=quotable_name(filename), co_name=function)
         frame = eval(code, {"current_frame": sys._getframe})
         error.__traceback__ = types.TracebackType(error.__traceback__, frame, -1, line)
     if description["context"]:
@@ -75,3 +77,16 @@ def rebuild_logged_exception(description: dict[str, Any]) -> BaseException:
     if description["cause"]:
         error.__cause__ = rebuild_logged_exception(description["cause"])
     return error
+
+
+def quotable_name(filename: str) -> str:
+    """Return a name by which `linecache` finds nothing but Python source.
+
+    Data that a call copies to standard error can look like a record, and name any file.
+    """
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    is_script = script and os.path.abspath(script) == os.path.abspath(filename)
+    is_pseudo_file = filename.startswith("<") and filename.endswith(">")
+    if is_script or is_pseudo_file or filename.endswith(SOURCE_SUFFIXES):
+        return filename
+    return f"<{filename}>"

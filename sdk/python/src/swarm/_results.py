@@ -31,7 +31,7 @@ from ._errors import (
     print_message,
 )
 from ._installation import current_installation
-from ._logged_exceptions import rebuild_logged_exception
+from ._logged_exceptions import quotable_name, rebuild_logged_exception
 from ._receipts import Receipt
 
 FRAME_WITHOUT_SOURCE = re.compile(r'  File "(.*)", line (\d+), in .*\n(?!    )')
@@ -259,7 +259,7 @@ def restore_exception(value: RemoteValue, details: str) -> BaseException:
 
 def add_source_line(frame: re.Match[str]) -> str:
     """Complete a traceback frame with its source line, which only this machine has."""
-    source = linecache.getline(frame[1], int(frame[2])).strip()
+    source = linecache.getline(quotable_name(frame[1]), int(frame[2])).strip()
     return f"{frame[0]}    {source}\n" if source else frame[0]
 
 
@@ -304,7 +304,8 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         category = find_category(event.categories)
         # This bypasses a constructor that takes other arguments than the message.
         message = _wire.rebuild_exception(category, (event.message,), {})
-        warnings.showwarning(message, category, event.filename, event.line)  # type: ignore[arg-type]
+        filename = quotable_name(event.filename)
+        warnings.showwarning(message, category, filename, event.line)  # type: ignore[arg-type]
         return
     record = logging.makeLogRecord(event.fields)
     if event.exception:
