@@ -412,18 +412,27 @@ def test_functions_that_a_library_has_been_given(tmp_path: Path, place: str) -> 
     assert ("`json`, `sqlite3`" in errors) == (place == "main"), errors
 
 
-def test_formatter_gets_the_exception_of_a_record(tmp_path: Path) -> None:
-    script = """
+@pytest.mark.parametrize(
+    "failure",
+    [
+        "open(name)",
+        "eval('1 +* 2')",
+        "raise ExceptionGroup(name, [OSError(2, name)])",
+        "error.add_note(name); raise",
+    ],
+)
+def test_formatter_gets_the_exception_of_a_record(tmp_path: Path, failure: str) -> None:
+    script = f"""
         import logging
         class Handler(logging.Handler):
             def emit(self, record):
                 text = logging.Formatter().formatException(record.exc_info)
-                print([it for it in text.splitlines() if it.strip(" ~^")], record.exc_info[0])
+                print([it for it in text.splitlines() if it.strip(" |~^")], record.exc_info[0])
         def work(name):
             try:
-                try: {}[name]
-                except KeyError: open(name)
-            except OSError: logging.exception("failed")
+                try: dict()[name]
+                except KeyError as error: {failure}
+            except Exception: logging.exception("failed")
         if __name__ == "__main__":
             logging.root.addHandler(Handler())
             work("absent")

@@ -1,6 +1,6 @@
 """Carries the exception of a log record as JSON, for formatters that use `exc_info`.
 
-The caller gets a stand-in with the same class name, message, frames and causes.
+The caller gets a stand-in with the same class name, message, frames, notes and causes.
 """
 
 from __future__ import annotations
@@ -13,16 +13,19 @@ import traceback
 import types
 from typing import Any
 
+from ._log_fields import decode_field, encode_field
 from ._wire import builtin_base
 
 CHAIN_LENGTH_MAX = 8
-# Tracebacks print these from attributes that a stand-in lacks.
-STRUCTURED_CLASSES = (
-    "BaseExceptionGroup",
-    "ExceptionGroup",
-    "IndentationError",
-    "SyntaxError",
-    "TabError",
+# Tracebacks print these instead of the message.
+SYNTAX_ERROR_ATTRIBUTES = (
+    "end_lineno",
+    "end_offset",
+    "filename",
+    "lineno",
+    "msg",
+    "offset",
+    "text",
 )
 SOURCE_SUFFIXES = (".pxd", ".pxi", ".py", ".pyx")
 FRAME_CODE = compile("current_frame()", "", "eval")
@@ -38,6 +41,12 @@ def describe_exception(
     with contextlib.suppress(Exception):
         message = str(error)
     context = None if error.__suppress_context__ else error.__context__
+    is_group = builtin_base(type(error)).__name__.endswith("ExceptionGroup")
+    members = getattr(error, "exceptions", ()) if is_group else ()
+    names = [
+        "__notes__",
+        *(SYNTAX_ERROR_ATTRIBUTES if isinstance(error, SyntaxError) else ()),
+    ]
     return {
         "module": type(error).__module__.replace("__mp_main__", "__main__"),
         "name": type(error).__qualname__,
@@ -47,6 +56,12 @@ def describe_exception(
             (frame.f_code.co_filename, frame.f_code.co_name, line or 0)
             for frame, line in traceback.walk_tb(error.__traceback__)
         ],
+        "attributes": {
+            name: encode_field(getattr(error, name))
+            for name in names
+            if hasattr(error, name)
+        },
+        "members": [describe_exception(it, depth + 1) for it in members],
         "cause": describe_exception(error.__cause__, depth + 1),
         "context": describe_exception(context, depth + 1),
     }
@@ -54,20 +69,26 @@ def describe_exception(
 
 def rebuild_logged_exception(description: dict[str, Any]) -> BaseException:
     """Return an exception that is formatted like the described one."""
-    base_name = description["base"]
+    message = description["message"]
+    members = [rebuild_logged_exception(it) for it in description["members"] if it]
+    # A group at the end of a long chain has lost its members, and cannot be empty.
+    is_empty_group = description["members"] and not members
     base = (
         Exception
-        if base_name in STRUCTURED_CLASSES
-        else getattr(builtins, base_name, Exception)
+        if is_empty_group
+        else getattr(builtins, description["base"], Exception)
     )
     attributes = {
         "__module__": description["module"],
         "__qualname__": description["name"],
         "__init__": BaseException.__init__,
-        "__str__": BaseException.__str__,
+        "__str__": lambda _: message,
     }
     stand_in_class = type(description["name"].rpartition(".")[2], (base,), attributes)
-    error: BaseException = stand_in_class(description["message"])
+    error: BaseException = stand_in_class(message, *([members] if members else []))
+    for name in ("__notes__", *SYNTAX_ERROR_ATTRIBUTES):
+        if name in description["attributes"]:
+            setattr(error, name, decode_field(description["attributes"][name]))
     for filename, function, line in reversed(description["frames"]):
         code = FRAME_CODE.replace(co_filename=quotable_name(filename), co_name=function)
         frame = eval(code, {"current_frame": sys._getframe})
