@@ -504,10 +504,14 @@ def test_callables_and_defaults_of_models_are_compared(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_handler_that_the_main_block_adds_gets_the_records(tmp_path: Path) -> None:
-    script = """
+@pytest.mark.parametrize("setup", ["", "log.propagate = False; logging.basicConfig()"])
+def test_handler_that_the_main_block_adds_gets_the_records(
+    tmp_path: Path, setup: str
+) -> None:
+    script = f"""
         import logging
         log = logging.getLogger("app")
+        {setup}
         log.addHandler(logging.StreamHandler())
         def work(text): log.warning(text)
         if __name__ == "__main__":

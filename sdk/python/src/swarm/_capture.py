@@ -396,6 +396,11 @@ def current_context() -> _wire.CallerContext:
         warning_filters=describe_filters(filters),
         log_levels=(("", logging.root.level), *levels),
         has_root_handler=bool(logging.root.handlers),
+        handler_counts=tuple(
+            (name, len(it.handlers))
+            for name, it in loggers
+            if isinstance(it, logging.Logger) and not it.propagate
+        ),
     )
 
 

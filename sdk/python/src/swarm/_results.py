@@ -324,9 +324,10 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
     elif not event.applied_handlers:
         without_filters(logger, event.applied_filters).handle(record)
     else:
-        for added in (
-            added_handlers(logger, event.applied_handlers) + logging.root.handlers
-        ):
+        handlers = added_handlers(logger, event.applied_handlers)
+        if _wire.last_logger(logger) is logging.root:
+            handlers += logging.root.handlers
+        for added in handlers:
             if record.levelno >= added.level:
                 added.handle(record)
 

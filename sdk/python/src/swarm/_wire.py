@@ -11,6 +11,7 @@ import functools
 import io
 import itertools
 import json
+import logging
 import pickle
 import sys
 import types
@@ -179,6 +180,8 @@ class CallerContext(NamedTuple):
     warning_filters: tuple[WarningFilter, ...]
     log_levels: tuple[tuple[str, int], ...]
     has_root_handler: bool = False
+    # The number of handlers of each logger that does not propagate.
+    handler_counts: tuple[tuple[str, int], ...] = ()
 
 
 class WireCall(NamedTuple):
@@ -500,6 +503,13 @@ def handler_names(handlers: Sequence[object]) -> list[str]:
 def filter_name(log_filter: object) -> str:
     """Return the name of a log filter's function or class."""
     return str(getattr(log_filter, "__qualname__", type(log_filter).__qualname__))
+
+
+def last_logger(logger: logging.Logger) -> logging.Logger:
+    """Return the last logger to which the records of one propagate."""
+    while logger.parent and logger.propagate:
+        logger = logger.parent
+    return logger
 
 
 def encode_live_event(event: LiveEvent) -> bytes:

@@ -68,6 +68,7 @@ class InheritedContext:
         removed = set(previous.path).difference(context.path, self.base_path)
         kept = [entry for entry in sys.path if entry not in removed]
         sys.path[:] = dict.fromkeys([*kept, *context.path])
+        self.forwarder.handler_counts = dict(context.handler_counts)
         self.finder.known_path = {*self.base_path, *context.path}
         if context.warning_filters != previous.warning_filters:
             set_warning_filters(context.warning_filters)
@@ -317,6 +318,7 @@ class LogForwarder(logging.Handler):
     Attributes:
         is_configured: Whether it stands for the handlers that the script's top level adds.
         handler_filters: Their filters, which may add the context of a call to its records.
+        handler_counts: As in `_wire.CallerContext`.
     """
 
     def __init__(self, writer: LiveEventWriter) -> None:
@@ -324,6 +326,14 @@ class LogForwarder(logging.Handler):
         self.writer = writer
         self.is_configured = False
         self.handler_filters: list[Any] = []
+        self.handler_counts: dict[str, int] = {}
+
+    def is_needed_by(self, logger: logging.Logger) -> bool:
+        """Return whether the caller may have handlers that a logger's records would not reach."""
+        last = _wire.last_logger(logger)
+        if last is logging.root:
+            return not last.handlers
+        return len(last.handlers) < self.handler_counts.get(last.name, 0)
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -378,9 +388,7 @@ def forward_logging(forwarder: LogForwarder) -> None:
     # The caller may have handlers on other loggers than the root.
     @functools.wraps(call_handlers)
     def handle(self: logging.Logger, record: logging.LogRecord) -> None:
-        is_forwarded = not self.hasHandlers() or (
-            not logging.root.handlers and propagates_to_root(self)
-        )
+        is_forwarded = not self.hasHandlers() or forwarder.is_needed_by(self)
         if is_forwarded:
             forwarder.handle(record)
         if not is_forwarded or self.hasHandlers():
@@ -388,12 +396,6 @@ def forward_logging(forwarder: LogForwarder) -> None:
 
     logging.basicConfig = configure
     logging.Logger.callHandlers = handle  # type: ignore[method-assign]
-
-
-def propagates_to_root(logger: logging.Logger) -> bool:
-    while logger.parent and logger.propagate:
-        logger = logger.parent
-    return logger is logging.root
 
 
 def own_handlers(name: str) -> dict[str, list[str]]:
