@@ -564,3 +564,20 @@ def test_records_quote_only_source_files(tmp_path: Path) -> None:
     """
     stderr = run_script(script, tmp_path).stderr
     assert stderr.count("forged") == 2 and "canary" not in stderr
+
+
+@pytest.mark.full
+def test_warning_filter_of_the_initializer_outlasts_a_new_one_of_the_caller(
+    tmp_path: Path,
+) -> None:
+    script = """
+        import warnings
+        def work():
+            try: warnings.warn("inexact")
+            except UserWarning: return "strict"
+        with swarm.Pool(1, warnings.simplefilter, ["error", UserWarning]) as pool:
+            print(pool.apply(work))
+            warnings.filterwarnings("ignore", "unrelated")
+            print(pool.apply(work))
+    """
+    assert run_script(script, tmp_path).stdout == "strict\nstrict\n"

@@ -41,6 +41,7 @@ class InheritedContext:
         self.new_lookups: list[Event] = []
         self.earlier_lookups: tuple[Event, ...] = ()
         self.current: _wire.CallerContext | None = None
+        self.inherited_filters = list(warnings.filters)
         self.base_path = list(sys.path)
         self.stream_encoding = sys.stdout.encoding
         self.original_streams: dict[str, Any] = {
@@ -71,11 +72,20 @@ class InheritedContext:
         self.forwarder.handler_counts = dict(context.handler_counts)
         self.finder.known_path = {*self.base_path, *context.path}
         if context.warning_filters != previous.warning_filters:
-            set_warning_filters(context.warning_filters)
+            self.replace_inherited_filters(context.warning_filters)
         levels = {name: logging.NOTSET for name, _ in previous.log_levels}
         for name, level in (levels | dict(context.log_levels)).items():
             logging.getLogger(name).setLevel(level)
         self.place_forwarder()
+
+    def replace_inherited_filters(self, filters: Sequence[_wire.WarningFilter]) -> None:
+        """Adopt the caller's warning filters, behind those that calls have put first."""
+        entries: Any = warnings.filters
+        inherited_ids = set(map(id, self.inherited_filters))
+        own = list(itertools.takewhile(lambda it: id(it) not in inherited_ids, entries))
+        set_warning_filters(filters)
+        self.inherited_filters = list(entries)
+        entries[:0] = own
 
     def place_forwarder(self) -> None:
         """Give the root logger a handler only if the caller's has one, since calls test for that."""
