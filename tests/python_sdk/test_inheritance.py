@@ -581,3 +581,21 @@ def test_warning_filter_of_the_initializer_outlasts_a_new_one_of_the_caller(
             print(pool.apply(work))
     """
     assert run_script(script, tmp_path).stdout == "strict\nstrict\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("argument", ["RUN", "RUN + '/a'", "pathlib.Path(RUN)"])
+def test_arguments_of_a_decorator_are_the_callers(
+    tmp_path: Path, argument: str
+) -> None:
+    script = f"""
+        import functools, pathlib, uuid
+        RUN = uuid.uuid4().hex
+        def saved_to(directory):
+            return lambda function: functools.wraps(function)(lambda _: directory)
+        @saved_to({argument})
+        def work(_): pass
+        if __name__ == "__main__":
+            print(list(swarm.map(work, [0])) == [work(0)])
+    """
+    assert run_script(script, tmp_path).stdout == "True\n"

@@ -2,7 +2,8 @@
 
 The script's functions and classes are sent by name, so their pickles have no variables. A
 variable is a global one, an attribute of one of the script's classes or functions, or a default
-value or free variable that is the same object as a global one.
+value or free variable that is the same object as a global one, or a free variable with a string or
+a path.
 
 See also: `_worker.script` assigns those that differ from the worker's.
 """
@@ -14,6 +15,7 @@ import contextlib
 import enum
 import functools
 import operator
+import pathlib
 import re
 import types
 from collections.abc import Iterable, Iterator
@@ -172,6 +174,7 @@ class ScriptVariables:
             self._add_those_found_by_name(function.__code__, needs.strings)
         if is_defined_by_import(self.script, function):
             self._add_shared_values(function)
+            self._add_arguments_of_decorator(function)
             for name, value in list(vars(function).items()):
                 # Decorators such as `functools.singledispatch` keep their machinery there.
                 is_data = not (callable(value) or type(value) is types.MappingProxyType)
@@ -202,6 +205,13 @@ class ScriptVariables:
                 if self.script.namespace.get(name) is value:
                     self.add(_wire.VariableKey(None, name))
                     self.add(_wire.VariableKey(function, parameter))
+
+    def _add_arguments_of_decorator(self, function: types.FunctionType) -> None:
+        """Add the strings and paths in a closure, which another import may compute differently."""
+        values = _wire.bound_values(function)
+        for name in _wire.closure_cells(function):
+            if isinstance(values.get(name), (str, pathlib.PurePath)):
+                self.add(_wire.VariableKey(function, name))
 
     def _add_those_of_class(self, cls: type) -> None:
         if not is_defined_by_import(self.script, cls):
