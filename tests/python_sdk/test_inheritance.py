@@ -599,3 +599,22 @@ def test_arguments_of_a_decorator_are_the_callers(
             print(list(swarm.map(work, [0])) == [work(0)])
     """
     assert run_script(script, tmp_path).stdout == "True\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("arguments", ["", "'a'", "'a', 2"])
+def test_cached_results_are_compared(tmp_path: Path, arguments: str) -> None:
+    script = f"""
+        import functools
+        def load(name="a", version=1):
+            print("loaded")
+            return dict(scale=1)
+        changed, same = functools.lru_cache(load), functools.cache(load)
+        def work(_): return changed({arguments}), same({arguments})
+        if __name__ == "__main__":
+            work(0)[0]["scale"] = 10
+            list(swarm.map(work, [0]))
+    """
+    run = run_script(script, tmp_path)
+    assert "of `changed()`, because" in run.stderr
+    assert run.stdout == "loaded\n" * 4

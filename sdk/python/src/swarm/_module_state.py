@@ -14,8 +14,8 @@ import decimal
 import enum
 import fractions
 import functools
+import gc
 import hashlib
-import inspect
 import io
 import itertools
 import logging
@@ -61,6 +61,10 @@ PRINTABLE_TYPES = (
 )
 SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath, *PRINTABLE_TYPES)
 CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
+# A larger cache holds results rather than settings.
+CACHED_RESULTS_MAX = 8
+# Messages omit what follows it in the description of a value.
+NAME_END = "#"
 PYDANTIC_FIELD_TABLES = ("__pydantic_fields__", "model_fields")
 PRIVATE_NAME = re.compile("_[^_]")
 RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
@@ -103,7 +107,7 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
     """Return the values of a module that a worker may compute for itself, by their descriptions.
 
     They are the plain default values of its functions, the results that `functools.cache` has
-    for those without parameters and, `with_variables`, its private containers and objects.
+    for them and, `with_variables`, its private containers and objects.
     """
     state: dict[str, Any] = {}
     for name, value in list(namespace.items()):
@@ -118,8 +122,11 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
                     state.update(plain_defaults(f"{name}.{inner_name}", inner))
                 elif inner_name in PYDANTIC_FIELD_TABLES and type(inner) is dict:
                     state.update(plain_field_defaults(name, inner))
-        elif kind is CACHED_FUNCTION_TYPE and has_cached_result(value):
-            state[f"{name}()"] = value()
+        elif kind is CACHED_FUNCTION_TYPE:
+            for arguments in cached_arguments(value):
+                # The arguments may be secrets that no call needs.
+                suffix = f"{NAME_END}{digest(arguments, ()).hex()}"
+                state[f"{name}(){suffix}"] = value(*arguments)
         elif (
             with_variables
             and type(name) is str
@@ -140,14 +147,23 @@ def plain_field_defaults(name: str, fields: Mapping[str, Any]) -> dict[str, Any]
     return {f"{name}({key}=)": it for key, it in defaults if type(it) in SETTING_TYPES}
 
 
-def has_cached_result(function: Any) -> bool:
-    """Return whether calling a cached function without arguments runs none of its code."""
-    wrapped = function.__wrapped__
-    return (
-        function.cache_info().currsize > 0
-        and type(wrapped) is types.FunctionType
-        and not inspect.signature(wrapped, follow_wrapped=False).parameters
-    )
+def cached_arguments(function: Any) -> Iterator[tuple[Any, ...]]:
+    """Yield plain positional arguments with which a cached function runs none of its code."""
+    count = function.cache_info().currsize
+    if not 0 < count <= CACHED_RESULTS_MAX:
+        return
+    # There is no public way to list a cache. CPython reports its table after any results.
+    tables = [
+        it
+        for it in gc.get_referents(function)
+        if type(it) is dict and it is not vars(function)
+    ]
+    if not tables or len(tables[-1]) != count:
+        return
+    for key in list(tables[-1]):
+        arguments = key if type(key) is tuple else (key,)
+        if all(it is None or type(it) in SETTING_TYPES for it in arguments):
+            yield arguments
 
 
 def digest_lazy_state(

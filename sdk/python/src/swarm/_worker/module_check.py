@@ -8,6 +8,7 @@ import types
 from collections.abc import Iterator, Mapping
 
 from .._module_state import (
+    NAME_END,
     ModuleDigests,
     differing_names,
     digest_lazy_state,
@@ -95,4 +96,5 @@ class ModuleChecker:
                 is_filled_here = imported.get(key, current[key]) != current[key]
                 # With an empty digest, the caller has nothing that a worker could lack.
                 if expected[key] not in (b"", current[key]) and not is_filled_here:
-                    yield f"{name}.{key}".removeprefix("__main__.")
+                    description = key.partition(NAME_END)[0]
+                    yield f"{name}.{description}".removeprefix("__main__.")
