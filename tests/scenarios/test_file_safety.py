@@ -1014,6 +1014,8 @@ class TestLaterRuns:
 
         run = machine.run("swarm submit job.toml --get ../lib")
         assert_failed(run, "installed software")
+        run = machine.run("job=$PWD/job.toml; cd; swarm submit $job --get lib")
+        assert_failed(run, "installed software")
         machine.succeed("swarm submit job.toml --get ../new")
 
     @pytest.mark.parametrize("command", ["rm", "truncate -s0"])

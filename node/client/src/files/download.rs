@@ -24,7 +24,7 @@ use rustix::fs::OFlags;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{STAGING_PREFIX, is_ignore_file};
+use swarm_workspace::selector::{FileSelector, STAGING_PREFIX, is_ignore_file};
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
@@ -285,7 +285,9 @@ impl DownloadTarget {
         let new_paths = path.ancestors().take_while(|it| !as_std_path(it).exists());
         // The files of the project are sent anyway.
         let is_outside_project = |directory: &WorkspacePath| {
-            !std::env::current_dir().is_ok_and(|it| as_std_path(directory).starts_with(it))
+            let current = std::env::current_dir().unwrap_or_default();
+            !FileSelector::in_directory(&current, std::env::home_dir().as_deref())
+                .is_in_project(directory)
         };
         let mut marked = new_paths.filter_map(|it| {
             environment_marked_by(&it)
