@@ -567,6 +567,16 @@ class TestCaches:
 
         assert_failed(machine.run("swarm undo"), "`q/target`", "would not exclude")
 
+    @pytest.mark.parametrize(
+        "step", ["mv d/.hypothesis out", "mkdir o; mv d/.hypothesis o/saved"]
+    )
+    def test_renamed_one_does_not_arrive_empty(self, machine, step):
+        machine.write({"d/.hypothesis/example": "1", "step": step})
+
+        assert_failed(machine.run("swarm run --once sh step"), "cache", "--include")
+        machine.succeed("swarm run --include d/.hypothesis --once sh step")
+        assert machine.files() == {f"{step.split()[-1]}/example": "1", "step": step}
+
     def test_they_go_to_the_trash_with_a_removed_directory(self, machine):
         machine.write(CRATE)
         machine.succeed("swarm run rm -r ::: p")

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use swarm_protocol::workspace::{FileChangeKind, WorkspacePath, WriteScope};
+use swarm_protocol::workspace::{AccessKinds, FileChangeKind, WorkspacePath, WriteScope};
 
 use super::WorkspaceScanner;
 use crate::process::workspace::root::EntryStatus;
@@ -29,12 +29,22 @@ impl WorkspaceScanner<'_> {
             return Ok(false);
         };
         let is_tagged = self.tree.definition.manifest.caches.contains(&source);
+        let keeps_name = source.file_name() == path.file_name();
         // The number of a deleted inode is often reused.
         let is_same_directory = match is_tagged {
             true => !self.access(&self.tree.created[&source]).is_deleted,
-            false => source.file_name() == path.file_name(),
+            false => {
+                keeps_name
+                    || self.tree.kinds(path).contains(AccessKinds::RENAMED_TO)
+                        && self.tree.kinds(&source).contains(AccessKinds::MOVED)
+            }
         };
         if !is_same_directory || self.write_scope(path, false) != WriteScope::Result {
+            return Ok(false);
+        }
+        let next_entry = self.tree.created.range(&source..).nth(1);
+        let has_sent_entries = next_entry.is_some_and(|(it, _)| it.starts_with(&source));
+        if !is_tagged && !keeps_name && has_sent_entries {
             return Ok(false);
         }
         self.record_removal(path, false);

@@ -129,6 +129,8 @@ pub(super) enum Refusal {
     RemovalAfterCacheMiss,
     #[error("a later job that lists it would take its name for your home directory")]
     TildeAsName,
+    #[error("it is a renamed cache directory, whose contents were not sent")]
+    RenamedCache,
 }
 
 impl ApplyProblem {
@@ -194,6 +196,7 @@ impl ApplyProblem {
             ProblemKind::Refused(Refusal::RemovalAfterCacheMiss) => {
                 "pass that cache to `--include`, or to `--without` if it does not matter"
             }
+            ProblemKind::Refused(Refusal::RenamedCache) => "pass that cache to `--include`",
             ProblemKind::Refused(Refusal::TildeAsName) => {
                 "write `$HOME`, or use `os.path.expanduser` in Python"
             }

@@ -101,8 +101,10 @@ impl<'a> ReportValidator<'a, '_> {
                 // Under another name, a cache without a tag would be sent with the next job.
                 let stays_cache = self.manifest.caches.contains(source)
                     || source.file_name() == change.path.file_name();
-                stays_cache
-                    && self.manifest.is_cache(source)
+                if !stays_cache {
+                    return Err(Refusal::RenamedCache);
+                }
+                self.manifest.is_cache(source)
                     && self.scope(source) == WriteScope::Result
                     && self.entry(source).is_some_and(WorkspaceEntry::is_directory)
             }
