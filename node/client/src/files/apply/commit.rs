@@ -5,7 +5,8 @@
 //! - A step checks that its path is as the plan found it, since the user may have changed it in the
 //!   meantime. A conflict is recorded before it is resolved.
 //! - A task's files are in place and durable before any of its removals, and after a problem nothing
-//!   is removed. A [move](super::moves) does not count as a removal.
+//!   is removed. A [move](super::moves) does not count as a removal, nor does that of the journal of
+//!   a database that has been written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -357,6 +358,7 @@ impl ChangeApplier {
 
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {
         let context = &self.context(plan);
+        self.remove_merged_journals(context, plan)?;
         self.remove_files(context, &plan.removals)?;
         for step in &plan.late_placements {
             self.place(context, step)?;
@@ -724,7 +726,7 @@ impl ChangeApplier {
     }
 
     /// Returns the problem that has kept the file in place, if any.
-    fn remove(
+    pub(super) fn remove(
         &mut self,
         context: &PlanContext<'_>,
         step: &RemovalStep,

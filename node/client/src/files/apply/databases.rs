@@ -9,7 +9,9 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::commit::{ObsoleteFile, TaskPlan};
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
-use crate::files::compound::{database_companions, database_of_journal, is_hot_journal};
+use crate::files::compound::{
+    database_companions, database_of_journal, is_hot_journal, journal_of_index,
+};
 use crate::files::trash::log::{OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
@@ -101,6 +103,40 @@ impl ChangeApplier {
             }
         }
         Ok(())
+    }
+
+    /// Removes the journals that a task has merged into the databases now in place, even after a
+    /// problem elsewhere. The next program would apply such a journal to the wrong pages and delete it,
+    /// which would also leave the original in the trash without its last transactions.
+    pub(super) fn remove_merged_journals(
+        &mut self,
+        context: &PlanContext<'_>,
+        plan: &TaskPlan,
+    ) -> Result<(), ApplyError> {
+        for step in &plan.removals {
+            let journal = journal_of_index(&step.path);
+            let database = database_of_journal(journal.as_ref().unwrap_or(&step.path));
+            if step.file.status.kind == LocalFileKind::Regular
+                && !context.is_moved(&step.path)
+                && database.is_some_and(|it| self.has_written(plan, &it))
+            {
+                let _reported_with_the_other_removals = self.remove(context, step)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a plan whose files are in place has changed the one at `path` without a problem.
+    fn has_written(&self, plan: &TaskPlan, path: &WorkspacePath) -> bool {
+        let placed = plan.placements.iter().map(|step| &step.path);
+        let overwritten = plan.overwrites.iter().map(|step| &step.path);
+        let shown = self.layout.display(path);
+        placed.chain(overwritten).any(|it| it == path)
+            && self
+                .journal
+                .problems(&plan.key)
+                .iter()
+                .all(|it| it.path != shown)
     }
 
     fn keep_snapshot(

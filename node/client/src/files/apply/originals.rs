@@ -43,6 +43,11 @@ impl<'a> PlanContext<'a> {
         self.move_sources.get(staged).copied()
     }
 
+    /// Whether the file at `path` gets a new name.
+    pub(super) fn is_moved(&self, path: &WorkspacePath) -> bool {
+        self.new_names.contains_key(path)
+    }
+
     /// The hash of a sent file that gets a new name.
     pub(super) fn moved_content(&self, source: &WorkspacePath) -> Option<Hash> {
         let mut steps = self.new_names.get(source)?.iter();

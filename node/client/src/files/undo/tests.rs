@@ -337,6 +337,48 @@ fn database_stays_with_a_journal_from_between_two_jobs() {
 }
 
 #[test]
+fn database_and_journal_change_together_whenever_another_file_conflicts() {
+    merge_journal_while_editing("a");
+    merge_journal_while_editing("z");
+}
+
+fn merge_journal_while_editing(name: &str) {
+    for points in 0.. {
+        // DuckDB's signature, which unlike SQLite's is text.
+        let run = TestRun::new()
+            .sent("db", "checksumDUCK")
+            .sent("db.wal", "row")
+            .sent("a", "1")
+            .sent("z", "1");
+        let result = run
+            .result(0)
+            .write("a", "2")
+            .write("db", "merged")
+            .remove("db.wal")
+            .remove("z");
+        let path = run.local(name);
+        let edit = move || fs::write(path, "edited").unwrap();
+        if !interfere_at_point(points, edit, || run.apply(&[&result])) {
+            break;
+        }
+        let is_merged = fs::read(run.local("db")).unwrap() == b"merged";
+        assert_eq!(run.local("db.wal").exists(), !is_merged, "point {points}");
+
+        let _may_have_changed_nothing = try_undo(&run, None, false);
+        let is_merged = fs::read(run.local("db")).unwrap() == b"merged";
+        assert_eq!(run.local("db.wal").exists(), !is_merged, "point {points}");
+        let originals = if is_merged {
+            run.trashed_files()
+        } else {
+            run.files()
+        };
+        for original in ["db=checksumDUCK", "db.wal=row"] {
+            assert!(originals.contains(&original.to_owned()), "point {points}");
+        }
+    }
+}
+
+#[test]
 fn journal_does_not_return_to_a_database_with_a_new_mode() {
     let run = TestRun::new().sent("db", "1").sent("db-wal", "row");
     run.apply(&[&run.result(0).write("db", "2").remove("db-wal")]);

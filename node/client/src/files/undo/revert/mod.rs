@@ -26,6 +26,7 @@ use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
+use crate::files::compound::database_of_journal;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
@@ -374,6 +375,20 @@ impl<'a> RunReverter<'a> {
                 })
         );
         let is_task_incomplete = self.incomplete_tasks.get(&change.task) == Some(&true);
+        let precedes_loss = self
+            .incomplete_delivery
+            .is_some_and(|it| change.delivery.end_offset < it.end_offset);
+        // In both cases the task's database stays, and its former journal would corrupt it.
+        if only_restores
+            && (is_task_incomplete || precedes_loss)
+            && let Some(database) = database_of_journal(change.path)
+            && self.index.logged_times.contains_key(&database)
+            && self
+                .status(&database)?
+                .is_some_and(|it| it.kind == LocalFileKind::Regular)
+        {
+            return Err(SkipReason::DatabaseChanged(database));
+        }
         let is_in_kept_work_tree = self
             .kept_work_trees
             .iter()
@@ -402,9 +417,6 @@ impl<'a> RunReverter<'a> {
         if let Some(current) =
             current.filter(|it| is_complete_write || change.change.may_have_written(it))
         {
-            let precedes_loss = self
-                .incomplete_delivery
-                .is_some_and(|it| change.delivery.end_offset < it.end_offset);
             if change.change.writes_content()
                 && (precedes_loss || self.possible_last_copies.contains(&change.entry.offset))
             {
