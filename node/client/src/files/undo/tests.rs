@@ -505,6 +505,32 @@ fn interrupted_delivery_leaves_no_file_under_two_names() {
 }
 
 #[test]
+fn move_whose_destination_is_taken_during_an_interruption_loses_neither_file() {
+    for first_points in 0.. {
+        for second_points in 0.. {
+            let run = TestRun::new().placeholder("a", "original");
+            let result = run.result(0).link("b", "a").remove("a");
+            run_until_point(first_points, || run.apply(&[&result]));
+            if run.local("b").exists() {
+                return;
+            }
+            fs::write(run.local("b"), "newer").unwrap();
+            let has_finished = run_until_point(second_points, || run.apply(&[&result]));
+
+            run.apply(&[&result]);
+            assert_eq!(
+                run.files(),
+                ["a=original", "b=newer"],
+                "points {first_points} and {second_points}"
+            );
+            if has_finished {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
 fn interrupted_undo_leaves_no_file_under_two_names() {
     for points in 0.. {
         let run = files_to_move();
