@@ -63,8 +63,10 @@ impl ChangeApplier {
                     .is_partly_overwritten(step, &status, &staged)
                     .map_err(&at)?);
         if is_original {
-            let Ok(old) = self.copy_original(context, path, original, status) else {
-                return Ok(Some(ConflictCause::TrashFailed));
+            let old = match self.copy_original(context, path, original, status) {
+                Ok(old) => old,
+                Err(KeepError::Edited) => return Ok(Some(ConflictCause::ChangedLocally)),
+                Err(_) => return Ok(Some(ConflictCause::TrashFailed)),
             };
             let change = RecordedChange::Overwritten {
                 old,
@@ -92,7 +94,8 @@ impl ChangeApplier {
         Ok(conflict)
     }
 
-    /// Copies a file that stays at its path to the trash.
+    /// Copies a file that stays at its path to the trash. Never replaces the complete copy of an interrupted
+    /// step, which may be the only one by now.
     pub(super) fn copy_original(
         &mut self,
         context: &PlanContext<'_>,
@@ -109,6 +112,17 @@ impl ChangeApplier {
         let mut original = self.plan_fate(context, path, unlinked, file, None)?;
         if let OriginalFate::Kept(kept) = &original.fate {
             let source = self.tree.open(path, OFlags::RDONLY);
+            // A copy gets its time last.
+            let is_complete =
+                |it: FileStatus| (it.len, it.modified) == (status.len, status.modified);
+            if self.tree.status(kept)?.is_some_and(is_complete) {
+                let copy = self.tree.open(kept, OFlags::RDONLY)?;
+                if !contains_at(&source?, 0, &copy, status.len)? {
+                    return Err(KeepError::Edited);
+                }
+                copy.sync_all()?;
+                return Ok(original);
+            }
             if let Err(error) = source.and_then(|mut it| self.tree.copy_to(&mut it, kept, &status))
             {
                 self.give_up(path, file, error.into())?;

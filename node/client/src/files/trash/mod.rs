@@ -95,6 +95,8 @@ pub(super) enum TrashPurpose {
 /// Why a file has no place in the trash.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum KeepError {
+    #[error("it has been edited since it was copied to the trash")]
+    Edited,
     #[error("the trash is turned off")]
     Disabled,
     #[error(

@@ -966,6 +966,44 @@ fn overwrite_that_keeps_size_and_time_is_undone_wherever_it_is_interrupted() {
 }
 
 #[test]
+fn resumed_overwrite_keeps_the_original_although_size_and_time_never_change() {
+    for is_edited in [false, true] {
+        for points in 0.. {
+            let run = TestRun::new()
+                .sent("a", "old")
+                .sent("b", "old")
+                .sent("z", "");
+            fs::remove_file(run.local("b")).unwrap();
+            fs::hard_link(run.local("a"), run.local("b")).unwrap();
+            let time = run.local("a").metadata().unwrap().modified().unwrap();
+            let mut result = run.result(0).overwrite("a", "one").overwrite("b", "two");
+            for (change, _) in &mut result.entries {
+                change.modified = run.manifest.entries[&run.path("a")].modified;
+            }
+            let result = result.remove("z");
+            if run_until_point(points, || run.apply(&[&result])) {
+                break;
+            }
+            if is_edited && run.files().contains(&"a=one".to_owned()) {
+                fs::write(run.local("a"), "own").unwrap();
+                File::open(run.local("a"))
+                    .unwrap()
+                    .set_modified(time)
+                    .unwrap();
+            }
+
+            run.apply(&[&result]);
+            undo_latest(&run);
+            let versions = [run.files(), run.trashed_files()].concat();
+            assert!(
+                versions.contains(&"a=old".to_owned()),
+                "point {points}: {versions:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn edit_that_looks_like_the_start_of_an_overwrite_loses_no_version() {
     for points in 0.. {
         let run = TestRun::new().placeholder("a", "original");
