@@ -149,6 +149,7 @@ const CLIENT_LAYERS: [&[&str]; 9] = [
         "remote",
         "upload",
         "in_place",
+        "named_path",
         "replication",
         "unretrieved",
     ],

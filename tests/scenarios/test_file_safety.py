@@ -985,6 +985,22 @@ class TestLaterRuns:
         run = machine.run(f"swarm run --with {path} --once true")
         assert_failed(run, "by way of the link")
 
+    @pytest.mark.parametrize(
+        "words",
+        [
+            "--image ./sample/a --once true",
+            "--conda sample/a --once true",
+            "--pipepart -a sample/a cat",
+            "--stdin sample/a --once cat",
+            "echo :::: sample/a",
+        ],
+    )
+    def test_no_option_follows_a_link_to_an_excluded_file(self, machine, words):
+        machine.write({"private/a": "1\n"})
+
+        run = machine.run(f"ln -s private sample; swarm run --exclude private {words}")
+        assert_failed(run, "leads through a symbolic link")
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

@@ -15,6 +15,7 @@ pub mod files;
 pub mod follow;
 pub mod frontend;
 pub mod in_place;
+mod named_path;
 pub mod outputs;
 pub mod printing;
 pub mod receive;
@@ -28,3 +29,4 @@ pub mod upload;
 
 pub use self::client::SwarmClient;
 pub use self::error::{capture_error, detached_error, library_error};
+pub use self::named_path::NamedPathRules;

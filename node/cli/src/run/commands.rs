@@ -24,7 +24,7 @@ use swarm_workspace::capture::{
 };
 use tempfile::TempDir;
 
-use super::private_items::{reject_disguised_inputs, reject_private_items, reject_separator_files};
+use super::private_items::{reject_private_items, reject_separator_files};
 use super::program::{ITEMS_SEPARATOR, with_interpreter};
 use super::software::SubmitterShell;
 use super::target::RunTarget;
@@ -66,7 +66,9 @@ impl CommandList {
         reject_separator_files(&words, shell)?;
         let input_files = swarm_parallel::input_files(&args.parallel, &words);
         let input_files = input_files.map_err(expand_error)?;
-        reject_disguised_inputs(input_files.iter().chain(&args.stdin), shell, target)?;
+        for path in input_files.iter().chain(&args.stdin) {
+            shell.path_rules(args, target).check(path)?;
+        }
         let once = args.once || args.on_all;
         let is_stdin_forwarded = args.stdin.as_deref() == Some(Path::new(stdin::ARGUMENT));
         let mut items_input: Box<dyn Read> = if is_stdin_forwarded {

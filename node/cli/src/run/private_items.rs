@@ -4,16 +4,12 @@
 //! thus have `~/.ssh` stored on every node.
 
 use std::ffi::OsString;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 
-use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
-use swarm_client::capture_error;
 use swarm_parallel::{ExpandedCommand, is_separator};
-use swarm_workspace::selector::{FileSelector, NamedPath};
 
 use super::software::SubmitterShell;
-use super::target::RunTarget;
 use super::url_items::UrlItems;
 
 /// Fails if an input source has both a private path and a URL. If commands have groups of items, positions do not tell the sources apart, so all
@@ -51,30 +47,6 @@ pub(super) fn reject_private_items(
             );
             return Err(ApiError::new(ErrorCode::Usage, message)
                 .hint("remove one of the two items, or run them separately"));
-        }
-    }
-    Ok(())
-}
-
-/// Fails if one of the files with items or standard input is a link to a file that stays on this machine.
-pub(super) fn reject_disguised_inputs<'a>(
-    paths: impl Iterator<Item = &'a PathBuf>,
-    shell: &SubmitterShell,
-    target: &RunTarget,
-) -> Result<(), ApiError> {
-    for path in paths {
-        let home = std::env::home_dir();
-        let mut selector = FileSelector::in_directory(&shell.working_directory, home.as_deref());
-        selector.add_shared_directories(&target.shared_on_any_node);
-        let named = selector.classify_named_path(&shell.working_directory.join(path));
-        if let NamedPath::Disguised { reason, target, .. } =
-            named.map_err(|error| capture_error(&error.into()))?
-        {
-            let (path, target) = (path.display(), sanitize(&target.to_string()));
-            let message =
-                format!("`{path}` leads through a symbolic link to `{target}`, which {reason}");
-            return Err(ApiError::new(ErrorCode::Invalid, message)
-                .hint("to send its content, name that path itself"));
         }
     }
     Ok(())

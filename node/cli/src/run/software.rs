@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use swarm_api::display::sanitize;
 use swarm_api::{ApiError, ErrorCode};
+use swarm_client::NamedPathRules;
 use swarm_client::environment::{
     BuiltEnvironment, ImageRequest, ImageShell, LocalSoftwareRequest, activate_conda,
 };
@@ -45,6 +46,18 @@ pub(super) struct CommandSoftware {
 }
 
 impl SubmitterShell {
+    pub(super) fn path_rules<'a>(
+        &'a self,
+        args: &'a RunArgs,
+        target: &'a RunTarget,
+    ) -> NamedPathRules<'a> {
+        NamedPathRules {
+            base_directory: &self.working_directory,
+            excludes: &args.exclude,
+            shared_directories: &target.shared_on_any_node,
+        }
+    }
+
     /// Creates the environment of `--conda`, if the job will be submitted.
     pub(super) fn activate(args: &RunArgs) -> Result<Self, ApiError> {
         if args.image.is_some() && args.ship == Some(ShipPolicy::Never) {
@@ -58,7 +71,7 @@ impl SubmitterShell {
             activate_conda(
                 &*terminal::frontend(),
                 path,
-                &working_directory,
+                NamedPathRules::new(&working_directory, &args.exclude),
                 &mut variables,
             )
         });
@@ -103,7 +116,7 @@ impl CommandSoftware {
         let request = ImageRequest {
             frontend: &terminal::frontend(),
             selection: &ImageSelection::Single(image.to_owned()),
-            base_directory: &shell.working_directory,
+            path_rules: shell.path_rules(args, target),
             overridden_variables: &explicit_variable_names(args),
             variables: &[],
         };

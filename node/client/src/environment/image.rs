@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::env::consts::ARCH;
-use std::path::Path;
 use std::sync::Arc;
 
 use swarm_api::display::sanitize;
@@ -16,6 +15,7 @@ use super::BuiltEnvironment;
 use crate::blocking::block_on_thread;
 use crate::error::library_error;
 use crate::frontend::Frontend;
+use crate::named_path::NamedPathRules;
 use crate::remote::remote_client;
 
 /// The `PATH` of an image that sets none, as in Docker.
@@ -25,8 +25,8 @@ const DEFAULT_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr
 pub struct ImageRequest<'a> {
     pub frontend: &'a Arc<dyn Frontend>,
     pub selection: &'a ImageSelection,
-    /// The directory to which the paths of image files are relative.
-    pub base_directory: &'a Path,
+    /// For the paths of image files.
+    pub path_rules: NamedPathRules<'a>,
     /// Variables that the user sets explicitly, and whose values in the image therefore do not
     /// apply.
     pub overridden_variables: &'a BTreeSet<&'a str>,
@@ -97,8 +97,13 @@ impl ImageRequest<'_> {
 
     fn source(&self, name: &str) -> Result<ImageSource, ApiError> {
         let expanded = text::expand_tilde(name.into());
-        ImageSource::parse(&expanded.to_string_lossy(), self.base_directory)
-            .map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))
+        let source =
+            ImageSource::parse(&expanded.to_string_lossy(), self.path_rules.base_directory)
+                .map_err(|error| library_error(ErrorCode::Invalid, &error, error.hint()))?;
+        if let ImageSource::File(path) = &source {
+            self.path_rules.check(path)?;
+        }
+        Ok(source)
     }
 
     fn add_variant(

@@ -23,6 +23,7 @@ use super::BuiltEnvironment;
 use crate::cache::cache_directory;
 use crate::error::{inference_error, library_error};
 use crate::frontend::{ANNOUNCED_BYTES_MIN, Frontend, TransferProgress};
+use crate::named_path::NamedPathRules;
 
 /// What to ship of this machine's software.
 pub struct LocalSoftwareRequest<'a> {
@@ -122,10 +123,12 @@ impl LocalSoftwareRequest<'_> {
 pub fn activate_conda(
     frontend: &dyn Frontend,
     specification: &Path,
-    base_directory: &Path,
+    path_rules: NamedPathRules<'_>,
     variables: &mut Vec<(OsString, OsString)>,
 ) -> Result<CondaActivation, ApiError> {
+    let base_directory = path_rules.base_directory;
     let specification = base_directory.join(text::expand_tilde(specification.into()));
+    path_rules.check(&specification)?;
     let on_start = |message: &str| frontend.progress(sanitize(message));
     let shell = UserShell::new(base_directory, variables);
     let activation = create_conda_prefix(

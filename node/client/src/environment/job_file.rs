@@ -30,6 +30,7 @@ use super::{
 use crate::blocking::block_on_thread;
 use crate::error::library_error;
 use crate::frontend::Frontend;
+use crate::named_path::NamedPathRules;
 use crate::remote::remote_client;
 
 /// How much of an input script is searched for programs.
@@ -95,11 +96,12 @@ impl JobFileSubmitter {
         request: &StageEnvironmentRequest<'_>,
         programs: &InvokedPrograms,
     ) -> Result<BuiltEnvironment, ApiError> {
+        let path_rules = NamedPathRules::new(request.base_directory, &[]);
         if let Some(selection) = &request.image {
             let image = ImageRequest {
                 frontend: &self.frontend,
                 selection,
-                base_directory: request.base_directory,
+                path_rules,
                 overridden_variables: &BTreeSet::new(),
                 variables: &[],
             };
@@ -114,13 +116,9 @@ impl JobFileSubmitter {
             Some(path) if self.is_preview => {
                 check_exists(request.base_directory, path).map(|()| None)
             }
-            Some(path) => activate_conda(
-                &*self.frontend,
-                path,
-                request.base_directory,
-                &mut variables,
-            )
-            .map(Some),
+            Some(path) => {
+                activate_conda(&*self.frontend, path, path_rules, &mut variables).map(Some)
+            }
             None => Ok(None),
         };
         let software = LocalSoftwareRequest {

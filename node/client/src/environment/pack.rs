@@ -21,6 +21,7 @@ use super::{
     node_platforms, upload_job_blobs,
 };
 use crate::frontend::Frontend;
+use crate::named_path::NamedPathRules;
 use crate::upload::FileGrowthPolicy;
 use crate::{SwarmClient, library_error};
 
@@ -149,7 +150,7 @@ impl PackRequest {
         let request = ImageRequest {
             frontend,
             selection: &selection,
-            base_directory: &context.working_directory,
+            path_rules: NamedPathRules::new(&context.working_directory, &self.exclude),
             overridden_variables: &BTreeSet::new(),
             variables: &Vec::from_iter(self.variables),
         };
@@ -167,9 +168,9 @@ impl PackRequest {
             working_directory,
             mut variables,
         } = context;
+        let path_rules = NamedPathRules::new(&working_directory, &self.exclude);
         let conda = self.conda.as_deref();
-        let conda =
-            conda.map(|path| activate_conda(frontend, path, &working_directory, &mut variables));
+        let conda = conda.map(|path| activate_conda(frontend, path, path_rules, &mut variables));
         let mut programs = InvokedPrograms::default();
         for name in &self.programs {
             programs.insert(name, true);
