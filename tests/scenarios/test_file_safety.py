@@ -1001,6 +1001,22 @@ class TestLaterRuns:
         run = machine.run(f"ln -s private sample; swarm run --exclude private {words}")
         assert_failed(run, "leads through a symbolic link")
 
+    @pytest.mark.parametrize(
+        "line, planted",
+        [
+            ("cat {.} 2> {.}.log", "d/a.log.gz"),
+            ("f={}; cat ${f/_/} {.}.log", "d/a.l_og"),
+            ("cd {.} && cat *", "d.zip"),
+            ("cd {//} && cat *", "d/b"),
+        ],
+    )
+    def test_planted_name_does_not_steer_the_users_text(self, machine, line, planted):
+        machine.write({".swarmignore": "*.log\n", "d/a.log": "private", planted: ""})
+
+        run = machine.run(f"swarm run '{line}' ::: {planted}")
+        assert_failed(run, "d/a.log")
+        assert "private" not in run.stdout
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

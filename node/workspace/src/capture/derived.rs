@@ -34,6 +34,7 @@ pub(super) struct DerivedWordBounds {
     roots: HashMap<WorkspacePath, Vec<Vec<WorkspacePath>>>,
     /// What follows the derived text in each template.
     suffixes: HashSet<Vec<u8>>,
+    items: Vec<Vec<u8>>,
     /// The most `..` in an item, which `${f/raw/clean}` keeps.
     item_ascents: usize,
     /// The most `..` between derived parts of a template, as in `{//}/../out/{/}`.
@@ -68,6 +69,22 @@ impl DerivedWordBounds {
         directory_part(prefix)
     }
 
+    /// The end of `text` that the user has typed. With `{.}` and `{.}.log` in a line, `a.log` may be
+    /// either, if the name can be had by deleting parts of an item such as `a.log.gz`.
+    fn own_suffix(&self, text: &[u8]) -> Option<&Vec<u8>> {
+        let name = text.rsplit(|byte| *byte == b'/').next()?;
+        let has_name = |item: &Vec<u8>| {
+            let mut remaining = item.iter();
+            name.iter()
+                .all(|wanted| remaining.any(|it| it.eq_ignore_ascii_case(wanted)))
+        };
+        let suffixes = self.suffixes.iter().filter(|it| text.ends_with(it));
+        match suffixes.clone().count() > 1 && self.items.iter().any(has_name) {
+            true => suffixes.min_by_key(|it| it.len()),
+            false => suffixes.max_by_key(|it| it.len()),
+        }
+    }
+
     /// Whether the items and templates account for the way in which `text` leaves the project.
     fn explain(&self, text: &[u8]) -> bool {
         let may_be_absolute =
@@ -90,6 +107,7 @@ impl WorkspacePlanner<'_> {
         let mut root_texts = HashSet::new();
         let item_texts = Vec::from_iter(items.iter().map(|it| it.as_bytes()));
         for text in item_texts.iter().copied() {
+            bounds.items.push(text.to_vec());
             root_texts.insert(text.to_vec());
             // A task may have planted the item among the credentials.
             let directory = self.file_system.resolve(&start, directory_part(text));
@@ -135,9 +153,7 @@ impl WorkspacePlanner<'_> {
         bounds: &DerivedWordBounds,
     ) -> Result<bool, CaptureError> {
         let mut texts = vec![word.pattern.literal()];
-        // After `cd {//}`, the user's own wildcard matches what it would anywhere.
-        let is_own_pattern = || bounds.templates.iter().any(|it| it.pattern == word.pattern);
-        if word.pattern.is_glob() && !is_own_pattern() {
+        if word.pattern.is_glob() {
             texts.extend(self.expand_glob(&word.directory, &word.pattern, &mut PathUses::new()));
         }
         for text in texts {
@@ -245,8 +261,7 @@ impl WorkspacePlanner<'_> {
         text: &'a [u8],
         bounds: &DerivedWordBounds,
     ) -> Result<&'a [u8], CaptureError> {
-        let suffixes = bounds.suffixes.iter().filter(|it| text.ends_with(it));
-        let Some(suffix) = suffixes.max_by_key(|it| it.len()) else {
+        let Some(suffix) = bounds.own_suffix(text) else {
             return Ok(text);
         };
         if let Some(slash) = suffix.iter().position(|byte| *byte == b'/') {
