@@ -1017,6 +1017,15 @@ class TestLaterRuns:
         assert_failed(run, "d/a.log")
         assert "private" not in run.stdout
 
+    def test_path_after_cd_sends_no_namesake_outside_the_project(self, machine):
+        machine.write(
+            {"notes": "1", "sub/a": "", "../notes": "private", "peek": "cat ~/notes"}
+        )
+
+        run = machine.run("swarm run --once 'cd sub && cat ../notes && sh ../peek'")
+        assert_failed(run, "--include")
+        assert "private" not in run.stdout
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

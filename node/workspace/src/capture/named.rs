@@ -116,7 +116,12 @@ impl WorkspacePlanner<'_> {
             return Ok(());
         }
         self.add_path(base, &text, role, uses)?;
-        if !base.is_empty() {
+        // The `cd` may not run. But `cd sub && cat ../notes` names nothing outside the project.
+        let may_skip_cd = !base.is_empty()
+            && self
+                .resolve_after_cd(b"", &text)
+                .is_some_and(|it| it.path.starts_with(&self.working_directory));
+        if may_skip_cd {
             self.add_path(b"", &text, WordRole::Text, uses)?;
         }
         let is_guess = |part: &&[u8]| !name_parts.iter().any(|it| it == part);
