@@ -1069,7 +1069,7 @@ class TestLaterRuns:
         assert_failed(run, "installed software")
         machine.succeed("swarm submit job.toml --get ../new")
 
-    @pytest.mark.parametrize("command", ["rm", "truncate -s0"])
+    @pytest.mark.parametrize("command", ["rm", "truncate -s0", "'echo !secret >>'"])
     def test_loss_of_a_named_ignore_files_patterns_is_reported(self, machine, command):
         machine.write({".swarmignore": "secret\n"})
 

@@ -173,7 +173,7 @@ impl ChangeApplier {
             }
             if policy.replaces_named_ignore_file(change) {
                 let path = self.layout.display(&change.target);
-                warnings.push(format!("a task has rewritten or removed `{path}`, so later jobs may send what it excluded"));
+                warnings.push(format!("a task has changed or removed `{path}`, so later jobs may send what it excluded"));
             }
             if policy.replaces_private_entry(change.change) {
                 let path = self.layout.display(&change.target);
@@ -441,10 +441,8 @@ impl ResultPolicy<'_> {
     /// A command may name an ignore file only to read it, as with `--exclude-from`.
     fn replaces_named_ignore_file(&self, accepted: &AcceptedChange<'_>) -> bool {
         let path = &accepted.change.path;
-        let keeps_patterns = matches!(
-            accepted.change.kind,
-            FileChangeKind::Append { .. } | FileChangeKind::Metadata
-        );
+        // An appended `!NAME` takes a pattern back.
+        let keeps_patterns = accepted.change.kind == FileChangeKind::Metadata;
         is_ignore_file(path)
             && self.is_granted(path)
             && !keeps_patterns
