@@ -556,6 +556,26 @@ class TestSharedFiles:
         run = machine.succeed(f"swarm run '{line}' ::: in/*")
         assert ("each other's changes" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "swarm run '[ $(ls in | wc -l) = 1 ] || rm {}' ::: in/*",
+            "cd in; swarm run 'set -- *; [ $# = 1 ] || rm {}' ::: *",
+            "swarm run '[ $(find in | wc -l) = 2 ] || rm -v {} >> log' ::: in/*",
+        ],
+    )
+    def test_tasks_that_count_files_do_not_remove_them_all(self, machine, line):
+        machine.write({"in/a": "1", "in/b": "2", "in/c": "3"})
+
+        assert_failed(machine.run(line), "conflict", "-j1")
+        assert len(machine.files("in")) == 2
+
+    def test_wildcards_for_the_files_of_an_item_do_not_conflict(self, machine):
+        machine.write(dict.fromkeys(["a.jpg", "a.xmp", "b.jpg", "b.xmp"], ""))
+
+        machine.succeed("swarm run 'rm {.}.*' ::: *.jpg")
+        assert machine.files() == {}
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

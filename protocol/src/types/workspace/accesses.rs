@@ -83,6 +83,8 @@ bitflags::bitflags! {
         const RENAMED_TO = 1 << 13;
         /// It listed the directory, or tried to remove it, after it had written or removed an entry.
         const OBSERVED_AFTER_CHANGE = 1 << 14;
+        /// A shell, `ls` or `find` listed the working directory, which many programs do by themselves.
+        const LISTED_ON_PURPOSE = 1 << 15;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()

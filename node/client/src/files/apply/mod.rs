@@ -442,6 +442,10 @@ impl ChangeApplier {
                 .decisive_paths(result)
                 .iter()
                 .any(|(path, _)| group.paths.contains(path))
+            || self
+                .decisive_listings(result)
+                .iter()
+                .any(|it| group.touches(it, true))
     }
 
     fn commit_group(&mut self, group: CommitGroup, outcomes: &mut BatchOutcomes) {

@@ -3,10 +3,12 @@
 //! Such tasks need not change the same path. Two that each remove a file because the other's is
 //! equal would leave no copy: the anomaly of snapshot isolation that is known as write skew.
 
-use swarm_protocol::workspace::{AccessKinds, FileChangeKind, WorkspacePath};
+use std::collections::BTreeSet;
+
+use swarm_protocol::workspace::{AccessKinds, FileChange, FileChangeKind, WorkspacePath};
 
 use super::version::{ClaimedEffect, FileVersion};
-use super::{ChangeApplier, TaskChanges};
+use super::{ChangeApplier, TaskChanges, is_appended};
 
 impl ChangeApplier {
     /// The local paths that a task has used in a [decisive](AccessKinds::decisive) way.
@@ -76,6 +78,60 @@ impl ChangeApplier {
             .into_iter()
             .find(is_stale)
             .map(|(path, _)| path)
+            .or_else(|| {
+                self.decisive_listings(result)
+                    .into_iter()
+                    .find(|it| self.has_lost_entry(result, it))
+            })
+    }
+
+    /// The local directories that a task has listed before it did nothing but remove its own items from
+    /// them. It had their names, so it has probably counted the other files, or looked for a newer one.
+    pub(super) fn decisive_listings(&self, result: &TaskChanges<'_>) -> BTreeSet<WorkspacePath> {
+        let Some(log) = result
+            .report
+            .accesses
+            .as_ref()
+            .filter(|_| result.subdirectory.is_none())
+        else {
+            return BTreeSet::new();
+        };
+        let items = &result.task.items;
+        let changes = result
+            .report
+            .changes
+            .iter()
+            .filter(|it| !is_appended(result.task, result.report, &it.path));
+        let removes_item = |change: &FileChange| {
+            change.kind == FileChangeKind::Remove
+                && change.path.ancestors().any(|it| items.contains(&it))
+        };
+        if !changes.clone().all(removes_item) {
+            return BTreeSet::new();
+        }
+        let is_listed_first = |directory: &WorkspacePath| {
+            let listing = match *directory == self.manifest.working_directory {
+                true => AccessKinds::LISTED_ON_PURPOSE,
+                false => AccessKinds::LISTED,
+            };
+            let kinds = log.kinds(directory);
+            kinds.contains(listing) && !kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
+        };
+        changes
+            .filter(|it| items.contains(&it.path))
+            .filter_map(|it| it.path.parent().filter(is_listed_first))
+            .filter_map(|it| self.layout.locate(&it).ok())
+            .collect()
+    }
+
+    /// Whether another task has removed something in a local directory.
+    fn has_lost_entry(&self, result: &TaskChanges<'_>, directory: &WorkspacePath) -> bool {
+        let claims = self.journal.claims().range(directory..);
+        claims
+            .take_while(|(path, _)| path.starts_with(directory))
+            .any(|(_, claim)| {
+                claim.effect == ClaimedEffect::Removed && claim.task_index != result.task_index
+            })
     }
 
     /// The files on which a task has taken an exclusive lock.
