@@ -77,6 +77,9 @@ impl WorkspaceTree {
         let mut log = recorder.log(|path, kinds| {
             let is_used =
                 kinds.intersects(AccessKinds::READ | AccessKinds::INSPECTED | LASTING_ACCESSES);
+            // Unpacking an archive creates many files in this way.
+            let may_be_claim =
+                kinds.contains(AccessKinds::EXCLUSIVE) && changes.len() <= USED_INPUTS_MAX;
             let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
                 || (kinds.contains(AccessKinds::LISTED) && changed_directories.contains(path));
             definition.may_be_missed(&self.task, path, kinds)
@@ -86,7 +89,7 @@ impl WorkspaceTree {
                     && self.is_unexpected_scratch(path))
                 || ((kinds.intersects(decisive) || may_expect_others)
                     && self.write_scope(path, false) == WriteScope::Result)
-                || (is_used && is_changed(path))
+                || ((is_used || may_be_claim) && is_changed(path))
                 || (definition.manifest.is_reusable && !self.is_own_scratch_file(path, kinds))
         });
         log.paths

@@ -34,6 +34,7 @@ pub(super) struct CoordinationMonitor {
     /// How many of them have listed each output directory, and then added to it.
     listing_tasks: BTreeMap<WorkspacePath, usize>,
     numbered_directories: BTreeSet<WorkspacePath>,
+    stamp_files: BTreeSet<WorkspacePath>,
     /// The empty directories that they have created, by parent.
     markers: BTreeMap<WorkspacePath, MarkerDirectories>,
     /// The sent files that they have changed, each with what its task has done to it.
@@ -78,6 +79,12 @@ impl ChangeApplier {
                 "several tasks created `{directory}` without seeing each other's changes; if each needs its own directory, name it after the item; if only one may create it, use `-j1`"
             ));
             self.coordination.has_reported_directory = true;
+        } else if let Some(file) = self.find_shared_stamp(result) {
+            let file = file.display_from(&self.manifest.working_directory);
+            self.warnings.push(format!(
+                "several tasks examined `{file}` and set its time, without seeing each other's changes; if they need to, use `-j1`"
+            ));
+            self.coordination.has_reported_directory = true;
         }
     }
 
@@ -85,20 +92,30 @@ impl ChangeApplier {
     pub(super) fn warn_about_repeated_creation(
         &mut self,
         report: &WorkspaceReport,
-        FileChange { path, kind, .. }: &FileChange,
+        FileChange {
+            path,
+            kind,
+            modified,
+            ..
+        }: &FileChange,
     ) {
         let kinds = report
             .accesses
             .as_ref()
             .map(|it| it.kinds(path))
             .unwrap_or_default();
+        // `mv` and archivers create a file exclusively only to replace it if that fails.
+        let is_claimed = kinds.contains(AccessKinds::EXCLUSIVE)
+            && !kinds.contains(AccessKinds::RENAMED_TO)
+            && *modified >= report.started;
         // Creating a link fails if the path exists.
         let has_tested = matches!(kind, FileChangeKind::Link { .. })
+            || is_claimed
             || kinds.contains(AccessKinds::INSPECTED)
             || (kinds.contains(AccessKinds::READ) && !kinds.contains(AccessKinds::CREATED));
         let path = path.display_from(&self.manifest.working_directory);
         // Whether another process has filled a cache affects only the time.
-        let is_cache = kinds.contains(AccessKinds::RENAMED_TO) || path.contains("cache");
+        let is_cache = path.contains("cache");
         if has_tested
             && !is_cache
             && !std::mem::replace(&mut self.coordination.has_reported_creation, true)
@@ -175,6 +192,18 @@ impl ChangeApplier {
                     .numbered_directories
                     .replace(it.path.clone())
             })
+    }
+
+    /// A file that both this task and an earlier one have examined and touched, as `make` does with a stamp.
+    fn find_shared_stamp(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
+        let log = result.report.accesses.as_ref()?;
+        let mut touched = result.report.changes.iter().filter(|change| {
+            let entry = self.manifest.entry(result.task, &change.path);
+            change.kind == FileChangeKind::Metadata
+                && entry.is_some_and(|it| !it.is_directory() && it.modified != change.modified)
+                && log.kinds(&change.path).contains(AccessKinds::INSPECTED)
+        });
+        touched.find_map(|it| self.coordination.stamp_files.replace(it.path.clone()))
     }
 
     /// An empty directory by which several tasks may have claimed the same key. Unlike one that all
