@@ -580,6 +580,14 @@ class TestSharedFiles:
         machine.succeed("swarm run 'rm {.}.*' ::: *.jpg")
         assert machine.files() == {}
 
+    def test_moved_directory_with_attributes_is_reported(self, machine):
+        machine.write({"plain/a": "", "tagged/a": ""})
+        os.setxattr(machine.path("tagged"), "user.tag", b"1")
+
+        assert machine.succeed("swarm run mv {} {}2 ::: plain").stderr == ""
+        run = machine.succeed("swarm run mv {} {}2 ::: tagged")
+        assert "`tagged` lack their owner" in run.stderr
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -101,7 +101,7 @@ impl ChangeApplier {
     }
 
     /// Warns once if a task has given a file's time to another, as `cp -a` and `gzip` do, or replaced it
-    /// as `sed -i` does. Locally, they keep its owner, group and extended attributes too.
+    /// as `sed -i` does, or has moved a directory. Locally, they keep its owner, group and extended attributes too.
     pub(super) fn warn_about_lost_attributes(
         &mut self,
         task: &WorkspaceTask,
@@ -126,7 +126,21 @@ impl ChangeApplier {
             let entry = self.manifest.entry(task, path);
             entry.is_some_and(|it| !it.is_directory() && times.contains(&it.modified))
         });
+        // A moved directory is delivered as a new one.
+        let creates_directory = report
+            .changes
+            .iter()
+            .any(|it| it.kind == FileChangeKind::CreateDirectory);
+        let moved = report.changes.iter().filter(|change| {
+            creates_directory
+                && change.kind == FileChangeKind::Remove
+                && self
+                    .manifest
+                    .entry(task, &change.path)
+                    .is_some_and(WorkspaceEntry::is_directory)
+        });
         if let Some(path) = replaced
+            .chain(moved)
             .map(|it| &it.path)
             .chain(copied)
             .find(|it| self.manifest.entry(task, it).is_some() && has_own_attributes(it))
