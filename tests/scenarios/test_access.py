@@ -588,6 +588,17 @@ class TestSharedFiles:
         run = machine.succeed("swarm run mv {} {}2 ::: tagged")
         assert "`tagged` lack their owner" in run.stderr
 
+    @pytest.mark.parametrize("test", ["diff-index HEAD", "diff-files"])
+    def test_git_command_that_compares_inodes_is_refused(self, machine, test):
+        machine.write({"a": "1"})
+        machine.succeed(
+            "git init -q; git add a; git -c user.name=a -c user.email=a@b commit -m a"
+        )
+
+        assert_failed(machine.run(f"swarm run --once git {test}"), "update-index")
+        line = f"git update-index -q --refresh; git {test}"
+        assert machine.succeed(f"swarm run --once '{line}'").stdout == ""
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -69,6 +69,9 @@ impl CaptureError {
         let hint = match self {
             Self::Withheld { reason, .. } if reason.can_be_passed() => return None,
             Self::Withheld { .. } => "put the value in a file, and read that in the command",
+            Self::UnpreservedMetadata(command) if command.starts_with("git ") => {
+                "use `git diff`, or run `git update-index -q --refresh` before it"
+            }
             Self::UnpreservedMetadata(_) => {
                 "run that command on this machine, and pipe its output to `swarm run`"
             }

@@ -169,6 +169,7 @@ impl LineScanner<'_> {
                     self.on_command(action, depth + 1);
                 }
             }
+            "git" => self.on_git(&texts),
             "stat" if !has_option(&texts, "f", &["--file-system"]) => {
                 for format in stat_formats(&texts) {
                     self.on_metadata_format("stat -c", format, UNPRESERVED_STAT_DIRECTIVES);
@@ -197,6 +198,20 @@ impl LineScanner<'_> {
             if role == WordRole::Argument || !text.starts_with('-') {
                 self.record(argument.clone(), role);
             }
+        }
+    }
+
+    /// Records the commands that take a file for changed if the index has another inode for it.
+    fn on_git(&mut self, arguments: &[String]) {
+        let find = |names| arguments.iter().find(|it| is_listed(it, names));
+        self.analysis.refreshes_git_index |= find("--refresh --really-refresh").is_some();
+        if let Some(command) = find("diff-files diff-index")
+            && !self.analysis.refreshes_git_index
+            && find("--cached").is_none()
+        {
+            self.analysis
+                .unpreserved_tests
+                .insert(format!("git {command}"));
         }
     }
 

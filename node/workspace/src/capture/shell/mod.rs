@@ -64,6 +64,7 @@ pub(super) struct LineAnalysis {
     pub inherited_descriptors: BTreeSet<u32>,
     /// The commands, such as `find -atime`, that examine metadata which a workspace does not preserve.
     pub unpreserved_tests: BTreeSet<String>,
+    refreshes_git_index: bool,
 }
 
 impl LineAnalysis {
