@@ -426,6 +426,15 @@ class TestStateOfTheMachine:
 
 
 class TestWithheldVariables:
+    @pytest.mark.parametrize(
+        "text", ["a=${END_TOKEN}", ".[env.END_TOKEN]", "END_TOKEN=$END_TOKENS"]
+    )
+    def test_template_gets_a_warning(self, machine, text):
+        machine.write({"a.in": text})
+
+        run = machine.succeed("END_TOKEN=x swarm run 'cat < {}' ::: a.in")
+        assert ("`--env END_TOKEN`" in run.stderr) == ("TOKENS" not in text)
+
     @pytest.mark.parametrize("command", ["perl end.pl", "./end.pl"])
     def test_script_in_another_language_gets_a_warning(self, machine, command):
         machine.write({"end.pl": "#!/usr/bin/perl\nprint $ENV{END_TOKEN};\n"})

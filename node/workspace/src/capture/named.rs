@@ -295,6 +295,9 @@ impl WorkspacePlanner<'_> {
             uses.insert((PathUse::Output, path.clone()));
         } else if resolved.is_file() {
             self.send(path.clone(), PathUse::Sent, uses);
+            if !is_guess && !is_script(path) {
+                self.check_template_variables(resolved);
+            }
             // A task may have chosen the name, so outside the project an extension proves nothing.
             let is_named_like_script =
                 is_script(path) && resolved.link.as_ref().is_none_or(is_script);

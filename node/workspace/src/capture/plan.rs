@@ -74,6 +74,8 @@ pub(super) struct WorkspacePlanner<'a> {
     pub named_paths: BTreeSet<WorkspacePath>,
     /// The shell scripts whose variables have been checked.
     pub checked_scripts: BTreeSet<WorkspacePath>,
+    pub checked_templates: BTreeSet<WorkspacePath>,
+    pub template_variables: BTreeSet<String>,
     pub task_variables: BTreeSet<String>,
     pub truncated_file: Option<String>,
     pub programs: InvokedPrograms,
@@ -124,6 +126,8 @@ impl<'a> WorkspacePlanner<'a> {
             named_inputs: BTreeSet::new(),
             named_paths: BTreeSet::new(),
             checked_scripts: BTreeSet::new(),
+            checked_templates: BTreeSet::new(),
+            template_variables: BTreeSet::new(),
             task_variables: BTreeSet::new(),
             truncated_file: None,
             programs: InvokedPrograms::default(),

@@ -14,6 +14,9 @@ use super::{CaptureError, WithheldReason, shell};
 
 /// Larger files are programs or self-extracting archives, rather than scripts that users write.
 const SCRIPT_BYTES_MAX: u64 = 1_000_000;
+/// Of a job's named files, this many of at most this size are searched for references to credentials.
+const TEMPLATES_MAX: usize = 64;
+const TEMPLATE_BYTES_MAX: u64 = 64 << 10;
 /// The files that `make` runs unasked, in order of preference.
 pub(super) const MAKEFILE_NAMES: [&[u8]; 3] = [b"GNUmakefile", b"makefile", b"Makefile"];
 
@@ -112,6 +115,36 @@ impl WorkspacePlanner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Warns if a named file may be a template or a query that refers to a withheld credential.
+    pub(super) fn check_template_variables(&mut self, input: &ResolvedPath) {
+        let is_small = input
+            .file
+            .as_ref()
+            .is_some_and(|it| it.len() <= TEMPLATE_BYTES_MAX);
+        if !is_small
+            || self.checked_templates.len() == TEMPLATES_MAX
+            || self.checked_scripts.contains(&input.path)
+            || !self.checked_templates.insert(input.path.clone())
+        {
+            return;
+        }
+        let text = fs::read_to_string(local_path(&input.path)).unwrap_or_default();
+        let user = format!("`{}`", input.path.display_from(&self.working_directory));
+        for prefix in ["$", "${", "env.", "ENV.", "env:"] {
+            for rest in text.split(prefix).skip(1) {
+                let name = rest
+                    .split(|it: char| !it.is_ascii_alphanumeric() && it != '_')
+                    .next();
+                // The items of a job tend to use the same variables.
+                if let Some(name) = name
+                    && self.template_variables.insert(name.to_owned())
+                {
+                    self.warn_about_mentioned_credentials(&user, name.as_bytes());
+                }
+            }
+        }
     }
 
     /// Other languages are not parsed, so a name in their `text` may be anything.
