@@ -618,3 +618,22 @@ def test_cached_results_are_compared(tmp_path: Path, arguments: str) -> None:
     run = run_script(script, tmp_path)
     assert "of `changed()`, because" in run.stderr
     assert run.stdout == "loaded\n" * 4
+
+
+@pytest.mark.full
+def test_large_tables_and_wrapped_functions_are_compared(tmp_path: Path) -> None:
+    (tmp_path / "m.py").write_text(
+        "import functools\n"
+        "def wrap(function): return functools.wraps(function)(lambda: function())\n"
+        "def score(): pass\n@wrap\ndef same(): pass\n"
+        "ROWS, SAME = ([{'price': 1} for _ in range(12000)] for _ in 'ab')\n"
+        "INDEX = dict(enumerate(ROWS))"
+    )
+    script = """
+        import m
+        m.score = m.wrap(m.score)
+        for row in m.ROWS: row["price"] = 2
+        list(swarm.map(lambda _: m.same(), [0]))
+    """
+    names = "`m.INDEX`, `m.ROWS`, `m.score`"
+    assert f"of {names}, because" in run_script(script, tmp_path).stderr

@@ -16,6 +16,7 @@ import fractions
 import functools
 import gc
 import hashlib
+import heapq
 import io
 import itertools
 import logging
@@ -34,8 +35,9 @@ from ._wire import default_values
 # The digests of a module's attributes, by their names.
 ModuleDigests = dict[str, bytes]
 
-# Of a container with more objects, or of deeper ones, only the length counts.
+# Of a container with more objects, only the length and a sample count; of a deeper one, the length.
 OBJECTS_MAX = 10_000
+SAMPLE_LENGTH = 100
 DEPTH_MAX = 6
 # A container of only `FLAT_TYPES` is hashed without Python code, and may be this much longer.
 FLAT_LENGTH_FACTOR = 50
@@ -243,7 +245,7 @@ def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the public attributes, except submodules and functions under their own names."""
     for name, value in list(attributes.items()):
         kind = type(value)
-        is_definition = kind is types.FunctionType and value.__name__ == name
+        is_definition = kind is types.FunctionType and value.__code__.co_name == name
         is_public = type(name) is str and not name.startswith("_")
         if is_public and not (is_definition or issubclass(kind, types.ModuleType)):
             yield name, value
@@ -289,11 +291,26 @@ def digest(
         share = objects_max // len(children)
         digests = [digest(it, packages, share, depth + 1) for it in list(children)]
         parts += digests if is_ordered else sorted(digests)
-    elif 0 < len(children) <= objects_max * FLAT_LENGTH_FACTOR:
-        parts.append(
-            flat_content(children, is_ordered, are_pairs=issubclass(kind, dict))
-        )
+    elif 0 < len(children) <= objects_max * FLAT_LENGTH_FACTOR and (
+        flat := flat_content(children, is_ordered, are_pairs=issubclass(kind, dict))
+    ):
+        parts.append(flat)
+    elif objects_max >= SAMPLE_LENGTH and depth < DEPTH_MAX:
+        share = objects_max // SAMPLE_LENGTH
+        parts += [digest(it, packages, share, depth + 1) for it in sample_of(value)]
     return hashlib.blake2b(b"\0".join(parts), digest_size=DIGEST_BYTES).digest()
+
+
+def sample_of(value: Any) -> list[Any]:
+    """Return up to `SAMPLE_LENGTH` items of a table, the same ones in every process."""
+    if type(value) in (list, tuple):
+        return list(value[:: len(value) // SAMPLE_LENGTH + 1])
+    if type(value) is dict and len(value) <= OBJECTS_MAX * FLAT_LENGTH_FACTOR:
+        # Its order may be that of a set.
+        table = value.copy()
+        if set(map(type, table)) in ({int}, {str}):
+            return [(it, table[it]) for it in heapq.nsmallest(SAMPLE_LENGTH, table)]
+    return []
 
 
 def flat_content(
@@ -325,7 +342,9 @@ def own_content(value: Any) -> bytes:
         return str(value).encode()
     if issubclass(kind, enum.Enum):
         return ascii(value._name_).encode()
-    if issubclass(kind, (type, types.BuiltinFunctionType, types.FunctionType)):
+    if kind is types.FunctionType:  # a wrapper has the name of its function
+        return ascii((value.__qualname__, value.__code__.co_name)).encode()
+    if issubclass(kind, (type, types.BuiltinFunctionType)):
         return ascii(value.__qualname__).encode()
     if issubclass(kind, (io.BufferedIOBase, io.FileIO, io.TextIOWrapper)):
         with contextlib.suppress(AttributeError, ValueError):  # unnamed or detached
