@@ -637,3 +637,18 @@ def test_large_tables_and_wrapped_functions_are_compared(tmp_path: Path) -> None
     """
     names = "`m.INDEX`, `m.ROWS`, `m.score`"
     assert f"of {names}, because" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_generator_that_would_repeat_the_callers_numbers_is_reported(
+    tmp_path: Path,
+) -> None:
+    script = """
+        from numpy.random import default_rng
+        used, unused, unseeded = default_rng(1), default_rng(1), default_rng()
+        def draw(_): return used.random(), unused.random(), unseeded.random()
+        if __name__ == "__main__":
+            used.random(), unseeded.random()
+            list(swarm.map(draw, [0]))
+    """
+    assert "of `used`, because" in run_script(script, tmp_path).stderr

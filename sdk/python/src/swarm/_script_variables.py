@@ -38,6 +38,8 @@ from ._stand_ins import Original, UnsentObject
 # Other metaclasses, as of an ORM, keep their own objects in a class.
 ORDINARY_METACLASSES = (type, abc.ABCMeta)
 PLAIN_TYPES = (bool, bytes, float, int, str, types.NoneType)
+# NumPy takes 128 bits from the operating system.
+CHOSEN_SEED_BITS_MAX = 64
 # How `DataFrame.query` refers to a variable of its caller.
 QUERY_VARIABLE = re.compile(r"(?<!\w)@(\w+)")
 # The attributes in which descriptors and wrappers of the standard library keep a function.
@@ -134,7 +136,13 @@ class ScriptVariables:
             return _wire.Variable, (key, UnsentObject(original))
         # With copies of this process's, all workers would draw the same numbers.
         if is_random and (key.owner or key.name in self.script.constant_names):
-            return _wire.Variable, (key, _wire.UnsentVariable(""))
+            # Without a reason, the worker's own generator counts as equal.
+            reason = (
+                "each worker creates its own generator"
+                if repeats_in_worker(value)
+                else ""
+            )
+            return _wire.Variable, (key, _wire.UnsentVariable(reason))
         return _wire.Variable, (key, value)
 
     def value(self, key: _wire.VariableKey) -> Any:
@@ -266,6 +274,16 @@ def find_callbacks(script: MainScript) -> tuple[frozenset[str], list[Any]]:
                 if definition.__module__ == "__main__":
                     callbacks.append(definition)
     return packages, list({id(it): it for it in callbacks}.values())
+
+
+def repeats_in_worker(generator: Any) -> bool:
+    """Return whether a NumPy generator has a chosen seed, and this process has drawn from it."""
+    bits: Any = getattr(generator, "bit_generator", None)
+    seed: Any = getattr(bits, "seed_seq", None)
+    entropy = getattr(seed, "entropy", None)
+    if type(entropy) is not int or entropy.bit_length() > CHOSEN_SEED_BITS_MAX:
+        return False
+    return digest_deeply(bits.state) != digest_deeply(type(bits)(seed).state)
 
 
 def is_defined_by_import(script: MainScript, definition: Any) -> bool:
