@@ -652,3 +652,14 @@ def test_generator_that_would_repeat_the_callers_numbers_is_reported(
             list(swarm.map(draw, [0]))
     """
     assert "of `used`, because" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_added_mime_types_are_inherited(tmp_path: Path) -> None:
+    script = """
+        import mimetypes, multiprocessing
+        multiprocessing.set_start_method("fork")
+        mimetypes.add_type("text/x-fastq", ".fq")
+        print(*swarm.map(lambda name: mimetypes.guess_type(name)[0], ["a.fq"]))
+    """
+    assert run_script(script, tmp_path).stdout == "text/x-fastq\n"

@@ -6,9 +6,11 @@ leave a library half configured. Only values that differ from a new process's ar
 
 from __future__ import annotations
 
+import functools
 import importlib
 import multiprocessing.context
 import operator
+import os
 import pickle
 import sys
 from collections.abc import Callable, Mapping
@@ -82,6 +84,21 @@ def read_pandas(pandas: Any) -> Values:
     return changed({name: pandas.get_option(name) for name in sorted(names)}, defaults)
 
 
+def read_mimetypes(mimetypes: Any) -> Values:
+    return (
+        changed(mimetypes.types_map, system_types(mimetypes))
+        if mimetypes.inited
+        else {}
+    )
+
+
+@functools.cache
+def system_types(mimetypes: Any) -> Values:
+    files = filter(os.path.isfile, mimetypes.knownfiles)
+    _, standard_types = mimetypes.MimeTypes(files).types_map
+    return dict(standard_types)
+
+
 def read_locale(locale: Any) -> Values:
     values = {it: locale.setlocale(getattr(locale, it)) for it in LOCALE_CATEGORIES}
     return changed(values, dict.fromkeys(LOCALE_CATEGORIES, "C"))
@@ -133,6 +150,13 @@ GROUPS = {
     ),
     "matplotlib": SettingsGroup(
         "matplotlib", read_matplotlib, lambda it, values: it.rcParams.update(values)
+    ),
+    "mimetypes": SettingsGroup(
+        "mimetypes",
+        read_mimetypes,
+        lambda it, values: [
+            it.add_type(name, suffix) for suffix, name in values.items()
+        ],
     ),
     "mpmath": attributes("mpmath", {"mp.prec": 53}),
     "NumPy's errors": SettingsGroup(
