@@ -663,3 +663,15 @@ def test_added_mime_types_are_inherited(tmp_path: Path) -> None:
         print(*swarm.map(lambda name: mimetypes.guess_type(name)[0], ["a.fq"]))
     """
     assert run_script(script, tmp_path).stdout == "text/x-fastq\n"
+
+
+@pytest.mark.full
+def test_formatter_that_a_call_sets_is_reported(tmp_path: Path) -> None:
+    script = """
+        import logging
+        logging.basicConfig()
+        def work(name): logging.root.handlers[0].setFormatter(logging.Formatter(name + "%(msg)s"))
+        if __name__ == "__main__":
+            list(swarm.map(work, "a"))
+    """
+    assert "has set the format" in run_script(script, tmp_path).stderr
