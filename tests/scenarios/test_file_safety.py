@@ -1026,6 +1026,22 @@ class TestLaterRuns:
         assert_failed(run, "--include")
         assert "private" not in run.stdout
 
+    @pytest.mark.parametrize(
+        "program", ["~/.local/bin/signer", "~/bin/signer", ".secrets/tool"]
+    )
+    def test_withheld_program_is_not_shipped_for_a_mention(self, machine, program):
+        machine.write(
+            {
+                "../.swarmignore": "signer\n",
+                "step": f"#!/bin/sh\nfalse && {program}; cksum {program}\n",
+            }
+        )
+        machine.succeed(f"install -D /bin/true {program}")
+
+        run = machine.run("PATH=~/bin:$PATH swarm run --once ./step")
+        assert_failed(run)
+        assert run.stdout == ""
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

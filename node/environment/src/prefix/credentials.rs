@@ -89,6 +89,14 @@ pub(super) fn withholds_module(
     is_excluded.then_some(WithheldFileReason::Excluded)
 }
 
+/// Why a path that the user has not named is not shipped, wherever it is. It has no links.
+pub(crate) fn withholds_unnamed(shell: &UserShell, path: &Path) -> Option<WithheldFileReason> {
+    let location = WorkspacePath::new(path.as_os_str().as_bytes()).ok()?;
+    let withheld = shell.selector().withholds_needed(&location, path.is_dir());
+    // An invalid ignore file may be meant to match.
+    withheld.unwrap_or(Some(WithheldFileReason::Excluded))
+}
+
 /// Why a file or directory is not shipped with the user's package in `root`. Neither path has links.
 pub(crate) fn withholds_source(
     selector: &mut FileSelector,

@@ -193,7 +193,11 @@ impl FileSelector {
     }
 
     /// Why a path is not sent although a task needs it, and the user may allow its location.
-    pub(crate) fn withholds_needed(
+    ///
+    /// # Errors
+    ///
+    /// If an ignore file is invalid.
+    pub fn withholds_needed(
         &mut self,
         path: &WorkspacePath,
         is_directory: bool,

@@ -24,7 +24,7 @@ use super::libraries::LibraryFinder;
 use super::paths::{FileSystemRoot, LinkRoute, STANDARD_DIRECTORIES, is_system_path};
 use super::system::SystemNeeds;
 use super::{InferenceError, InferenceRequest};
-use crate::prefix::credentials::{is_within_credential, withholds_source};
+use crate::prefix::credentials::{is_within_credential, withholds_unnamed};
 use crate::{InstallationPrefix, LayerContents, LayerEntry, PrefixOptions};
 
 /// The variables that choose the language of messages.
@@ -240,9 +240,7 @@ impl<'a> ProgramSelection<'a> {
         if is_within_credential(library) {
             return Some(WithheldFileReason::Credential);
         }
-        let shell = self.request.shell;
-        withholds_source(&mut shell.selector(), library, &shell.working_directory)
-            .filter(|it| matches!(it, WithheldFileReason::Excluded | WithheldFileReason::Trash))
+        withholds_unnamed(self.request.shell, library)
     }
 
     /// Adds a file or link, without anything that it needs.

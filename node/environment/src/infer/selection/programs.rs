@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::check_command;
 use swarm_workspace::capture::script_references;
-use swarm_workspace::selector::WithheldFileReason;
 
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::paths::{
@@ -15,7 +14,7 @@ use crate::infer::paths::{
 };
 use crate::infer::program_file::{ProgramFormat, read_script};
 use crate::infer::{InferenceError, stubs};
-use crate::prefix::credentials::{is_within_credential, withholds_source};
+use crate::prefix::credentials::{is_within_credential, withholds_unnamed};
 use crate::prefix::resolve_shim;
 use crate::{InstallationPrefix, PrefixError, is_shim};
 
@@ -306,27 +305,23 @@ impl ProgramSelection<'_> {
     /// have edited the script or changed the file's mode, and a shell takes any text for a program.
     fn is_shippable_program(&self, route: &LinkRoute, format: &ProgramFormat) -> bool {
         let file = &route.target;
-        let shell = self.request.shell;
-        let is_excluded = || {
-            withholds_source(&mut shell.selector(), file, &shell.working_directory)
-                == Some(WithheldFileReason::Excluded)
-        };
+        let is_withheld = || withholds_unnamed(self.request.shell, file).is_some();
         // Unlike its scripts, the project's binaries are shipped and not sent.
         if *format == ProgramFormat::Elf && self.is_in_workspace(file) {
-            return self.files.provides(file) || self.is_named(file) || !is_excluded();
+            return self.files.provides(file) || self.is_named(file) || !is_withheld();
         }
         if self.is_chosen(file) {
             return true;
         }
         if self.is_on_path(route) {
-            return *format == ProgramFormat::Elf || !is_excluded();
+            return !is_withheld();
         }
         let extension = file.extension().and_then(|it| it.to_str());
         let is_program = matches!(format, ProgramFormat::Script(_))
             || extension.is_some_and(|it| is_listed(it, SHELL_SCRIPT_EXTENSIONS))
             || (*format == ProgramFormat::Elf
                 && fs::metadata(file).is_ok_and(|it| is_executable(&it)));
-        is_program && !is_excluded()
+        is_program && !is_withheld()
     }
 
     /// The warning for a file that a script names, and that must stay on this machine.
