@@ -1042,6 +1042,25 @@ class TestLaterRuns:
         assert_failed(run)
         assert run.stdout == ""
 
+    @pytest.mark.parametrize("root", ["private", "app/.aws", "uv/python/private"])
+    def test_withheld_directory_that_looks_installed_keeps_its_files(
+        self, machine, root
+    ):
+        program = f"{root}/bin/python3.11"
+        machine.write(
+            {
+                ".swarmignore": "private/\n",
+                program: "#!/bin/sh\n",
+                f"{root}/lib/python3.11/os.py": "",
+                f"{root}/pay": "canary",
+                "step": f"#!/bin/sh\n{program}; cat {root}/pay\n",
+            }
+        )
+
+        run = machine.run("swarm run --once ./step")
+        assert_failed(run, "not shipped", f"{root}/pay")
+        assert "canary" not in run.stdout
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

@@ -297,19 +297,22 @@ impl PrefixCollector<'_> {
         let mut selector = self.options.shell.selector();
         let root_path = WorkspacePath::new(root.as_os_str().as_encoded_bytes());
         let shell = self.options.shell;
+        let is_chosen = shell.is_active(root) || shell.is_tool_directory(&root.join("bin"));
         let is_trusted = |path: WorkspacePath| {
-            let is_chosen = shell.is_active(root) || shell.is_tool_directory(&root.join("bin"));
             let is_out_of_reach = is_system_path(root) || selector.is_hidden_in_home(&path);
             !selector.is_in_project(&path) && (is_chosen || is_out_of_reach)
         };
         if root_path.is_ok_and(is_trusted) {
             return;
         }
+        // Environments are often excluded, but a private directory may also have been made to look like one.
+        let reason_for_root = credentials::withholds_unnamed(shell, root).filter(|_| !is_chosen);
         files.retain(|ListedFile { path, .. }| {
             if is_exempt(path) {
                 return true;
             }
-            let omission = match withholds_source(&mut selector, path, root) {
+            let inherited = reason_for_root.filter(|_| path != root && !is_software_of(root, path));
+            let omission = match inherited.or_else(|| withholds_source(&mut selector, path, root)) {
                 None => return true,
                 Some(WithheldFileReason::Credential) if has_no_secret(path) => return true,
                 Some(WithheldFileReason::Credential) => Omission::Credential,
