@@ -1061,6 +1061,15 @@ class TestLaterRuns:
         assert_failed(run, "not shipped", f"{root}/pay")
         assert "canary" not in run.stdout
 
+    def test_trash_is_not_shipped(self, machine):
+        machine.write({"a": "1"})
+        machine.succeed("swarm run rm ::: a")
+
+        run = machine.run(
+            "swarm run --with ~/.local/state/swarm/trash/*/sent --once true"
+        )
+        assert_failed(run, "swarm's trash")
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

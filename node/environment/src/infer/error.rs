@@ -28,6 +28,8 @@ pub enum InferenceError {
     },
     #[error("cannot ship all of `{0}`, which may hold private files")]
     PrivateDirectory(PathBuf),
+    #[error("cannot ship `{0}`, which is in swarm's trash")]
+    InTrash(PathBuf),
     #[error("cannot ship `{0}`, which contains the working directory")]
     ContainsWorkingDirectory(PathBuf),
     #[error("cannot ship `{0}`, which belongs to this machine's system or configuration")]
@@ -66,6 +68,7 @@ impl InferenceError {
                 "give credentials to nodes with `swarm start --secret`; rename any other file"
             }
             Self::LinkToWithheldFile { .. } => "name that path itself if you want to ship it",
+            Self::InTrash(_) => "restore it with `swarm undo`, or copy it elsewhere",
             Self::PrivateDirectory(_) => "name only the directories that the program needs",
             Self::ContainsWorkingDirectory(_) => {
                 "shipped files are read-only; send data as inputs instead, or work from another directory"

@@ -101,7 +101,8 @@ impl ProgramSelection<'_> {
                 link,
                 target,
             }),
-            NamedPath::Ordinary | NamedPath::Credential | NamedPath::Trash => Ok(()),
+            NamedPath::Trash => Err(InferenceError::InTrash(path.to_owned())),
+            NamedPath::Ordinary | NamedPath::Credential => Ok(()),
         }
     }
 
