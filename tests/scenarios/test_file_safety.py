@@ -497,6 +497,20 @@ os._exit(0) if sys.argv[3:] else connection.close()
             machine.succeed(f"cp {kept} {name}")
         assert machine.succeed("./sql a 'select a from t'").stdout == "7\n", messages
 
+    @pytest.mark.usefixtures("database")
+    @pytest.mark.parametrize("command", ["mv", "ln"])
+    def test_database_and_log_with_new_names_survive_a_query(self, machine, command):
+        machine.succeed(
+            "./sql a 'insert into t values (7)' crash; mkdir r; cp a a-wal .."
+        )
+
+        machine.succeed(f"swarm run --once {command} a a-shm a-wal r/")
+        machine.succeed("./sql r/a 'select a from t'")
+        messages = machine.run("swarm undo").stderr
+        for kept, name in re.findall(r"original is `(\S+/(a|a-wal)\.\w+)`", messages):
+            machine.succeed(f"cp {kept} {name}")
+        machine.succeed("cmp a ../a && cmp a-wal ../a-wal")
+
     @pytest.mark.parametrize("kind", ["SH", "EX"])
     def test_locked_file_is_not_rewritten(self, machine, kind):
         require_installed("record locks", ["python3"])

@@ -16,18 +16,16 @@ use crate::files::trash::log::{OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
 impl TaskPlan {
-    /// The databases that get a new name, beside which the task has written a journal.
+    /// The files that get a new name as a journal, or as the database beside a new journal.
     pub(super) fn linked_databases(&self) -> Vec<&WorkspacePath> {
-        let written = self
-            .placements
-            .iter()
-            .filter(|step| self.content_hashes.contains_key(&step.staged));
-        let databases =
-            BTreeSet::from_iter(written.filter_map(|step| database_of_journal(&step.path)));
-        let placed = self
-            .placements
-            .iter()
-            .filter(|step| databases.contains(&step.path));
+        let databases = BTreeSet::from_iter(
+            self.placements
+                .iter()
+                .filter_map(|step| database_of_journal(&step.path)),
+        );
+        let placed = self.placements.iter().filter(|step| {
+            databases.contains(&step.path) || database_of_journal(&step.path).is_some()
+        });
         let staged = BTreeSet::from_iter(placed.map(|step| &step.staged));
         self.link_sources
             .iter()
