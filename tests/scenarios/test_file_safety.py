@@ -511,6 +511,14 @@ os._exit(0) if sys.argv[3:] else connection.close()
             machine.succeed(f"cp {kept} {name}")
         machine.succeed("cmp a ../a && cmp a-wal ../a-wal")
 
+    @pytest.mark.usefixtures("database")
+    def test_new_log_does_not_arrive_after_a_conflict(self, machine):
+        machine.write({"step": "./sql a 'drop table t' crash; rm a; echo 1 > note"})
+        job = machine.succeed("swarm run --detach --once sh step").stdout.strip()
+
+        assert_failed(machine.run(f"echo 2 > note; swarm attach {job}"), "conflict")
+        machine.succeed("./sql a 'select a from t'")
+
     @pytest.mark.parametrize("kind", ["SH", "EX"])
     def test_locked_file_is_not_rewritten(self, machine, kind):
         require_installed("record locks", ["python3"])

@@ -5,8 +5,8 @@
 //! - A step checks that its path is as the plan found it, since the user may have changed it in the
 //!   meantime. A conflict is recorded before it is resolved.
 //! - A task's files are in place and durable before any of its removals, and after a problem nothing
-//!   is removed. A [move](super::moves) does not count as a removal, nor does that of the journal of
-//!   a database that has been written.
+//!   is removed. A [move](super::moves) does not count as a removal, nor does that of a journal or
+//!   database whose other half has been written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -358,7 +358,7 @@ impl ChangeApplier {
 
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {
         let context = &self.context(plan);
-        self.remove_merged_journals(context, plan)?;
+        self.remove_outdated_companions(context, plan)?;
         self.remove_files(context, &plan.removals)?;
         for step in &plan.late_placements {
             self.place(context, step)?;

@@ -103,20 +103,24 @@ impl ChangeApplier {
         Ok(())
     }
 
-    /// Removes the journals that a task has merged into the databases now in place, even after a
-    /// problem elsewhere. The next program would apply such a journal to the wrong pages and delete it,
-    /// which would also leave the original in the trash without its last transactions.
-    pub(super) fn remove_merged_journals(
+    /// Makes the removal of a journal whose database has been written, or the other way round, even after
+    /// a problem elsewhere. The next program would merge the two, and the trash would have only one original.
+    pub(super) fn remove_outdated_companions(
         &mut self,
         context: &PlanContext<'_>,
         plan: &TaskPlan,
     ) -> Result<(), ApplyError> {
+        let placed = plan.placements.iter().map(|step| &step.path);
+        let written =
+            BTreeSet::from_iter(placed.chain(plan.overwrites.iter().map(|step| &step.path)));
         for step in &plan.removals {
             let journal = journal_of_index(&step.path);
-            let database = database_of_journal(journal.as_ref().unwrap_or(&step.path));
+            let companions = database_companions(journal.as_ref().unwrap_or(&step.path));
             if step.file.status.kind == LocalFileKind::Regular
                 && !context.is_moved(&step.path)
-                && database.is_some_and(|it| self.has_written(plan, &it))
+                && companions
+                    .iter()
+                    .any(|it| written.contains(it) && !self.has_problem(plan, it))
             {
                 let _reported_with_the_other_removals = self.remove(context, step)?;
             }
@@ -124,17 +128,12 @@ impl ChangeApplier {
         Ok(())
     }
 
-    /// Whether a plan whose files are in place has changed the one at `path` without a problem.
-    fn has_written(&self, plan: &TaskPlan, path: &WorkspacePath) -> bool {
-        let placed = plan.placements.iter().map(|step| &step.path);
-        let overwritten = plan.overwrites.iter().map(|step| &step.path);
+    fn has_problem(&self, plan: &TaskPlan, path: &WorkspacePath) -> bool {
         let shown = self.layout.display(path);
-        placed.chain(overwritten).any(|it| it == path)
-            && self
-                .journal
-                .problems(&plan.key)
-                .iter()
-                .all(|it| it.path != shown)
+        self.journal
+            .problems(&plan.key)
+            .iter()
+            .any(|it| it.path == shown)
     }
 
     fn keep_snapshot(

@@ -28,7 +28,7 @@ use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
-use crate::files::compound::is_hot_journal;
+use crate::files::compound::{database_of_journal, is_hot_journal};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use swarm_workspace::capture::is_download_directory;
 
@@ -110,11 +110,15 @@ impl ChangeApplier {
         };
         let planned = planner.plan_changes(&changes, &mut content);
         // A database and its journal change together or not at all.
+        let creates_journal = |it: &AcceptedChange<'_>| {
+            it.change.content_len() > 0
+                && database_of_journal(&it.target).is_some_and(|it| as_std_path(&it).is_file())
+        };
         let changes_journal = || {
             changes
                 .iter()
                 .flatten()
-                .any(|it| is_hot_journal(&it.target))
+                .any(|it| is_hot_journal(&it.target) || creates_journal(it))
         };
         let is_withdrawn =
             !planner.plan.problems.is_empty() && (planner.renames_files() || changes_journal());
