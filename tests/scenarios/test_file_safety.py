@@ -1092,6 +1092,22 @@ class TestLaterRuns:
         )
         assert_failed(run, "swarm's trash")
 
+    def test_tasks_own_patterns_do_not_let_it_move_a_link_to_a_private_name(
+        self, machine
+    ):
+        plant = "mkdir t; echo '*' > t/.swarmignore; ln -s $PWD/a t/secret"
+        machine.write(
+            {
+                ".swarmignore": "/secret\n",
+                "a": "",
+                "plant": plant,
+                "move": "mv t/secret .",
+            }
+        )
+        machine.succeed("swarm run --once sh plant")
+
+        assert_failed(machine.run("swarm run --once sh move"), "`secret` was refused")
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

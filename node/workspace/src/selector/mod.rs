@@ -339,6 +339,11 @@ impl FileSelector {
         })
     }
 
+    /// Whether a task has created a symbolic link with the text of this one.
+    pub fn is_delivered_link(&mut self, link: &WorkspacePath) -> bool {
+        self.diverted_links.is_delivered(link)
+    }
+
     /// Whether one of the `links` leads to something hidden, and is visible or may be planted.
     pub fn is_hidden_behind(&self, links: &[(WorkspacePath, WorkspacePath)]) -> bool {
         let is_within_hidden = |path: &_| self.own_ancestors(path).any(|it| is_hidden(&it));

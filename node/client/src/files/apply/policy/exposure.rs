@@ -689,7 +689,7 @@ impl ResultPolicy<'_> {
         self.local_status(path).is_some_and(|it| it.is_directory())
     }
 
-    fn selector(&mut self) -> Option<&mut FileSelector> {
+    pub(super) fn selector(&mut self) -> Option<&mut FileSelector> {
         let manifest = self.manifest;
         if self.selector.is_none() {
             self.selector = FileSelector::new(

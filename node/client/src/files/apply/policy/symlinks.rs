@@ -208,9 +208,15 @@ impl ResultPolicy<'_> {
                         .withheld_ancestors(original)
                         .iter()
                         .all(|it| self.is_removed(it)));
+            // A task's link may have been private only by the task's own patterns.
+            let is_vouched_for = original == path
+                || self
+                    .selector()
+                    .is_some_and(|it| !it.is_delivered_link(original));
             let gets_private_name = (self.is_withheld(path, true, None)
-                && !self.is_withheld(original, true, None))
-                || (self.is_private_path(path) && !self.is_private_path(original));
+                && !(is_vouched_for && self.is_withheld(original, true, None)))
+                || (self.is_private_path(path)
+                    && !(is_vouched_for && self.is_private_path(original)));
             is_visible
                 && !gets_private_name
                 && self
