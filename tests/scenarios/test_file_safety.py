@@ -1108,6 +1108,14 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once sh move"), "`secret` was refused")
 
+    def test_moved_patterns_apply_through_a_symbolic_link(self, machine):
+        machine.write(
+            {"d/rules": "token\n", "a": "", "step": "mv d e; ln -s ../a e/token"}
+        )
+
+        run = machine.run("ln -s rules d/.swarmignore; swarm run --once sh step d")
+        assert_failed(run, "`e/token` was refused")
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

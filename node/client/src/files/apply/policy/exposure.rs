@@ -591,16 +591,14 @@ impl ResultPolicy<'_> {
 
     /// Applies the ignore files that the result moves at their new paths too. Returns whether there are any.
     pub(super) fn assume_moved_rules(&mut self) -> bool {
-        let moved = Vec::from_iter(self.changes.iter().filter_map(|(path, kind)| {
-            match kind {
-                FileChangeKind::Link { source }
-                    if is_ignore_file(path) && as_std_path(source).is_file() =>
-                {
-                    path.parent()
-                        .zip(std::fs::read_to_string(as_std_path(source)).ok())
-                }
-                _ => None,
-            }
+        let ignore_files =
+            Vec::from_iter(self.changes.keys().copied().filter(|it| is_ignore_file(it)));
+        let moved = Vec::from_iter(ignore_files.into_iter().filter_map(|path| {
+            let source = self
+                .local_source_of(path)
+                .filter(|it| as_std_path(it).is_file())?;
+            path.parent()
+                .zip(std::fs::read_to_string(as_std_path(&source)).ok())
         }));
         for (directory, text) in &moved {
             if let Some(selector) = self.selector() {

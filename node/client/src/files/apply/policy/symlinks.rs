@@ -110,6 +110,16 @@ impl ResultPolicy<'_> {
             .ok_or(Refusal::LinkLeavesProject)
     }
 
+    /// The local file whose content a path will lead to after the result, unless the task has written that.
+    pub(super) fn local_source_of(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
+        let file = self.resolve(path, path.file_name()?, TreeState::AfterResult)?;
+        match self.changes.get(&file) {
+            Some(FileChangeKind::Link { source }) => Some(source.clone()),
+            Some(_) => None,
+            None => Some(file),
+        }
+    }
+
     /// The local file that a link would lead to without any other change.
     fn existing_destination(
         &mut self,
