@@ -692,8 +692,10 @@ impl ChangeApplier {
                 ignore_files.insert(directory, step);
                 continue;
             }
-            let ignore_file = ignore_files.remove(&step.path);
-            let ignore_file = ignore_file.filter(|_| self.has_only_ignore_file(&step.path));
+            let mut ignore_file = ignore_files.remove(&step.path);
+            if ignore_file.is_some() && !self.clear_for_removal(context, &step.path)? {
+                ignore_file = None;
+            }
             for step in ignore_file.into_iter().chain([step]) {
                 if let Some(problem) = self.remove(context, step)? {
                     self.log_unmade_removal(context, step)?;
@@ -714,15 +716,28 @@ impl ChangeApplier {
         }
     }
 
-    /// Whether a directory has nothing else, apart from caches that can be removed.
-    fn has_only_ignore_file(&mut self, directory: &WorkspacePath) -> bool {
+    /// Removes the caches of a directory that has nothing else but an ignore file. Returns whether
+    /// only that is left.
+    fn clear_for_removal(
+        &mut self,
+        context: &PlanContext<'_>,
+        directory: &WorkspacePath,
+    ) -> Result<bool, ApplyError> {
         let names = self.tree.list(directory).unwrap_or_default();
-        let mut children = names.iter().map(|name| directory.join(name));
-        // Moving a directory to the trash needs the permission to write to it.
-        let is_movable = |cache: FileStatus| cache.mode & 0o200 != 0;
-        children.all(|it| {
-            it.is_ok_and(|it| is_ignore_file(&it) || self.cache_status(&it).is_some_and(is_movable))
-        })
+        let children = names.iter().map(|name| directory.join(name).ok());
+        let caches: Option<Vec<_>> = children
+            .filter(|child| !child.as_ref().is_some_and(is_ignore_file))
+            .map(|child| child.and_then(|it| Some((self.cache_status(&it)?, it))))
+            .collect();
+        let Some(caches) = caches else {
+            return Ok(false);
+        };
+        for (status, cache) in caches {
+            if self.remove_cache(context, &cache, status)?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the problem that has kept the file in place, if any.
