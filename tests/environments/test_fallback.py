@@ -49,6 +49,7 @@ class TestNodesLeftOut:
 
         self.assert_names_who_lacks(plan.stdout + plan.stderr, "shout")
 
+    @pytest.mark.full
     def test_on_all_names_the_option_that_ships_a_program(self, machine):
         # Nodes report what they lack once a job has needed it. Unless the first test of this
         # class has done that, the first job takes half a minute to fail.

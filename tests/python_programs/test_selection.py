@@ -120,6 +120,7 @@ EGG_INFO = (
         ("private", f"{EGG_INFO}; ln -s ../private WHEEL", False),
     ],
 )
+@pytest.mark.variants_in_full
 def test_shipped_modules(workstations, secret, setup, is_shipped):
     package = """import subprocess
 def dump(_):
@@ -167,6 +168,7 @@ def test_previews_list_what_would_be_sent(workstations):
         ("", "mv ../d .", "touch d/out"),
     ],
 )
+@pytest.mark.variants_in_full
 def test_undo_keeps_the_exclusion_of_a_file_that_arrived_between_jobs(
     workstations, first, between, second
 ):

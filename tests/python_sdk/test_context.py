@@ -87,6 +87,7 @@ def test_imported_random_functions_do_not_repeat_their_numbers() -> None:
 
 
 @pytest.mark.filterwarnings("error")
+@pytest.mark.full
 def test_shared_generator_causes_a_warning() -> None:
     def draw(generator: Any) -> Any:
         return generator.random()

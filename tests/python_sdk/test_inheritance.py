@@ -189,6 +189,7 @@ def test_destructors_run_only_for_the_objects_of_calls(
     assert run_script(script, tmp_path).stdout == "(False, True) True\n"
 
 
+@pytest.mark.full
 def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
     (tmp_path / "old").touch()
     script = """

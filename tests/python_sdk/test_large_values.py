@@ -101,6 +101,7 @@ def test_shared_array_is_mapped_instead_of_read() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 1000, _wire.BLOB_BYTES_MIN // 8, 200_000])
+@pytest.mark.variants_in_full
 def test_arrays_keep_their_layout_in_both_directions(size: int) -> None:
     table = numpy.arange(2.0 * size).reshape(-1, 2)
     arrays = [table, table.T, table[:, 1], table.astype("datetime64[s]")]
@@ -111,6 +112,7 @@ def test_arrays_keep_their_layout_in_both_directions(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2000, 20_000])
+@pytest.mark.variants_in_full
 def test_objects_keep_their_identity(size: int) -> None:
     graph = [[number] for number in range(size)]
     zeros = numpy.zeros(10 * size)

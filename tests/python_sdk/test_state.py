@@ -79,6 +79,7 @@ def test_reverted_global_variable_is_seen(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("statement", ["return", "raise"])
+@pytest.mark.variants_in_full
 def test_returned_instance_does_not_modify_the_local_class(
     tmp_path: Path, statement: str
 ) -> None:
