@@ -24,7 +24,7 @@ from swarm import (
     _remote,
 )
 from swarm._options import JobOptions
-from tests.python_sdk.support import SECOND_WORKER, script_result
+from tests.python_sdk.support import SECOND_WORKER, run_script, script_result
 
 pytestmark = SECOND_WORKER
 
@@ -413,3 +413,28 @@ def write(directory: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", [".env", "patients.csv"])
+def test_package_in_the_project_cannot_claim_withheld_files(
+    tmp_path: Path, name: str
+) -> None:
+    files = {
+        ".swarmignore": "patients.csv\n",
+        "site-packages/m/__init__.py": "import os\ndef names(_): return os.listdir(*__path__)",
+        f"site-packages/m/{name}": "private",
+        "site-packages/m-1.dist-info/METADATA": "Name: m\nVersion: 1\n",
+        "site-packages/m-1.dist-info/RECORD": f"m/__init__.py,,\nm/{name},,\n",
+    }
+    for path, text in files.items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+    script = """
+        import os, sys
+        sys.path.append(os.path.abspath("site-packages"))
+        import m
+        print(*swarm.map(m.names, [0]))
+    """
+    run = run_script(script, tmp_path)
+    assert name in run.stderr and name not in run.stdout

@@ -1116,6 +1116,22 @@ class TestLaterRuns:
         run = machine.run("ln -s rules d/.swarmignore; swarm run --once sh step d")
         assert_failed(run, "`e/token` was refused")
 
+    @pytest.mark.parametrize("path", ["lib/private/a", "lib/package/private"])
+    def test_r_library_in_the_project_ships_no_excluded_file(self, machine, path):
+        machine.write(
+            {
+                ".swarmignore": "private\n",
+                path: "canary",
+                f"{os.path.dirname(path)}/DESCRIPTION": "",
+            }
+        )
+        # Libraries are shipped for any program with this name.
+        machine.write({"../bin/Rscript": f"#!/bin/sh\ncat {path}\n"})
+
+        run = machine.run("R_LIBS=$PWD/lib PATH=~/bin:$PATH swarm run --once Rscript")
+        assert_failed(run, "excluded")
+        assert "canary" not in run.stdout
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

@@ -33,8 +33,8 @@ pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath
         .filter(|it| !has_suffix(it, ["site-packages", "dist-packages"]))
 }
 
-/// The directory that is a Python package, with all of its data files, if `path` exists.
+/// The directory that is a package of Python or R, with all of its data files, if `path` exists.
 pub(super) fn package_marked_by(path: &WorkspacePath) -> Option<WorkspacePath> {
     path.parent()
-        .filter(|_| path.file_name() == Some(b"__init__.py"))
+        .filter(|_| matches!(path.file_name(), Some(b"__init__.py" | b"DESCRIPTION")))
 }

@@ -350,8 +350,8 @@ impl PrefixCollector<'_> {
                 file_type: metadata.file_type(),
             });
         }
-        self.omit_withheld_files(base, &mut files, |_| false);
         files.extend(list_site(site)?);
+        self.omit_withheld_files(base, &mut files, |_| false);
         let sites = [site.to_owned()];
         self.roots.push(site.to_owned());
         self.add_files(files, &packages, &sites, &Vec::from_iter(mounts))?;

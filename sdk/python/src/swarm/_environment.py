@@ -39,6 +39,7 @@ from ._installation import (
 from ._node import Connection
 from ._options import JobOptions, as_strings
 from ._packages import Selection
+from ._paths import installation_directories
 from ._wire import OWN_MODULES_DIRECTORY, RELOCATED_DIRECTORY
 
 # A layer in a request to the helper, as `swarm pack --help` describes it.
@@ -320,9 +321,20 @@ def package_layers(package: Package) -> Iterator[Layer]:
             continue
         layer: Layer = {"name": package.name + suffix, "files": files}
         # Elsewhere, as in the project, metadata may be forged to claim the user's files.
-        if package.site and not package.site.endswith(SITE_DIRECTORY_NAMES):
+        if package.site and not is_installed_site(package.site):
             layer["source_root"] = package.site
         yield layer
+
+
+def is_installed_site(directory: str) -> bool:
+    """Return whether only installers write to a directory. In the project, a task may choose any name."""
+    if not directory.endswith(SITE_DIRECTORY_NAMES):
+        return False
+    location = os.path.realpath(directory)
+    is_in_project = location.startswith(os.path.join(os.getcwd(), ""))
+    return not is_in_project or location in map(
+        os.path.realpath, installation_directories()
+    )
 
 
 def own_layers(selection: Selection) -> Iterator[Layer]:

@@ -9,6 +9,7 @@ use super::ProgramSelection;
 use super::named::DirectoryTree;
 use crate::infer::paths::{file_name, is_listed, is_system_path};
 use crate::infer::{ExtraFiles, InferenceError};
+use crate::prefix::credentials::withholds_source;
 use crate::{InstallationPrefix, LayerContents, LayerEntry};
 
 const VIRTUAL_ENVIRONMENT_FILE: &str = "pyvenv.cfg";
@@ -112,7 +113,17 @@ impl ProgramSelection<'_> {
             route.links.iter().for_each(|link| self.add_file(link));
             let mut packages = self.root.children(&route.target);
             packages.retain(|it| self.root.is_directory(it) && it.join("DESCRIPTION").is_file());
+            let mut selector = self.request.shell.selector();
             for package in &packages {
+                if !self.request.shell.is_outside_project(package)
+                    && let Some(reason) = withholds_source(&mut selector, package, &route.target)
+                {
+                    self.warnings.insert(format!(
+                        "`{}` is not shipped, because it {reason}",
+                        package.display()
+                    ));
+                    continue;
+                }
                 self.is_machine_specific = true;
                 self.add_directory(package)?;
             }

@@ -111,14 +111,16 @@ impl ProgramSelection<'_> {
         if self.files.is_within_complete_path(directory) {
             return Ok(());
         }
-        // A pattern such as `data` is not meant for an installed package.
-        let is_named = self.is_named(directory);
+        // A pattern such as `data` is not meant for an installed package, but tasks can move files into one
+        // in the project.
+        let applies_patterns =
+            self.is_named(directory) || !self.request.shell.is_outside_project(directory);
         let mut selector = self.request.shell.selector();
         let is_private = |path: &Path| {
             is_listed(file_name(path), REPOSITORY_NAMES)
                 || has_credential_name(path)
                 || is_reserved_name(file_name(path).as_bytes())
-                || (is_named
+                || (applies_patterns
                     && matches!(
                         withholds_source(&mut selector, path, directory),
                         Some(WithheldFileReason::Excluded | WithheldFileReason::Credential)
