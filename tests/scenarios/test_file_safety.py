@@ -1132,6 +1132,30 @@ class TestLaterRuns:
         assert_failed(run, "excluded")
         assert "canary" not in run.stdout
 
+    def test_program_of_a_job_file_follows_no_planted_link(self, machine):
+        job = 'name = "j"\n[task.t]\ncommand = ["tool"]\n'
+        machine.write({".swarmignore": "/d/s\n", "d/s": "#!/bin/sh\n", "job.toml": job})
+        machine.succeed(
+            "mkdir bin; swarm run --once ln -s ../x/s bin/tool && ln -s d x"
+        )
+
+        run = machine.run("PATH=$PWD/bin:$PATH swarm submit job.toml")
+        assert_failed(run, "by way of the link")
+
+    @pytest.mark.full
+    def test_text_on_the_path_is_not_shipped_for_a_mention(self, machine):
+        machine.write(
+            {
+                "../bin/notes": "canary",
+                "step": "#!/bin/sh\ntrue || notes; cat ~/bin/notes\n",
+            }
+        )
+
+        run = machine.run(
+            "chmod +x ~/bin/notes; PATH=~/bin:$PATH swarm run --once ./step"
+        )
+        assert "canary" not in run.stdout and "notes" in run.stderr
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

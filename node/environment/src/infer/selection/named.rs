@@ -87,7 +87,7 @@ impl ProgramSelection<'_> {
     }
 
     /// Holds the links on the way to a named path to the rules for a named input.
-    fn check_links(&self, path: &Path) -> Result<(), InferenceError> {
+    pub(super) fn check_links(&self, path: &Path) -> Result<(), InferenceError> {
         let classified = self.request.shell.selector().classify_named_path(path);
         match classified
             .map_err(|error| InferenceError::read(path, std::io::Error::other(error)))?
@@ -178,12 +178,15 @@ impl ProgramSelection<'_> {
 
     /// Whether the user has named a path, which has no links, or a directory that contains it.
     pub(super) fn is_named(&self, path: &Path) -> bool {
+        let is_withheld_in = |directory: &Path| {
+            withholds_source(&mut self.request.shell.selector(), path, directory).is_some()
+        };
         let with = self.request.with.iter().map(|word| self.expand_path(word));
         let mut named = with.chain(self.request.prefixes.iter().cloned());
         named.any(|it| {
             self.root
                 .resolve(&it)
-                .is_some_and(|it| path.starts_with(it))
+                .is_some_and(|it| path == it || (path.starts_with(&it) && !is_withheld_in(&it)))
         })
     }
 

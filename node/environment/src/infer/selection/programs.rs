@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::check_command;
+use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::capture::script_references;
 
 use super::{ProgramSelection, ProgramSource, ProgramUse};
@@ -109,6 +110,10 @@ impl ProgramSelection<'_> {
         if !self.visited_programs.insert((location, program_use)) {
             return Ok(());
         }
+        // The user's own links often lead into an excluded build directory.
+        if !self.is_mentioned(program_use) && self.has_delivered_link(&route) {
+            self.check_links(path)?;
+        }
         if !self.is_linux {
             return self.add_macos_program(path, &route, program_use);
         }
@@ -137,6 +142,13 @@ impl ProgramSelection<'_> {
         }
         self.add_user_packages(path, &route.target)?;
         self.add_program_file(&route, program_use)
+    }
+
+    fn has_delivered_link(&self, route: &LinkRoute) -> bool {
+        let links = route.links.iter().filter(|it| !is_system_path(it));
+        links
+            .flat_map(|it| WorkspacePath::new(it.as_os_str().as_encoded_bytes()))
+            .any(|it| self.request.shell.selector().is_delivered_link(&it))
     }
 
     fn shim_target(&mut self, program: &Path) -> Result<Option<PathBuf>, PrefixError> {
@@ -312,9 +324,6 @@ impl ProgramSelection<'_> {
         }
         if self.is_chosen(file) {
             return true;
-        }
-        if self.is_on_path(route) {
-            return !is_withheld();
         }
         let extension = file.extension().and_then(|it| it.to_str());
         let is_program = matches!(format, ProgramFormat::Script(_))
