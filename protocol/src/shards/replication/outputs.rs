@@ -518,6 +518,14 @@ impl ShardTable {
                 }
             }
         }
+        // A holder that lacks its blobs stays on record. The others may be enough for now, but the next
+        // check must not count it, as when the submitter's copy has stopped counting.
+        let has_stale_holder = segment
+            .iter()
+            .any(|span| !span.state.holders().is_subset(&outcome.holders));
+        if let Some(shard) = self.shards.get_mut(&id).filter(|_| has_stale_holder) {
+            shard.holders_verified_at = ReconnectionMark::default();
+        }
         for span in &mut segment {
             outcome.confirmed.iter().for_each(|it| span.add_holder(*it));
         }
