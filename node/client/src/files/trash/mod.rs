@@ -144,6 +144,23 @@ impl RunTrash {
         roots::enforce_limits(&self.main_root, &self.name)
     }
 
+    /// How many names each file with several hard links has in the trash of other runs, by device
+    /// and inode.
+    pub(super) fn count_links_of_other_runs(&self) -> HashMap<(u64, u64), u64> {
+        let roots = roots::all_roots(&self.main_root);
+        let runs = roots.iter().flat_map(|root| roots::list_runs(root));
+        let entries = runs
+            .filter(|run| !run.path.ends_with(&self.name))
+            .flat_map(|run| WalkDir::new(run.path));
+        let mut counts = HashMap::new();
+        for metadata in entries.flatten().flat_map(|entry| entry.metadata()) {
+            if !metadata.is_dir() && metadata.nlink() > 1 {
+                *counts.entry((metadata.dev(), metadata.ino())).or_default() += 1;
+            }
+        }
+        counts
+    }
+
     /// Starts a series of changes. Since the last one, the trash may have been emptied.
     pub(super) fn begin_batch(&mut self, delivery: &DeliveryRecord) {
         if self.log.take_if(|log| log.is_deleted()).is_some() {

@@ -345,7 +345,7 @@ const fn mount_number(_directory: &Path) -> u64 {
     0
 }
 
-fn all_roots(main_root: &Path) -> Vec<PathBuf> {
+pub(super) fn all_roots(main_root: &Path) -> Vec<PathBuf> {
     let links = fs::read_dir(main_root.join(LINKS_DIRECTORY));
     let links = links.into_iter().flatten().flatten();
     let others = links.flat_map(|link| fs::read_link(link.path()));

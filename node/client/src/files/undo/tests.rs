@@ -1146,6 +1146,26 @@ fn earlier_run_is_undone_by_its_name() {
 }
 
 #[test]
+fn new_link_stays_while_a_later_run_has_the_other_name_in_its_trash() {
+    let mut run = TestRun::new().sent("a", "1");
+    let mut result = run.result(0).link("b", "a");
+    result.entries[0].0.modified = run.manifest.entries[&run.path("a")].modified;
+    run.apply(&[&result]);
+    run.number = 1;
+    run.apply(&[&run.result(0).remove("a")]);
+
+    let report = try_undo(&run, Some("job0"), false).unwrap();
+    assert_eq!(report.skipped.len(), 1);
+    assert_eq!(run.files(), ["b=1"]);
+
+    for job in ["job1", "job0"] {
+        let report = try_undo(&run, Some(job), false).unwrap();
+        assert_eq!(report.skipped, NO_PROBLEMS);
+    }
+    assert_eq!(run.files(), ["a=1"]);
+}
+
+#[test]
 fn delivery_to_another_directory_is_undone() {
     let mut run = TestRun::new();
     run.destination = Destination::Below(run.local("results"));

@@ -14,6 +14,7 @@ mod moves;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
 
 use rustix::fs::OFlags;
 use swarm_protocol::Hash;
@@ -81,6 +82,8 @@ pub(super) struct RunReverter<'a> {
     excluded_copies: BTreeMap<(TaskResultId, u64, FileTime), WorkspacePath>,
     /// The devices and inodes of the files with several names that a job in that directory may send.
     sent_hard_links: Option<HashSet<(u64, u64)>>,
+    /// See [`RunTrash::count_links_of_other_runs`]. Read when first needed.
+    trashed_links: Option<HashMap<(u64, u64), u64>>,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<FileIdentity>,
     report: UndoReport,
@@ -183,6 +186,7 @@ impl<'a> RunReverter<'a> {
             new_names: HashMap::new(),
             excluded_copies: BTreeMap::new(),
             sent_hard_links: None,
+            trashed_links: None,
             blocked_paths: HashSet::new(),
             unguarded_directories: Vec::new(),
             kept_work_trees: Vec::new(),
@@ -508,9 +512,10 @@ impl<'a> RunReverter<'a> {
             {
                 return Err(SkipReason::Changed);
             }
-            let is_last_link = new.links > 1 && current.links == 1;
+            let is_last_link =
+                !is_moved && new.links > 1 && self.count_names(change.path, &current) == 1;
             let may_be_converted = old.is_none() && self.unrestored_tasks.contains(&change.task);
-            if !is_moved && (is_last_link || may_be_converted) {
+            if is_last_link || (!is_moved && may_be_converted) {
                 return Err(SkipReason::MayBeLastCopy);
             }
             // The program's next writes would end up in the trash.
@@ -527,6 +532,19 @@ impl<'a> RunReverter<'a> {
             Some((source, old)) => self.restore(&source, change.path, old),
             None => Ok(()),
         }
+    }
+
+    /// The number of a file's hard links, without those that other runs have moved to the trash.
+    fn count_names(&mut self, path: &WorkspacePath, status: &FileStatus) -> u64 {
+        if status.links == 1 {
+            return 1;
+        }
+        let trashed_links = self
+            .trashed_links
+            .get_or_insert_with(|| self.trash.count_links_of_other_runs());
+        let metadata = as_std_path(path).symlink_metadata().ok();
+        let trashed = metadata.and_then(|it| trashed_links.get(&(it.dev(), status.inode)));
+        status.links.saturating_sub(*trashed.unwrap_or(&0)).max(1)
     }
 
     fn revert_removal(
