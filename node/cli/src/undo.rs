@@ -57,6 +57,7 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
 fn print_actions(report: &UndoReport) -> Result<(), ApiError> {
     let lines = report.actions.iter().map(|(path, action)| match action {
         UndoAction::Restored => format!("restore {}\n", sanitize(path)),
+        UndoAction::MovedBack => format!("move back {}\n", sanitize(path)),
         UndoAction::Removed => format!("remove {}\n", sanitize(path)),
     });
     print(&lines.collect::<String>())

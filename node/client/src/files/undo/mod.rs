@@ -68,6 +68,8 @@ pub struct UndoReport {
 pub enum UndoAction {
     Restored,
     Removed,
+    /// It leaves this path, and is restored at its former one.
+    MovedBack,
 }
 
 /// Why an undo has not begun or not finished.

@@ -151,6 +151,18 @@ fn later_edit_that_keeps_size_and_time_survives() {
 }
 
 #[test]
+fn moved_file_is_not_reported_as_removed() {
+    let run = TestRun::new().sent("a", "1");
+    run.apply(&[&run.result(0).link("b", "a").remove("a")]);
+
+    for is_dry_run in [true, false] {
+        let report = try_undo(&run, None, is_dry_run).unwrap();
+        let actions = Vec::from_iter(report.actions.into_values());
+        assert_eq!(actions, [UndoAction::Restored, UndoAction::MovedBack]);
+    }
+}
+
+#[test]
 fn moved_file_with_a_new_mode_keeps_one_name() {
     let run = TestRun::new().sent("a", "1");
     let mut result = run.result(0).link("b", "a").remove("a");

@@ -501,8 +501,8 @@ impl<'a> RunReverter<'a> {
         if self.pinned_inodes.contains(&identity) {
             return Err(SkipReason::Consequence);
         }
+        let is_moved = self.moved_inodes.contains(&(change.task, identity));
         if let Some(current) = current {
-            let is_moved = self.moved_inodes.contains(&(change.task, identity));
             // An equal file in its place may be the only copy of something else.
             let is_copy = current.inode != new.inode
                 && (is_moved || self.tree.has_stable_inodes(change.path));
@@ -526,7 +526,11 @@ impl<'a> RunReverter<'a> {
         let source = old.map(|old| self.find_original(change, old)).transpose()?;
         if let Some(current) = current {
             self.discard(change.task, change.path, &current)?;
-            self.note(change.path, UndoAction::Removed);
+            let action = match is_moved {
+                true => UndoAction::MovedBack,
+                false => UndoAction::Removed,
+            };
+            self.note(change.path, action);
         }
         match source.zip(old) {
             Some((source, old)) => self.restore(&source, change.path, old),

@@ -178,7 +178,7 @@ impl<'a> RunReverter<'a> {
             }
             self.tree
                 .if_unchanged(&name, original, |tree| tree.rename(&name, path))?;
-            self.note(&name, UndoAction::Removed);
+            self.note(&name, UndoAction::MovedBack);
             return self.tree.remove_file(source);
         }
         self.tree.rename(source, path)
