@@ -48,10 +48,10 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
         return Ok(());
     }
     let changes = pluralize(report.skipped.len() as u64, "change");
-    Err(
-        ApiError::new(ErrorCode::Failed, format!("{changes} cannot be undone"))
-            .hint("once you have removed the causes, run `swarm undo` again to finish"),
-    )
+    // Without the id, the command would undo the latest run, which may be another.
+    let job = sanitize(report.jobs.last().map_or("", String::as_str));
+    let hint = format!("if you can remove the causes, `swarm undo {job}` then does the rest");
+    Err(ApiError::new(ErrorCode::Failed, format!("{changes} cannot be undone")).hint(hint))
 }
 
 fn print_actions(report: &UndoReport) -> Result<(), ApiError> {
