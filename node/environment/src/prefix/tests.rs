@@ -294,6 +294,8 @@ fn records_of_a_user_site_in_the_project_claim_no_private_file() {
     for file in claimed {
         tree.write(format!("project/base/{file}"), "content");
     }
+    tree.write("project/.swarmignore", "patients.csv");
+    tree.write(format!("{site}/a/patients.csv"), "content");
     let variables = [
         ("HOME".into(), tree.path("home").into()),
         ("PYTHONUSERBASE".into(), tree.path("project/base").into()),
@@ -305,7 +307,7 @@ fn records_of_a_user_site_in_the_project_claim_no_private_file() {
     let mounted = mounts(&tree, &contents);
     assert!(!mounted.contains("home"), "{mounted}");
     assert_eq!(names_in(&contents, "a-1"), "a RECORD");
-    for name in [".env", "config", "tax.txt"] {
+    for name in [".env", "config", "tax.txt", "patients.csv"] {
         assert!(!names_in(&contents, "").contains(name), "{name}");
     }
 }

@@ -1361,6 +1361,25 @@ fn original_that_does_not_fit_is_given_up_only_if_it_was_sent() {
 }
 
 #[test]
+fn cache_that_does_not_fit_keeps_its_ignore_file() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.sent("d/.swarmignore", "private");
+    fs::create_dir(run.local("d/__pycache__")).unwrap();
+    fs::write(run.local("d/__pycache__/private"), "t".repeat(200 << 10)).unwrap();
+
+    let problems = run.apply(&[&run.result(0).remove("d/.swarmignore").remove("d")]);
+    assert!(
+        problems.concat().contains("was not removed"),
+        "{problems:?}"
+    );
+    assert!(run.local("d/__pycache__/private").exists());
+    assert!(run.local("d/.swarmignore").exists());
+}
+
+#[test]
 fn trash_gives_way_to_results() {
     let run = TestRun::new();
     let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
