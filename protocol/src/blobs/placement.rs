@@ -42,6 +42,8 @@ struct JobPlacement {
     active: BTreeSet<u16>,
     /// Holders that reconnected after this mark have not been verified.
     verified_at: ReconnectionMark,
+    /// The nodes that have turned out to lack each bundle. A holder is never taken off the record.
+    stale_holders: BTreeMap<u16, BTreeSet<NodeId>>,
     /// Whether a copy has ended incomplete since the last review.
     has_failed: bool,
     backoff: RepairBackoff,
@@ -147,9 +149,14 @@ impl BundlePlacer {
                 continue;
             }
             let holders = job.holders_of(index);
-            let unverified: BTreeSet<_> =
+            let mut unverified: BTreeSet<_> =
                 holders.iter().copied().filter(needs_verification).collect();
-            let mut counted = holders.clone();
+            let stale = placement
+                .stale_holders
+                .get(&index)
+                .cloned()
+                .unwrap_or_default();
+            let mut counted = &holders - &stale;
             counted.retain(|node| state.is_replicated || cx.is_reachable(*node));
             let lacks_copy = ReplicaRule::for_bundle(job, bundle.list).needs_repair(cx, &counted);
             // A draining holder hands its bundles over itself.
@@ -165,6 +172,7 @@ impl BundlePlacer {
             if unverified.is_empty() && !lacks_copy {
                 continue;
             }
+            unverified.extend(stale);
             placement.active.insert(index);
             copier.start(
                 cx,
@@ -193,6 +201,11 @@ impl BundlePlacer {
             return;
         };
         placement.active.remove(&bundle);
+        let stale = placement.stale_holders.entry(bundle).or_default();
+        if let Some(job) = jobs.get(id) {
+            stale.extend(job.holders_of(bundle).difference(&outcome.holders));
+        }
+        stale.retain(|node| !outcome.confirmed.contains(node));
         placement.has_failed |= !outcome.is_complete;
         if !placement.active.is_empty() {
             return;

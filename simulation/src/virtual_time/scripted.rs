@@ -337,6 +337,12 @@ impl ScriptedFaultSimulation {
         self.world.wipe_disk(node, FaultKind::Wipe);
     }
 
+    /// Like [`Self::wipe_disk`], but the new disk has this size.
+    pub fn replace_disk(&mut self, node: usize, capacity_bytes: u64) {
+        self.wipe_disk(node);
+        self.world.set_disk_capacity(node, capacity_bytes);
+    }
+
     /// Starts a node that is down.
     pub fn restart(&mut self, node: usize) {
         self.world.start_node(node);

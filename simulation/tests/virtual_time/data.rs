@@ -55,6 +55,31 @@ fn every_disk_may_be_lost_if_one_goes_at_a_time() {
 }
 
 #[test]
+fn holder_without_room_for_its_lost_inputs_no_longer_counts() {
+    lose_a_node_after_another_has_shrunk(|swarm| swarm.submit_parked(0, 20, MIB));
+}
+
+#[test]
+fn holder_without_room_for_its_lost_outputs_no_longer_counts() {
+    lose_a_node_after_another_has_shrunk(|swarm| {
+        let job = swarm.submit(0, 40, writing_files(secs(1)));
+        swarm.run_to_end(job);
+    });
+}
+
+fn lose_a_node_after_another_has_shrunk(submit: impl Fn(&mut ScriptedFaultSimulation)) {
+    for (shrunk, lost) in [(1, 2), (2, 3), (3, 4), (4, 1)] {
+        let mut swarm = ScriptedFaultSimulation::from_seed(7).started();
+        submit(&mut swarm);
+        swarm.advance(secs(10));
+        swarm.replace_disk(shrunk, MIB / 4);
+        swarm.advance(secs(60));
+        swarm.destroy(lost);
+        swarm.heal_and_settle().unwrap();
+    }
+}
+
+#[test]
 fn silent_holder_is_replaced_only_after_the_repair_delay() {
     let mut swarm = ScriptedFaultSimulation::from_seed(4)
         .with_repair_delay(secs(60))
