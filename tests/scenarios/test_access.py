@@ -410,6 +410,56 @@ class TestStateOfTheMachine:
         run = machine.run(f"swarm run --dry-run {command} ::: a%i")
         assert ("tests metadata" in run.stderr) == is_refused
 
+    @pytest.mark.parametrize(
+        "prune",
+        [
+            "ls -tc d/* | tail -n +2 | xargs rm",
+            "ls --time=use -t d/* | tail -n +2 | xargs rm",
+            "grep -qs '^sleep' /proc/*/cmdline || rm d/a",
+            "ls -l d/a | grep -q '^[^ ]* 1 ' && rm d/a",
+        ],
+    )
+    def test_removal_by_what_only_this_machine_knows_is_refused(self, machine, prune):
+        machine.write({"d/a": "1\n", "d/b": "2\n", "prune": script(prune)})
+
+        run = machine.run("ln d/a other; swarm run --once ./prune")
+        assert_failed(run, "processes or file metadata", "pass them as items")
+        assert {"d/a", "d/b"} <= set(machine.files())
+
+    @pytest.mark.parametrize(
+        "body, warning",
+        [
+            ("[ a -ef link ] || echo copy", "two separate files"),
+            ("ls -l a", "link count"),
+            ("ls -lu copy", "only the modification time"),
+            ("echo /proc/[0-9]*", "running processes"),
+            ("[ a -ef copy ]; ls -lt copy; stat copy; cp -p copy b; ls -lc b", ""),
+        ],
+    )
+    def test_use_of_what_only_this_machine_knows_gets_a_warning(
+        self, machine, body, warning
+    ):
+        machine.write({"a": "1\n", "look": script(body)})
+
+        run = machine.succeed("ln a link; cp -p a copy; swarm run --once ./look")
+        assert warning in run.stderr if warning else run.stderr == ""
+
+    @pytest.mark.parametrize(
+        "call, warning",
+        [
+            ("setxattr('plain', 'user.a', b'1')", "not delivered"),
+            ("setxattr(os.open('new', os.O_CREAT), 'user.a', b'1')", "not delivered"),
+            ("listxattr('tagged')", "not sent"),
+            ("listxattr('plain')", ""),
+        ],
+    )
+    def test_use_of_extended_attributes_gets_a_warning(self, machine, call, warning):
+        machine.write({"plain": "", "tagged": "", "tag.py": f"import os; os.{call}"})
+        os.setxattr(machine.path("tagged"), "user.a", b"1")
+
+        run = machine.succeed("swarm run --once /usr/bin/python3 tag.py")
+        assert warning in run.stderr if warning else run.stderr == ""
+
     def test_settings_in_another_directory_are_missed(self, machine):
         machine.write({"../dotfiles/git/config": "[a]\nb = 1\n"})
 

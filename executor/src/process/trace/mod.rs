@@ -29,6 +29,7 @@ mod recorder;
 pub(super) mod syscalls;
 #[cfg(target_os = "linux")]
 mod tracer;
+mod unsent_metadata;
 
 pub(super) use self::recorder::AccessRecorder;
 #[cfg(target_os = "linux")]

@@ -7,15 +7,19 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use libc::c_int;
-use swarm_protocol::workspace::{AccessKinds, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};
+use swarm_protocol::workspace::{
+    AccessKinds, UnsentMetadata, WORKSPACE_PATH_BYTES_MAX, WorkspacePath,
+};
 
 use super::block_counts::BlockCountCorrection;
 use super::lookup::{LookupState, PathLookup, SandboxRoot};
 use super::process_ids::SandboxProcessIds;
 use super::recorder::{AccessRecorder, PathAccess, PathOwner};
 use super::syscalls::{
-    AT, LastSymlink, PLAIN, PathArgument, SECOND_AT, StatusBuffer, SyscallWidth, TracedCall,
+    AT, AttributeOperation, LastSymlink, PLAIN, PathArgument, SECOND_AT, StatusBuffer,
+    SyscallWidth, TracedCall,
 };
+use super::unsent_metadata;
 
 /// Memory is read in aligned blocks of this size, so that none crosses into an unmapped page.
 const BLOCK_BYTES: u64 = 256;
@@ -52,6 +56,7 @@ pub(super) struct SyscallObserver {
 enum PathOperation {
     Use(AccessKinds),
     Inspect(StatusBuffer),
+    Attribute(AttributeOperation),
     OpenDirectory,
     Execute,
     /// Creates the path unless it exists, and then uses it.
@@ -154,6 +159,19 @@ impl SyscallObserver {
                 self.on_path(call, SECOND_AT, false, at_destination)?;
                 self.on_path(call, SECOND_AT, false, Use(AccessKinds::RENAMED_TO))
             }
+            TracedCall::Attribute(last, operation) => self.on_path(
+                call,
+                PLAIN,
+                call.follows(last),
+                PathOperation::Attribute(operation),
+            ),
+            TracedCall::SetOpenFileAttribute => {
+                let used = unsent_metadata::of_attribute_call(call, AttributeOperation::Set)?;
+                if let Some(path) = self.workspace_path_of_descriptor(call)? {
+                    self.recorder.record_unsent_metadata(&path, used);
+                }
+                Ok(())
+            }
             TracedCall::List => self.on_list(call),
             TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),
             TracedCall::FileControl => self.on_lock(call, call.is_write_lock_from_start()?),
@@ -218,6 +236,12 @@ impl SyscallObserver {
         {
             self.corrections.insert(call.thread, correction);
         }
+        if let Some(lookup) = &lookup
+            && matches!(lookup.state, LookupState::Found { .. })
+        {
+            self.recorder
+                .record_unsent_metadata(&lookup.path, operation.unsent_metadata(call)?);
+        }
         // The kernel opens the interpreter of a script by itself.
         if matches!(operation, PathOperation::Execute)
             && let Some(interpreter) = lookup.and_then(|it| it.interpreter())
@@ -238,6 +262,8 @@ impl SyscallObserver {
         if let Some(directory) = self.workspace_path_of_descriptor(call)? {
             self.recorder
                 .record_listing(directory, || call.is_from(&LISTING_PROGRAMS));
+        } else if call.path_of(call.integer(0))? == b"/proc" {
+            self.recorder.record_process_listing();
         }
         Ok(())
     }
@@ -346,6 +372,14 @@ impl SyscallObserver {
 }
 
 impl PathOperation {
+    fn unsent_metadata(self, call: &StoppedCall) -> io::Result<UnsentMetadata> {
+        match self {
+            Self::Inspect(StatusBuffer::Statx(_)) => Ok(unsent_metadata::of_statx(call)),
+            Self::Attribute(operation) => unsent_metadata::of_attribute_call(call, operation),
+            _ => Ok(UnsentMetadata::empty()),
+        }
+    }
+
     fn precedes_listing(self, call: &StoppedCall) -> bool {
         match self {
             Self::OpenDirectory => true,
@@ -374,7 +408,7 @@ impl PathOperation {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
             (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
-            (Self::OpenDirectory, _) => PathAccess::of(AccessKinds::LOOKED_UP),
+            (Self::OpenDirectory | Self::Attribute(_), _) => PathAccess::of(AccessKinds::LOOKED_UP),
             (Self::Inspect(_), _) => PathAccess::of(AccessKinds::INSPECTED),
             (Self::Execute, LookupState::Found { .. }) => PathAccess::of(AccessKinds::READ),
             // `execvp` tries each directory of `PATH`.
@@ -400,7 +434,7 @@ impl StoppedCall {
         }
     }
 
-    fn is_from(&self, programs: &[&str]) -> bool {
+    pub(super) fn is_from(&self, programs: &[&str]) -> bool {
         let executable = fs::read_link(format!("/proc/{}/exe", self.thread));
         executable.is_ok_and(|path| programs.iter().any(|it| path.ends_with(it)))
     }
@@ -440,7 +474,7 @@ impl StoppedCall {
         })
     }
 
-    fn read_string(&self, mut address: u64) -> io::Result<Vec<u8>> {
+    pub(super) fn read_string(&self, mut address: u64) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         while text.len() <= WORKSPACE_PATH_BYTES_MAX {
             let mut block = [0; BLOCK_BYTES as usize];

@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use parking_lot::Mutex;
-use swarm_protocol::workspace::{ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, WorkspacePath};
+use swarm_protocol::workspace::{
+    ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata, WorkspacePath,
+};
 
 use crate::process::{FileListLimit, FileListTooLarge};
 
@@ -57,6 +59,9 @@ struct RecordedAccesses {
     path_bytes: usize,
     /// The parents of those `paths` that the current task has written or removed.
     changed_directories: HashSet<WorkspacePath>,
+    /// What the current task has used of some of those `paths`.
+    unsent_metadata: BTreeMap<WorkspacePath, UnsentMetadata>,
+    has_listed_processes: bool,
     missing_software: Vec<WorkspacePath>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
@@ -146,6 +151,8 @@ impl AccessRecorder {
         });
         state.path_bytes = state.paths.keys().map(|it| it.as_bytes().len()).sum();
         state.changed_directories.clear();
+        state.unsent_metadata.clear();
+        state.has_listed_processes = false;
         state.missing_software.clear();
         state.local_ports.clear();
     }
@@ -156,7 +163,10 @@ impl AccessRecorder {
             let replaces = kinds.intersects(AccessKinds::WRITTEN | AccessKinds::REMOVED);
             self.record(path, PathAccess { kinds, replaces });
         }
-        self.state.lock().is_incomplete |= log.is_incomplete;
+        let mut state = self.state.lock();
+        state.unsent_metadata.extend(log.unsent_metadata);
+        state.has_listed_processes |= log.has_listed_processes;
+        state.is_incomplete |= log.is_incomplete;
     }
 
     /// The log so far, with the paths that `is_wanted` accepts.
@@ -172,6 +182,8 @@ impl AccessRecorder {
             paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
             discarded_file: None,
+            unsent_metadata: state.unsent_metadata.clone(),
+            has_listed_processes: state.has_listed_processes,
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
         }
@@ -296,6 +308,22 @@ impl AccessRecorder {
             kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;
         }
         self.record(directory, PathAccess::of(kinds));
+    }
+
+    /// Ignores a path that is not in the log, and what a task reads from a file of its own.
+    pub(super) fn record_unsent_metadata(&self, path: &WorkspacePath, used: UnsentMetadata) {
+        if used.is_empty() {
+            return;
+        }
+        let mut state = self.state.lock();
+        let access = state.paths.get(path);
+        if access.is_some_and(|it| !it.replaces || used == UnsentMetadata::NEW_ATTRIBUTE) {
+            *state.unsent_metadata.entry(path.clone()).or_default() |= used;
+        }
+    }
+
+    pub(super) fn record_process_listing(&self) {
+        self.state.lock().has_listed_processes = true;
     }
 
     pub(super) fn record_missing_software(&self, path: WorkspacePath) {

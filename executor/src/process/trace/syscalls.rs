@@ -2,11 +2,13 @@
 
 use swarm_protocol::workspace::AccessKinds;
 
+use self::AttributeOperation::{ListNames, Read, Set};
 use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
-    Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open, OpenHow, ProbeProcess,
-    Ptrace, Remove, Rename, RenameWithFlags, StatAt, Truncate, Use,
+    Attribute, Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open, OpenHow,
+    ProbeProcess, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, StatAt, Truncate,
+    Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
@@ -31,6 +33,9 @@ pub(in crate::process) enum TracedCall {
     Remove(PathArgument),
     Rename(PathArgument, PathArgument),
     RenameWithFlags,
+    Attribute(LastSymlink, AttributeOperation),
+    /// `fsetxattr`.
+    SetOpenFileAttribute,
     List,
     Lock,
     /// `fcntl`, which is traced only for the [`LOCK_COMMANDS`].
@@ -39,6 +44,15 @@ pub(in crate::process) enum TracedCall {
     /// `kill`, which is traced only with signal 0 for a single process.
     ProbeProcess,
     Ptrace,
+}
+
+/// What a call does with the extended attributes of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::process) enum AttributeOperation {
+    ListNames,
+    /// Reads or removes one.
+    Read,
+    Set,
 }
 
 /// The positions of a path, and of the descriptor to which it is relative.
@@ -153,6 +167,15 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([82, 38, NONE, 38], Rename(PLAIN, SECOND)),        // rename
     ([264, 302, 38, 329], Rename(AT, SECOND_AT)),       // renameat
     ([316, 353, 276, 382], RenameWithFlags),            // renameat2
+    ([188, 226, 5, 226], Attribute(Follow, Set)),       // setxattr
+    ([189, 227, 6, 227], Attribute(NoFollow, Set)),     // lsetxattr
+    ([190, 228, 7, 228], SetOpenFileAttribute),         // fsetxattr
+    ([191, 229, 8, 229], Attribute(Follow, Read)),      // getxattr
+    ([192, 230, 9, 230], Attribute(NoFollow, Read)),    // lgetxattr
+    ([194, 232, 11, 232], Attribute(Follow, ListNames)), // listxattr
+    ([195, 233, 12, 233], Attribute(NoFollow, ListNames)), // llistxattr
+    ([197, 235, 14, 235], Attribute(Follow, Read)),     // removexattr
+    ([198, 236, 15, 236], Attribute(NoFollow, Read)),   // lremovexattr
     ([73, 143, 32, 143], Lock),                         // flock
     ([72, 55, 25, 55], FileControl),                    // fcntl
     ([NONE, 221, NONE, 221], FileControl),              // fcntl64

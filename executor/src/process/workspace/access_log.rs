@@ -1,13 +1,13 @@
 //! Selects the part of a task's accesses that its submitter needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::sync::Arc;
 
 use swarm_protocol::workspace::{
-    AccessKinds, AccessLog, FileChange, FileChangeKind, WorkspaceEntry, WorkspacePath,
-    WorkspaceTask, WriteScope, is_cache_name,
+    AccessKinds, AccessLog, EntryKind, FileChange, FileChangeKind, UnsentMetadata, WorkspaceEntry,
+    WorkspacePath, WorkspaceTask, WriteScope, is_cache_name,
 };
 
 use super::tree::WorkspaceTree;
@@ -46,6 +46,7 @@ impl LiveAccessLog {
             bytes <= LIVE_LOG_BYTES_MAX
         });
         log.missing_software.clear();
+        log.unsent_metadata.clear();
         log
     }
 }
@@ -94,6 +95,15 @@ impl WorkspaceTree {
         });
         log.paths
             .extend(self.used_inputs(recorder, !changes.is_empty()));
+        log.unsent_metadata.retain(|path, used| {
+            match used.contains(UnsentMetadata::NEW_ATTRIBUTE) {
+                true => self.write_scope(path, false) == WriteScope::Result,
+                false => self.entry(path).is_some(),
+            }
+        });
+        for path in self.possible_hard_links(recorder) {
+            *log.unsent_metadata.entry(path).or_default() |= UnsentMetadata::IDENTITY;
+        }
         if !has_failed {
             log.missing_software.clear();
         }
@@ -123,6 +133,32 @@ impl WorkspaceTree {
         inputs.sort_by_cached_key(|(path, _)| path.components().count());
         inputs.truncate(USED_INPUTS_MAX);
         inputs
+    }
+
+    /// The inspected files that have the size and the time of another. Programs inspect whatever they
+    /// read, move or remove, so one of each group must have been left alone.
+    fn possible_hard_links(&self, recorder: &AccessRecorder) -> Vec<WorkspacePath> {
+        let mut by_stamp = BTreeMap::<_, Vec<_>>::new();
+        let inspected = recorder.log(|_, kinds| kinds.contains(AccessKinds::INSPECTED));
+        for (path, kinds) in inspected.paths {
+            if let Some(entry) = self.entry(&path)
+                && let EntryKind::File { len, .. } = entry.kind
+            {
+                by_stamp
+                    .entry((len, entry.modified))
+                    .or_default()
+                    .push((path, kinds));
+            }
+        }
+        let uses = AccessKinds::READ | AccessKinds::MOVED | AccessKinds::REMOVED;
+        by_stamp
+            .into_values()
+            .filter(|files| {
+                files.len() > 1 && files.iter().any(|(_, kinds)| !kinds.intersects(uses))
+            })
+            .flatten()
+            .map(|(path, _)| path)
+            .collect()
     }
 
     /// Starts the log of the task that follows `previous`.

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use swarm_api::display::{pluralize, sanitize};
 use swarm_api::view::{InlineOrBlobOutput, JobDetail, TaskEndState};
@@ -34,8 +35,8 @@ use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
-    ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, is_append, is_appended,
-    unexpected_file_warning,
+    ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, UnsentStateMonitor,
+    is_append, is_appended, unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -51,6 +52,7 @@ const DESCRIBED_MISSES_MAX: usize = 20;
 
 static HAS_WARNED_ABOUT_DISCARDED_FILE: AtomicBool = AtomicBool::new(false);
 static HAS_WARNED_ABOUT_LATE_FILE: AtomicBool = AtomicBool::new(false);
+static UNSENT_STATE_MONITOR: Mutex<UnsentStateMonitor> = Mutex::new(UnsentStateMonitor::new());
 static HAS_REMOVED_EXPIRED_STATE: AtomicBool = AtomicBool::new(false);
 
 /// Applies the changes of one job's tasks to one destination, whose journal it keeps locked.
@@ -375,6 +377,12 @@ impl TaskChangeWriter {
             && !HAS_WARNED_ABOUT_LATE_FILE.swap(true, Ordering::Relaxed)
         {
             self.client.frontend.warn(sanitize(&warning));
+        }
+        if self.checker.is_some() {
+            let warnings = UNSENT_STATE_MONITOR.lock().check(&manifest, &report);
+            for warning in warnings {
+                self.client.frontend.warn(sanitize(&warning));
+            }
         }
         let violations = report.violations.iter();
         let mut problems = Vec::from_iter(

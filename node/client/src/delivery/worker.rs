@@ -533,7 +533,9 @@ impl DeliveryWorker {
     fn apply(&mut self, batch: &mut [ReceivedTask]) -> io::Result<()> {
         let job = Arc::clone(&self.job);
         for task in batch.iter() {
-            if let Some(report) = task.report.as_ref().filter(|it| it.changes.is_empty()) {
+            let Some(report) = &task.report else { continue };
+            self.applier.check_unsent_state(report);
+            if report.changes.is_empty() {
                 self.applier.check_inputs(job.task(task.position), report);
             }
         }

@@ -39,6 +39,12 @@ pub struct AccessLog {
     /// One of the files that the task has left in scratch space, apart from caches and those of `mktemp`.
     #[serde(skip_serializing_if = "is_default")]
     pub discarded_file: Option<WorkspacePath>,
+    /// The paths of which the task has used metadata that a workspace does not have.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unsent_metadata: BTreeMap<WorkspacePath, UnsentMetadata>,
+    /// Whether the task has listed `/proc`, which has only its own processes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_listed_processes: bool,
     /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,
@@ -92,6 +98,27 @@ bitflags::bitflags! {
             | Self::READ.bits()
             | Self::LISTED.bits()
             | Self::MOVED.bits();
+    }
+}
+
+/// The metadata of one file that a task has used, although it is neither sent nor delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct UnsentMetadata(u16);
+
+bitflags::bitflags! {
+    impl UnsentMetadata: u16 {
+        /// The time of the last access, the last status change, or the creation.
+        const TIMES = 1;
+        /// The user or the group.
+        const OWNER = 1 << 1;
+        const LINK_COUNT = 1 << 2;
+        /// It has also inspected a file with the same size and time, which may be the same file.
+        const IDENTITY = 1 << 3;
+        /// It has listed or read the extended attributes or the ACL, or tried to remove some.
+        const ATTRIBUTES = 1 << 4;
+        /// It has set an extended attribute or an ACL.
+        const NEW_ATTRIBUTE = 1 << 5;
     }
 }
 

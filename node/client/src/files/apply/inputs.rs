@@ -13,6 +13,7 @@ use swarm_protocol::workspace::{
 use super::ChangeApplier;
 use super::overwrite::has_own_attributes;
 use super::scratch::find_discarded_removal;
+use super::unsent_state::UnsentStateMonitor;
 use super::version::{FileVersion, starts_with};
 use crate::files::tree::{LocalFileKind, as_std_path};
 
@@ -34,6 +35,7 @@ pub(super) struct InputMonitor {
     has_reported_attributes: bool,
     has_reported_hard_link: bool,
     has_reported_owner: bool,
+    unsent_state: UnsentStateMonitor,
 }
 
 impl ChangeApplier {
@@ -87,6 +89,14 @@ impl ChangeApplier {
             self.warn_about_edit(path);
         }
         edited.into_iter().map(|(_, time)| time).min()
+    }
+
+    /// Warns about a task's use of what only this machine has. Its changes must not have been applied.
+    pub fn check_unsent_state(&mut self, report: &WorkspaceReport) {
+        if self.layout.is_in_place() {
+            let warnings = self.inputs.unsent_state.check(&self.manifest, report);
+            self.warnings.extend(warnings);
+        }
     }
 
     /// Gives the first `unexpected_file_warning` of a delivery. Earlier results must have been applied.

@@ -31,6 +31,7 @@ mod staging;
 mod stale_reads;
 #[cfg(test)]
 mod tests;
+mod unsent_state;
 mod validate;
 mod version;
 
@@ -63,6 +64,7 @@ use self::policy::PolicyContext;
 pub(super) use self::policy::{has_ignore_rules, identities_behind};
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
+pub(crate) use self::unsent_state::UnsentStateMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;
 use super::trash::log::DeliveryRecord;

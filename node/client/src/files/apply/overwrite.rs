@@ -215,7 +215,7 @@ pub(super) fn has_own_attributes(path: &WorkspacePath) -> bool {
 }
 
 /// Whether a file has an ACL, or extended attributes of the user.
-fn has_extended_attributes(path: &Path) -> bool {
+pub(super) fn has_extended_attributes(path: &Path) -> bool {
     let mut names = vec![0_u8; ATTRIBUTE_NAMES_BYTES_MAX];
     let len = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
     let mut names = names[..len].split(|byte| *byte == 0);

@@ -127,6 +127,8 @@ pub(super) enum Refusal {
     ForgedInstallation,
     #[error("the task removed it without seeing a file that you have in `~/.cache`")]
     RemovalAfterCacheMiss,
+    #[error("the task removed it after looking at processes or file metadata that are not sent")]
+    RemovalByUnsentState,
     #[error("a later job that lists it would take its name for your home directory")]
     TildeAsName,
     #[error("it is a renamed cache directory, whose contents were not sent")]
@@ -195,6 +197,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::RemovalAfterCacheMiss) => {
                 "pass that cache to `--include`, or to `--without` if it does not matter"
+            }
+            ProblemKind::Refused(Refusal::RemovalByUnsentState) => {
+                "select the files on this machine, and pass them as items"
             }
             ProblemKind::Refused(Refusal::RenamedCache) => "pass that cache to `--include`",
             ProblemKind::Refused(Refusal::TildeAsName) => {

@@ -35,12 +35,8 @@ pub(super) fn find_removal_after_cache_miss<'a>(
         manifest.is_rebuilt(it) && !manifest.describes(task, it) && as_std_path(it).exists()
     });
     let missed = Vec::from_iter(missed);
-    let has_new_file = report.changes.iter().any(|it| match it.kind {
-        FileChangeKind::Write { .. } => !is_appended(task, report, &it.path),
-        FileChangeKind::Link { .. } => true,
-        _ => false,
-    });
-    let may_be_pruned = !has_new_file && missed.iter().any(|it| as_std_path(it).is_file());
+    let may_be_pruned =
+        !has_new_file(task, report) && missed.iter().any(|it| as_std_path(it).is_file());
     let in_cache = missed
         .iter()
         .flat_map(|path| path.ancestors().take_while(|it| manifest.is_rebuilt(it)));
@@ -52,6 +48,15 @@ pub(super) fn find_removal_after_cache_miss<'a>(
     removed
         .map(|it| &it.path)
         .find(|it| may_be_pruned || stem(it).is_some_and(|it| missed_stems.contains(&it)))
+}
+
+/// Whether a task has written or moved a file, other than by appending to it.
+pub(super) fn has_new_file(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
+    report.changes.iter().any(|it| match it.kind {
+        FileChangeKind::Write { .. } => !is_appended(task, report, &it.path),
+        FileChangeKind::Link { .. } => true,
+        _ => false,
+    })
 }
 
 /// The paths outside well-known caches and `--without` that the task has used in one of these ways,

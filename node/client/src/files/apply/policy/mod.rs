@@ -24,6 +24,7 @@ use swarm_workspace::selector::{
 use super::overwrite::{has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
 use super::scratch::find_removal_after_cache_miss;
+use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
 use super::version::{ClaimedEffect, PathClaim};
 use super::{ChangeApplier, TaskChanges};
@@ -124,6 +125,13 @@ impl ChangeApplier {
             return Err(self
                 .layout
                 .problem(path, ProblemKind::Refused(Refusal::RemovalAfterCacheMiss)));
+        }
+        if self.layout.is_in_place()
+            && let Some(path) = find_removal_by_unsent_state(manifest, result.task, result.report)
+        {
+            return Err(self
+                .layout
+                .problem(path, ProblemKind::Refused(Refusal::RemovalByUnsentState)));
         }
         let changes = || result.report.changes.iter();
         let mut new_name_counts = BTreeMap::new();

@@ -1,0 +1,157 @@
+//! Finds what a task has asked its sandbox, and this machine would have answered differently.
+//!
+//! That gets a warning, since the answer may not have mattered. But a task that then only removes
+//! files has probably chosen them by it, and is refused.
+//!
+//! Source: decision 0211.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+
+use swarm_protocol::workspace::{
+    FileChangeKind, UnsentMetadata, WorkspaceManifest, WorkspacePath, WorkspaceReport,
+    WorkspaceTask,
+};
+
+use super::overwrite::has_extended_attributes;
+use super::scratch::has_new_file;
+use crate::files::tree::as_std_path;
+
+/// Something of which tasks see the sandbox's version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum UnsentState {
+    Processes,
+    Times,
+    Owner,
+    LinkCount,
+    Identity,
+    Attributes,
+    NewAttribute,
+}
+
+/// Warns once about each kind of state.
+#[derive(Default)]
+pub(crate) struct UnsentStateMonitor {
+    reported: BTreeSet<UnsentState>,
+}
+
+impl UnsentStateMonitor {
+    pub(crate) const fn new() -> Self {
+        Self {
+            reported: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the new warnings for a task whose changes have not been applied yet.
+    pub(crate) fn check(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        report: &WorkspaceReport,
+    ) -> Vec<String> {
+        find_differences(manifest, report)
+            .into_iter()
+            .filter(|(state, _)| self.reported.insert(*state))
+            .map(|(state, path)| state.warning(&path.display_from(&manifest.working_directory)))
+            .collect()
+    }
+}
+
+/// A file that the task may have removed because of a wrong answer.
+pub(super) fn find_removal_by_unsent_state<'a>(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    report: &'a WorkspaceReport,
+) -> Option<&'a WorkspacePath> {
+    let removals = report
+        .changes
+        .iter()
+        .filter(|it| it.kind == FileChangeKind::Remove);
+    let removed = BTreeSet::from_iter(removals.map(|it| &it.path));
+    if removed.is_empty() || has_new_file(task, report) {
+        return None;
+    }
+    let mut differences = find_differences(manifest, report).into_iter();
+    differences.find_map(|(state, path)| match state {
+        UnsentState::Processes | UnsentState::Times => removed.first().copied(),
+        UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
+            removed.get(path).copied()
+        }
+        // Any walk of a directory inspects its files.
+        UnsentState::Identity | UnsentState::NewAttribute => None,
+    })
+}
+
+/// Each state that the task has used, with its file. Processes go with the working directory.
+fn find_differences<'a>(
+    manifest: &'a WorkspaceManifest,
+    report: &'a WorkspaceReport,
+) -> Vec<(UnsentState, &'a WorkspacePath)> {
+    let mut differences = Vec::new();
+    let Some(log) = report
+        .accesses
+        .as_ref()
+        .filter(|_| report.violations.is_empty())
+    else {
+        return differences;
+    };
+    if log.has_listed_processes {
+        differences.push((UnsentState::Processes, &manifest.working_directory));
+    }
+    let mut inodes = BTreeSet::new();
+    for (path, used) in &log.unsent_metadata {
+        let mut add = |state| differences.push((state, path));
+        if used.contains(UnsentMetadata::NEW_ATTRIBUTE) {
+            add(UnsentState::NewAttribute);
+        }
+        let Ok(file) = as_std_path(path).symlink_metadata() else {
+            continue;
+        };
+        if used.contains(UnsentMetadata::TIMES) {
+            add(UnsentState::Times);
+        }
+        if used.contains(UnsentMetadata::OWNER)
+            && (file.uid(), file.gid()) != (manifest.user.uid, manifest.user.gid)
+        {
+            add(UnsentState::Owner);
+        }
+        if used.contains(UnsentMetadata::LINK_COUNT) && file.is_file() && file.nlink() > 1 {
+            add(UnsentState::LinkCount);
+        } else if used.contains(UnsentMetadata::IDENTITY)
+            && !inodes.insert((file.dev(), file.ino()))
+        {
+            add(UnsentState::Identity);
+        }
+        if used.contains(UnsentMetadata::ATTRIBUTES) && has_extended_attributes(as_std_path(path)) {
+            add(UnsentState::Attributes);
+        }
+    }
+    differences
+}
+
+impl UnsentState {
+    fn warning(self, path: &str) -> String {
+        match self {
+            Self::Processes => {
+                "a task listed the running processes, and saw none of this machine's".to_owned()
+            }
+            Self::Times => format!(
+                "a task read the access, change or creation time of files such as `{path}`, but only the modification time is sent"
+            ),
+            Self::Owner => format!(
+                "a task saw your user and group on files such as `{path}`, because owners are not sent"
+            ),
+            Self::LinkCount => format!(
+                "a task read the link count of files such as `{path}`, whose hard links are sent as separate files"
+            ),
+            Self::Identity => format!(
+                "a task examined `{path}` and another hard link to it, and saw two separate files"
+            ),
+            Self::Attributes => format!(
+                "a task did not see the extended attributes or ACLs of files such as `{path}`, which are not sent"
+            ),
+            Self::NewAttribute => format!(
+                "a task set extended attributes or ACLs on files such as `{path}`, which are not delivered"
+            ),
+        }
+    }
+}
