@@ -234,6 +234,9 @@ class TestMissesElsewhere:
         [
             ("cp $1 target/app", True),
             ("t=$(mktemp); cp $1 $t; echo $t >> index", True),
+            ("rev $1 > $(mktemp)", True),
+            ("mkdir -p ~/.cache; wc $1 > ~/.cache/index", True),
+            ("mkdir -p ~/.cache; wc $1 > ~/.cache/$1.n; echo done", True),
             ("t=$(mktemp); cp $1 $t; echo done >> index", False),
             (
                 "mkdir -p ~/.cache; gzip < $1 > ~/.cache/f00; echo f00 > ref; rm $1",

@@ -107,9 +107,11 @@ impl WorkspaceTree {
         if !has_failed {
             log.missing_software.clear();
         }
+        let has_other_effect = has_failed || !changes.is_empty() || !output.is_empty();
         log.discarded_file = self
             .find_discarded_file(output, changes)
-            .or_else(|| self.find_discarded_copy(changes));
+            .or_else(|| self.find_discarded_copy(changes))
+            .or_else(|| self.find_discarded_product(has_other_effect));
         Some(log)
     }
 
@@ -324,6 +326,30 @@ impl WorkspaceTree {
         })
     }
 
+    /// A file of `mktemp` or in `~/.cache` that may be what the task was run for, because it is named
+    /// after an item or is all that the task has produced.
+    fn find_discarded_product(&mut self, has_other_effect: bool) -> Option<WorkspacePath> {
+        let is_named_after_item = |path: &WorkspacePath| {
+            let mut items = self.task.items.iter();
+            self.definition.manifest.is_rebuilt(path)
+                && items
+                    .any(|item| path.file_name().and_then(stem) == item.file_name().and_then(stem))
+        };
+        let may_be_product = |path: &WorkspacePath, kinds| {
+            self.is_discarded_write(path, kinds) && (!has_other_effect || is_named_after_item(path))
+        };
+        let mut paths = self
+            .recorder
+            .as_ref()?
+            .log(may_be_product)
+            .paths
+            .into_keys();
+        paths.find(|path| {
+            let status = self.root.status(path).ok().flatten();
+            status.is_some_and(|it| it.file_type.is_file() && it.len > 0)
+        })
+    }
+
     fn is_discarded_write(&self, path: &WorkspacePath, kinds: AccessKinds) -> bool {
         kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED)
             && self.is_unexpected_scratch(path)
@@ -435,10 +461,10 @@ impl fmt::Debug for LiveAccessLog {
 
 /// Whether a component of `path` has the name of `source`, apart from extensions.
 pub(super) fn is_named_after(path: &WorkspacePath, source: &WorkspacePath) -> bool {
-    fn stem(name: &[u8]) -> Option<&[u8]> {
-        name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
-    }
-
     let wanted = source.file_name().and_then(stem);
     path.components().any(|it| stem(it) == wanted)
+}
+
+fn stem(name: &[u8]) -> Option<&[u8]> {
+    name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
 }
