@@ -676,3 +676,24 @@ def test_formatter_that_a_call_sets_is_reported(tmp_path: Path) -> None:
             list(swarm.map(work, "a"))
     """
     assert "has set the format" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_levels_default_context_and_temporary_directory_are_inherited(
+    tmp_path: Path,
+) -> None:
+    script = """
+        import decimal, logging, multiprocessing, os, tempfile
+        def work(_):
+            tempfile.mkstemp(".part")
+            return logging.getLevelName(25), decimal.getcontext().rounding
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            logging.addLevelName(25, "SUCCESS")
+            decimal.DefaultContext.rounding = decimal.ROUND_UP
+            decimal.setcontext(decimal.DefaultContext)
+            tempfile.tempdir = os.getcwd()
+            print(*swarm.map(work, [0]))
+    """
+    assert run_script(script, tmp_path).stdout == "('SUCCESS', 'ROUND_UP')\n"
+    assert len(list(tmp_path.glob("*.part"))) == 1

@@ -24,7 +24,24 @@ from ._errors import warn
 Values = dict[str, Any]
 
 LOCALE_CATEGORIES = ["LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME"]
-DECIMAL_FIELDS = ["prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"]
+# `decimal.DefaultContext` cannot tell, since programs change it.
+DECIMAL_DEFAULTS = {
+    "prec": 28,
+    "rounding": "ROUND_HALF_EVEN",
+    "Emin": -999999,
+    "Emax": 999999,
+    "capitals": 1,
+    "clamp": 0,
+}
+DECIMAL_DEFAULT_TRAPS = {"DivisionByZero", "InvalidOperation", "Overflow"}
+LOG_LEVEL_DEFAULTS = {
+    "NOTSET": 0,
+    "DEBUG": 10,
+    "INFO": 20,
+    "WARNING": 30,
+    "ERROR": 40,
+    "CRITICAL": 50,
+}
 NUMPY_ERROR_DEFAULTS = {
     "divide": "warn",
     "over": "warn",
@@ -62,12 +79,31 @@ def changed(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> Values:
 
 
 def read_decimal(decimal: Any) -> Values:
-    current, default = (
-        {name: getattr(context, name) for name in DECIMAL_FIELDS}
-        for context in (decimal.getcontext(), decimal.DefaultContext)
+    context = decimal.getcontext()
+    values = changed(
+        {it: getattr(context, it) for it in DECIMAL_DEFAULTS}, DECIMAL_DEFAULTS
     )
-    values = changed(current, default)
-    return values | ({"traps": dict(values["traps"])} if "traps" in values else {})
+    traps = {signal.__name__ for signal, is_set in context.traps.items() if is_set}
+    if traps != DECIMAL_DEFAULT_TRAPS:
+        values["traps"] = dict(context.traps)
+    return values
+
+
+def read_log_levels(logging: Any) -> Values:
+    levels = {name: level for level, name in logging._levelToName.items()}
+    return changed(levels, LOG_LEVEL_DEFAULTS)
+
+
+def write_log_levels(logging: Any, levels: Values) -> None:
+    for name, level in levels.items():
+        logging.addLevelName(level, name)
+
+
+def read_tempfile(tempfile: Any) -> Values:
+    # The module also stores the directory that it has found by itself.
+    exported = filter(None, map(os.getenv, ["TMPDIR", "TEMP", "TMP"]))
+    defaults = [None, "/tmp", "/var/tmp", *map(os.path.abspath, exported)]
+    return {} if tempfile.tempdir in defaults else {"tempdir": tempfile.tempdir}
 
 
 def read_matplotlib(matplotlib: Any) -> Values:
@@ -148,6 +184,7 @@ GROUPS = {
         lambda it: changed({"": it.root.manager.disable}, {"": it.NOTSET}),
         lambda logging, values: logging.disable(values[""]),
     ),
+    "logging's levels": SettingsGroup("logging", read_log_levels, write_log_levels),
     "matplotlib": SettingsGroup(
         "matplotlib", read_matplotlib, lambda it, values: it.rcParams.update(values)
     ),
@@ -183,6 +220,12 @@ GROUPS = {
         lambda _: changed({"": sys.getrecursionlimit()}, {"": RECURSION_LIMIT_DEFAULT}),
         lambda _, values: sys.setrecursionlimit(values[""]),
     ),
+    "scikit-learn": SettingsGroup(
+        "sklearn",
+        lambda sklearn: changed(sklearn.get_config(), sklearn._config._global_config),
+        lambda sklearn, values: sklearn.set_config(**values),
+    ),
+    "tempfile": SettingsGroup("tempfile", read_tempfile, set_attributes),
 }
 
 
