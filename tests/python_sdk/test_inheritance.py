@@ -697,3 +697,19 @@ def test_levels_default_context_and_temporary_directory_are_inherited(
     """
     assert run_script(script, tmp_path).stdout == "('SUCCESS', 'ROUND_UP')\n"
     assert len(list(tmp_path.glob("*.part"))) == 1
+
+
+@pytest.mark.full
+def test_subclasses_in_modules_are_compared(tmp_path: Path) -> None:
+    (tmp_path / "rules.py").write_text(
+        "class Rule: pass\ndef count(_): return len(Rule.__subclasses__())\n"
+    )
+    script = """
+        import multiprocessing, rules
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            class Mask(rules.Rule): pass
+            list(swarm.map(rules.count, [0]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert "of `rules.Rule.__subclasses__()`, because" in stderr

@@ -179,6 +179,7 @@ def digest_lazy_state(
         digests.update(digest_library_callbacks(module, packages))
     else:
         state.update(private_attributes(module, packages))
+        state.update(subclass_registries(module))
         for name, value in public_data(vars(module)):
             if is_library_object(value, packages):
                 digests[name] = digest_deeply(value)
@@ -239,6 +240,23 @@ def private_attributes(
         for inner_name, inner in list(attributes.items()):
             if PRIVATE_NAME.match(str(inner_name)) and not callable(inner):
                 yield f"{name}.{inner_name}", inner
+
+
+def subclass_registries(module: types.ModuleType) -> Iterator[tuple[str, set[str]]]:
+    """Yield the subclasses of a module's classes, if it finds plug-ins with `__subclasses__`."""
+    functions = (
+        it.__func__ if type(it) in (classmethod, staticmethod) else it
+        for it in module_and_class_attributes(module)
+    )
+    if not any(
+        type(it) is types.FunctionType and "__subclasses__" in it.__code__.co_names
+        for it in functions
+    ):
+        return
+    for name, value in list(vars(module).items()):
+        if issubclass(type(value), type) and value.__module__ == module.__name__:
+            subclasses: list[type] = type.__subclasses__(value)
+            yield f"{name}.__subclasses__()", {it.__name__ for it in subclasses}
 
 
 def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -385,6 +403,9 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return [value.get(None)], True
     if issubclass(kind, SINGLETON_TYPES):
         return (), True
+    pandas = sys.modules.get("pandas") if packages is None else None
+    if pandas and kind in (pandas.DataFrame, pandas.Series):
+        return table_content(pandas.DataFrame(value)), True
     package = str(kind.__module__).partition(".")[0]
     is_record = package in RECORD_MODULES or package in (packages or ())
     # Libraries also keep caches in slots, as `pathlib` does.
@@ -392,6 +413,19 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
     if packages is None:
         return list(attributes.items()), False
     return (list(public_data(attributes)), False) if is_record else ((), True)
+
+
+def table_content(frame: Any) -> list[Any]:
+    """Return a data frame's shape, labels and evenly spaced rows, which are in no `__dict__`."""
+    sample = frame.iloc[:: frame.size // OBJECTS_MAX + 1, :OBJECTS_MAX]
+    values = [
+        *frame.shape,
+        *sample.columns,
+        *sample.index,
+        *sample.to_numpy(object).flat,
+    ]
+    # NaN has several encodings.
+    return [ascii(it) if type(it) in FLAT_TYPES else type(it).__name__ for it in values]
 
 
 def slots_of(value: Any) -> dict[str, Any]:
