@@ -713,3 +713,32 @@ def test_subclasses_in_modules_are_compared(tmp_path: Path) -> None:
     """
     stderr = run_script(script, tmp_path).stderr
     assert "of `rules.Rule.__subclasses__()`, because" in stderr
+
+
+@pytest.mark.parametrize(
+    "setup, is_lost",
+    [
+        ("calendar.setfirstweekday(6)", True),
+        ("calendar.mdays[2] = 29", True),
+        ("configure()", True),
+        ("configure(); initializer = configure", False),
+        ("socket.setdefaulttimeout(600)", False),
+    ],
+)
+def test_setup_of_a_library_in_the_main_block_is_reported(
+    tmp_path: Path, setup: str, is_lost: bool
+) -> None:
+    script = f"""
+        import calendar, multiprocessing, socket
+        from calendar import setfirstweekday
+        def configure(): setfirstweekday(6)
+        def work(): return calendar.month(2025, 2)
+        def main(initializer=None):
+            multiprocessing.set_start_method("fork")
+            {setup}
+            with swarm.Pool(initializer=initializer) as pool:
+                pool.apply(work)
+        if __name__ == "__main__":
+            main()
+    """
+    assert ("does not apply to them" in run_script(script, tmp_path).stderr) == is_lost

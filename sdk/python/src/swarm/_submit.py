@@ -24,6 +24,7 @@ from . import (
     _environment,
     _file_offsets,
     _in_place,
+    _library_setup,
     _models,
     _module_state,
     _packages,
@@ -224,6 +225,7 @@ class JobSubmitter:
             return self._startup[1]
         if self.would_fork and self._script:
             _string_hashes.warn_if_used(self._script)
+            _library_setup.warn_if_lost(self._script, own_modules)
             _file_offsets.note_open_files()
         compared = own_modules if self.compares_modules else frozenset()
         for name, module in _module_state.imported_modules(compared):

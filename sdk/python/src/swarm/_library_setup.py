@@ -1,0 +1,152 @@
+"""Warns about a script that configures an installed library only in its main block.
+
+A forked worker would inherit that. `_settings` copies it for common libraries; for the others,
+the state may be anywhere, so this looks at the statements instead.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import re
+import tokenize
+import types
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from ._errors import print_message
+from ._main_script import MainScript
+
+SETUP_FUNCTION = re.compile(
+    r"(^|[._])(add|config|disable|enable|install|load|patch|register|set|update|use)[^.]*$"
+)
+# What workers inherit, and what does not affect their results.
+HARMLESS_PACKAGES = frozenset(
+    {
+        "__main__",
+        "atexit",
+        "builtins",
+        "dask",
+        "decimal",
+        "faulthandler",
+        "gc",
+        "joblib",
+        "locale",
+        "logging",
+        "matplotlib",
+        "mimetypes",
+        "mpmath",
+        "multiprocessing",
+        "numpy",
+        "os",
+        "pandas",
+        "seaborn",
+        "signal",
+        "sklearn",
+        "swarm",
+        "sys",
+        "tempfile",
+        "tqdm",
+        "warnings",
+    }
+)
+HARMLESS_SETTING = re.compile(
+    r"threads|start_method|MAX_IMAGE_PIXELS|LOAD_TRUNCATED", re.IGNORECASE
+)
+
+
+@functools.lru_cache(maxsize=1)
+def warn_if_lost(script: MainScript, own_modules: frozenset[str]) -> None:
+    """Warn once about the first such statement."""
+    try:
+        with tokenize.open(script.wire.path) as file:
+            tree = ast.parse(file.read())
+    except (OSError, SyntaxError, ValueError):  # edited since it was started
+        return
+    if setup := next(find_lost_setup(tree, script.namespace, own_modules), None):
+        print_message(
+            f"warning: workers are not forked, so `{ast.unparse(setup)}` in line "
+            f"{setup.lineno} of the script does not apply to them\n"
+            "hint: if calls need it, move it to the top level or into an `initializer`"
+        )
+
+
+def find_lost_setup(
+    tree: ast.Module, namespace: Mapping[str, Any], own_modules: frozenset[str]
+) -> Iterator[ast.expr]:
+    """Yield the settings that only the caller makes, of libraries that the workers' code uses."""
+    caller_code, worker_code = split_by_process(tree)
+    repeated = set(map(ast.unparse, setup_targets(worker_code)))
+    used = {
+        package_of(namespace.get(it.id))
+        for it in worker_code
+        if isinstance(it, ast.Name)
+    }
+    libraries = used - HARMLESS_PACKAGES - own_modules - {""}
+    for target in setup_targets(caller_code):
+        text = ast.unparse(target)
+        package = package_of(namespace.get(text.partition(".")[0]))
+        if (
+            package in libraries
+            and text not in repeated
+            and not HARMLESS_SETTING.search(text)
+        ):
+            yield target
+
+
+def split_by_process(tree: ast.Module) -> tuple[list[ast.AST], list[ast.AST]]:
+    """Return the nodes that the main block runs, and those that workers may run."""
+    functions = {it.name: it for it in tree.body if isinstance(it, ast.FunctionDef)}
+    guards = [
+        it
+        for it in tree.body
+        if isinstance(it, ast.If) and "__name__" in ast.unparse(it.test)
+    ]
+    caller_code = with_called_functions(guards, functions)
+    callees = {it.func for it in caller_code if isinstance(it, ast.Call)}
+    passed = {
+        it.id for it in caller_code if isinstance(it, ast.Name) and it not in callees
+    }
+    only_called = {
+        it
+        for it in caller_code
+        if isinstance(it, ast.FunctionDef) and it.name not in passed
+    }
+    shared = [it for it in tree.body if it not in guards and it not in only_called]
+    return caller_code, with_called_functions(shared, functions)
+
+
+def with_called_functions(
+    statements: Iterable[ast.AST], functions: Mapping[str, ast.FunctionDef]
+) -> list[ast.AST]:
+    """Return the nodes of some statements, and of the functions that those call by name."""
+    pending, unvisited = list(statements), dict(functions)
+    nodes: list[ast.AST] = []
+    while pending:
+        for node in ast.walk(pending.pop()):
+            nodes.append(node)
+            match node:
+                case ast.Call(func=ast.Name(id=name)) if name in unvisited:
+                    pending.append(unvisited.pop(name))
+    return nodes
+
+
+def setup_targets(nodes: Iterable[ast.AST]) -> Iterator[ast.expr]:
+    """Yield the attributes that are assigned, and the setters whose results are discarded."""
+    for node in nodes:
+        match node:
+            case ast.Expr(value=ast.Call(func=function)):
+                if SETUP_FUNCTION.search(ast.unparse(function)):
+                    yield function
+            case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()):
+                yield node
+
+
+def package_of(value: Any) -> str:
+    """Return the top-level package of a module, class or function, and nothing for other values."""
+    kind = type(value)
+    if issubclass(kind, types.ModuleType):
+        return str(value.__name__).partition(".")[0]
+    if issubclass(kind, (type, types.FunctionType, types.BuiltinFunctionType)):
+        return str(value.__module__ or "").partition(".")[0]
+    return ""
