@@ -495,6 +495,19 @@ class TestWithheldVariables:
         run = machine.succeed(f"END_TOKEN=x swarm run --once {command}")
         assert "`--env END_TOKEN`" in run.stderr
 
+    def test_imported_module_gets_a_warning(self, machine):
+        machine.write(
+            {
+                "main.pl": "use lib '.'; use Used;",
+                "Used.pm": "print $ENV{END_TOKEN}; 1",
+                "Unused.pm": "print $ENV{PAD_TOKEN}; 1",
+            }
+        )
+
+        run = machine.succeed("END_TOKEN=x PAD_TOKEN=x swarm run perl main.pl ::: 1 2")
+        assert run.stderr.count("`--env END_TOKEN`") == 1
+        assert "PAD_TOKEN" not in run.stderr
+
     @pytest.mark.parametrize("load", ['. "$(dirname "$0")', 'bash "${0%/*}'])
     def test_script_beside_the_running_one_is_checked(self, machine, load):
         machine.write({"bin/main": script(f'{load}/lib.sh"')})

@@ -535,6 +535,8 @@ impl DeliveryWorker {
         for task in batch.iter() {
             let Some(report) = &task.report else { continue };
             self.applier.check_unsent_state(report);
+            self.applier
+                .check_variables(job.task(task.position), report);
             if report.changes.is_empty() {
                 self.applier.check_inputs(job.task(task.position), report);
             }

@@ -86,6 +86,7 @@ pub(super) fn assemble(
             named_inputs: mem::take(&mut planner.named_inputs),
             named_paths: mem::take(&mut planner.named_paths),
             excludes: request.excludes.to_vec(),
+            withheld_variables: environment.withheld_credentials().cloned().collect(),
             system_files,
             shared_checks: checks.job,
             ..WorkspaceManifest::new(planner.working_directory.clone(), environment.user.clone())

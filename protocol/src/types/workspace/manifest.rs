@@ -116,6 +116,9 @@ pub struct WorkspaceManifest {
     /// another version of a file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_new_pool: bool,
+    /// The names of the exported variables that commands do not get, because they may be credentials.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub withheld_variables: BTreeSet<String>,
 }
 
 /// The submitter's user and primary group.
@@ -317,6 +320,7 @@ impl WorkspaceManifest {
             without: BTreeSet::new(),
             is_reusable: false,
             is_new_pool: false,
+            withheld_variables: BTreeSet::new(),
         }
     }
 

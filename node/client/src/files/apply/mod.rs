@@ -33,6 +33,7 @@ mod stale_reads;
 mod tests;
 mod unsent_state;
 mod validate;
+mod variables;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +66,7 @@ pub(super) use self::policy::{has_ignore_rules, identities_behind};
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 pub(crate) use self::unsent_state::UnsentStateMonitor;
+use self::variables::WithheldVariableMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;
 use super::trash::log::DeliveryRecord;
@@ -153,6 +155,7 @@ pub struct ChangeApplier {
     trash: SharedTrash,
     delivery: DeliveryRecord,
     inputs: InputMonitor,
+    variables: WithheldVariableMonitor,
     coordination: CoordinationMonitor,
     policy_context: PolicyContext,
     delivered_links: DeliveredLinks,
@@ -224,6 +227,7 @@ impl ChangeApplier {
             delivery,
             former_selector: None,
             inputs: InputMonitor::default(),
+            variables: WithheldVariableMonitor::default(),
             coordination: CoordinationMonitor::default(),
             warnings: Vec::new(),
             has_reported_uncopied_cache: false,

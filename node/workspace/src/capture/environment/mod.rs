@@ -130,6 +130,17 @@ impl CapturedEnvironment {
         let found = withheld.find(|(variable, _)| variables::function_name(variable) == Some(name));
         found.map(|(_, reason)| *reason)
     }
+
+    /// The names of the variables that are withheld as credentials.
+    pub(super) fn withheld_credentials(&self) -> impl Iterator<Item = &String> {
+        let credentials = self.withheld.iter().filter(|(_, reason)| {
+            matches!(
+                reason,
+                WithheldReason::CredentialName | WithheldReason::CredentialValue
+            )
+        });
+        credentials.map(|(name, _)| name)
+    }
 }
 
 impl EnvironmentError {

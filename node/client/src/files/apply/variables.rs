@@ -1,0 +1,68 @@
+//! Looks for withheld variables in the source files that commands have read, such as imported modules.
+//!
+//! See also: `swarm_workspace::capture` checks the files that a command names, before it is submitted.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+
+use rustix::fs::OFlags;
+use swarm_protocol::workspace::{AccessKinds, WorkspacePath, WorkspaceReport, WorkspaceTask};
+
+use super::ChangeApplier;
+use crate::files::tree::as_std_path;
+
+const SOURCE_EXTENSIONS: [&str; 13] = [
+    "R", "cjs", "jl", "js", "lua", "mjs", "mk", "php", "pl", "pm", "py", "rb", "ts",
+];
+/// Libraries mention the usual credentials whether or not a program needs them.
+const LIBRARY_DIRECTORIES: [&[u8]; 3] = [b"node_modules", b"site-packages", b"vendor"];
+/// How much of each file is searched.
+const SOURCE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct WithheldVariableMonitor {
+    searched_files: BTreeSet<WorkspacePath>,
+    reported_names: BTreeSet<String>,
+}
+
+impl ChangeApplier {
+    /// Warns once about each withheld variable that the code of a task mentions.
+    pub fn check_variables(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
+        let (manifest, monitor) = (&self.manifest, &mut self.variables);
+        if manifest.withheld_variables.is_empty() || !self.layout.is_in_place() {
+            return;
+        }
+        let is_unnamed = |path: &WorkspacePath| {
+            manifest.entries.contains_key(path)
+                && !manifest.named_inputs.contains(path)
+                && !task.shared_inputs.contains(path)
+        };
+        for (path, kinds) in report.accesses.iter().flat_map(|log| &log.paths) {
+            let is_code =
+                kinds.contains(AccessKinds::READ) && is_own_source(path) && is_unnamed(path);
+            if !is_code || !monitor.searched_files.insert(path.clone()) {
+                continue;
+            }
+            let mut text = Vec::new();
+            let file = self.tree.open(path, OFlags::RDONLY);
+            let _may_be_gone = file.and_then(|it| it.take(SOURCE_BYTES_MAX).read_to_end(&mut text));
+            let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+            for name in words.flat_map(str::from_utf8) {
+                if manifest.withheld_variables.contains(name)
+                    && monitor.reported_names.insert(name.to_owned())
+                {
+                    let path = self.layout.display(path);
+                    self.warnings.push(format!("`{path}` mentions `{name}`, which tasks did not get because it may be a credential; `--env {name}` sends it"));
+                }
+            }
+        }
+    }
+}
+
+fn is_own_source(path: &WorkspacePath) -> bool {
+    let extension = as_std_path(path).extension().and_then(|it| it.to_str());
+    extension.is_some_and(|it| SOURCE_EXTENSIONS.contains(&it))
+        && !path
+            .components()
+            .any(|it| LIBRARY_DIRECTORIES.contains(&it))
+}
