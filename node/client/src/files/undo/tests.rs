@@ -163,6 +163,22 @@ fn moved_file_is_not_reported_as_removed() {
 }
 
 #[test]
+fn swap_that_has_lost_a_file_is_reported() {
+    let run = TestRun::new().placeholder("a", "1").placeholder("b", "22");
+    run.apply(&[&run.result(0).link("a", "b").link("b", "a")]);
+    fs::remove_file(run.local("b")).unwrap();
+
+    for is_dry_run in [true, false] {
+        let skipped = try_undo(&run, None, is_dry_run).unwrap().skipped;
+        assert!(
+            skipped.concat().contains("cannot restore `a`"),
+            "{skipped:?}"
+        );
+    }
+    assert_eq!(run.files(), ["a=22"]);
+}
+
+#[test]
 fn moved_file_with_a_new_mode_keeps_one_name() {
     let run = TestRun::new().sent("a", "1");
     let mut result = run.result(0).link("b", "a").remove("a");

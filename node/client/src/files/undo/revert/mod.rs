@@ -69,6 +69,8 @@ pub(super) struct RunReverter<'a> {
     kept_work_trees: Vec<WorkspacePath>,
     /// The moved files that could not go back, and therefore keep their new names.
     pinned_inodes: HashSet<FileIdentity>,
+    /// The log offsets of the changes whose moved files are no longer under their new names.
+    lost_moves: HashSet<u64>,
     /// The inodes of the files that each task has moved.
     moved_inodes: HashSet<(TaskResultId, FileIdentity)>,
     /// The tasks that have removed or moved a file which could not go back.
@@ -191,6 +193,7 @@ impl<'a> RunReverter<'a> {
             unguarded_directories: Vec::new(),
             kept_work_trees: Vec::new(),
             pinned_inodes: HashSet::new(),
+            lost_moves: HashSet::new(),
             report: UndoReport::default(),
         }
     }
@@ -235,6 +238,13 @@ impl<'a> RunReverter<'a> {
                     skipped.push(change);
                 }
             }
+        }
+        // Changes may block each other, so that none has a reason of its own.
+        if self.report.skipped.is_empty() {
+            let paths = skipped.iter().map(|it| it.path.display_from(&self.base));
+            self.report
+                .skipped
+                .extend(paths.map(|it| format!("cannot undo the change to `{it}`")));
         }
         if !self.is_dry_run() {
             for change in skipped {
@@ -356,6 +366,7 @@ impl<'a> RunReverter<'a> {
             {
                 self.unrestored_tasks.insert(change.task);
                 self.pinned_inodes.insert(identity);
+                self.lost_moves.insert(change.entry.offset);
             }
             if !self.is_available(old) && !is_in_place {
                 is_incomplete = true;
@@ -1171,6 +1182,12 @@ impl<'a> RunReverter<'a> {
             _ => String::new(),
         };
         let path = change.path.display_from(&self.base);
+        let reason = match reason {
+            SkipReason::Consequence if self.lost_moves.contains(&change.entry.offset) => {
+                SkipReason::MovedAndChanged
+            }
+            reason => reason,
+        };
         let message = match reason {
             SkipReason::Consequence if original.is_empty() => return,
             SkipReason::Consequence => format!("did not restore `{path}`{original}"),
