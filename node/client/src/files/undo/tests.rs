@@ -730,6 +730,40 @@ fn other_link_of_an_overwritten_and_removed_file_is_reported() {
 }
 
 #[test]
+fn former_link_of_a_file_that_was_replaced_by_its_copy_is_reported() {
+    for is_append in [false, true] {
+        let run = TestRun::new().sent("a", "1");
+        fs::hard_link(run.local("a"), run.local("b")).unwrap();
+        run.apply(&[&match is_append {
+            true => run.result(0).append("a", "2"),
+            false => run.result(0).overwrite("a", "12"),
+        }]);
+        fs::remove_file(run.local("a")).unwrap();
+        fs::copy(run.local("b"), run.local("a")).unwrap();
+        let modified = fs::metadata(run.local("b")).unwrap().modified().unwrap();
+        File::open(run.local("a"))
+            .unwrap()
+            .set_modified(modified)
+            .unwrap();
+
+        assert!(undo_latest(&run).skipped[0].contains("hard links"));
+        assert_eq!(run.files(), ["a=1", "b=12"]);
+    }
+}
+
+#[test]
+fn overwritten_file_keeps_its_later_mode() {
+    let run = TestRun::new().sent("a", "1");
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    run.apply(&[&run.result(0).overwrite("a", "2")]);
+    fs::set_permissions(run.local("a"), fs::Permissions::from_mode(0o600)).unwrap();
+
+    undo_latest(&run);
+    assert_eq!(run.files(), ["a=1", "b=1"]);
+    assert_eq!(fs::metadata(run.local("a")).unwrap().mode() & 0o777, 0o600);
+}
+
+#[test]
 fn overwritten_file_with_a_newer_link_stays() {
     let run = TestRun::new().sent("a", "secret");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

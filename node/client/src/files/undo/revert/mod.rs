@@ -850,6 +850,7 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::MayBeLastCopy);
         }
         self.check_has_no_writer(change)?;
+        self.report_detached_links(change, &current);
         if !self.simulate(path, Some(*old)) {
             let file = self.tree.open_for_overwrite(path, &current)?;
             self.keep_content(change, &current, old.len)?;
@@ -904,6 +905,7 @@ impl<'a> RunReverter<'a> {
             return Err(SkipReason::Changed);
         }
         self.check_has_no_writer(change)?;
+        self.report_detached_links(change, &current);
         // Renaming one of its links, perhaps into the project, renews the change time.
         let is_outside = !path.starts_with(&self.run_directory)
             && change_time(&as_std_path(path).symlink_metadata()?) > self.delivered_at;
@@ -933,7 +935,21 @@ impl<'a> RunReverter<'a> {
             interruption_point();
             io::copy(&mut original, &mut file)?;
             file.sync_data()?;
-            self.tree.set_mode(path, old.status.mode)?;
+            let has_later_mode = change.written.is_some_and(|written| {
+                // An interrupted undo may have made it writable, and cleared its setuid and setgid bits.
+                let own_bits = if change.entry.state == RecordState::Started {
+                    0o6200
+                } else {
+                    0o200 & current.mode
+                };
+                (written.mode ^ current.mode) & !own_bits != 0
+            });
+            let mode = if has_later_mode {
+                current.mode
+            } else {
+                old.status.mode
+            };
+            self.tree.set_mode(path, mode)?;
             self.tree.set_modified(path, old.status.modified)?;
             // Otherwise a later delivery of the same result would mistake the copy for its own.
             self.log
@@ -953,6 +969,17 @@ impl<'a> RunReverter<'a> {
         {
             true => Err(SkipReason::OpenForWriting),
             false => Ok(()),
+        }
+    }
+
+    /// Reports the other names of a file that the user has replaced by a copy. Their paths are unknown.
+    fn report_detached_links(&mut self, change: &PendingChange<'_>, current: &FileStatus) {
+        let is_detached = change
+            .written
+            .is_some_and(|it| it.links > 1 && it.inode != current.inode);
+        if is_detached && self.tree.has_stable_inodes(change.path) {
+            let path = change.path.display_from(&self.base);
+            self.report.skipped.push(format!("`{path}` was replaced after the job, so its former hard links keep the job's content"));
         }
     }
 
