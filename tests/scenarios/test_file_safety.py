@@ -330,6 +330,13 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "changed after the job")
         assert machine.path(".secrets/__pycache__/key").exists()
 
+    def test_undo_in_a_subdirectory_finds_the_run_that_has_changed_it(self, machine):
+        machine.write({"d/a": "1"})
+        machine.succeed("(cd d && swarm run touch ::: b) && swarm run rm ::: d/a")
+
+        machine.succeed("cd d && swarm undo")
+        assert set(machine.files()) == {"d/a", "d/b"}
+
     def test_undo_says_where_the_files_of_the_run_have_gone(self, machine):
         machine.write({"a": "text\n"})
         run = machine.succeed("swarm run --once cp a b && rm a && swarm undo")

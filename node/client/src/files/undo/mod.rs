@@ -156,9 +156,9 @@ impl UndoError {
 }
 
 fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
-    let is_wanted = |delivery: &DeliveryRecord| match request.job {
+    let is_wanted = |run: &LoggedRun, delivery: &DeliveryRecord| match request.job {
         Some(reference) => refers_to(reference, &delivery.job),
-        None => as_std_path(&delivery.directory) == request.directory,
+        None => run.belongs_to(delivery, request.directory),
     };
     let mut latest = None;
     let mut first_match: Option<(String, LoggedRun)> = None;
@@ -166,7 +166,7 @@ fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
         let run = LoggedRun::read(&directory)?;
         let wanted_job = run
             .deliveries()
-            .find(|it| is_wanted(it))
+            .find(|it| is_wanted(&run, it))
             .map(|it| it.job.full_id.clone());
         match (wanted_job, &first_match) {
             (Some(_), _) if !run.entries.iter().any(is_change) => {
@@ -205,7 +205,7 @@ fn latest_pending_job(request: &UndoRequest<'_>) -> Option<String> {
     let runs = directories.flat_map(|directory| LoggedRun::read(&directory));
     runs.filter(LoggedRun::has_pending_changes).find_map(|run| {
         let mut deliveries = run.deliveries();
-        let delivery = deliveries.find(|it| as_std_path(&it.directory) == request.directory)?;
+        let delivery = deliveries.find(|it| run.belongs_to(it, request.directory))?;
         Some(delivery.job.id.clone())
     })
 }
@@ -255,6 +255,17 @@ impl LoggedRun {
             UndoRecord::Delivery(delivery) => Some(delivery),
             _ => None,
         })
+    }
+
+    /// Whether a delivery was made to `directory`, or has reached into it from outside. Those that
+    /// were made to its subdirectories do not count, or all would in the home directory.
+    fn belongs_to(&self, delivery: &DeliveryRecord, directory: &Path) -> bool {
+        let destination = as_std_path(&delivery.directory);
+        let is_change_inside = |entry: &LogEntry| matches!(&entry.record, UndoRecord::Change { path, .. } if as_std_path(path).starts_with(directory));
+        match destination.starts_with(directory) {
+            true => destination == directory,
+            false => self.entries.iter().any(is_change_inside),
+        }
     }
 
     /// Whether no process is delivering the run.
