@@ -1163,6 +1163,17 @@ class TestLaterRuns:
         )
         assert "canary" not in run.stdout and "notes" in run.stderr
 
+    @pytest.mark.parametrize(
+        "edit", ["echo /d/a > .swarmignore", "echo a > d/.swarmignore", "touch d/b"]
+    )
+    def test_directory_that_has_changed_since_the_submission_stays(self, machine, edit):
+        machine.write({"d/a": "1"})
+        job = machine.detach("--once mv d e")
+
+        assert_failed(machine.run(f"{edit}; swarm attach {job}"))
+        assert machine.read("d/a") == "1"
+        assert not machine.path("e").exists()
+
     def test_state_directory_is_not_shipped(self, machine):
         machine.succeed("swarm run touch ::: a")
 

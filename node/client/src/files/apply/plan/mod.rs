@@ -19,7 +19,7 @@ use std::sync::Arc;
 use swarm_protocol::workspace::{
     FileChange, FileChangeKind, FileTime, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
 };
-use swarm_workspace::selector::is_ignore_file;
+use swarm_workspace::selector::{is_ignore_file, is_reserved_name};
 
 use self::directories::DirectoryPlace;
 use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
@@ -208,6 +208,16 @@ impl TaskPlanner<'_> {
         for change in accepted().filter(|it| it.change.kind == FileChangeKind::Remove) {
             self.plan_removal(change)?;
         }
+        if self.plan.problems.is_empty()
+            && self.renames_files()
+            && let Some(directory) = self.find_directory_with_newer_entry()
+        {
+            self.report_conflict(
+                &directory,
+                ConflictCause::NotEmpty,
+                ConflictResolution::NotRemoved,
+            );
+        }
         if !self.plan.problems.iter().any(|it| it.is_conflict())
             && let Some(path) = self.applier.find_stale_read(self.result)
         {
@@ -235,6 +245,27 @@ impl TaskPlanner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// A directory that is to be removed, but has gained an entry. Moving the others would split it.
+    fn find_directory_with_newer_entry(&mut self) -> Option<WorkspacePath> {
+        let directories = self
+            .plan
+            .removals
+            .iter()
+            .filter(|it| it.file.status.is_directory());
+        directories
+            .map(|it| &it.path)
+            .find(|directory| {
+                let names = self.applier.tree.list(directory).unwrap_or_default();
+                let names = names.iter().filter(|it| !is_reserved_name(it));
+                names.flat_map(|it| directory.join(it)).any(|child| {
+                    self.manifest.entry(self.result.task, &child).is_none()
+                        && !child.ancestors().any(|it| self.manifest.is_cache(&it))
+                        && !self.applier.has_delivered(&child)
+                })
+            })
+            .cloned()
     }
 
     /// An ignore file arrives before what it excludes, and an undo takes it away afterwards. Moved files

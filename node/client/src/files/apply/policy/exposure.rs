@@ -39,7 +39,7 @@ impl ResultPolicy<'_> {
         if !self.is_redirected && !is_handed_over && self.leaves_withheld_project(source, path) {
             return Err(Refusal::ExposesWithheldFile);
         }
-        if !self.is_in_place || self.is_sent(source) {
+        if !self.is_in_place || (self.is_sent(source) && !self.is_newly_excluded(source)) {
             return Ok(());
         }
         let is_private = self.is_private_by_location(source);
@@ -56,6 +56,26 @@ impl ResultPolicy<'_> {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
         }
+    }
+
+    /// Whether an ignore file that the user has written since the submission excludes a file.
+    fn is_newly_excluded(&mut self, file: &WorkspacePath) -> bool {
+        let working_directory = &self.manifest.working_directory;
+        let paths = file
+            .ancestors()
+            .take_while(|it| !working_directory.starts_with(it));
+        let anchors =
+            Vec::from_iter(paths.flat_map(|it| self.excluding_directories(&it, it != *file)));
+        let mut ignore_files = anchors
+            .iter()
+            .flat_map(|it| it.join(IGNORE_FILE_NAME.as_bytes()));
+        ignore_files.any(|path| {
+            let submitted = self.manifest.entry(self.task, &path).map(|it| it.modified);
+            self.manifest.describes(self.task, &path)
+                && self
+                    .local_status(&path)
+                    .is_some_and(|it| Some(it.modified) != submitted)
+        })
     }
 
     /// Whether `path` is outside a directory around `source` and the working directory that a job
