@@ -47,6 +47,30 @@ class TestMissesInTheProject:
         assert run.stdout == "72\td/a\n0\td/hole\n144\n0\n72" * 3
         assert "d/a" not in sent_files(machine, "./size ::: 1")
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "swarm run --once mv d e; echo x >> e/.gitignore; swarm undo",
+            "swarm run --once mv d e; echo 1 > e/b.state; swarm undo",
+            "swarm run --once 'echo /b.state > .gitignore'; echo 1 > b.state; swarm undo",
+            "swarm run --once rm d/.gitignore",
+            "swarm run --once mv d/a.state moved",
+            "swarm run --once mv .hidden shown",
+            "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
+            "swarm run 'echo {} > d/a.state' ::: 2 3",
+        ],
+    )
+    def test_hidden_or_ignored_file_stays_on_demand(self, machine, line):
+        private = ["d/a.state", ".hidden/b.state", "../outside/c.state"]
+        machine.write(
+            {"d/.gitignore": "*.state\n", "a": "1"} | dict.fromkeys(private, "1")
+        )
+        before = machine.files()
+
+        machine.run(line)
+        assert set(machine.files()) != set(before)
+        assert sent_files(machine, "wc ::: a") == {"a"}
+
     def test_git_log_works_at_the_first_try(self, machine):
         require_installed("git scenario", ["git"])
         machine.write({"a": "text\n"})

@@ -1,5 +1,6 @@
 //! Locates the directory in which the client keeps its state between commands.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -17,6 +18,19 @@ pub fn preferred_state_directory() -> Option<PathBuf> {
 pub fn fallback_state_directory() -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
     std::env::temp_dir().join(format!("swarm-state-{user}"))
+}
+
+/// Those of the two state directories that exist and belong to the user.
+pub(crate) fn own_state_directories() -> impl Iterator<Item = PathBuf> {
+    let user = rustix::process::geteuid().as_raw();
+    preferred_state_directory()
+        .into_iter()
+        .chain([fallback_state_directory()])
+        .filter(move |directory| {
+            directory
+                .symlink_metadata()
+                .is_ok_and(|it| it.uid() == user)
+        })
 }
 
 /// Whether `directory`, which has no symbolic links, is one of the user's state directories.

@@ -14,7 +14,7 @@ use rustix::process::geteuid;
 use swarm_api::replace_file_durably;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
-use swarm_workspace::selector::DELIVERED_LINKS_DIRECTORY;
+use swarm_workspace::selector::{DELIVERED_LINKS_DIRECTORY, ON_DEMAND_DIRECTORY};
 use swarm_workspace::state::{fallback_state_directory, preferred_state_directory};
 
 use super::WorkspaceJob;
@@ -109,6 +109,7 @@ impl LocalRunState {
         write().map_err(|error| state_error(&records, &error))?;
         remove_expired_records(&records);
         remove_expired_records(&self.directory.join(DELIVERED_LINKS_DIRECTORY));
+        remove_expired_records(&self.directory.join(ON_DEMAND_DIRECTORY));
         Ok(())
     }
 

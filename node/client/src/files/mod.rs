@@ -12,6 +12,7 @@ pub(crate) mod download;
 mod fixture;
 mod frame;
 mod installations;
+mod on_demand;
 pub mod trash;
 mod tree;
 pub mod undo;

@@ -10,13 +10,12 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::{is_installed_program, is_public_system_path, links_on_the_way, local_path};
-use crate::state::{fallback_state_directory, preferred_state_directory};
+use crate::state::own_state_directories;
 
 /// The subdirectory of the state directory that has the records.
 pub const DELIVERED_LINKS_DIRECTORY: &str = "links";
@@ -187,15 +186,7 @@ fn hash_link(text: &[u8], destination: Option<&WorkspacePath>) -> blake3::Hash {
 
 /// The records of a project in each state directory that belongs to the user.
 fn records_of(project: &WorkspacePath) -> Vec<DeliveredLinks> {
-    let user = rustix::process::geteuid().as_raw();
-    preferred_state_directory()
-        .into_iter()
-        .chain([fallback_state_directory()])
-        .filter(|directory| {
-            directory
-                .symlink_metadata()
-                .is_ok_and(|it| it.uid() == user)
-        })
+    own_state_directories()
         .map(|directory| DeliveredLinks::new(&directory, project))
         .collect()
 }

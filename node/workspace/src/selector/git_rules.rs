@@ -52,6 +52,14 @@ impl GitIgnoreRules {
     }
 }
 
+/// The directory to which a file's patterns apply, if it is one in which git looks for them.
+pub fn directory_of_git_rules(file: &WorkspacePath) -> Option<WorkspacePath> {
+    let name = PATTERN_FILES
+        .iter()
+        .find(|it| local_path(file).ends_with(it))?;
+    file.ancestors().nth(name.split('/').count())
+}
+
 /// Patterns that match the project itself, as those of a repository of dotfiles do, are left out.
 fn read_patterns(directory: &WorkspacePath, project: &WorkspacePath) -> Gitignore {
     let mut builder = GitignoreBuilder::new(local_path(directory));

@@ -296,7 +296,7 @@ pub(super) fn is_credential_parent(path: &WorkspacePath) -> bool {
 }
 
 /// The path whose conflict has left a copy at `path`. The copy is as private as that.
-fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
+pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     let name = path.file_name()?;
     let starts_suffix = |index: &usize| {
         let mut infixes = [CONFLICT_INFIX, APPENDED_INFIX].into_iter();

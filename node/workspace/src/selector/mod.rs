@@ -14,6 +14,7 @@
 mod delivered_links;
 mod git_rules;
 mod ignore_rules;
+mod on_demand;
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -23,15 +24,18 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use swarm_protocol::workspace::{WorkspacePath, is_trash_name};
+use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
 use self::delivered_links::DivertedLinkFinder;
 pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
 use self::git_rules::GitIgnoreRules;
+pub use self::git_rules::directory_of_git_rules;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
 };
-use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent};
+use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
+pub use self::on_demand::ON_DEMAND_DIRECTORY;
+use self::on_demand::OnDemandRecords;
 use crate::state::is_state_directory;
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
@@ -56,6 +60,7 @@ pub struct FileSelector {
     home: Option<WorkspacePath>,
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
+    on_demand: OnDemandRecords,
     /// No delivery checks the links that tasks create in these.
     shared_directories: Vec<WorkspacePath>,
     diverted_links: DivertedLinkFinder,
@@ -123,6 +128,7 @@ impl FileSelector {
             ignore_rules: IgnoreRules::new(working_directory, excludes)?,
             git_rules: GitIgnoreRules::new(working_directory),
             working_directory: working_directory.clone(),
+            on_demand: OnDemandRecords::default(),
             home: home.cloned(),
             shared_directories: Vec::new(),
             diverted_links: DivertedLinkFinder::new(working_directory),
@@ -189,7 +195,45 @@ impl FileSelector {
     pub(crate) fn is_sent_on_demand(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
         self.is_in_project(path)
             && *path != self.working_directory
-            && (is_hidden(path) || self.git_rules.is_ignored(path, is_directory))
+            && (is_hidden(path) || self.is_ignored(path, is_directory))
+    }
+
+    /// Whether git ignores an entry, or it is treated as if: a conflict copy, and what is
+    /// [kept on demand](Self::keep_on_demand). Callers track such ancestors.
+    pub fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
+        self.git_rules.is_ignored(path, is_directory)
+            || original_of_copy(path).is_some()
+            || self.on_demand.contains(path)
+    }
+
+    /// Has later jobs treat a path as git-ignored. It need not exist.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn keep_on_demand(
+        &mut self,
+        state_directory: &Path,
+        path: &WorkspacePath,
+    ) -> std::io::Result<()> {
+        if self.own_ancestors(path).any(|it| is_hidden(&it)) {
+            return Ok(());
+        }
+        self.on_demand.add(state_directory, path)
+    }
+
+    /// The outermost of a path and the directories around it that is hidden, ignored, withheld or a
+    /// cache, so that it is not sent merely for being in a project.
+    pub fn private_ancestor(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
+        let mut ancestors = Vec::from_iter(self.own_ancestors(path)).into_iter().rev();
+        ancestors.find(|it| {
+            let is_directory = it != path || local_path(it).is_dir();
+            is_hidden(it)
+                || self.is_ignored(it, is_directory)
+                || !matches!(self.withholds_entry(it, is_directory, None), Ok(None))
+                || it.file_name().is_some_and(is_cache_name)
+                || (is_directory && local_path(it).join(CACHE_TAG_NAME).exists())
+        })
     }
 
     /// Why a path is not sent although a task needs it, and the user may allow its location.

@@ -161,6 +161,8 @@ pub struct ChangeApplier {
     delivered_links: DeliveredLinks,
     /// Knows the ignore files as they were when the batch first needed them.
     selector: FileSelector,
+    /// The same for the job's working directory, even if the results go elsewhere.
+    workspace_selector: FileSelector,
     /// Once a result has changed an ignore file, knows it as it was before.
     former_selector: Option<FileSelector>,
     warnings: Vec<String>,
@@ -220,6 +222,7 @@ impl ChangeApplier {
             policy_context: PolicyContext::new(&manifest, &trash_root),
             delivered_links: DeliveredLinks::new(state_directory, &delivery.directory),
             selector: FileSelector::for_ignore_files(&delivery.directory),
+            workspace_selector: FileSelector::for_ignore_files(&manifest.working_directory),
             manifest,
             layout,
             staging,
@@ -323,6 +326,7 @@ impl ChangeApplier {
         // The user may have moved directories since the last call.
         self.tree.forget_directories();
         self.selector = FileSelector::for_ignore_files(&self.delivery.directory);
+        self.workspace_selector = FileSelector::for_ignore_files(&self.manifest.working_directory);
         self.trash.lock().begin_batch(&self.delivery);
         let mut outcomes = BatchOutcomes::new();
         let mut group = CommitGroup::default();

@@ -29,6 +29,7 @@ use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
 use crate::files::compound::{database_of_journal, is_hot_journal};
+use crate::files::on_demand::OnDemandKeeper;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use swarm_workspace::capture::is_download_directory;
 
@@ -84,6 +85,7 @@ impl ChangeApplier {
         };
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         self.make_room(&changes);
+        self.keep_files_on_demand(&changes, result.subdirectory.as_deref());
         self.delivered_links
             .add(&approved_links)
             .map_err(ApplyError::LinkRecord)?;
@@ -137,6 +139,29 @@ impl ChangeApplier {
             true => planner.plan.without_steps(),
             false => planner.plan,
         })
+    }
+
+    fn keep_files_on_demand(
+        &mut self,
+        changes: &[Option<AcceptedChange<'_>>],
+        subdirectory: Option<&str>,
+    ) {
+        let trash_root = self.trash.lock().main_root().to_owned();
+        let mut keeper = OnDemandKeeper::new(&mut self.workspace_selector, &trash_root);
+        for AcceptedChange { change, target, .. } in changes.iter().flatten() {
+            keeper.before_change(target);
+            if let FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } =
+                &change.kind
+            {
+                keeper.before_new_name(source, target);
+            }
+            if let Some(outside) = self.layout.outside_directory(&change.path, subdirectory) {
+                keeper.keep(&outside);
+            } else if *target != change.path && change.kind != FileChangeKind::Remove {
+                keeper.before_new_name(&change.path, target);
+            }
+        }
+        self.warnings.extend(keeper.finish());
     }
 
     /// Has the trash give way if the disk is too full for the content of `changes`.

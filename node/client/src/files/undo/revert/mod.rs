@@ -28,6 +28,7 @@ use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
 use crate::files::compound::database_of_journal;
+use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
@@ -210,6 +211,9 @@ impl<'a> RunReverter<'a> {
         for delivery in changes.chunk_by(|a, b| a.delivery == b.delivery) {
             self.find_possible_last_copies(delivery);
         }
+        if !self.is_dry_run() {
+            self.keep_files_on_demand(&changes);
+        }
         let mut skipped = Vec::new();
         // A directory must be searchable before the files that were moved into it can be found.
         for changes_of_task in changes.chunk_by_mut(|a, b| a.task == b.task) {
@@ -257,6 +261,28 @@ impl<'a> RunReverter<'a> {
             self.log.file.sync_data()?;
         }
         Ok(self.report)
+    }
+
+    fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
+        let mut selector = FileSelector::for_ignore_files(&self.run_directory);
+        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
+        for PendingChange { path, change, .. } in changes {
+            keeper.before_change(path);
+            if let RecordedChange::MovedDirectory { from, .. } = change {
+                keeper.before_new_name(path, from);
+            } else if let Some(Original {
+                fate: OriginalFate::Moved(_),
+                status,
+                ..
+            }) = change.original()
+            {
+                let names = &self.index.paths_by_inode[&self.index.identity(path, status)];
+                for name in names.iter().filter(|it| *it != path) {
+                    keeper.before_new_name(name, path);
+                }
+            }
+        }
+        self.report.warnings.extend(keeper.finish());
     }
 
     fn mark_undone(&mut self, change: &PendingChange<'_>) -> io::Result<()> {

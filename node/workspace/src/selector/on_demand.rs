@@ -1,0 +1,68 @@
+//! Remembers the paths that stay on demand although no rule says so any more (decision 0212).
+//!
+//! Each directory with such entries has one file in the state directory, with their names.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use swarm_protocol::workspace::WorkspacePath;
+
+use crate::state::own_state_directories;
+
+/// The subdirectory of the state directory that has the records.
+pub const ON_DEMAND_DIRECTORY: &str = "on-demand";
+
+/// Reads each record once.
+#[derive(Default)]
+pub(super) struct OnDemandRecords {
+    /// The state directories that have any. Found when first needed.
+    state_directories: Option<Vec<PathBuf>>,
+    names: HashMap<WorkspacePath, HashSet<Vec<u8>>>,
+}
+
+impl OnDemandRecords {
+    pub(super) fn contains(&mut self, path: &WorkspacePath) -> bool {
+        path.parent()
+            .zip(path.file_name())
+            .is_some_and(|(directory, name)| self.names_in(directory).contains(name))
+    }
+
+    pub(super) fn add(&mut self, state_directory: &Path, path: &WorkspacePath) -> io::Result<()> {
+        let Some((directory, name)) = path.parent().zip(path.file_name()) else {
+            return Ok(());
+        };
+        let record = record_path(state_directory, &directory);
+        if !self.names_in(directory).insert(name.to_vec()) {
+            return Ok(());
+        }
+        fs::create_dir_all(state_directory.join(ON_DEMAND_DIRECTORY))?;
+        let mut file = File::options().create(true).append(true).open(record)?;
+        // The separator comes first, in case an earlier write was interrupted.
+        file.write_all(&[b"/", name].concat())
+    }
+
+    fn names_in(&mut self, directory: WorkspacePath) -> &mut HashSet<Vec<u8>> {
+        let state_directories = self.state_directories.get_or_insert_with(|| {
+            own_state_directories()
+                .filter(|it| it.join(ON_DEMAND_DIRECTORY).exists())
+                .collect()
+        });
+        self.names.entry(directory).or_insert_with_key(|directory| {
+            let records = state_directories
+                .iter()
+                .map(|it| record_path(it, directory));
+            let content = Vec::from_iter(records.flat_map(fs::read)).concat();
+            content
+                .split(|byte| *byte == b'/')
+                .map(<[u8]>::to_vec)
+                .collect()
+        })
+    }
+}
+
+fn record_path(state_directory: &Path, directory: &WorkspacePath) -> PathBuf {
+    let name = blake3::hash(directory.as_bytes()).to_string();
+    state_directory.join(ON_DEMAND_DIRECTORY).join(name)
+}
