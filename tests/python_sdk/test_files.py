@@ -326,3 +326,17 @@ def test_temporary_file_late_in_nested_lists_is_reported() -> None:
 
     with swarm.Executor() as pool, pytest.raises(swarm.WorkspaceError, match="stay"):
         pool.submit(draw).result()
+
+
+@pytest.mark.full
+def test_process_is_one_run_although_its_helper_is_replaced(tmp_path: Path) -> None:
+    script = """
+        import gc, pathlib, subprocess
+        from swarm import _command, _helper
+        for name in "ab":
+            list(swarm.map(pathlib.Path.touch, [pathlib.Path(name + ".out")]))
+            for helper in [it for it in gc.get_objects() if type(it) is _helper.HelperProcess]:
+                helper.kill()
+        subprocess.run([_command.find_binary(), "undo"], check=True)
+    """
+    assert "removed 2 new files" in run_script(script, tmp_path).stderr

@@ -49,6 +49,8 @@ use crate::tree::JobTree;
 
 /// Maximum number of misses that are reported for a task.
 const DESCRIBED_MISSES_MAX: usize = 20;
+/// An SDK gives this the same value for a helper process and its replacements.
+const HELPER_RUN_VARIABLE: &str = "SWARM_HELPER_RUN";
 
 static HAS_WARNED_ABOUT_DISCARDED_FILE: AtomicBool = AtomicBool::new(false);
 static HAS_WARNED_ABOUT_LATE_FILE: AtomicBool = AtomicBool::new(false);
@@ -548,9 +550,12 @@ fn trash_of_process() -> Result<SharedTrash, ApiError> {
 
     let directory = trash_directory()?;
     let trash = TRASH.get_or_init(|| {
-        // The standard library seeds each hasher from the operating system's random source.
-        let run_id = RandomState::new().hash_one(std::process::id());
-        RunTrash::shared(directory, &format!("{run_id:016x}"), true)
+        let run_id = match std::env::var_os(HELPER_RUN_VARIABLE) {
+            Some(run) => Hash::of(run.as_bytes()).to_hex(),
+            // The standard library seeds each hasher from the operating system's random source.
+            None => format!("{:016x}", RandomState::new().hash_one(std::process::id())),
+        };
+        RunTrash::shared(directory, &run_id, true)
     });
     Ok(Arc::clone(trash))
 }

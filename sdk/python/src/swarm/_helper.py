@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import subprocess
 import threading
 import weakref
@@ -33,6 +34,7 @@ class WorkspaceHelper:
         self._node_directory = node_directory
         self._lock = threading.Lock()
         self._process: HelperProcess | None = None
+        self._run_seed = secrets.token_hex()
 
     def request(
         self,
@@ -52,7 +54,7 @@ class WorkspaceHelper:
             self._lock, self._process = threading.Lock(), None
         with self._lock:
             if not (self._process and self._process.is_running()):
-                self._process = HelperProcess(self._node_directory)
+                self._process = HelperProcess(self._node_directory, self._run_seed)
             try:
                 reply = self._process.exchange(line)
             except BaseException:
@@ -74,7 +76,7 @@ class WorkspaceHelper:
 class HelperProcess:
     """A running helper, which exits when this object is collected or this process ends."""
 
-    def __init__(self, node_directory: Path) -> None:
+    def __init__(self, node_directory: Path, run_seed: str) -> None:
         node = os.path.abspath(node_directory)
         self._command = [find_binary(), "--node", node, "workspace-helper"]
         self.parent_pid = os.getpid()
@@ -84,6 +86,8 @@ class HelperProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd="/",
+            # A replacement continues the run that `swarm undo` reverses, but a fork has its own.
+            env=os.environ | {"SWARM_HELPER_RUN": f"{run_seed}-{self.parent_pid}"},
             start_new_session=True,
         )
         finalizer = weakref.finalize(self, stop, self._child, self.parent_pid)
