@@ -103,7 +103,9 @@ pub(super) enum Refusal {
     InvalidIgnoreFile,
     #[error("it moves or links a directory whose entries cannot all be examined")]
     Unexaminable,
-    #[error("it is a link between a name that stays on this machine and one that is sent")]
+    #[error(
+        "it is a backup or a link between a name that stays on this machine and one that is sent"
+    )]
     AliasOfSentFile,
     #[error(
         "it is a link, and a pattern that excludes files below it would not apply to its target"
