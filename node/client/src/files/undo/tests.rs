@@ -1284,8 +1284,10 @@ fn undo_needs_no_free_space() {
     apply_varied_changes(&run);
     assert!(fs::write(run.root.join("filler"), vec![0; 1 << 20]).is_err());
 
-    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    let report = undo_latest(&run);
+    assert_eq!(report.skipped, NO_PROBLEMS);
     assert_eq!(snapshot(&run), before);
+    assert!(!take_overflow(&report).is_empty());
 }
 
 #[test]
@@ -1536,8 +1538,9 @@ fn overwritten_file_is_restored_whole_or_not_at_all() {
         run.apply(&[&run.result(0).overwrite("a", &"2".repeat(32 << 10))]);
         fill_disk(&run, free_kib << 10);
 
-        undo_latest(&run);
+        let overflow = take_overflow(&undo_latest(&run));
         assert_eq!(run.local("b").metadata().unwrap().len(), expected_kib << 10);
+        assert_eq!(overflow == "2".repeat(32 << 10), expected_kib == 80);
     }
 }
 
@@ -1667,6 +1670,20 @@ fn wait_for_later_file_time(run: &TestRun) {
     };
     let start = now();
     while now() == start {}
+}
+
+/// Reads and removes the temporary files in which an undo has kept bytes from a full disk.
+fn take_overflow(report: &UndoReport) -> String {
+    let paths = report
+        .warnings
+        .iter()
+        .filter_map(|it| it.split_once("temporary file `")?.1.strip_suffix('`'));
+    let take = |path| {
+        let text = fs::read_to_string(path).unwrap();
+        fs::remove_file(path).unwrap();
+        text
+    };
+    paths.map(take).collect()
 }
 
 fn undo_latest(run: &TestRun) -> UndoReport {

@@ -15,10 +15,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
 use rustix::fs::OFlags;
+use swarm_api::display::format_bytes;
 use swarm_protocol::Hash;
-use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_protocol::workspace::{FileTime, TRASH_NAME_PREFIX, WorkspacePath};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
 
 use self::dependents::DependentFileFinder;
@@ -38,6 +40,9 @@ use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare
 use crate::files::tree::{
     ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path, contains_at,
 };
+
+/// Where bytes go that do not fit on their own disk, the most durable first.
+const OVERFLOW_DIRECTORIES: [&str; 3] = ["/var/tmp", "/tmp", "/dev/shm"];
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -952,7 +957,7 @@ impl<'a> RunReverter<'a> {
             if !is_half_restored {
                 match current.len.max(current.disk_bytes) <= spare_bytes {
                     true => self.keep_content(change, &current, 0)?,
-                    false => self.warn_about_unkept_content(path),
+                    false => self.keep_content_elsewhere(path, &current, 0)?,
                 }
             }
             self.log
@@ -1085,8 +1090,7 @@ impl<'a> RunReverter<'a> {
         contains_at(&self.tree.open(path, OFlags::RDONLY)?, offset, &source, len)
     }
 
-    /// Copies to the trash what a task wrote after `offset`. A full disk does not prevent the undo,
-    /// because running the task again gives the same bytes.
+    /// Copies to the trash what a task wrote after `offset`.
     fn keep_content(
         &mut self,
         change: &PendingChange<'_>,
@@ -1109,8 +1113,7 @@ impl<'a> RunReverter<'a> {
                     io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
                 ) =>
             {
-                self.warn_about_unkept_content(change.path);
-                Ok(())
+                self.keep_content_elsewhere(change.path, status, offset)
             }
             Err(error) => Err(error),
             Ok(()) => {
@@ -1122,11 +1125,40 @@ impl<'a> RunReverter<'a> {
         }
     }
 
-    fn warn_about_unkept_content(&mut self, path: &WorkspacePath) {
-        let path = path.display_from(&self.base);
+    /// Like [`Self::keep_content`], for a full disk. The user may have removed the task's inputs, so the
+    /// bytes are never given up.
+    fn keep_content_elsewhere(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        offset: u64,
+    ) -> io::Result<()> {
+        let mut file = self.tree.open(path, OFlags::RDONLY)?;
+        let (device, len) = (file.metadata()?.dev(), status.len.saturating_sub(offset));
+        let has_room = |directory: &&Path| {
+            directory.metadata().is_ok_and(|it| it.dev() != device)
+                && DiskSpace::of(directory).is_ok_and(|it| it.available / 2 >= len)
+        };
+        let directories = OVERFLOW_DIRECTORIES.map(Path::new).into_iter();
+        let mut copy = directories
+            .filter(has_room)
+            .find_map(|it| tempfile::NamedTempFile::with_prefix_in(TRASH_NAME_PREFIX, it).ok())
+            .ok_or_else(|| {
+                io::Error::other(format!(
+                    "no disk has room for the {} that the job wrote to it",
+                    format_bytes(len)
+                ))
+            })?;
+        file.seek(SeekFrom::Start(offset))?;
+        io::copy(&mut file, copy.as_file_mut())?;
+        copy.as_file().sync_data()?;
+        let (_, location) = copy.keep()?;
         self.report.warnings.push(format!(
-            "the disk is full, so what the job wrote to `{path}` is not kept in the trash"
+            "the disk is full, so what the job wrote to `{}` is in the temporary file `{}`",
+            path.display_from(&self.base),
+            location.display()
         ));
+        Ok(())
     }
 
     fn revert_metadata(
