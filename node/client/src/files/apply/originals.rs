@@ -15,7 +15,9 @@ use super::journal::{JournalRecord, ResultKey};
 use super::version::{ClaimedEffect, FileVersion};
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
-use crate::files::trash::{KeepError, TrashPurpose, hash_excluded_entries, spare_copy_path};
+use crate::files::trash::{
+    KeepError, TrashPurpose, hash_excluded_entries, hash_stamps, spare_copy_path,
+};
 use crate::files::tree::{ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// What the steps of one plan have in common.
@@ -229,9 +231,12 @@ impl ChangeApplier {
             status,
             fate,
             copy: staged.and_then(|_| self.copy_if_rewritten(context, path, &status)),
-            content: context
-                .moved_content(path)
-                .filter(|_| status.is_unchanged_since(&file.status)),
+            content: match status.is_directory() {
+                true => hash_stamps(path),
+                false => context
+                    .moved_content(path)
+                    .filter(|_| status.is_unchanged_since(&file.status)),
+            },
             was_excluded: self.was_excluded(path, &status),
             excluded_entries: if status.is_directory() {
                 hash_excluded_entries(path, path)

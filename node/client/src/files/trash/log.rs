@@ -146,7 +146,7 @@ pub(in crate::files) struct Original {
     /// For a moved file whose path got new content, the path and status of its copy in the trash.
     #[serde(default)]
     pub(in crate::files) copy: Option<(WorkspacePath, FileStatus)>,
-    /// For a moved file that was sent, its hash.
+    /// For a moved file that was sent, its hash. For a cache, that of its [stamps](super::hash_stamps).
     #[serde(default)]
     pub(in crate::files) content: Option<Hash>,
 }

@@ -764,6 +764,16 @@ fn overwritten_file_keeps_its_later_mode() {
 }
 
 #[test]
+fn cache_that_was_edited_through_a_hard_link_is_reported() {
+    let run = varied_files(TestRun::new());
+    fs::hard_link(run.local("tree/__pycache__/x.pyc"), run.root.join("alias")).unwrap();
+    apply_varied_changes(&run);
+    fs::write(run.root.join("alias"), "edited").unwrap();
+
+    assert!(undo_latest(&run).skipped[0].contains("has been edited"));
+}
+
+#[test]
 fn overwritten_file_with_a_newer_link_stays() {
     let run = TestRun::new().sent("a", "secret");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

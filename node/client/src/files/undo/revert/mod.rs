@@ -646,8 +646,11 @@ impl<'a> RunReverter<'a> {
         path: &WorkspacePath,
         old: &Original,
     ) -> StepResult {
+        let is_edited_cache = old.status.is_directory()
+            && old.content.is_some()
+            && hash_stamps(source) != old.content;
         let source = match old.fate {
-            OriginalFate::Kept(_) => self.intact_version(source, &old.status)?.unwrap_or_else(|| {
+            OriginalFate::Kept(_) => self.intact_version(source, &old.status)?.filter(|_| !is_edited_cache).unwrap_or_else(|| {
                 let path = path.display_from(&self.base);
                 self.report.skipped.push(format!("`{path}` is back, but has been edited since the job, through an open file or another hard link"));
                 source.clone()
