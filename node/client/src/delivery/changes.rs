@@ -49,7 +49,7 @@ use crate::tree::JobTree;
 
 /// Maximum number of misses that are reported for a task.
 const DESCRIBED_MISSES_MAX: usize = 20;
-/// An SDK gives this the same value for a helper process and its replacements.
+/// An SDK gives this the same value for all helpers of one process.
 const HELPER_RUN_VARIABLE: &str = "SWARM_HELPER_RUN";
 
 static HAS_WARNED_ABOUT_DISCARDED_FILE: AtomicBool = AtomicBool::new(false);
@@ -550,12 +550,11 @@ fn trash_of_process() -> Result<SharedTrash, ApiError> {
 
     let directory = trash_directory()?;
     let trash = TRASH.get_or_init(|| {
-        let run_id = match std::env::var_os(HELPER_RUN_VARIABLE) {
-            Some(run) => Hash::of(run.as_bytes()).to_hex(),
-            // The standard library seeds each hasher from the operating system's random source.
-            None => format!("{:016x}", RandomState::new().hash_one(std::process::id())),
-        };
-        RunTrash::shared(directory, &run_id, true)
+        // The standard library seeds each hasher from the operating system's random source.
+        let run_id = RandomState::new().hash_one(std::process::id());
+        let trash = RunTrash::shared(directory, &format!("{run_id:016x}"), true);
+        trash.lock().caller = std::env::var(HELPER_RUN_VARIABLE).ok();
+        trash
     });
     Ok(Arc::clone(trash))
 }

@@ -26,6 +26,8 @@ from ._errors import (
     with_hint,
 )
 
+RUN_SEED = secrets.token_hex(8)
+
 
 class WorkspaceHelper:
     """The helper for one node, which starts when it is first needed. Threads may share it."""
@@ -34,7 +36,6 @@ class WorkspaceHelper:
         self._node_directory = node_directory
         self._lock = threading.Lock()
         self._process: HelperProcess | None = None
-        self._run_seed = secrets.token_hex()
 
     def request(
         self,
@@ -54,7 +55,7 @@ class WorkspaceHelper:
             self._lock, self._process = threading.Lock(), None
         with self._lock:
             if not (self._process and self._process.is_running()):
-                self._process = HelperProcess(self._node_directory, self._run_seed)
+                self._process = HelperProcess(self._node_directory)
             try:
                 reply = self._process.exchange(line)
             except BaseException:
@@ -76,7 +77,7 @@ class WorkspaceHelper:
 class HelperProcess:
     """A running helper, which exits when this object is collected or this process ends."""
 
-    def __init__(self, node_directory: Path, run_seed: str) -> None:
+    def __init__(self, node_directory: Path) -> None:
         node = os.path.abspath(node_directory)
         self._command = [find_binary(), "--node", node, "workspace-helper"]
         self.parent_pid = os.getpid()
@@ -86,8 +87,8 @@ class HelperProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd="/",
-            # A replacement continues the run that `swarm undo` reverses, but a fork has its own.
-            env=os.environ | {"SWARM_HELPER_RUN": f"{run_seed}-{self.parent_pid}"},
+            # All helpers of a process share the run that `swarm undo` reverses. A fork has its own.
+            env=os.environ | {"SWARM_HELPER_RUN": f"{RUN_SEED}-{self.parent_pid}"},
             start_new_session=True,
         )
         finalizer = weakref.finalize(self, stop, self._child, self.parent_pid)

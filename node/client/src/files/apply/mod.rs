@@ -214,6 +214,8 @@ impl ChangeApplier {
             started_at: Some(journal.file_time_now()?),
             journal: to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?,
             staging_prefix: staging.prefix.clone(),
+            caller: options.trash.lock().caller.clone(),
+            follows_deleted_log: false,
         };
         options.trash.lock().begin_batch(&delivery);
         let trash_root = options.trash.lock().main_root().to_owned();

@@ -65,6 +65,12 @@ pub(in crate::files) struct DeliveryRecord {
     pub journal: WorkspacePath,
     /// Starts the names of the delivery's temporary files.
     pub staging_prefix: String,
+    /// See [`RunTrash::caller`](super::RunTrash::caller).
+    #[serde(default)]
+    pub caller: Option<String>,
+    /// Whether the run's earlier records were deleted with the trash.
+    #[serde(default)]
+    pub follows_deleted_log: bool,
 }
 
 /// The ids by which `swarm undo` finds a job without asking a node.

@@ -49,7 +49,10 @@ pub struct RunTrash {
     /// The name of the run's directory in each root.
     name: String,
     keeps_originals: bool,
+    /// Identifies the process that this one is a helper of. The logs of all its helpers are undone together.
+    pub(crate) caller: Option<String>,
     log: Option<UndoLog>,
+    has_lost_log: bool,
     /// The delivery to which the following changes belong, unless the log has it already.
     unlogged_delivery: Option<DeliveryRecord>,
     logged_deliveries: HashSet<(String, WorkspacePath)>,
@@ -124,7 +127,9 @@ impl RunTrash {
             main_root,
             name,
             keeps_originals,
+            caller: None,
             log: None,
+            has_lost_log: false,
             unlogged_delivery: None,
             logged_deliveries: HashSet::new(),
             logged_directories: HashSet::new(),
@@ -164,12 +169,16 @@ impl RunTrash {
     /// Starts a series of changes. Since the last one, the trash may have been emptied.
     pub(super) fn begin_batch(&mut self, delivery: &DeliveryRecord) {
         if self.log.take_if(|log| log.is_deleted()).is_some() {
+            self.has_lost_log = true;
             self.logged_deliveries.clear();
             self.logged_directories.clear();
             self.accounts.clear();
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
-        self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| delivery.clone());
+        self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| DeliveryRecord {
+            follows_deleted_log: self.has_lost_log,
+            ..delivery.clone()
+        });
         self.related_ignore_files.clear();
         self.mounts.clear();
         self.accounts.retain(|_, account| {

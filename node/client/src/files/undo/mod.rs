@@ -104,7 +104,38 @@ struct LoggedRun {
 /// Fails if there is no such run, or it is still being delivered. What cannot be restored is in
 /// [`UndoReport::skipped`] instead.
 pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
-    let run = find_run(request)?;
+    let mut report = UndoReport {
+        was_undone: true,
+        ..UndoReport::default()
+    };
+    for run in logs_of_same_caller(find_run(request)?, request.trash)? {
+        report.add_earlier(undo_log(&run, request)?);
+    }
+    if report.was_undone {
+        report.earlier_job = latest_pending_job(request);
+    }
+    Ok(report)
+}
+
+/// The logs of all helpers of the Python process that `run` is from, newest first, or else only that.
+fn logs_of_same_caller(run: LoggedRun, trash: &Path) -> Result<Vec<LoggedRun>, UndoError> {
+    let Some(caller) = run.deliveries().find_map(|it| it.caller.as_ref()) else {
+        return Ok(vec![run]);
+    };
+    let mut logs = Vec::new();
+    for directory in runs_newest_first(trash) {
+        let other = LoggedRun::read(&directory)?;
+        if other
+            .deliveries()
+            .any(|it| it.caller.as_ref() == Some(caller))
+        {
+            logs.push(other);
+        }
+    }
+    Ok(logs)
+}
+
+fn undo_log(run: &LoggedRun, request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     let mut jobs: Vec<String> = run.deliveries().map(|it| it.job.id.clone()).collect();
     jobs.dedup();
     let name = jobs.last().cloned().unwrap_or_default();
@@ -125,17 +156,29 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     }
     // Until the journals were marked, a delivery could add records.
     let current = LoggedRun::read(&run.directory)?;
-    let report = current.revert(request)?;
-    let earlier_job = match was_undone {
-        true => latest_pending_job(request),
-        false => None,
-    };
+    let mut report = current.revert(request)?;
+    if current.deliveries().any(|it| it.follows_deleted_log) {
+        report.skipped.push(
+            "cannot undo the run's earlier changes, because the trash was emptied after them"
+                .to_owned(),
+        );
+    }
     Ok(UndoReport {
         jobs,
         was_undone,
-        earlier_job,
         ..report
     })
+}
+
+impl UndoReport {
+    fn add_earlier(&mut self, earlier: Self) {
+        self.jobs.splice(..0, earlier.jobs);
+        self.was_undone &= earlier.was_undone;
+        self.actions.extend(earlier.actions);
+        self.skipped.extend(earlier.skipped);
+        self.warnings.extend(earlier.warnings);
+        self.trash_directories.extend(earlier.trash_directories);
+    }
 }
 
 impl UndoError {
@@ -149,7 +192,7 @@ impl UndoError {
             Self::UnknownJob(_) => {
                 Some("run `swarm undo` where the results were delivered, within 7 days".to_owned())
             }
-            Self::Busy(_) => Some("wait for that process, or stop it".to_owned()),
+            Self::Busy(_) => Some("wait for that process to exit, or stop it".to_owned()),
             Self::Log { .. } | Self::Journal(_) => None,
         }
     }

@@ -774,6 +774,19 @@ fn cache_that_was_edited_through_a_hard_link_is_reported() {
 }
 
 #[test]
+fn changes_from_before_the_trash_was_emptied_are_reported() {
+    let run = TestRun::new().sent("a", "1").sent("b", "2");
+    let mut applier = run.open();
+    applier.apply(vec![run.result(0).remove("a").changes()]);
+    trash::empty(&run.trash(), Duration::ZERO, false).unwrap();
+    applier.apply(vec![run.result(1).remove("b").changes()]);
+    drop(applier);
+
+    assert!(undo_latest(&run).skipped[0].contains("earlier changes"));
+    assert_eq!(run.files(), ["b=2"]);
+}
+
+#[test]
 fn overwritten_file_with_a_newer_link_stays() {
     let run = TestRun::new().sent("a", "secret");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
