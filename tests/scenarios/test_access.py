@@ -71,6 +71,18 @@ class TestMissesInTheProject:
         assert set(machine.files()) != set(before)
         assert sent_files(machine, "wc ::: a") == {"a"}
 
+    def test_other_patterns_apply_in_an_ignored_directory(self, machine):
+        machine.write(
+            {
+                ".gitignore": "build/\n*.state\n",
+                "build/plain": "1",
+                "build/b.state": "1",
+            }
+        )
+
+        listing = machine.succeed("cd build && swarm run --dry-run --once true").stderr
+        assert "plain" in listing and "b.state" not in listing
+
     def test_git_log_works_at_the_first_try(self, machine):
         require_installed("git scenario", ["git"])
         machine.write({"a": "text\n"})

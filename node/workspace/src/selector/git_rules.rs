@@ -60,19 +60,37 @@ pub fn directory_of_git_rules(file: &WorkspacePath) -> Option<WorkspacePath> {
     file.ancestors().nth(name.split('/').count())
 }
 
-/// Patterns that match the project itself, as those of a repository of dotfiles do, are left out.
+/// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.
 fn read_patterns(directory: &WorkspacePath, project: &WorkspacePath) -> Gitignore {
-    let mut builder = GitignoreBuilder::new(local_path(directory));
     let files = PATTERN_FILES.map(|name| local_path(directory).join(name));
-    for file in files.iter().filter(|it| it.is_file()) {
-        let _other_lines_apply = builder.add(file);
+    let contents = files
+        .iter()
+        .filter(|it| it.is_file())
+        .flat_map(std::fs::read);
+    let texts = Vec::from_iter(contents.map(|it| String::from_utf8_lossy(&it).into_owned()));
+    let mut lines = Vec::from_iter(
+        texts
+            .iter()
+            .flat_map(|it| it.trim_start_matches('\u{feff}').lines()),
+    );
+    let build = |lines: &[&str]| {
+        let mut builder = GitignoreBuilder::new(local_path(directory));
+        for line in lines {
+            let _other_lines_apply = builder.add_line(None, line);
+        }
+        builder.build().unwrap_or_else(|_| Gitignore::empty())
+    };
+    let matches_project = |patterns: &Gitignore| {
+        let mut around_project = project
+            .ancestors()
+            .take_while(|it| !directory.starts_with(it));
+        project.starts_with(directory)
+            && around_project.any(|it| patterns.matched(local_path(&it), true).is_ignore())
+    };
+    let patterns = build(&lines);
+    if !matches_project(&patterns) {
+        return patterns;
     }
-    let patterns = builder.build().unwrap_or_else(|_| Gitignore::empty());
-    let mut around_project = project
-        .ancestors()
-        .take_while(|it| !directory.starts_with(it));
-    match around_project.any(|it| patterns.matched(local_path(&it), true).is_ignore()) {
-        true => Gitignore::empty(),
-        false => patterns,
-    }
+    lines.retain(|line| !matches_project(&build(&[line])));
+    build(&lines)
 }
