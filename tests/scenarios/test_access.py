@@ -55,6 +55,12 @@ class TestMissesInTheProject:
             "swarm run --once 'echo /b.state > .gitignore'; echo 1 > b.state; swarm undo",
             "swarm run --once rm d/.gitignore",
             "swarm run --once mv d/a.state moved",
+            "mv d/.gitignore .rules; ln -s ../.rules d/.gitignore; ln -s .rules .gitignore;"
+            " swarm run --once rm .rules",
+            "ln d/.gitignore d/.rules; swarm run --once 'echo > d/.rules'",
+            "touch plain; swarm run --once ln -s ../plain d/c.state; echo 1 > d/c.state",
+            "mkdir v; echo 1 | tee v/pyvenv.cfg v/pip.conf; swarm run --once mv v/pyvenv.cfg .cfg",
+            "swarm run rm ::: d/a.state; rm d/.gitignore; swarm undo",
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",
@@ -82,6 +88,16 @@ class TestMissesInTheProject:
 
         listing = machine.succeed("cd build && swarm run --dry-run --once true").stderr
         assert "plain" in listing and "b.state" not in listing
+
+    def test_directory_that_is_kept_on_demand_keeps_its_rules(self, machine):
+        machine.write(
+            {".gitignore": "*.state\nold/\n", "read": script("cat da'ta'/*.csv")}
+        )
+        machine.write(dict.fromkeys(["data/a.csv", "data/b.csv", "data/c.state"], "1"))
+        machine.succeed("swarm run --once mv data old && swarm undo")
+
+        assert machine.succeed("swarm run --once ./read").stdout == "11"
+        assert "data/c.state" not in sent_files(machine, "--once ./read")
 
     def test_git_log_works_at_the_first_try(self, machine):
         require_installed("git scenario", ["git"])

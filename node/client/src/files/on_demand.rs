@@ -5,12 +5,16 @@
 //!
 //! Source: decision 0212.
 
+use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Component, Path};
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{FileSelector, GuardedFile, directory_of_git_rules, guarded_file};
+use swarm_workspace::selector::{
+    DIRECTORY_MARKERS, FileSelector, is_reserved_name, is_version_control_name,
+};
 use walkdir::WalkDir;
 
 use super::tree::{as_std_path, to_workspace_path};
@@ -19,6 +23,8 @@ use super::tree::{as_std_path, to_workspace_path};
 pub(super) struct OnDemandKeeper<'a> {
     selector: &'a mut FileSelector,
     state_directory: &'a Path,
+    /// The old and new paths that have been handled, with the directories around them.
+    examined_moves: HashSet<(WorkspacePath, WorkspacePath)>,
     error: Option<io::Error>,
 }
 
@@ -27,33 +33,71 @@ impl<'a> OnDemandKeeper<'a> {
         Self {
             selector,
             state_directory: trash_root.parent().unwrap_or(trash_root),
+            examined_moves: HashSet::new(),
             error: None,
         }
     }
 
     /// Notes that the file or directory at `source` is about to appear at `path`.
     pub(super) fn before_new_name(&mut self, source: &WorkspacePath, path: &WorkspacePath) {
-        let Some(private) = self.selector.private_ancestor(source) else {
-            return;
-        };
         // A directory that moves as a whole needs one record, which covers later files too.
-        let (mut old, mut new) = (source.clone(), path.clone());
-        while old != private
-            && old.file_name() == new.file_name()
-            && let Some(parents) = old.parent().zip(new.parent())
-            && !as_std_path(&parents.1).exists()
-        {
-            (old, new) = parents;
+        let mut new = path.clone();
+        for old in source.ancestors().take_while(|it| !path.starts_with(it)) {
+            if !self.examined_moves.insert((old.clone(), new.clone())) {
+                return;
+            }
+            if self
+                .selector
+                .is_private_entry(&old, old != *source || as_std_path(&old).is_dir())
+            {
+                self.keep(&new);
+            }
+            if old.file_name() == new.file_name()
+                && let Some(parent) = new.parent().filter(|it| !as_std_path(it).exists())
+            {
+                new = parent;
+            }
         }
-        self.keep(&new);
+    }
+
+    /// Notes that what the user saves at `link` is about to end up at `target`.
+    pub(super) fn before_alias(&mut self, link: &WorkspacePath, target: &WorkspacePath) {
+        if self.selector.is_private_entry(link, false) {
+            self.keep(target);
+        }
+    }
+
+    /// Like [`Self::before_alias`], for the text of a symbolic link, whose target need not exist yet.
+    pub(super) fn before_symlink(&mut self, link: &WorkspacePath, text: &[u8]) {
+        let mut target = as_std_path(link).with_file_name("");
+        for component in Path::new(OsStr::from_bytes(text)).components() {
+            match component {
+                Component::CurDir => {}
+                Component::ParentDir => drop(target.pop()),
+                name => target.push(name),
+            }
+        }
+        if let Ok(target) = to_workspace_path(&target.canonicalize().unwrap_or(target)) {
+            self.before_alias(link, &target);
+        }
+    }
+
+    /// Notes that a file which was git-ignored is about to return from the trash.
+    pub(super) fn before_restoring_ignored(&mut self, path: &WorkspacePath) {
+        if !self.selector.has_ignored_path(path) {
+            self.keep(path);
+        }
     }
 
     /// Notes that a file is about to be created, changed or removed, in case it has rules.
     pub(super) fn before_change(&mut self, path: &WorkspacePath) {
-        if let Some(directory) = directory_of_git_rules(path) {
+        for directory in self.selector.directories_with_git_rules_in(path) {
             self.keep_ignored_entries(&directory);
-        } else if let Some((GuardedFile::CacheTag, directory)) = guarded_file(path)
-            && as_std_path(path).exists()
+        }
+        let local = as_std_path(path);
+        if DIRECTORY_MARKERS.iter().any(|it| local.ends_with(it))
+            && local.exists()
+            && let Some(directory) = path.parent()
         {
             self.keep(&directory);
         }
@@ -71,16 +115,21 @@ impl<'a> OnDemandKeeper<'a> {
     }
 
     fn keep_ignored_entries(&mut self, directory: &WorkspacePath) {
+        // The job's own selector drops the patterns that match its working directory.
+        let mut rules = FileSelector::for_ignore_files(directory);
         let mut entries = WalkDir::new(as_std_path(directory))
             .follow_root_links(false)
             .min_depth(1)
             .into_iter()
-            .filter_entry(|it| !it.file_name().as_bytes().starts_with(b"."));
+            .filter_entry(|it| {
+                let name = it.file_name().as_bytes();
+                !is_version_control_name(name) && !is_reserved_name(name)
+            });
         while let Some(entry) = entries.next() {
             let Ok(entry) = entry else { continue };
             let is_directory = entry.file_type().is_dir();
             if let Ok(path) = to_workspace_path(entry.path())
-                && self.selector.is_ignored(&path, is_directory)
+                && rules.is_ignored(&path, is_directory)
             {
                 self.keep(&path);
                 if is_directory {

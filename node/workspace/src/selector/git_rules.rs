@@ -4,8 +4,11 @@
 //! parsed counts as empty.
 
 use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::LazyLock;
 
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::local_path;
@@ -13,10 +16,16 @@ use super::local_path;
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
 const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
 
+/// The real location of the user's `core.excludesFile`.
+static GLOBAL_FILE: LazyLock<Option<PathBuf>> =
+    LazyLock::new(|| gitconfig_excludes_path()?.canonicalize().ok());
+
 pub(super) struct GitIgnoreRules {
     project: WorkspacePath,
     /// The patterns of each directory that has been examined.
     patterns: HashMap<WorkspacePath, Gitignore>,
+    /// The result of [`identity_if_linked`] for each directory that has been examined.
+    linked_files: HashMap<WorkspacePath, Option<(u64, u64)>>,
     /// The user's `core.excludesFile`.
     global: Option<Gitignore>,
 }
@@ -26,8 +35,31 @@ impl GitIgnoreRules {
         Self {
             project: project.clone(),
             patterns: HashMap::new(),
+            linked_files: HashMap::new(),
             global: None,
         }
+    }
+
+    /// The directories to which a file's patterns apply, under its own name or through a link in a
+    /// directory around it or the project.
+    pub(super) fn directories_ruled_by(&mut self, file: &WorkspacePath) -> Vec<WorkspacePath> {
+        let local = local_path(file);
+        let name = PATTERN_FILES.iter().find(|it| local.ends_with(it));
+        let mut directories =
+            Vec::from_iter(name.and_then(|it| file.ancestors().nth(it.split('/').count())));
+        if !file.starts_with(&self.project) && GLOBAL_FILE.as_deref() == Some(local) {
+            directories.push(self.project.clone());
+        }
+        for directory in file.ancestors().skip(1).chain([self.project.clone()]) {
+            let linked = self
+                .linked_files
+                .entry(directory.clone())
+                .or_insert_with_key(identity_if_linked);
+            if linked.is_some() && *linked == local.metadata().ok().map(|it| (it.dev(), it.ino())) {
+                directories.push(directory);
+            }
+        }
+        directories
     }
 
     /// Whether a pattern matches the path itself. Callers track ignored ancestors.
@@ -52,12 +84,11 @@ impl GitIgnoreRules {
     }
 }
 
-/// The directory to which a file's patterns apply, if it is one in which git looks for them.
-pub fn directory_of_git_rules(file: &WorkspacePath) -> Option<WorkspacePath> {
-    let name = PATTERN_FILES
-        .iter()
-        .find(|it| local_path(file).ends_with(it))?;
-    file.ancestors().nth(name.split('/').count())
+/// The device and inode behind a directory's `.gitignore`, if that is a symbolic or hard link.
+fn identity_if_linked(directory: &WorkspacePath) -> Option<(u64, u64)> {
+    let path = local_path(directory).join(".gitignore");
+    let file = path.metadata().ok()?;
+    (file.nlink() > 1 || path.is_symlink()).then(|| (file.dev(), file.ino()))
 }
 
 /// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.

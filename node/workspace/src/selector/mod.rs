@@ -29,7 +29,6 @@ use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 use self::delivered_links::DivertedLinkFinder;
 pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
 use self::git_rules::GitIgnoreRules;
-pub use self::git_rules::directory_of_git_rules;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
 };
@@ -47,6 +46,12 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+/// The entries that keep the other files of their directory from being sent unasked.
+pub const DIRECTORY_MARKERS: [&str; 3] = [
+    CACHE_TAG_NAME,
+    ENVIRONMENT_MARKERS[0],
+    ENVIRONMENT_MARKERS[1],
+];
 /// The files that every node has in its data directory.
 const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
 /// How ELF and Mach-O programs start.
@@ -216,24 +221,43 @@ impl FileSelector {
         state_directory: &Path,
         path: &WorkspacePath,
     ) -> std::io::Result<()> {
-        if self.own_ancestors(path).any(|it| is_hidden(&it)) {
+        if is_hidden(path) {
             return Ok(());
         }
         self.on_demand.add(state_directory, path)
     }
 
-    /// The outermost of a path and the directories around it that is hidden, ignored, withheld or a
-    /// cache, so that it is not sent merely for being in a project.
-    pub fn private_ancestor(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
-        let mut ancestors = Vec::from_iter(self.own_ancestors(path)).into_iter().rev();
-        ancestors.find(|it| {
-            let is_directory = it != path || local_path(it).is_dir();
-            is_hidden(it)
-                || self.is_ignored(it, is_directory)
-                || !matches!(self.withholds_entry(it, is_directory, None), Ok(None))
-                || it.file_name().is_some_and(is_cache_name)
-                || (is_directory && local_path(it).join(CACHE_TAG_NAME).exists())
-        })
+    /// Whether a directory of the project, or one around it, is hidden or git-ignored in its own right.
+    pub(crate) fn is_within_ignored_directory(&mut self, directory: &WorkspacePath) -> bool {
+        let ancestors = Vec::from_iter(self.own_ancestors(directory));
+        self.is_in_project(directory)
+            && ancestors
+                .iter()
+                .any(|it| is_hidden(it) || self.git_rules.is_ignored(it, true))
+    }
+
+    /// Whether a file or a directory around it [is ignored](Self::is_ignored).
+    pub fn has_ignored_path(&mut self, file: &WorkspacePath) -> bool {
+        let ancestors = Vec::from_iter(self.own_ancestors(file));
+        ancestors.iter().any(|it| self.is_ignored(it, it != file))
+    }
+
+    /// Whether an entry is hidden, ignored, withheld, a cache or a virtual environment, so that it is
+    /// not sent merely for being in a project. Callers track such ancestors.
+    pub fn is_private_entry(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
+        is_hidden(path)
+            || self.is_ignored(path, is_directory)
+            || !matches!(self.withholds_entry(path, is_directory, None), Ok(None))
+            || path.file_name().is_some_and(is_cache_name)
+            || (is_directory
+                && DIRECTORY_MARKERS
+                    .iter()
+                    .any(|it| local_path(path).join(it).exists()))
+    }
+
+    /// The directories in which git applies the patterns of `file`.
+    pub fn directories_with_git_rules_in(&mut self, file: &WorkspacePath) -> Vec<WorkspacePath> {
+        self.git_rules.directories_ruled_by(file)
     }
 
     /// Why a path is not sent although a task needs it, and the user may allow its location.

@@ -34,8 +34,10 @@ impl OnDemandRecords {
             return Ok(());
         };
         let record = record_path(state_directory, &directory);
-        if !self.names_in(directory).insert(name.to_vec()) {
-            return Ok(());
+        let is_known = !self.names_in(directory).insert(name.to_vec());
+        // A known name only postpones the record's expiry.
+        if is_known && let Ok(file) = File::open(&record) {
+            return file.set_modified(std::time::SystemTime::now());
         }
         fs::create_dir_all(state_directory.join(ON_DEMAND_DIRECTORY))?;
         let mut file = File::options().create(true).append(true).open(record)?;

@@ -59,6 +59,7 @@ impl ChangeApplier {
         }) = self.pending_move(context, staged)
         {
             let original = Original {
+                was_ignored: self.workspace_selector.has_ignored_path(source),
                 content: context.moved_content(source).filter(|_| !is_edited),
                 status,
                 fate: OriginalFate::Moved(staged.clone()),

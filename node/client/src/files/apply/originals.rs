@@ -175,6 +175,7 @@ impl ChangeApplier {
             status: file.status,
             fate: OriginalFate::NotKept,
             was_excluded: false,
+            was_ignored: false,
             excluded_entries: BTreeSet::new(),
             copy: None,
             content: None,
@@ -238,6 +239,7 @@ impl ChangeApplier {
                     .filter(|_| status.is_unchanged_since(&file.status)),
             },
             was_excluded: self.was_excluded(path, &status),
+            was_ignored: self.workspace_selector.has_ignored_path(path),
             excluded_entries: if status.is_directory() {
                 hash_excluded_entries(path, path)
             } else {

@@ -146,6 +146,9 @@ pub(in crate::files) struct Original {
     /// Whether an ignore file matched it, or a directory around it.
     #[serde(default)]
     pub was_excluded: bool,
+    /// The same for git's patterns.
+    #[serde(default)]
+    pub was_ignored: bool,
     /// For a cache, its [excluded entries](super::hash_excluded_entries).
     #[serde(default)]
     pub(in crate::files) excluded_entries: BTreeSet<u64>,

@@ -230,7 +230,7 @@ impl<'a> WorkspaceExtender<'a> {
     /// Lists a directory in any case, and sends its files if they all fit.
     fn send_directory(&mut self, root: &WorkspacePath) -> Result<(), CaptureError> {
         let is_allowed = self.checker.is_allowed(root);
-        let is_whole = is_allowed || self.checker.on_demand_ancestor(root).is_some();
+        let is_whole = is_allowed || self.checker.selector.is_within_ignored_directory(root);
         let entries_max = if is_allowed {
             usize::MAX
         } else {

@@ -177,7 +177,7 @@ impl MissChecker {
     }
 
     /// The outermost of a path and the directories around it that is hidden or git-ignored.
-    pub(super) fn on_demand_ancestor(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
+    fn on_demand_ancestor(&mut self, path: &WorkspacePath) -> Option<WorkspacePath> {
         let mut ancestors = Vec::from_iter(path.ancestors()).into_iter().rev();
         ancestors.find(|it| {
             self.selector

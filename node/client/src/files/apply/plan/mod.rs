@@ -148,12 +148,23 @@ impl ChangeApplier {
     ) {
         let trash_root = self.trash.lock().main_root().to_owned();
         let mut keeper = OnDemandKeeper::new(&mut self.workspace_selector, &trash_root);
+        let removals = changes
+            .iter()
+            .flatten()
+            .filter(|it| it.change.kind == FileChangeKind::Remove);
+        let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
-            if let FileChangeKind::Link { source } | FileChangeKind::MovedCache { source } =
-                &change.kind
-            {
-                keeper.before_new_name(source, target);
+            match &change.kind {
+                FileChangeKind::Link { source } => {
+                    keeper.before_new_name(source, target);
+                    if !removed.contains(source) {
+                        keeper.before_alias(target, source);
+                    }
+                }
+                FileChangeKind::MovedCache { source } => keeper.before_new_name(source, target),
+                FileChangeKind::Symlink { target: text } => keeper.before_symlink(target, text),
+                _ => {}
             }
             if let Some(outside) = self.layout.outside_directory(&change.path, subdirectory) {
                 keeper.keep(&outside);

@@ -273,6 +273,9 @@ impl<'a> RunReverter<'a> {
         let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
         for PendingChange { path, change, .. } in changes {
             keeper.before_change(path);
+            if change.original().is_some_and(|it| it.was_ignored) {
+                keeper.before_restoring_ignored(path);
+            }
             if let RecordedChange::MovedDirectory { from, .. } = change {
                 keeper.before_new_name(path, from);
             } else if let Some(Original {
