@@ -340,3 +340,19 @@ def test_process_is_one_run_although_its_helper_is_replaced(tmp_path: Path) -> N
         subprocess.run([_command.find_binary(), "undo"], check=True)
     """
     assert "removed 2 new files" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("directory", ["/dev/shm", "/dev/shm/stage/inner"])
+def test_move_to_shared_memory_is_refused(tmp_path: Path, directory: str) -> None:
+    (tmp_path / "a.txt").write_text("1")
+    script = f"""
+        import os, shutil
+        def stage(name):
+            os.makedirs("{directory}", exist_ok=True)
+            shutil.move(name, "{directory}")
+        with swarm.Executor() as pool:
+            print(pool.submit(stage, "a.txt").exception())
+    """
+    assert "not delivered" in run_script(script, tmp_path).stdout
+    assert (tmp_path / "a.txt").exists()
