@@ -515,6 +515,20 @@ class TestStateOfTheMachine:
         run = machine.succeed("swarm run --once /usr/bin/python3 tag.py")
         assert warning in run.stderr if warning else run.stderr == ""
 
+    def test_file_in_the_exported_temporary_directory_is_missed(self, machine):
+        machine.write(
+            {
+                "../scratch/a": "",
+                "a": "1",
+                "b": "1",
+                "prune": '[ -e "$TMPDIR/$1" ] || rm $1',
+            }
+        )
+
+        run = machine.run("TMPDIR=~/scratch swarm run sh prune ::: a b")
+        assert_failed(run, "which you have in `TMPDIR`")
+        assert set(machine.files()) == {"a", "prune"}
+
     def test_settings_in_another_directory_are_missed(self, machine):
         machine.write({"../dotfiles/git/config": "[a]\nb = 1\n"})
 

@@ -129,7 +129,9 @@ pub(super) enum Refusal {
     ForgedInstallation,
     #[error("the task removed it without seeing a file that you have in `~/.cache`")]
     RemovalAfterCacheMiss,
-    #[error("the task removed it after looking at processes or file metadata that are not sent")]
+    #[error(
+        "the task removed it after looking at temporary files, processes or file metadata that are not sent"
+    )]
     RemovalByUnsentState,
     #[error("a later job that lists it would take its name for your home directory")]
     TildeAsName,

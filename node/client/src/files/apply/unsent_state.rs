@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{
-    FileChangeKind, UnsentMetadata, WorkspaceManifest, WorkspacePath, WorkspaceReport,
+    AccessKinds, FileChangeKind, UnsentMetadata, WorkspaceManifest, WorkspacePath, WorkspaceReport,
     WorkspaceTask,
 };
 
@@ -21,6 +21,7 @@ use crate::files::tree::as_std_path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum UnsentState {
     Processes,
+    TemporaryFile,
     Times,
     Owner,
     LinkCount,
@@ -72,7 +73,9 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     }
     let mut differences = find_differences(manifest, report).into_iter();
     differences.find_map(|(state, path)| match state {
-        UnsentState::Processes | UnsentState::Times => removed.first().copied(),
+        UnsentState::Processes | UnsentState::TemporaryFile | UnsentState::Times => {
+            removed.first().copied()
+        }
         UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
             removed.get(path).copied()
         }
@@ -97,6 +100,11 @@ fn find_differences<'a>(
     if log.has_listed_processes {
         differences.push((UnsentState::Processes, &manifest.working_directory));
     }
+    let missed = log
+        .paths
+        .iter()
+        .filter(|(path, kinds)| is_in_exported_directory(manifest, path, **kinds));
+    differences.extend(missed.map(|(path, _)| (UnsentState::TemporaryFile, path)));
     let mut inodes = BTreeSet::new();
     for (path, used) in &log.unsent_metadata {
         let mut add = |state| differences.push((state, path));
@@ -128,12 +136,31 @@ fn find_differences<'a>(
     differences
 }
 
+/// Whether a task has looked in vain in `/tmp` for a file that the user has in another `TMPDIR`.
+fn is_in_exported_directory(
+    manifest: &WorkspaceManifest,
+    path: &WorkspacePath,
+    kinds: AccessKinds,
+) -> bool {
+    let Ok(relative) = as_std_path(path).strip_prefix("/tmp") else {
+        return false;
+    };
+    let mut variables = manifest.variables.iter();
+    !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+        && variables.any(|(name, value)| (name.as_str(), value.as_str()) == ("TMPDIR", "/tmp"))
+        && std::env::temp_dir().join(relative).is_file()
+        && !as_std_path(path).exists()
+}
+
 impl UnsentState {
     fn warning(self, path: &str) -> String {
         match self {
             Self::Processes => {
                 "a task listed the running processes, and saw none of this machine's".to_owned()
             }
+            Self::TemporaryFile => format!(
+                "a task did not find `{path}`, which you have in `TMPDIR`; for tasks that is `/tmp`, so name the file by its own path"
+            ),
             Self::Times => format!(
                 "a task read the access, change or creation time of files such as `{path}`, but only the modification time is sent"
             ),
