@@ -742,3 +742,26 @@ def test_setup_of_a_library_in_the_main_block_is_reported(
             main()
     """
     assert ("does not apply to them" in run_script(script, tmp_path).stderr) == is_lost
+
+
+@pytest.mark.full
+def test_closures_tuples_registries_and_whole_arrays_are_compared(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "model.py").write_text(
+        "import numpy, shutil, uuid\n"
+        "def above(limit): return lambda x: x > limit\n"
+        "accept, fixed, GRID = above(0), above(0), numpy.zeros((1000, 1000))\n"
+        "def work(_, names=(uuid.uuid4().hex,)): pass\n"
+        "def setup(): shutil.chown = work\n"
+    )
+    script = """
+        import model, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            model.accept, model.GRID[500, 500] = model.above(8), 1
+            model.setup()
+            list(swarm.map(model.work, [0]))
+    """
+    names = "`model.GRID`, `model.accept`, `model.shutil`, `model.work(names=)`"
+    assert names in run_script(script, tmp_path).stderr

@@ -27,6 +27,7 @@ import re
 import sys
 import types
 import uuid
+import zlib
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -45,7 +46,9 @@ FLAT_TEXT_LENGTH_MAX = 16 << 20
 FLAT_TYPES = {bool, bytes, float, int, str, types.NoneType}
 # Later formats depend on the identities of objects.
 MARSHAL_VERSION = 2
-# Of a string or an array, only the length and this many bytes count.
+# Of a larger array, only evenly spaced items count.
+ARRAY_BYTES_MAX = 64 << 20
+# Of a string, only the length and this many bytes count.
 CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
 # CPython's `Py_TPFLAGS_IMMUTABLETYPE`.
@@ -141,7 +144,21 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
 
 def plain_defaults(name: str, function: types.FunctionType) -> dict[str, Any]:
     defaults = default_values(function).items()
-    return {f"{name}({key}=)": it for key, it in defaults if type(it) in SETTING_TYPES}
+    return {f"{name}({key}=)": it for key, it in defaults if is_setting(it)}
+
+
+def is_setting(value: Any) -> bool:
+    items = value if type(value) is tuple else [value]
+    return all(type(it) in SETTING_TYPES for it in items)
+
+
+def closure_settings(function: types.FunctionType) -> list[Any]:
+    """Return the plain values with which a factory has created a function."""
+    values = list(default_values(function).values())
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # it is unset
+            values.append(cell.cell_contents)
+    return list(filter(is_setting, values))
 
 
 def plain_field_defaults(name: str, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -174,10 +191,8 @@ def digest_lazy_state(
     """Return the digests of `lazy_state`. The script's variables are sent, so it has none."""
     is_script = module is sys.modules["__main__"]
     state = lazy_state(vars(module), with_variables=not is_script)
-    digests: ModuleDigests = {}
-    if is_script:
-        digests.update(digest_library_callbacks(module, packages))
-    else:
+    digests = dict(digest_library_callbacks(module, packages))
+    if not is_script:
         state.update(private_attributes(module, packages))
         state.update(subclass_registries(module))
         for name, value in public_data(vars(module)):
@@ -187,21 +202,21 @@ def digest_lazy_state(
 
 
 def digest_library_callbacks(
-    script: types.ModuleType, packages: Container[str]
+    importer: types.ModuleType, packages: Container[str]
 ) -> Iterator[tuple[str, bytes]]:
-    """Yield each library that the script has imported, with a digest of the user's functions in it.
+    """Yield each library that a module has imported, with a digest of the user's functions in it.
 
     That covers registries and patched methods. The digest is empty if there are none.
     """
 
     def is_users(value: Any) -> bool:
         return type(value) is types.FunctionType and (
-            value.__globals__ is vars(script)
+            value.__globals__ is vars(importer)
             or str(value.__module__).partition(".")[0] in packages
         )
 
-    for library in list(vars(script).values()):
-        if type(library) is not types.ModuleType or library is script:
+    for library in list(vars(importer).values()):
+        if type(library) is not types.ModuleType or library is importer:
             continue
         package = library.__name__.partition(".")[0]
         if package in packages or package in REPORTING_MODULES:
@@ -381,10 +396,14 @@ def own_content(value: Any) -> bytes:
             return ascii(state).encode()
     numpy = sys.modules.get("numpy")
     if numpy and (kind is numpy.ndarray or issubclass(kind, numpy.number)):
-        count = (
-            0 if value.dtype.hasobject else CONTENT_BYTES_MAX // (value.itemsize or 1)
-        )
-        return bytes(ascii(value.shape).encode() + value.flat[:count].tobytes())
+        if value.dtype.hasobject:
+            return ascii(value.shape).encode()
+        if value.nbytes > ARRAY_BYTES_MAX:
+            # An odd step does not stay in one column of the usual shapes.
+            content = value.flat[:: value.nbytes // CONTENT_BYTES_MAX | 1].tobytes()
+        else:
+            content = value.tobytes()
+        return ascii((value.shape, zlib.crc32(content))).encode()
     return b""
 
 
@@ -401,6 +420,9 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return [value.func, value.args, value.keywords], True
     if kind is contextvars.ContextVar:
         return [value.get(None)], True
+    if kind is types.FunctionType and "<locals>" in value.__qualname__:
+        is_users = str(value.__module__).partition(".")[0] in (packages or ())
+        return closure_settings(value) if is_users else (), True
     if issubclass(kind, SINGLETON_TYPES):
         return (), True
     pandas = sys.modules.get("pandas") if packages is None else None
