@@ -765,3 +765,16 @@ def test_closures_tuples_registries_and_whole_arrays_are_compared(
     """
     names = "`model.GRID`, `model.accept`, `model.shutil`, `model.work(names=)`"
     assert names in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_withheld_variable_in_a_started_script_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HMAC_SECRET", "canary")
+    (tmp_path / "sign.sh").write_text('echo "$HMAC_SECRET"')
+    script = """
+        import subprocess
+        list(swarm.map(lambda _: subprocess.check_output(["sh", "sign.sh"]), [0]))
+    """
+    assert "`sign.sh` mentions `HMAC_SECRET`" in run_script(script, tmp_path).stderr

@@ -156,7 +156,7 @@ impl WorkspacePlanner<'_> {
             ) = self.request.environment.withheld.get(name)
             {
                 self.warnings.insert(format!(
-                    "{user} mentions `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it"
+                    "{user} mentions `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it, or `env=` in Python"
                 ));
             }
         }

@@ -11,6 +11,7 @@ use std::path::{Component, Path};
 
 use super::CaptureError;
 use super::file_system::{DirectoryKind, ResolvedPath};
+use super::named::is_script;
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::shell::WordRole;
 
@@ -81,6 +82,10 @@ impl WorkspacePlanner<'_> {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             }
             return Ok(());
+        }
+        // Workers guard the variables of Python code, but not those of a script that it starts.
+        if resolved.is_file() && is_script(&resolved.path) && !text.ends_with(b".py") {
+            self.check_template_variables(&resolved);
         }
         match value {
             PathValue::Argument(_) => self.add_argument(&resolved, uses),
