@@ -454,6 +454,11 @@ class TestStateOfTheMachine:
             ("stat -c %h", True),
             ("stat --format=%n:%.3W", True),
             ("find {} -printf %A@", True),
+            ("'[ -O {} ] && rm {}'", True),
+            ("'[[ ! -G {} ]]'", True),
+            ("tar -g snapshot -cf out.tar", True),
+            ("'[ {} = -O ] || [[ {} = -O ]]'", False),
+            ("tar -g /dev/null -xf", False),
             ("stat -c %s%%h", False),
         ],
     )

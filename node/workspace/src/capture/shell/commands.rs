@@ -169,6 +169,15 @@ impl LineScanner<'_> {
                     self.on_command(action, depth + 1);
                 }
             }
+            "[" | "test" => texts
+                .windows(2)
+                .filter(|it| it[1] != "]")
+                .for_each(|it| self.on_test_operator(&it[0])),
+            "tar" if is_incremental_backup(&texts) => {
+                self.analysis
+                    .unpreserved_tests
+                    .insert("tar --listed-incremental".to_owned());
+            }
             "git" => self.on_git(&texts),
             "stat" if !has_option(&texts, "f", &["--file-system"]) => {
                 for format in stat_formats(&texts) {
@@ -198,6 +207,15 @@ impl LineScanner<'_> {
             if role == WordRole::Argument || !text.starts_with('-') {
                 self.record(argument.clone(), role);
             }
+        }
+    }
+
+    /// Records the tests for a file's owner, group and access time.
+    pub(super) fn on_test_operator(&mut self, word: &str) {
+        if is_listed(word, "-G -N -O") {
+            self.analysis
+                .unpreserved_tests
+                .insert(format!("test {word}"));
         }
     }
 
@@ -374,6 +392,14 @@ fn has_option(arguments: &[String], short: &str, long: &[&str]) -> bool {
         let is_short = word.starts_with('-') && !word.starts_with("--");
         long.contains(&word.as_str()) || (is_short && word.contains(|it| short.contains(it)))
     })
+}
+
+/// Whether GNU tar writes a snapshot of inodes, by which it later tells what has changed.
+fn is_incremental_backup(arguments: &[String]) -> bool {
+    arguments
+        .iter()
+        .any(|it| it == "-g" || it.starts_with("--listed-incremental"))
+        && has_option(arguments, "c", &["--create"])
 }
 
 /// The formats among the arguments of GNU `stat`.
