@@ -207,6 +207,8 @@ impl ChangeApplier {
         let staging = StagingArea::new(journal.id());
         let directory = layout.root().unwrap_or(&manifest.working_directory);
         let is_excluded = FileSelector::without_project().is_excluded(directory, true);
+        let follows_deleted_log =
+            !journal.claims().is_empty() && options.trash.lock().lacks_earlier_log();
         let delivery = DeliveryRecord {
             job: options.job.clone(),
             directory: directory.clone(),
@@ -215,7 +217,7 @@ impl ChangeApplier {
             journal: to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?,
             staging_prefix: staging.prefix.clone(),
             caller: options.trash.lock().caller.clone(),
-            follows_deleted_log: false,
+            follows_deleted_log,
         };
         options.trash.lock().begin_batch(&delivery);
         let trash_root = options.trash.lock().main_root().to_owned();

@@ -144,6 +144,16 @@ impl RunTrash {
         &self.main_root
     }
 
+    /// Whether the log of a job's earlier deliveries is gone, or has expired and is about to be deleted.
+    /// A helper starts a log of its own, so it cannot tell.
+    pub(super) fn lacks_earlier_log(&self) -> bool {
+        let is_live_log = |run: &RunDirectory| {
+            run.path.ends_with(&self.name)
+                && run.last_use.elapsed().unwrap_or_default() < roots::TRASH_RETENTION
+        };
+        self.caller.is_none() && !roots::list_runs(&self.main_root).iter().any(is_live_log)
+    }
+
     /// See [`roots::enforce_limits`].
     pub(super) fn enforce_limits(&self) -> Vec<TrashSection> {
         roots::enforce_limits(&self.main_root, &self.name)
@@ -176,7 +186,7 @@ impl RunTrash {
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
         self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| DeliveryRecord {
-            follows_deleted_log: self.has_lost_log,
+            follows_deleted_log: delivery.follows_deleted_log || self.has_lost_log,
             ..delivery.clone()
         });
         self.related_ignore_files.clear();

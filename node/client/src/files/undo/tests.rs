@@ -787,6 +787,16 @@ fn changes_from_before_the_trash_was_emptied_are_reported() {
 }
 
 #[test]
+fn changes_of_an_earlier_delivery_whose_log_is_gone_are_reported() {
+    let run = TestRun::new().sent("a", "1").sent("b", "2");
+    run.apply(&[&run.result(0).remove("a")]);
+    trash::empty(&run.trash(), Duration::ZERO, false).unwrap();
+    run.apply(&[&run.result(1).remove("b")]);
+
+    assert!(undo_latest(&run).skipped[0].contains("earlier changes"));
+}
+
+#[test]
 fn overwritten_file_with_a_newer_link_stays() {
     let run = TestRun::new().sent("a", "secret");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
