@@ -797,6 +797,17 @@ fn changes_of_an_earlier_delivery_whose_log_is_gone_are_reported() {
 }
 
 #[test]
+fn append_in_a_new_directory_that_was_renamed_is_reported() {
+    let run = TestRun::new();
+    run.apply(&[&run.result(0).directory("out")]);
+    let run = run.sent("out/notes", "1");
+    run.apply(&[&run.result(1).append("out/notes", "2")]);
+    fs::rename(run.local("out"), run.local("final")).unwrap();
+
+    assert!(undo_latest(&run).skipped[0].contains("no longer there"));
+}
+
+#[test]
 fn overwritten_file_with_a_newer_link_stays() {
     let run = TestRun::new().sent("a", "secret");
     fs::hard_link(run.local("a"), run.local("b")).unwrap();

@@ -524,8 +524,10 @@ impl<'a> RunReverter<'a> {
             change.change,
             RecordedChange::Appended { .. } | RecordedChange::Metadata { .. }
         ) && !self.index.replaced_paths.contains(change.path);
-        Ok((needs_file || outermost != *change.path)
-            && !self.index.created_paths.contains(&outermost))
+        // A Python program may have moved the user's file into a directory that the run has created.
+        let is_created = |path| self.index.created_paths.contains(path);
+        Ok((needs_file && !is_created(change.path))
+            || (outermost != *change.path && !is_created(&outermost)))
     }
 
     fn revert_placement(
