@@ -62,7 +62,10 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that what the user saves at `link` is about to end up at `target`.
     pub(super) fn before_alias(&mut self, link: &WorkspacePath, target: &WorkspacePath) {
-        if self.selector.is_private_entry(link, false) {
+        if self
+            .selector
+            .is_private_entry(link, !as_std_path(target).is_file())
+        {
             self.keep(target);
         }
     }
@@ -126,7 +129,17 @@ impl<'a> OnDemandKeeper<'a> {
                 !is_version_control_name(name) && !is_reserved_name(name)
             });
         while let Some(entry) = entries.next() {
-            let Ok(entry) = entry else { continue };
+            let entry = match entry {
+                Ok(entry) => entry,
+                Err(error) => {
+                    // A directory that cannot be listed may have anything.
+                    let unlisted = error.path().filter(|it| it.exists());
+                    if let Some(Ok(path)) = unlisted.map(to_workspace_path) {
+                        self.keep(&path);
+                    }
+                    continue;
+                }
+            };
             let is_directory = entry.file_type().is_dir();
             if let Ok(path) = to_workspace_path(entry.path())
                 && rules.is_ignored(&path, is_directory)

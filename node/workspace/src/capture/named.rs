@@ -541,7 +541,7 @@ impl WorkspacePlanner<'_> {
         named: &WorkspacePath,
     ) -> Result<bool, CaptureError> {
         let Some(withheld) = self.selector.withheld_ancestor(sidecar, false)? else {
-            return Ok(false);
+            return Ok(self.selector.is_kept_on_demand(sidecar));
         };
         let is_in_same_hidden_directory = withheld.parent() == self.home
             && withheld.file_name().is_some_and(|it| it.starts_with(b"."))

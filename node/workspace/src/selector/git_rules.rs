@@ -1,11 +1,11 @@
 //! Which files git ignores. They are often large or private, and rarely needed.
 //!
-//! These rules only decide what is sent before a task asks for it, so a file that cannot be read or
-//! parsed counts as empty.
+//! These rules only decide what is sent before a task asks for it, so a file that cannot be read
+//! ignores everything, and a line that cannot be parsed nothing.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
@@ -47,7 +47,7 @@ impl GitIgnoreRules {
         let name = PATTERN_FILES.iter().find(|it| local.ends_with(it));
         let mut directories =
             Vec::from_iter(name.and_then(|it| file.ancestors().nth(it.split('/').count())));
-        if !file.starts_with(&self.project) && GLOBAL_FILE.as_deref() == Some(local) {
+        if GLOBAL_FILE.as_deref() == Some(local) {
             directories.push(self.project.clone());
         }
         for directory in file.ancestors().skip(1).chain([self.project.clone()]) {
@@ -111,6 +111,10 @@ fn read_patterns(directory: &WorkspacePath, project: &WorkspacePath) -> Gitignor
         }
         builder.build().unwrap_or_else(|_| Gitignore::empty())
     };
+    let is_own = directory.starts_with(project);
+    if is_own && files.iter().any(|it| is_unreadable(it)) {
+        return build(&["*"]);
+    }
     let matches_project = |patterns: &Gitignore| {
         let mut around_project = project
             .ancestors()
@@ -124,4 +128,10 @@ fn read_patterns(directory: &WorkspacePath, project: &WorkspacePath) -> Gitignor
     }
     lines.retain(|line| !matches_project(&build(&[line])));
     build(&lines)
+}
+
+/// Whether a file is behind a link that leads nowhere, or may not be read.
+fn is_unreadable(file: &Path) -> bool {
+    let access = rustix::fs::access(file, rustix::fs::Access::READ_OK);
+    access.is_err_and(|error| error == rustix::io::Errno::ACCESS || file.is_symlink())
 }

@@ -211,6 +211,11 @@ impl FileSelector {
             || self.on_demand.contains(path)
     }
 
+    /// Whether a path itself has been [kept on demand](Self::keep_on_demand).
+    pub(crate) fn is_kept_on_demand(&mut self, path: &WorkspacePath) -> bool {
+        self.on_demand.contains(path)
+    }
+
     /// Has later jobs treat a path as git-ignored. It need not exist.
     ///
     /// # Errors
