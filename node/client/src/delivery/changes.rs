@@ -553,7 +553,8 @@ fn trash_of_process() -> Result<SharedTrash, ApiError> {
         // The standard library seeds each hasher from the operating system's random source.
         let run_id = RandomState::new().hash_one(std::process::id());
         let trash = RunTrash::shared(directory, &format!("{run_id:016x}"), true);
-        trash.lock().caller = std::env::var(HELPER_RUN_VARIABLE).ok();
+        let caller = std::env::var(HELPER_RUN_VARIABLE).unwrap_or_else(|_| run_id.to_string());
+        trash.lock().caller = Some(caller);
         trash
     });
     Ok(Arc::clone(trash))

@@ -49,7 +49,7 @@ pub struct RunTrash {
     /// The name of the run's directory in each root.
     name: String,
     keeps_originals: bool,
-    /// Identifies the process that this one is a helper of. The logs of all its helpers are undone together.
+    /// For calls, identifies the process that receives them. The logs of all its helpers are undone together.
     pub(crate) caller: Option<String>,
     log: Option<UndoLog>,
     has_lost_log: bool,
@@ -145,7 +145,7 @@ impl RunTrash {
     }
 
     /// Whether the log of a job's earlier deliveries is gone, or has expired and is about to be deleted.
-    /// A helper starts a log of its own, so it cannot tell.
+    /// Each process that receives calls starts a log of its own, so it cannot tell.
     pub(super) fn lacks_earlier_log(&self) -> bool {
         let is_live_log = |run: &RunDirectory| {
             run.path.ends_with(&self.name)
