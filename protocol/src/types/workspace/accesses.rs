@@ -36,7 +36,7 @@ pub struct AccessLog {
     /// shipped software, the latest first.
     #[serde(skip_serializing_if = "is_default")]
     pub missing_software: Vec<WorkspacePath>,
-    /// One of the files that the task has left in scratch space, apart from caches and those of `mktemp`.
+    /// One of the files that the task has left in scratch space, and that may be meant to last.
     #[serde(skip_serializing_if = "is_default")]
     pub discarded_file: Option<WorkspacePath>,
     /// The paths of which the task has used metadata that a workspace does not have.

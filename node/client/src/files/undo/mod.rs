@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A path that has changed since the run is left alone and reported.
-//! - What an undo removes goes to the trash.
+//! - What an undo removes goes to the trash, or on a full disk to a temporary directory.
 //! - If an original of a task is gone or cannot go back, the task's new files stay: they may be all
 //!   that is left.
 //! - An interrupted undo is finished by repeating it.
