@@ -80,6 +80,32 @@ class TestMissesInTheProject:
         assert set(machine.files()) != set(before)
         assert sent_files(machine, "wc ::: a") == {"a"}
 
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "ln -sf .private/state .settings",
+            "ln -sf .private .settings",
+            "rm .settings; mv .private .settings",
+            "echo data/ > .gitignore",
+        ],
+    )
+    def test_remembered_needs_do_not_widen(self, machine, change):
+        machine.write({"read": script("cat .set'tings' da'ta'/*")})
+        machine.write(
+            dict.fromkeys([".settings", ".private/state", "data/.state"], "1")
+        )
+        if "data" in change:
+            machine.succeed(
+                "truncate -s 51M data/a data/b; sed -i 's/cat/head -c1/' read"
+            )
+        else:
+            machine.write({"data/a": "1"})
+        machine.succeed("swarm run --once ./read")
+        assert ".settings" in sent_files(machine, "--once ./read")
+
+        machine.succeed(change)
+        assert not [it for it in sent_files(machine, "--once ./read") if "state" in it]
+
     def test_other_patterns_apply_in_an_ignored_directory(self, machine):
         machine.write(
             {

@@ -191,6 +191,10 @@ impl<'a> WorkspaceExtender<'a> {
             else {
                 continue;
             };
+            let addition = match resolved.path == path {
+                true => addition,
+                false => Addition::Metadata,
+            };
             if self.checker.handling(self.file_system, &resolved, addition)
                 != MissHandling::Automatic
             {
@@ -204,18 +208,18 @@ impl<'a> WorkspaceExtender<'a> {
                 {
                     listed.push(resolved.path);
                 }
-                Addition::Metadata => {}
-                Addition::Content if resolved.is_directory() => {
-                    sent_directories.push(resolved.path)
+                Addition::Content | Addition::IgnoredDirectory if resolved.is_directory() => {
+                    sent_directories.push((resolved.path, addition))
                 }
                 Addition::Content => self.send_file(&resolved),
                 Addition::Names => listed.push(resolved.path),
+                Addition::Metadata | Addition::IgnoredDirectory => {}
             }
         }
         self.list_trees(listed);
         sent_directories
             .iter()
-            .try_for_each(|it| self.send_directory(it))
+            .try_for_each(|(root, addition)| self.send_directory(root, *addition))
     }
 
     fn send_file(&mut self, resolved: &ResolvedPath) {
@@ -228,15 +232,23 @@ impl<'a> WorkspaceExtender<'a> {
     }
 
     /// Lists a directory in any case, and sends its files if they all fit.
-    fn send_directory(&mut self, root: &WorkspacePath) -> Result<(), CaptureError> {
+    fn send_directory(
+        &mut self,
+        root: &WorkspacePath,
+        addition: Addition,
+    ) -> Result<(), CaptureError> {
         let is_allowed = self.checker.is_allowed(root);
-        let is_whole = is_allowed || self.checker.selector.is_within_ignored_directory(root);
+        let is_ignored = self.checker.selector.is_within_ignored_directory(root);
+        let is_whole = is_allowed || (is_ignored && addition == Addition::IgnoredDirectory);
         let entries_max = if is_allowed {
             usize::MAX
         } else {
             AUTOMATIC_ENTRIES_MAX
         };
         self.list(root);
+        if is_ignored && !is_whole {
+            return Ok(());
+        }
         let Some(mut content) = self.walk(root, is_whole, entries_max)? else {
             return Ok(());
         };

@@ -60,12 +60,15 @@ pub enum Addition {
     Names,
     /// A file, or the files in a directory that may be sent.
     Content,
+    /// Also the hidden and ignored files in a directory that was such itself when tasks needed it.
+    IgnoredDirectory,
 }
 
 /// How a workspace differs from the one that its commands and options call for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkspaceAdjustments {
-    /// What tasks have needed, by the paths under which they looked for it.
+    /// What tasks have needed. Content is by its real location, so that a link which leads elsewhere by
+    /// now gets nothing sent.
     pub additions: BTreeMap<WorkspacePath, Addition>,
     /// The real locations at and below which the user lets tasks have what they need.
     pub allowed: BTreeSet<WorkspacePath>,
@@ -401,7 +404,7 @@ impl MissChecker {
         resolved: &ResolvedPath,
         need: Addition,
     ) -> MissHandling {
-        if resolved.is_special_file() && need == Addition::Content {
+        if resolved.is_special_file() && need >= Addition::Content {
             return MissHandling::SpecialFile;
         }
         let location = &resolved.path;
@@ -419,7 +422,7 @@ impl MissChecker {
         };
         // The names of withheld files are no secret where a workspace lists them anyway.
         let is_harmless =
-            need != Addition::Content && is_near && withheld != Some(WithheldFileReason::Trash);
+            need < Addition::Content && is_near && withheld != Some(WithheldFileReason::Trash);
         if let Some(reason) = withheld.filter(|_| !is_harmless) {
             return MissHandling::Withheld(reason);
         }

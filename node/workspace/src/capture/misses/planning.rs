@@ -51,7 +51,7 @@ impl MissChecker {
         } else if !self.has_room_for(needed_bytes, needed.len()) {
             // What earlier runs needed gives way.
             let additions = &mut self.adjustments.additions;
-            additions.retain(|_, addition| *addition != Addition::Content);
+            additions.retain(|_, addition| *addition < Addition::Content);
         }
 
         let mut directories = BTreeSet::new();
@@ -60,7 +60,7 @@ impl MissChecker {
             .filter(|it| it.handling == MissHandling::Automatic)
         {
             if !self.is_omitted(&miss.path) {
-                self.add(&miss.path, miss.need);
+                self.add_miss(miss);
             }
             if is_counted(self, miss) {
                 directories.extend(self.directory_of(&miss.location));
@@ -117,8 +117,15 @@ impl MissChecker {
         for miss in misses {
             if miss.handling == MissHandling::NeedsConsent && self.is_allowed(&miss.location) {
                 miss.handling = MissHandling::Automatic;
-                self.add(&miss.path, miss.need);
+                self.add_miss(miss);
             }
+        }
+    }
+
+    fn add_miss(&mut self, miss: &MissedPath) {
+        self.add(&miss.path, Addition::Metadata);
+        if miss.need != Addition::Metadata {
+            self.add(&miss.location, miss.need);
         }
     }
 
@@ -154,7 +161,11 @@ impl MissChecker {
             }
         }
         for directory in directories.iter().filter(|it| counts.get(*it) > Some(&1)) {
-            self.add(directory, Addition::Content);
+            let addition = match self.selector.is_within_ignored_directory(directory) {
+                true => Addition::IgnoredDirectory,
+                false => Addition::Content,
+            };
+            self.add(directory, addition);
         }
         let mut is_ordinary = |it: &WorkspacePath| {
             self.selector.is_in_project(it) && self.on_demand_ancestor(it).is_none()
