@@ -373,11 +373,31 @@ class TestMissesElsewhere:
     def test_caches_credentials_and_own_files_are_no_misses(self, machine):
         probe = """
             cat ~/.net'rc' ~/.cache/tool/index 2>/dev/null
+            mkdir -p ~/.cache/tool && echo rebuilt > ~/.cache/tool/index
             mkdir -p ~/.tool && echo new > ~/.tool/state && cat ~/.tool/state"""
         machine.write({"probe.sh": script(probe), "../.netrc": SECRET})
         machine.write({"../.cache/tool/index": "old\n", "../.tool/state": "old\n"})
 
         assert machine.succeed("swarm run --once ./probe.sh").stdout == "new\n"
+
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "cat ~/.cache/lab/ga'in' || echo 1",
+            "cat ~/.cache/l'ab'/* || echo 1",
+            "mkdir -p ~/.cache/lab; cd ~/.cache/lab; touch log; cat gain",
+        ],
+    )
+    def test_cache_entry_that_is_not_rebuilt_is_missed(self, machine, body):
+        machine.write({"../.cache/lab/gain": "2\n", "measure": script(body)})
+
+        run = machine.run("swarm run --once ./measure")
+        assert_failed(run, f"--include {HOME}/.cache/lab")
+        assert run.stdout == ""
+        assert (
+            machine.succeed("swarm run --once --include ~/.cache/lab ./measure").stdout
+            == "2\n"
+        )
 
     def test_file_that_is_newer_than_a_detached_job_is_a_warning(self, machine):
         machine.write({"probe.sh": script("[ -e ~/.x'rc' ] || echo absent")})
@@ -924,7 +944,7 @@ class TestSharedFiles:
         prune = f"grep -qsx $1 ~/.cache/site/used || {removal}"
         machine.write({"../.cache/site/used": "a\n", "a": "1", "prune": prune})
 
-        assert_failed(machine.run("swarm run sh prune ::: a"), "~/.cache")
+        assert_failed(machine.run("swarm run sh prune ::: a"), ".cache/site/used")
         assert machine.path("a").exists()
 
     def test_appends_through_a_link_are_merged(self, machine):
@@ -946,11 +966,11 @@ class TestSharedFiles:
         machine.write(
             {
                 "prune": "[ -e ~/.cache/data/$1 ] || rm $1.md",
-                "clear": "rm -f ~/.cache/data/$1",
+                "clear": "unlink ~/.cache/data/$1; true",
             }
         )
 
-        assert_failed(machine.run("swarm run sh prune ::: a b"), "`a.md`", "~/.cache")
+        assert_failed(machine.run("swarm run sh prune ::: a b"), ".cache/data/a")
         machine.succeed("swarm run --include ~/.cache/data sh prune ::: a")
         assert machine.path("a.md").exists()
         assert not machine.path("b.md").exists()

@@ -179,6 +179,7 @@ impl AccessRecorder {
         let wanted = paths.filter(|(path, access)| is_wanted(path, access.kinds));
         let latest_missing = state.missing_software.iter().rev();
         AccessLog {
+            absent_cache_entries: BTreeSet::new(),
             paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
             discarded_file: None,

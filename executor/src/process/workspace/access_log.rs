@@ -86,7 +86,7 @@ impl WorkspaceTree {
             definition.may_be_missed(&self.task, path, kinds)
                 || kinds.contains(AccessKinds::LOCKED)
                 || (!kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
-                    && kinds.intersects(decisive | AccessKinds::REMOVED)
+                    && kinds.contains(AccessKinds::REMOVED)
                     && self.is_unexpected_scratch(path))
                 || ((kinds.intersects(decisive) || may_expect_others)
                     && self.write_scope(path, false) == WriteScope::Result)
@@ -103,6 +103,16 @@ impl WorkspaceTree {
         });
         for path in self.possible_hard_links(recorder) {
             *log.unsent_metadata.entry(path).or_default() |= UnsentMetadata::IDENTITY;
+        }
+        let manifest = &definition.manifest;
+        let cache_lookups =
+            recorder.log(|path, kinds| manifest.is_cache_lookup(&self.task, path, kinds));
+        for (path, kinds) in cache_lookups.paths {
+            // An earlier task may have rebuilt the entry, or this one under another name.
+            if !self.root.status(&path).is_ok_and(|it| it.is_some()) {
+                log.absent_cache_entries.insert(path.clone());
+                log.paths.insert(path, kinds);
+            }
         }
         if !has_failed {
             log.missing_software.clear();
@@ -195,7 +205,11 @@ impl WorkspaceTree {
         let is_supplied = |path: &WorkspacePath, kinds: AccessKinds| {
             !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
                 && next.manifest.entry(task, path).is_some()
-                && self.definition.is_unverified(&self.task, path, kinds)
+                && (self.definition.is_unverified(&self.task, path, kinds)
+                    || self
+                        .definition
+                        .manifest
+                        .is_cache_lookup(&self.task, path, kinds))
         };
         let recorder = self.recorder.as_ref();
         recorder.is_some_and(|it| !it.log(is_supplied).paths.is_empty())

@@ -6,7 +6,7 @@
 //!
 //! Source: decision 0191.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,9 @@ pub struct AccessLog {
     /// listed and changed, and what it has tried to remove in scratch space.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
+    /// Those of the `paths` in `~/.cache` that the task has neither found nor rebuilt.
+    #[serde(skip_serializing_if = "is_default")]
+    pub absent_cache_entries: BTreeSet<WorkspacePath>,
     /// For a task that has failed, some of the paths that it did not find in system directories and
     /// shipped software, the latest first.
     #[serde(skip_serializing_if = "is_default")]
@@ -148,6 +151,18 @@ impl AccessLog {
     pub fn kinds(&self, path: &WorkspacePath) -> AccessKinds {
         self.paths.get(path).copied().unwrap_or_default()
     }
+
+    /// The accesses of which only the submitter can tell whether they have missed a file.
+    pub fn unverified<'a>(
+        &'a self,
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+    ) -> impl Iterator<Item = (&'a WorkspacePath, AccessKinds)> {
+        let accesses = self.paths.iter().map(|(path, kinds)| (path, *kinds));
+        accesses.filter(|(path, kinds)| {
+            manifest.is_unverified(task, path, *kinds) || self.absent_cache_entries.contains(*path)
+        })
+    }
 }
 
 impl WorkspaceManifest {
@@ -173,6 +188,22 @@ impl WorkspaceManifest {
             || is_discarded_write
             || (self.is_rebuilt(path) && !is_linked_data)
             || path.ancestors().any(|it| self.without.contains(&it)))
+    }
+
+    /// Whether a task has looked for something in `~/.cache` that the workspace does not describe, and
+    /// has not written it.
+    pub fn is_cache_lookup(
+        &self,
+        task: &WorkspaceTask,
+        path: &WorkspacePath,
+        kinds: AccessKinds,
+    ) -> bool {
+        kinds.intersects(AccessKinds::OBSERVED)
+            && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+            && self.is_in_home_cache(path)
+            && !path.components().any(is_cache_name)
+            && !self.describes(task, path)
+            && !path.ancestors().any(|it| self.without.contains(&it))
     }
 
     /// Whether an access needs the content of a placeholder, or the names in a partial directory.

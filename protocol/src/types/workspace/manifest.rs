@@ -392,6 +392,13 @@ impl WorkspaceManifest {
             .any(is_cache)
     }
 
+    pub(super) fn is_in_home_cache(&self, path: &WorkspacePath) -> bool {
+        let in_home = self.home.as_ref().and_then(|home| path.strip_prefix(home));
+        in_home
+            .and_then(|it| it.strip_prefix(HOME_CACHE_NAME.as_bytes()))
+            .is_some_and(|it| it.starts_with(b"/"))
+    }
+
     /// Whether a path such as `/tmp/part_aa` starts with a named one, as in `split x /tmp/part_`.
     /// As scratch space, it would be dropped without a message.
     fn extends_named_temporary_path(&self, task: &WorkspaceTask, path: &WorkspacePath) -> bool {

@@ -131,6 +131,9 @@ class RuleCommands:
         if script.is_local:
             self.paths.append(script.local_path)
         if type(script) is PythonScript:
+            if script.cache_path:
+                # Snakemake puts the directory with its copy of the script on `sys.path`.
+                self.options.append(f"--without={os.path.dirname(script.cache_path)}")
             self._add_programs(
                 compile(script.source, script.path.get_filename(), "exec")
             )

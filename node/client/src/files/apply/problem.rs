@@ -127,8 +127,6 @@ pub(super) enum Refusal {
     ForgedProgram,
     #[error("later jobs would take private files around it for installed software, and ship them")]
     ForgedInstallation,
-    #[error("the task removed it without seeing a file that you have in `~/.cache`")]
-    RemovalAfterCacheMiss,
     #[error(
         "the task removed it after looking at temporary files, processes or file metadata that are not sent"
     )]
@@ -198,9 +196,6 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::WidenedMode | Refusal::ForgedProgram) => {
                 "if that is intended, run `chmod` without swarm"
-            }
-            ProblemKind::Refused(Refusal::RemovalAfterCacheMiss) => {
-                "pass that cache to `--include`, or to `--without` if it does not matter"
             }
             ProblemKind::Refused(Refusal::RemovalByUnsentState) => {
                 "select the files on this machine, and pass them as items"

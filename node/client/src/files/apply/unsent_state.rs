@@ -13,8 +13,8 @@ use swarm_protocol::workspace::{
     WorkspaceTask,
 };
 
+use super::is_appended;
 use super::overwrite::has_extended_attributes;
-use super::scratch::has_new_file;
 use crate::files::tree::as_std_path;
 
 /// Something of which tasks see the sandbox's version.
@@ -81,6 +81,15 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         }
         // Any walk of a directory inspects its files.
         UnsentState::Identity | UnsentState::NewAttribute => None,
+    })
+}
+
+/// Whether a task has written or moved a file, other than by appending to it.
+fn has_new_file(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
+    report.changes.iter().any(|it| match it.kind {
+        FileChangeKind::Write { .. } => !is_appended(task, report, &it.path),
+        FileChangeKind::Link { .. } => true,
+        _ => false,
     })
 }
 

@@ -184,15 +184,14 @@ impl MissChecker {
         task: &WorkspaceTask,
         report: &WorkspaceReport,
     ) -> bool {
-        let mut paths = report.accesses.iter().flat_map(|log| &log.paths);
+        let mut paths = report
+            .accesses
+            .iter()
+            .flat_map(|log| log.unverified(manifest, task));
         let mut programs = None;
         paths.any(|(path, kinds)| {
-            manifest.is_unverified(task, path, *kinds)
-                && (kinds.contains(AccessKinds::READ)
-                    || !is_on_search_path(
-                        path,
-                        programs.get_or_insert_with(|| search_path(manifest)),
-                    ))
+            kinds.contains(AccessKinds::READ)
+                || !is_on_search_path(path, programs.get_or_insert_with(|| search_path(manifest)))
         })
     }
 
@@ -259,12 +258,12 @@ impl MissChecker {
                 .missed
                 .push(self.judge_entry(&mut file_system, path, kinds));
         }
-        for (path, kinds) in &log.paths {
-            if manifest.is_unverified(task, path, *kinds) && !self.is_omitted(path) {
+        for (path, kinds) in log.unverified(manifest, task) {
+            if !self.is_omitted(path) {
                 let is_scratch = |path: &_| manifest.write_scope(task, path) == WriteScope::Scratch;
                 let is_scratch =
                     is_scratch(path) || path.join(b"child").is_ok_and(|it| is_scratch(&it));
-                self.judge_lookup(&mut file_system, path, *kinds, is_scratch, &mut misses);
+                self.judge_lookup(&mut file_system, path, kinds, is_scratch, &mut misses);
             }
         }
         let is_relevant = |path: &&WorkspacePath| {

@@ -23,7 +23,6 @@ use swarm_workspace::selector::{
 
 use super::overwrite::{has_record_lock, is_open_for_writing};
 use super::problem::{ApplyProblem, ProblemKind, Refusal};
-use super::scratch::find_removal_after_cache_miss;
 use super::unsent_state::find_removal_by_unsent_state;
 use super::validate::AcceptedChange;
 use super::version::{ClaimedEffect, PathClaim};
@@ -119,13 +118,6 @@ impl ChangeApplier {
         result: &TaskChanges<'_>,
         accepted: &[Option<AcceptedChange<'_>>],
     ) -> Result<Vec<ApprovedLink>, ApplyProblem> {
-        if self.layout.is_in_place()
-            && let Some(path) = find_removal_after_cache_miss(manifest, result.task, result.report)
-        {
-            return Err(self
-                .layout
-                .problem(path, ProblemKind::Refused(Refusal::RemovalAfterCacheMiss)));
-        }
         if self.layout.is_in_place()
             && let Some(path) = find_removal_by_unsent_state(manifest, result.task, result.report)
         {
