@@ -335,6 +335,21 @@ class TestMissesElsewhere:
         run = machine.succeed("swarm run ./step.sh ::: a")
         assert ("not delivered" in run.stderr) == is_reported
 
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "h=$(md5sum < $1 | cut -c-32); gzip < $1 > ~/.cache/$h.gz; echo $h > $1.ref",
+            "gzip < $1 > ~/.store/1; echo $1 ~/.store/1 > index",
+        ],
+    )
+    def test_file_is_not_replaced_by_a_reference_to_scratch_space(self, machine, body):
+        machine.write(
+            {"a": "1", "stash": script(f"mkdir -p ~/.cache ~/.store; {body}; rm $1")}
+        )
+
+        assert_failed(machine.run("swarm run ./stash ::: a"), "`a`", f"{HOME}/.")
+        assert machine.read("a") == "1"
+
     def test_write_through_a_link_into_scratch_space_is_not_discarded(self, machine):
         machine.write({"save.sh": script("echo new > res${x}ults/a")})
         machine.succeed("mkdir -p ~/.local/results && ln -s ~/.local/results results")

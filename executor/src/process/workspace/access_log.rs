@@ -287,7 +287,7 @@ impl WorkspaceTree {
     }
 
     /// The task's `output`, and what it has written to files, the smallest first.
-    fn result_text(&mut self, output: &[u8], changes: &[FileChange]) -> String {
+    pub(super) fn result_text(&mut self, output: &[u8], changes: &[FileChange]) -> String {
         let mut written = Vec::from_iter(changes.iter().filter(|it| it.content_len() > 0));
         written.sort_by_key(|it| it.content_len());
         let mut text = output.to_vec();
@@ -479,6 +479,6 @@ pub(super) fn is_named_after(path: &WorkspacePath, source: &WorkspacePath) -> bo
     path.components().any(|it| stem(it) == wanted)
 }
 
-fn stem(name: &[u8]) -> Option<&[u8]> {
+pub(super) fn stem(name: &[u8]) -> Option<&[u8]> {
     name.split(|byte| *byte == b'.').find(|it| !it.is_empty())
 }

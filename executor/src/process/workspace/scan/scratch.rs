@@ -10,9 +10,12 @@ use swarm_protocol::workspace::{
 
 use super::WorkspaceScanner;
 use crate::process::workspace::WorkspaceError;
-use crate::process::workspace::access_log::is_named_after;
+use crate::process::workspace::access_log::{is_named_after, stem};
 use crate::process::workspace::modifications::{ModificationKind, ModifiedPaths};
 use crate::process::workspace::root::EntryStatus;
+
+/// A shorter name may occur in a result by chance.
+const UNIQUE_NAME_BYTES_MIN: usize = 16;
 
 /// A file of the task that is no longer at its path.
 #[derive(Clone)]
@@ -45,7 +48,57 @@ impl WorkspaceScanner<'_> {
         if self.violations.is_empty() {
             self.report_conversion_to_scratch(&displaced, &scratch_files);
         }
+        if self.violations.is_empty() {
+            self.report_reference_to_scratch(&displaced, &scratch_files);
+        }
         Ok(())
+    }
+
+    /// Reports a task that has replaced a file by a reference to scratch space, as a content-addressed
+    /// store does. Logs often name intermediate files, so those in `/tmp` get only a warning.
+    fn report_reference_to_scratch(
+        &mut self,
+        displaced: &HashMap<u64, Vec<DisplacedFile>>,
+        scratch_files: &[(WorkspacePath, EntryStatus)],
+    ) {
+        let Some(source) = self.first_read_file(displaced) else {
+            return;
+        };
+        let mut text = None;
+        for (path, status) in scratch_files {
+            if status.len == 0 || !self.run_time.contains(&status.modified) || is_temporary(path) {
+                continue;
+            }
+            let text = text.get_or_insert_with(|| {
+                let changes = Vec::from_iter(self.changes.values().cloned());
+                self.tree.result_text(&[], &changes)
+            });
+            let reference = match path.file_name().and_then(stem) {
+                Some(name)
+                    if name.len() >= UNIQUE_NAME_BYTES_MIN && !is_named_after(path, &source) =>
+                {
+                    name
+                }
+                _ => path.as_bytes(),
+            };
+            if text.contains(&*String::from_utf8_lossy(reference)) {
+                return self.report(WorkspaceViolation::ConvertedToScratch {
+                    path: source,
+                    destination: path.clone(),
+                });
+            }
+        }
+    }
+
+    fn first_read_file(
+        &self,
+        displaced: &HashMap<u64, Vec<DisplacedFile>>,
+    ) -> Option<WorkspacePath> {
+        let paths = displaced.values().flatten().map(|file| &file.path);
+        paths
+            .filter(|path| self.tree.kinds(path).contains(AccessKinds::READ))
+            .min()
+            .cloned()
     }
 
     /// Reports a task that may have compressed or converted a file into scratch space.
@@ -56,8 +109,6 @@ impl WorkspaceScanner<'_> {
     ) {
         // What is left in `/tmp` is more often an intermediate file, and a file with an unrelated
         // name is a program's state. Both get only a warning.
-        let is_temporary =
-            |path: &WorkspacePath| path.ancestors().any(|it| it.is_temporary_directory());
         let may_lose_result = self.tree.find_discarded_file(&[], &[]).is_some_and(|it| {
             !is_temporary(&it)
                 && displaced
@@ -88,12 +139,8 @@ impl WorkspaceScanner<'_> {
         };
         let written = scratch_files.iter().filter(may_be_result);
         let largest = written.max_by_key(|(_, status)| status.len);
-        let removed = displaced.values().flatten().map(|file| &file.path);
-        let source = removed
-            .filter(|path| self.tree.kinds(path).contains(AccessKinds::READ))
-            .min();
-        if let Some((path, (destination, _))) = source.zip(largest) {
-            let (path, destination) = (path.clone(), destination.clone());
+        if let Some((path, (destination, _))) = self.first_read_file(displaced).zip(largest) {
+            let destination = destination.clone();
             self.report(WorkspaceViolation::ConvertedToScratch { path, destination });
         }
     }
@@ -202,4 +249,8 @@ impl WorkspaceScanner<'_> {
         }
         Ok(false)
     }
+}
+
+fn is_temporary(path: &WorkspacePath) -> bool {
+    path.ancestors().any(|it| it.is_temporary_directory())
 }
