@@ -962,6 +962,24 @@ class TestSharedFiles:
         assert_failed(machine.run("swarm run sh prune ::: a"), ".cache/site/used")
         assert machine.path("a").exists()
 
+    @pytest.mark.parametrize(
+        "interpreter, code",
+        [
+            ("sh", "[ -O $1 ] && rm $1"),
+            ("perl", "for (@ARGV) { unlink if -C $_ < 9 }"),
+            ("python3", "import os\nif os.stat('a').st_nlink == 1: os.remove('a')"),
+        ],
+    )
+    def test_script_cannot_remove_files_by_unsent_metadata(
+        self, machine, interpreter, code
+    ):
+        require_installed("metadata scenario", [interpreter])
+        machine.write({"a": "1", "expire": code})
+
+        run = machine.run(f"swarm run {interpreter} expire ::: a")
+        assert_failed(run, "tests metadata", "removed it")
+        assert machine.path("a").exists()
+
     def test_appends_through_a_link_are_merged(self, machine):
         machine.succeed("echo 0 > log; ln -s log current")
 

@@ -86,6 +86,7 @@ pub(super) fn assemble(
             named_inputs: mem::take(&mut planner.named_inputs),
             named_paths: mem::take(&mut planner.named_paths),
             excludes: request.excludes.to_vec(),
+            tests_unsent_metadata: planner.tests_unsent_metadata,
             withheld_variables: environment.withheld_credentials().cloned().collect(),
             system_files,
             shared_checks: checks.job,

@@ -75,6 +75,8 @@ pub(super) struct WorkspacePlanner<'a> {
     /// The shell scripts whose variables have been checked.
     pub checked_scripts: BTreeSet<WorkspacePath>,
     pub checked_templates: BTreeSet<WorkspacePath>,
+    /// Whether one of the scripts tests metadata that is not sent.
+    pub tests_unsent_metadata: bool,
     pub template_variables: BTreeSet<String>,
     pub task_variables: BTreeSet<String>,
     pub truncated_file: Option<String>,
@@ -127,6 +129,7 @@ impl<'a> WorkspacePlanner<'a> {
             named_paths: BTreeSet::new(),
             checked_scripts: BTreeSet::new(),
             checked_templates: BTreeSet::new(),
+            tests_unsent_metadata: false,
             template_variables: BTreeSet::new(),
             task_variables: BTreeSet::new(),
             truncated_file: None,

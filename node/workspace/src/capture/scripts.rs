@@ -1,4 +1,4 @@
-//! Looks in the user's scripts for variables that tasks do not get.
+//! Looks in the user's scripts for variables and metadata that tasks do not get.
 //!
 //! A shell expands a missing variable to nothing, so a script would carry on with an empty password.
 
@@ -17,6 +17,27 @@ const SCRIPT_BYTES_MAX: u64 = 1_000_000;
 /// Of a job's named files, this many of at most this size are searched for references to credentials.
 const TEMPLATES_MAX: usize = 64;
 const TEMPLATE_BYTES_MAX: u64 = 64 << 10;
+/// How Python, JavaScript, PHP, Ruby and Perl read the metadata that is not sent.
+const METADATA_TESTS: [&str; 18] = [
+    ".st_atime",
+    ".st_ctime",
+    ".st_gid",
+    ".st_nlink",
+    ".st_uid",
+    "getatime",
+    "getctime",
+    ".atime",
+    ".birthtime",
+    ".ctimeMs",
+    ".nlink",
+    "fileatime(",
+    "filectime(",
+    "File.ctime",
+    "(-A ",
+    "(-C ",
+    "if -A ",
+    "if -C ",
+];
 /// The files that `make` runs unasked, in order of preference.
 pub(super) const MAKEFILE_NAMES: [&[u8]; 3] = [b"GNUmakefile", b"makefile", b"Makefile"];
 
@@ -80,8 +101,13 @@ impl WorkspacePlanner<'_> {
                 CaptureError::SecureErasure(program)
             ));
         }
-        if let Some(test) = analysis.unpreserved_tests.first() {
-            let error = CaptureError::UnpreservedMetadata(test.clone());
+        let test = match is_other_language {
+            true => find_metadata_test(&text),
+            false => analysis.unpreserved_tests.first().map(String::as_str),
+        };
+        if let Some(test) = test {
+            self.tests_unsent_metadata = true;
+            let error = CaptureError::UnpreservedMetadata(test.to_owned());
             self.warnings.insert(format!("in {user}, {error}"));
         }
         for name in &analysis.unset_variables {
@@ -161,4 +187,15 @@ impl WorkspacePlanner<'_> {
             }
         }
     }
+}
+
+/// The first of the [`METADATA_TESTS`] in a script, without its context.
+fn find_metadata_test(text: &[u8]) -> Option<&'static str> {
+    let text = String::from_utf8_lossy(text);
+    // Code that sets a time or an owner only passes the others on.
+    let mut lines = text
+        .lines()
+        .filter(|it| !it.contains("utime") && !it.contains("chown"));
+    let test = lines.find_map(|line| METADATA_TESTS.iter().find(|it| line.contains(**it)))?;
+    Some(test.trim_start_matches("if ").trim_matches(['.', '(', ' ']))
 }

@@ -119,6 +119,9 @@ pub struct WorkspaceManifest {
     /// The names of the exported variables that commands do not get, because they may be credentials.
     #[serde(default, skip_serializing_if = "is_default")]
     pub withheld_variables: BTreeSet<String>,
+    /// Whether a script of the job tests metadata that is not sent, in a way that no log shows.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tests_unsent_metadata: bool,
 }
 
 /// The submitter's user and primary group.
@@ -321,6 +324,7 @@ impl WorkspaceManifest {
             is_reusable: false,
             is_new_pool: false,
             withheld_variables: BTreeSet::new(),
+            tests_unsent_metadata: false,
         }
     }
 

@@ -71,6 +71,9 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     if removed.is_empty() || has_new_file(task, report) {
         return None;
     }
+    if manifest.tests_unsent_metadata {
+        return removed.first().copied();
+    }
     let mut differences = find_differences(manifest, report).into_iter();
     differences.find_map(|(state, path)| match state {
         UnsentState::Processes | UnsentState::TemporaryFile | UnsentState::Times => {
