@@ -980,6 +980,10 @@ class TestSharedFiles:
         assert_failed(run, "tests metadata", "removed it")
         assert machine.path("a").exists()
 
+    def test_resource_limit_that_is_not_inherited_is_reported(self, machine):
+        run = machine.succeed("ulimit -t 600; swarm run --once true")
+        assert "do not inherit your `ulimit -t 600`" in run.stderr
+
     def test_appends_through_a_link_are_merged(self, machine):
         machine.succeed("echo 0 > log; ln -s log current")
 

@@ -16,6 +16,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Resource, getrlimit};
 use swarm_protocol::workspace::{SystemFile, WorkspacePath, WorkspaceUser};
 use swarm_protocol::{BlobRef, EnvName, EnvValue, Hash, InvalidArgOrEnvTextError};
 
@@ -85,6 +86,15 @@ pub enum EnvironmentError {
 /// The content of the system files, by their paths in the sandbox.
 type SystemFileContents = BTreeMap<WorkspacePath, Vec<u8>>;
 
+/// Tasks do not inherit limits, since those of a login node would defeat the use of larger machines.
+fn resource_limit_warnings() -> impl Iterator<Item = String> {
+    let limits = [(Resource::Cpu, "-t", 1), (Resource::As, "-v", 1024)];
+    limits.into_iter().filter_map(|(resource, option, unit)| {
+        let value = getrlimit(resource).current? / unit;
+        Some(format!("tasks do not inherit your `ulimit {option} {value}`; set it inside them if they need it"))
+    })
+}
+
 impl CapturedEnvironment {
     /// Selects the variables for the tasks, and reads the user's identity, time zone and locales.
     ///
@@ -98,6 +108,7 @@ impl CapturedEnvironment {
     pub fn capture(request: EnvironmentRequest<'_>) -> Result<Self, EnvironmentError> {
         let mut warnings = Vec::new();
         let mut variables = TaskVariables::select(&request, &mut warnings)?;
+        warnings.extend(resource_limit_warnings());
         let (user, home) = identity::current_user(&variables);
 
         let locale_sources = LocaleSources::of_this_machine(&variables);
