@@ -196,21 +196,23 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
         import os, pathlib, shutil
         def latest(name): return max([name], key=os.path.getctime)
         def links(name): return os.stat(name).st_nlink
+        def inode(name): return os.stat(name).st_ino
         def owner(name): return pathlib.Path(name).owner()
         def tolerant(name):
             try: return os.stat(name).st_atime
             except Exception: return 0
         def copying(name):
             shutil.copy2(name, "copy")
+            assert not pathlib.Path(name).samefile("copy") and not os.path.ismount(".")
             os.utime("copy", (os.stat(name).st_atime, 0))
             open("new", "w").close()
             return os.path.getctime("new")
         if __name__ == "__main__":
             with swarm.Executor() as pool:
-                for function in (latest, links, owner, tolerant, os.path.getctime, copying):
+                for function in (latest, links, inode, owner, tolerant, os.path.getctime, copying):
                     print(type(pool.submit(function, "old").exception()).__name__)
     """
-    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 5 + [
+    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 6 + [
         "NoneType"
     ]
 

@@ -1,4 +1,4 @@
-"""Fails a call that uses the access time, change time, link count or owner of a sent file.
+"""Fails a call that uses the access time, change time, link count, inode or owner of a sent file.
 
 Those belong to the node's copy, so `max(files, key=os.path.getctime)` would pick any file.
 """
@@ -22,6 +22,7 @@ UNSENT_FIELDS = (
     "st_ctime",
     "st_ctime_ns",
     "st_gid",
+    "st_ino",
     "st_nlink",
     "st_uid",
 )
@@ -55,6 +56,9 @@ class FileMetadataGuard:
 
     def _read(self, name: str, status: os.stat_result) -> Any:
         frame = sys._getframe(1)
+        # This also holds for copies, and the client warns about hard links.
+        if frame.f_code.co_name == "samestat":
+            return self._fields[name].__get__(status)
         while (
             frame.f_back
             and str(frame.f_globals.get("__name__")).partition(".")[0]
