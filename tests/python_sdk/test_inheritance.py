@@ -1,5 +1,6 @@
 """What a forked worker would inherit reaches calls, or the caller gets a warning."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -780,3 +781,29 @@ def test_withheld_variable_in_a_started_script_is_reported(
         list(swarm.map(lambda _: subprocess.check_output(["sh", "sign.sh"]), [0]))
     """
     assert "`sign.sh` mentions `HMAC_SECRET`" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_globals_that_a_fork_would_see_differently_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "random")
+    script = f"""
+        import multiprocessing
+        LOOPED, JOINED, TESTED = set("ab"), set("ab"), set("ab")
+        todo, settings, scale, early, unused = [1], dict(rate=1), 1, 1, 1
+        def work():
+            order = [it in TESTED for it in LOOPED], "".join(JOINED), sorted(TESTED)
+            return order, todo, settings, scale, early
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("{method}")
+            early = float("nan")
+            with swarm.Pool(1) as pool:
+                todo.pop()
+                settings["rate"] = scale = unused = 2
+                pool.apply(work), pool.apply(work)
+    """
+    stderr = run_script(script, tmp_path).stderr
+    reported = sorted(re.findall(r"`(\w+)`(?: has changed|, whose order)", stderr))
+    expected = ["JOINED", "LOOPED", "scale", "settings", "todo"]
+    assert reported == (expected if method == "fork" else [])

@@ -29,6 +29,7 @@ import cloudpickle
 from . import _paths, _wire
 from ._blobs import BlobPool
 from ._errors import Error, warn
+from ._fork_snapshot import ForkSnapshot
 from ._future import Future
 from ._machine_local import MachineLocalStateError, is_instance
 from ._main_script import MainScript
@@ -118,6 +119,7 @@ class CallCapturer:
         script: The script that workers import, if any.
         shares_caches: Whether a function with `functools.cache` keeps its state on a
             worker for the calls of other capturers.
+        would_fork: Whether a local pool would fork its workers.
 
     Attributes:
         unsent_values: The script's variables that cannot be pickled.
@@ -127,7 +129,12 @@ class CallCapturer:
     """
 
     def __init__(
-        self, pool: BlobPool, script: MainScript | None, *, shares_caches: bool = False
+        self,
+        pool: BlobPool,
+        script: MainScript | None,
+        *,
+        shares_caches: bool = False,
+        would_fork: bool = False,
     ) -> None:
         self.pool = pool
         self.script = script
@@ -139,11 +146,19 @@ class CallCapturer:
         self._context = current_context()
         self._generators: dict[int, tuple[Any, bytes]] = {}
         self._has_warned = False
+        self._would_fork = would_fork
 
     @functools.cached_property
     def inherited(self) -> InheritedState:
         """This process's state at the first call, when a local pool would start."""
         return InheritedState.current()
+
+    @functools.cached_property
+    def fork(self) -> ForkSnapshot | None:
+        """The script's variables at the same time, if a local pool would fork."""
+        if self.script and self._would_fork:
+            return ForkSnapshot(self.script.namespace)
+        return None
 
     def start_pass(self) -> CapturePass:
         """Start capturing calls during which their functions do not change."""
@@ -155,7 +170,9 @@ class CallCapturer:
 
     def new_variables(self) -> ScriptVariables | None:
         """Return a collector for the variables of one pickle, if workers import the script."""
-        return ScriptVariables(self.script, self.unsent_values) if self.script else None
+        if not self.script:
+            return None
+        return ScriptVariables(self.script, self.unsent_values, self.fork)
 
     def check_generator(self, generator: Any) -> None:
         """Warn if a random number generator was sent in the same state before."""

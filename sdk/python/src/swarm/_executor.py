@@ -131,8 +131,10 @@ class Executor(futures.Executor):
             # The default shuffle uses a local directory, which other machines lack.
             dask.config.set({"dataframe.shuffle.method": "tasks"})
         connection = _node.connect()
-        self._capturer = CallCapturer(connection.pool, options.main_script())
         would_fork = _settings.would_fork(mp_context)
+        self._capturer = CallCapturer(
+            connection.pool, options.main_script(), would_fork=would_fork
+        )
         submitter = JobSubmitter(
             connection,
             options,

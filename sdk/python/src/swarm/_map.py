@@ -154,9 +154,14 @@ def map(
             "a job cannot be detached, because no node is running that would keep it\n"
             "hint: run `swarm start` to start a node"
         )
-    capturer = CallCapturer(connection.pool, options.main_script(), shares_caches=True)
-    capture_pass = capturer.start_pass()
     would_fork = _settings.would_fork(None)
+    capturer = CallCapturer(
+        connection.pool,
+        options.main_script(),
+        shares_caches=True,
+        would_fork=would_fork,
+    )
+    capture_pass = capturer.start_pass()
     settings = _settings.read_all() if would_fork else {}
     keys = _reuse.CallKeys(function, options, settings) if reuse else None
     runs_user_code = not all(is_inert(iterable) for iterable in iterables)

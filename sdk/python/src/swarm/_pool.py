@@ -110,7 +110,7 @@ class Pool:
             **options,
         )
         # A local pool starts its workers now, in this directory and with these variables.
-        _ = self._executor._capturer.inherited
+        _ = self._executor._capturer.inherited, self._executor._capturer.fork
         slots = self._executor._dispatcher.submitter.count_slots()
         # Programs read this attribute.
         self._processes = processes or slots

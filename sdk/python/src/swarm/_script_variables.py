@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from cloudpickle import cloudpickle as cloudpickle_internals
 
 from . import _packages, _wire
+from ._fork_snapshot import ForkSnapshot
 from ._machine_local import MachineLocalStateError, reject_shared_object
 from ._main_script import MainScript, needs_of_function, nested_code, uses_reflection
 from ._module_state import (
@@ -66,6 +67,7 @@ class ScriptVariables:
     Args:
         script: The script.
         unsent: The variables that could not be pickled before.
+        fork: What the workers of a local pool would have, if it would fork.
 
     Attributes:
         keys: The variables that have been found.
@@ -75,7 +77,10 @@ class ScriptVariables:
     """
 
     def __init__(
-        self, script: MainScript, unsent: dict[_wire.VariableKey, UnsentValue]
+        self,
+        script: MainScript,
+        unsent: dict[_wire.VariableKey, UnsentValue],
+        fork: ForkSnapshot | None = None,
     ) -> None:
         self.script = script
         self.keys: dict[_wire.VariableKey, None] = {}
@@ -83,6 +88,7 @@ class ScriptVariables:
         self.modules: set[str] = set()
         self.constants: list[Any] = []
         self._unsent = unsent
+        self._fork = fork
         self._pickled_count = 0
         self._visited: dict[int, Any] = {}
 
@@ -90,6 +96,8 @@ class ScriptVariables:
         """Add a variable, if it exists."""
         if not is_special(key.name) and key.name in self._namespace(key):
             self.keys[key] = None
+            if self._fork and not key.owner:
+                self._fork.check_variable(key.name)
 
     def add_those_of(self, definition: Any) -> None:
         """Add the variables that a function, class or object which is not pickled may use."""
@@ -174,6 +182,8 @@ class ScriptVariables:
 
     def _add_those_of_function(self, function: types.FunctionType) -> None:
         if function.__globals__ is self.script.namespace:
+            if self._fork:
+                self._fork.check_function(function.__code__)
             needs = needs_of_function(function.__code__)
             self.modules |= needs.modules
             self.constants += [*needs.strings, *wrapped_objects(function)]

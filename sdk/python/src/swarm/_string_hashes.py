@@ -18,7 +18,7 @@ from ._main_script import MainScript, instructions_of, nested_code
 @functools.lru_cache(maxsize=1)
 def warn_if_used(script: MainScript) -> None:
     """Warn once if a function of the script calls `hash`, and this process has a random secret."""
-    if os.environ.get("PYTHONHASHSEED", "").isdigit() or "hash" in script.namespace:
+    if has_fixed_seed() or "hash" in script.namespace:
         return
     functions = nested_code(marshal.loads(script.wire.code))
     if function := next(filter(exposes_hash, functions), None):
@@ -36,3 +36,7 @@ def exposes_hash(code: types.CodeType) -> bool:
         and ("LOAD_GLOBAL", "hash")
         in ((it.opname, it.argval) for it in instructions_of(code))
     )
+
+
+def has_fixed_seed() -> bool:
+    return os.environ.get("PYTHONHASHSEED", "").isdigit()

@@ -1,0 +1,87 @@
+"""Warns about global variables that a forked worker would see differently.
+
+It has the values from when its pool started, and its sets have the parent's order.
+"""
+
+from __future__ import annotations
+
+import itertools
+import types
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ._errors import print_message
+from ._main_script import instructions_of, nested_code
+from ._string_hashes import has_fixed_seed
+
+SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
+# Only this many items of a container are compared, since that is repeated for each submission.
+SAMPLE_ITEMS_MAX = 32
+# The functions and methods whose results have the order of their first argument.
+ORDERING_FUNCTIONS = ("enumerate", "fromkeys", "iter", "join", "list", "tuple", "zip")
+
+
+class ForkSnapshot:
+    """A summary of a script's global variables when a local pool would fork."""
+
+    def __init__(self, namespace: Mapping[str, Any]) -> None:
+        self._namespace = namespace
+        self._summaries = {name: summarize(it) for name, it in list(namespace.items())}
+        self._checked_code: set[types.CodeType] = set()
+
+    def check_variable(self, name: str) -> None:
+        """Warn once if a variable that a call uses has changed."""
+        earlier = self._summaries.get(name)
+        if earlier is not None and earlier != summarize(self._namespace.get(name)):
+            self._summaries.pop(name, None)
+            print_message(
+                f"warning: `{name}` has changed since the pool started; calls get its "
+                "new value, while forked workers would keep the old one\n"
+                "hint: pass it as an argument"
+            )
+
+    def check_function(self, code: types.CodeType) -> None:
+        """Warn once if a function that a call uses iterates over a global set of strings."""
+        if code in self._checked_code or has_fixed_seed():
+            return
+        self._checked_code.add(code)
+        for name in sorted(set(iterated_globals(code))):
+            if is_set_of_strings(self._namespace.get(name)):
+                print_message(
+                    f"warning: `{code.co_name}` iterates over the set `{name}`, whose "
+                    "order differs between workers and your program\n"
+                    f"hint: use `sorted({name})`, or start Python with `PYTHONHASHSEED=0`"
+                )
+
+
+def summarize(value: Any) -> tuple[Any, ...]:
+    """Return a value's type, length and first scalars, without running any of the user's code."""
+    kind = type(value)
+    if kind not in (dict, list, set, tuple):
+        return (scalar_or_type(value),)
+    sample = list(
+        itertools.islice(value.values() if kind is dict else value, SAMPLE_ITEMS_MAX)
+    )
+    return (kind, len(value), *map(scalar_or_type, sample))
+
+
+def scalar_or_type(value: Any) -> Any:
+    return value if type(value) in SCALAR_TYPES else type(value)
+
+
+def iterated_globals(code: types.CodeType) -> Iterator[str]:
+    for block in (code, *nested_code(code)):
+        instructions = [it for it in instructions_of(block) if it.opname != "PUSH_NULL"]
+        for first, second in itertools.pairwise(instructions):
+            if first.opname == "LOAD_GLOBAL" and second.opname == "GET_ITER":
+                yield first.argval
+            elif second.opname == "LOAD_GLOBAL" and first.argval in ORDERING_FUNCTIONS:
+                yield second.argval
+
+
+def is_set_of_strings(value: Any) -> bool:
+    return (
+        type(value) in (set, frozenset)
+        and len(value) > 1
+        and type(next(iter(value))) in (str, bytes)
+    )
