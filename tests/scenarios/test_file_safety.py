@@ -1248,6 +1248,20 @@ class TestLaterRuns:
             machine.run(f"swarm run sh plant ::: {named}"), "for installed software"
         )
 
+    @pytest.mark.parametrize(
+        "plant",
+        [
+            "mv .data dangling/lib",
+            "mkdir -p e/lib/i; touch e/pyvenv.cfg conda-meta e/lib/i/conda-meta; mv .data e/lib/i",
+        ],
+    )
+    def test_excluded_file_enters_no_disguised_environment(self, machine, plant):
+        machine.write({".swarmignore": "secret\n", ".data/secret": "1", "plant": plant})
+        machine.succeed("mkdir dangling; ln -s ../later dangling/pyvenv.cfg")
+
+        assert_failed(machine.run("swarm run --once sh plant .data"), "refused")
+        assert machine.path(".data/secret").exists()
+
     def test_download_makes_only_a_new_directory_an_installation(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
         machine.write({"job.toml": job, "t/diary": "private"})

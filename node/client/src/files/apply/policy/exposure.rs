@@ -45,10 +45,7 @@ impl ResultPolicy<'_> {
         let is_private = self.is_private_by_location(source);
         let withheld = self.withheld_ancestors(source);
         // An environment is shipped whole, whatever the ignore files say.
-        let enters_environment = !withheld.is_empty()
-            && self
-                .environment_section(path)
-                .is_some_and(|it| Some(it) != self.environment_section(source));
+        let enters_environment = !withheld.is_empty() && self.enters_environment(source, path);
         let mut stays_withheld = |it: &WorkspacePath| {
             !self.is_redirected && self.moves_with_its_directory(it, source, path)
         };
@@ -677,18 +674,30 @@ impl ResultPolicy<'_> {
         directories.and_then(Result::ok).unwrap_or_default()
     }
 
-    /// The top-level name, such as `lib`, under which `path` is in a virtual environment, now or after the result.
-    fn environment_section<'p>(&self, path: &'p WorkspacePath) -> Option<&'p [u8]> {
-        let is_present = |marker: WorkspacePath| {
-            self.changes.contains_key(&marker) || as_std_path(&marker).exists()
-        };
-        let environment = path.ancestors().skip(1).find(|directory| {
-            let markers = ENVIRONMENT_MARKERS.iter();
-            markers
-                .flat_map(|it| directory.join(it.as_bytes()))
-                .any(is_present)
-        })?;
-        path.components().nth(environment.components().count())
+    /// Whether `path` is in any environment, now or after the result, in which `source` had no
+    /// equivalent place.
+    fn enters_environment(&self, source: &WorkspacePath, path: &WorkspacePath) -> bool {
+        path.ancestors().skip(1).any(|directory| {
+            let depth = directory.components().count();
+            let stays_in_section = source
+                .components()
+                .take(depth + 1)
+                .eq(path.components().take(depth + 1));
+            let former = match stays_in_section {
+                true => Some(directory.clone()),
+                false => counterpart(&directory, path, source),
+            };
+            ENVIRONMENT_MARKERS.iter().any(|name| {
+                // A link that leads nowhere can be completed at any time.
+                let is_marked = directory.join(name.as_bytes()).is_ok_and(|it| {
+                    self.changes.contains_key(&it) || as_std_path(&it).symlink_metadata().is_ok()
+                });
+                is_marked
+                    && !former
+                        .as_ref()
+                        .is_some_and(|it| as_std_path(it).join(name).exists())
+            })
+        })
     }
 
     /// Whether a file is removed, and then has at most one name.
