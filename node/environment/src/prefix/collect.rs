@@ -410,6 +410,18 @@ impl PrefixCollector<'_> {
         modules.retain(|it| self.accepts_module(it));
         let mut selection = ModuleSelection::default();
         modules.iter().try_for_each(|it| selection.add(it))?;
+        self.add_selection(&path, &selection, |it| {
+            it.parent() != Some(&path) || is_one_of(it, &modules)
+        })
+    }
+
+    /// Adds the code of a `selection` from `directory`. Other paths there are data, or not `is_examined`.
+    fn add_selection(
+        &mut self,
+        directory: &Path,
+        selection: &ModuleSelection,
+        is_examined: impl Fn(&Path) -> bool,
+    ) -> Result<(), PrefixError> {
         let has_separate_mounts = selection.code.len() <= MODULE_MOUNTS_MAX;
         // Otherwise a task that needs them misses them, and the rules for the user's files decide.
         if !has_separate_mounts || self.workspace.is_none() {
@@ -420,10 +432,10 @@ impl PrefixCollector<'_> {
         if has_separate_mounts {
             return selection.code.iter().try_for_each(|it| self.add_source(it));
         }
-        let files = self.list_sources(&path, |it| {
-            (it.parent() != Some(&path) || is_one_of(it, &modules)) && !selection.data.contains(it)
+        let files = self.list_sources(directory, |it| {
+            is_examined(it) && !selection.data.contains(it)
         })?;
-        self.add_tree(&path, files, &PackageIndex::default(), &[])
+        self.add_tree(directory, files, &PackageIndex::default(), &[])
     }
 
     /// Adds a module or package of the user's own, unless the workspace provides it.
@@ -439,6 +451,11 @@ impl PrefixCollector<'_> {
         if metadata.is_dir() && !editable::is_package(&path, self.options.shell) {
             self.omit(Omission::NotSource, &path);
             return Ok(());
+        }
+        let mut selection = ModuleSelection::default();
+        selection.add(&path)?;
+        if !selection.data.is_empty() {
+            return self.add_selection(&path, &selection, |_| true);
         }
         let files = if metadata.is_dir() {
             self.list_sources(&path, |_| true)?

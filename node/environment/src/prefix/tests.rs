@@ -197,6 +197,23 @@ fn editable_install_ships_no_excluded_module_or_package() {
 }
 
 #[test]
+fn mapped_or_linked_namespace_package_ships_no_data() {
+    let tree = tree_with_venv();
+    tree.touch("p", "mapped/a.py mapped/tax.txt linked/b.py linked/tax.txt");
+    tree.write(
+        format!("{SITE}/__editable___a.py"),
+        "MAPPING = {'a': '@/p/mapped'}",
+    );
+    tree.link(&format!("{SITE}/linked"), "@/p/linked");
+
+    let contents = contents_of(&tree, "venv/bin/python", Some("elsewhere"));
+    assert_eq!(
+        mounts(&tree, &contents),
+        "p/linked/b.py p/mapped/a.py python venv"
+    );
+}
+
+#[test]
 fn import_hooks_and_egg_links_are_followed_or_reported() {
     let tree = tree_with_venv();
     tree.touch("p", "a/__init__.py b.py b.txt c/__init__.py unmapped.py");
