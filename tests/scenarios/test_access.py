@@ -64,6 +64,12 @@ class TestMissesInTheProject:
             "swarm run --once mv d/a.state a.bak",
             "mkdir .s; mv d/.gitignore .s/r; ln -s ../.s/r d/.gitignore; swarm run --once mv .s .t",
             "echo p/ > .gitignore; swarm run --once 'mkdir o; ln -s o p'; echo 1 > p/b",
+            "mkdir -p .git/info; mv d/.gitignore .r; ln -s ../../.r .git/info/exclude;"
+            " swarm run --once 'echo > .r'",
+            "mkdir .1 .2; mv d/.gitignore .1/r; touch .2/r; ln -s .1 .c; ln -s .c/r .gitignore;"
+            " swarm run --once ln -sfn .2 .c",
+            "mv d/.gitignore ~/.r; printf '[core]\\nexcludesFile = ~/.r' > .c;"
+            " ln -s $PWD/.c ~/.gitconfig; swarm run --once rm .c",
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",

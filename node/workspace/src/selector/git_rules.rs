@@ -8,24 +8,37 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use etcetera::BaseStrategy as _;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::local_path;
+use super::{identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
 const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
 
-/// The real location of the user's `core.excludesFile`.
-static GLOBAL_FILE: LazyLock<Option<PathBuf>> =
-    LazyLock::new(|| gitconfig_excludes_path()?.canonicalize().ok());
+/// The user's `core.excludesFile` and the files that may set it, as written and by their real locations.
+static GLOBAL_FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+    let base = etcetera::choose_base_strategy().into_iter();
+    let settings = base.flat_map(|it| {
+        [
+            it.home_dir().join(".gitconfig"),
+            it.config_dir().join("git/config"),
+        ]
+    });
+    settings
+        .chain(gitconfig_excludes_path())
+        .flat_map(|path| [path.canonicalize().ok(), Some(path)])
+        .flatten()
+        .collect()
+});
 
 pub(super) struct GitIgnoreRules {
     project: WorkspacePath,
     /// The patterns of each directory that has been examined.
     patterns: HashMap<WorkspacePath, Gitignore>,
-    /// The result of [`identity_if_linked`] for each directory that has been examined.
-    linked_files: HashMap<WorkspacePath, Option<(u64, u64)>>,
+    /// The result of [`linked_identities`] for each directory that has been examined.
+    linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
     /// The user's `core.excludesFile`.
     global: Option<Gitignore>,
 }
@@ -47,15 +60,19 @@ impl GitIgnoreRules {
         let name = PATTERN_FILES.iter().find(|it| local.ends_with(it));
         let mut directories =
             Vec::from_iter(name.and_then(|it| file.ancestors().nth(it.split('/').count())));
-        if GLOBAL_FILE.as_deref() == Some(local) {
+        if GLOBAL_FILES.iter().any(|it| it == local) {
             directories.push(self.project.clone());
         }
         for directory in file.ancestors().skip(1).chain([self.project.clone()]) {
             let linked = self
                 .linked_files
                 .entry(directory.clone())
-                .or_insert_with_key(identity_if_linked);
-            if linked.is_some() && *linked == local.metadata().ok().map(|it| (it.dev(), it.ino())) {
+                .or_insert_with_key(linked_identities);
+            if !linked.is_empty()
+                && local
+                    .symlink_metadata()
+                    .is_ok_and(|it| linked.contains(&(it.dev(), it.ino())))
+            {
                 directories.push(directory);
             }
         }
@@ -84,11 +101,18 @@ impl GitIgnoreRules {
     }
 }
 
-/// The device and inode behind a directory's `.gitignore`, if that is a symbolic or hard link.
-fn identity_if_linked(directory: &WorkspacePath) -> Option<(u64, u64)> {
-    let path = local_path(directory).join(".gitignore");
-    let file = path.metadata().ok()?;
-    (file.nlink() > 1 || path.is_symlink()).then(|| (file.dev(), file.ino()))
+/// The [`identities_behind`] those of a directory's pattern files that have another name.
+fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
+    let mut linked = Vec::new();
+    for path in PATTERN_FILES.map(|name| local_path(directory).join(name)) {
+        if let Ok(file) = path.metadata() {
+            let identities = identities_behind(&path);
+            if file.nlink() > 1 || identities.len() > 1 {
+                linked.extend(identities);
+            }
+        }
+    }
+    linked
 }
 
 /// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.

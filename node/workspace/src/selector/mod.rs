@@ -756,6 +756,14 @@ pub fn links_on_the_way(path: &Path) -> Vec<(WorkspacePath, WorkspacePath)> {
     links
 }
 
+/// The device and inode of the file that `path` leads to, and of each symbolic link on the way.
+pub fn identities_behind(path: &Path) -> Vec<(u64, u64)> {
+    let links = links_on_the_way(path).into_iter();
+    let links = links.map(|(link, _)| local_path(&link).symlink_metadata());
+    let all = links.chain([path.metadata()]).flatten();
+    all.map(|it| (it.dev(), it.ino())).collect()
+}
+
 /// What a path is, with the repository or directory to which it belongs.
 pub fn guarded_file(path: &WorkspacePath) -> Option<(GuardedFile, WorkspacePath)> {
     // The file system may ignore case.

@@ -62,7 +62,7 @@ use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
 pub(super) use self::overwrite::{has_only_appenders, is_open_for_writing};
 use self::policy::PolicyContext;
-pub(super) use self::policy::{has_ignore_rules, identities_behind};
+pub(super) use self::policy::has_ignore_rules;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 pub(crate) use self::unsent_state::UnsentStateMonitor;

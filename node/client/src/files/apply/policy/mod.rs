@@ -17,8 +17,8 @@ use swarm_protocol::workspace::{
     WorkspaceTask,
 };
 use swarm_workspace::selector::{
-    ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, is_ignore_file,
-    is_node_data_directory, is_reserved_name, links_on_the_way,
+    ApprovedLink, FileSelector, GuardedFile, IGNORE_FILE_NAME, guarded_file, identities_behind,
+    is_ignore_file, is_node_data_directory, is_reserved_name, links_on_the_way,
 };
 
 use super::overwrite::{has_record_lock, is_open_for_writing};
@@ -542,12 +542,4 @@ pub(in crate::files) fn has_ignore_rules(path: &Path) -> bool {
         .map(|it| it.join(IGNORE_FILE_NAME))
         .filter(|it| it.exists())
         .any(|it| identities_behind(&it).contains(&(existing.dev(), existing.ino())))
-}
-
-/// The device and inode of the file that `path` leads to, and of each symbolic link on the way.
-pub(in crate::files) fn identities_behind(path: &Path) -> Vec<(u64, u64)> {
-    let links = links_on_the_way(path).into_iter();
-    let links = links.map(|(link, _)| as_std_path(&link).symlink_metadata());
-    let all = links.chain([path.metadata()]).flatten();
-    all.map(|it| (it.dev(), it.ino())).collect()
 }

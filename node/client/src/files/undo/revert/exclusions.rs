@@ -8,11 +8,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
+use swarm_workspace::selector::{
+    FileSelector, IGNORE_FILE_NAME, identities_behind, is_ignore_file, is_reserved_name,
+};
 use walkdir::{DirEntry, WalkDir};
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash};
-use crate::files::apply::identities_behind;
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{hash_excluded_entries, hash_ignore_file, hash_stamps};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
