@@ -112,6 +112,13 @@ class TestMissesInTheProject:
         machine.succeed(change)
         assert not [it for it in sent_files(machine, "--once ./read") if "state" in it]
 
+    def test_downloaded_rules_expose_no_ignored_file(self, machine):
+        job = 'name = "j"\n[task.d]\ncommand = ["sh", "-c", "echo !b > .gitignore"]\n'
+        machine.write({".job.toml": job, ".gitignore": "b\n", "a": "1", "d/b": "1"})
+
+        machine.succeed("swarm submit .job.toml --get . && test -s d/.gitignore")
+        assert "d/b" not in sent_files(machine, "wc ::: a")
+
     def test_other_patterns_apply_in_an_ignored_directory(self, machine):
         machine.write(
             {

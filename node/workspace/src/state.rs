@@ -1,14 +1,15 @@
 //! Locates the directory in which the client keeps its state between commands.
 
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::{fs, io};
 
 use etcetera::BaseStrategy as _;
 
 /// The state directory according to `XDG_STATE_HOME`, or `None` for a user without a home directory.
 /// It need not exist.
-pub fn preferred_state_directory() -> Option<PathBuf> {
+fn preferred_state_directory() -> Option<PathBuf> {
     let base = etcetera::choose_base_strategy().ok()?;
     Some(base.state_dir()?.join("swarm"))
 }
@@ -18,6 +19,35 @@ pub fn preferred_state_directory() -> Option<PathBuf> {
 pub fn fallback_state_directory() -> PathBuf {
     let user = rustix::process::geteuid().as_raw();
     std::env::temp_dir().join(format!("swarm-state-{user}"))
+}
+
+/// Returns the preferred state directory if the user can write to it, or else the fallback.
+///
+/// # Errors
+///
+/// If the fallback cannot be created, or other users can write to it.
+pub fn create_state_directory() -> io::Result<PathBuf> {
+    let preferred = preferred_state_directory();
+    if let Some(directory) = preferred.filter(|it| create_private_directory(it).is_ok()) {
+        return Ok(directory);
+    }
+    let fallback = fallback_state_directory();
+    create_private_directory(&fallback)?;
+    Ok(fallback)
+}
+
+/// Creates a directory if it is missing, and checks that no other user can put records into it.
+fn create_private_directory(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)?;
+    let (entry, target) = (fs::symlink_metadata(path)?, fs::metadata(path)?);
+    let user = rustix::process::geteuid().as_raw();
+    if entry.uid() != user || target.uid() != user || target.mode() & 0o002 != 0 {
+        return Err(io::Error::other("other users can write to it"));
+    }
+    Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
 }
 
 /// Those of the two state directories that exist and belong to the user.

@@ -5,17 +5,16 @@
 //! vouch for a job in which any of them differs.
 
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::process::geteuid;
 use swarm_api::replace_file_durably;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{DELIVERED_LINKS_DIRECTORY, ON_DEMAND_DIRECTORY};
-use swarm_workspace::state::{fallback_state_directory, preferred_state_directory};
+use swarm_workspace::state::{create_state_directory, fallback_state_directory};
 
 use super::WorkspaceJob;
 use crate::files::apply::{ApplyOptions, Destination};
@@ -164,27 +163,7 @@ fn directory_identity(job: &WorkspaceJob) -> io::Result<String> {
 /// Creates the state directory. Falls back to a temporary directory for a user without a writable
 /// home directory.
 pub(super) fn state_directory() -> Result<PathBuf, ApiError> {
-    let preferred = preferred_state_directory();
-    if let Some(directory) = preferred.filter(|it| create_private_directory(it).is_ok()) {
-        return Ok(directory);
-    }
-    let fallback = fallback_state_directory();
-    create_private_directory(&fallback).map_err(|error| state_error(&fallback, &error))?;
-    Ok(fallback)
-}
-
-/// Creates a directory if it is missing, and checks that no other user can put records into it.
-fn create_private_directory(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)?;
-    let (entry, target) = (fs::symlink_metadata(path)?, fs::metadata(path)?);
-    let user = geteuid().as_raw();
-    if entry.uid() != user || target.uid() != user || target.mode() & 0o002 != 0 {
-        return Err(io::Error::other("other users can write to it"));
-    }
-    Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
+    create_state_directory().map_err(|error| state_error(&fallback_state_directory(), &error))
 }
 
 pub(super) fn remove_expired_records(directory: &Path) {

@@ -25,10 +25,12 @@ use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{FileSelector, STAGING_PREFIX, is_ignore_file};
+use swarm_workspace::state::create_state_directory;
 
 use super::apply::has_ignore_rules;
 use super::destination::{create_destination, resolve_destination};
 use super::installations::{directory_claimed_by, environment_marked_by, package_marked_by};
+use super::on_demand::OnDemandKeeper;
 use super::tree::{FileStatus, FileTree, LocalFileKind, as_std_path};
 
 /// An open handle to the directory that receives downloads. Cheap to clone.
@@ -212,6 +214,7 @@ impl DownloadTarget {
                     ));
                 }
             }
+            self.keep_ignored_files_on_demand(&path)?;
             match replace {
                 true => self.tree().replace(&partial, &path),
                 false => self.tree().rename(&partial, &path),
@@ -221,6 +224,24 @@ impl DownloadTarget {
             io::ErrorKind::AlreadyExists => self.conflict_error(),
             _ => self.write_error(&error),
         })
+    }
+
+    /// Keeps a file with git's rules from exposing the files that they have ignored so far.
+    fn keep_ignored_files_on_demand(&self, path: &WorkspacePath) -> io::Result<()> {
+        let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
+        if path.parent().is_some_and(is_new) {
+            return Ok(());
+        }
+        let mut selector = FileSelector::for_ignore_files(&self.directory.root);
+        if selector.directories_with_git_rules_in(path).is_empty() {
+            return Ok(());
+        }
+        let state_directory = create_state_directory()?;
+        let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
+        keeper.before_change(path);
+        keeper
+            .finish()
+            .map_or(Ok(()), |message| Err(io::Error::other(message)))
     }
 
     /// Deletes the partial file left by an earlier attempt.

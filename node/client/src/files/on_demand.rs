@@ -1,4 +1,4 @@
-//! Keeps a delivery or an undo from turning a hidden or ignored file into one that every job sends.
+//! Keeps a delivery, download or undo from turning a hidden or ignored file into one that every job sends.
 //!
 //! Invariant: a path is recorded before the change that would expose it. One too many only costs a
 //! retry, so it does not matter whether the change is then made.
@@ -30,9 +30,16 @@ pub(super) struct OnDemandKeeper<'a> {
 
 impl<'a> OnDemandKeeper<'a> {
     pub(super) fn new(selector: &'a mut FileSelector, trash_root: &'a Path) -> Self {
+        Self::with_state_directory(selector, trash_root.parent().unwrap_or(trash_root))
+    }
+
+    pub(super) fn with_state_directory(
+        selector: &'a mut FileSelector,
+        state_directory: &'a Path,
+    ) -> Self {
         Self {
             selector,
-            state_directory: trash_root.parent().unwrap_or(trash_root),
+            state_directory,
             examined_moves: HashSet::new(),
             error: None,
         }
