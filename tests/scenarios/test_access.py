@@ -119,6 +119,16 @@ class TestMissesInTheProject:
         machine.succeed("swarm submit .job.toml --get . && test -s d/.gitignore")
         assert "d/b" not in sent_files(machine, "wc ::: a")
 
+    @pytest.mark.parametrize("directory", [".tools", "build/bin"])
+    def test_private_neighbors_of_a_script_stay_on_demand(self, machine, directory):
+        files = {"go.sh": script("cat ${0%/*}/he'lp'"), "help": "1", "notes": "2"}
+        machine.write({f"{directory}/{name}": text for name, text in files.items()})
+        machine.write({".gitignore": "build/\n"})
+        line = f"--once {directory}/go.sh"
+
+        assert machine.succeed(f"swarm run {line}").stdout == "1"
+        assert sent_files(machine, line) == {f"{directory}/go.sh", f"{directory}/help"}
+
     def test_other_patterns_apply_in_an_ignored_directory(self, machine):
         machine.write(
             {

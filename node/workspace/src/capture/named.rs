@@ -303,7 +303,9 @@ impl WorkspacePlanner<'_> {
                 is_script(path) && resolved.link.as_ref().is_none_or(is_script);
             let is_program = role == WordRole::Program;
             if self.selector.is_in_project(path) && (is_program || is_named_like_script) {
-                self.named_directories.extend(path.parent());
+                if !self.selector.is_in_on_demand_directory(path) {
+                    self.named_directories.extend(path.parent());
+                }
             } else if is_program && !leaves_project {
                 self.script_directories.extend(path.parent());
             }

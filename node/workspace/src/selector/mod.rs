@@ -203,6 +203,13 @@ impl FileSelector {
             && (is_hidden(path) || self.is_ignored(path, is_directory))
     }
 
+    /// Whether a directory around a path [is sent on demand](Self::is_sent_on_demand).
+    pub(crate) fn is_in_on_demand_directory(&mut self, path: &WorkspacePath) -> bool {
+        path.ancestors()
+            .skip(1)
+            .any(|it| self.is_sent_on_demand(&it, true))
+    }
+
     /// Whether git ignores an entry, or it is treated as if: a conflict copy, and what is
     /// [kept on demand](Self::keep_on_demand). Callers track such ancestors.
     pub fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
