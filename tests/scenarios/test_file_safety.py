@@ -66,6 +66,12 @@ class TestUndo:
         machine.succeed("find . -name '*conflict*' -delete; swarm undo")
         assert machine.files() == before
 
+    def test_change_through_a_link_that_is_gone_is_reported(self, machine):
+        machine.write({"a": "1"})
+        machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")
+
+        assert_failed(machine.run("swarm undo"), "cannot undo the change to `z`")
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(

@@ -520,14 +520,20 @@ impl<'a> RunReverter<'a> {
             }
             outermost = ancestor;
         }
-        let needs_file = matches!(
-            change.change,
-            RecordedChange::Appended { .. } | RecordedChange::Metadata { .. }
-        ) && !self.index.replaced_paths.contains(change.path);
-        // A Python program may have moved the user's file into a directory that the run has created.
         let is_created = |path| self.index.created_paths.contains(path);
-        Ok((needs_file && !is_created(change.path))
-            || (outermost != *change.path && !is_created(&outermost)))
+        let needs_file = match change.change {
+            _ if self.index.replaced_paths.contains(change.path) => false,
+            RecordedChange::Metadata { old, .. } if old.is_directory() => !is_created(change.path),
+            // A new path may be a link to the user's file, or a Python program may have moved one there.
+            RecordedChange::Appended { old, .. } | RecordedChange::Metadata { old, .. } => {
+                let identity = self.index.identity(change.path, old);
+                old.links > 1
+                    || !self.index.link_counts.contains_key(&identity)
+                    || !is_created(change.path)
+            }
+            _ => false,
+        };
+        Ok(needs_file || (outermost != *change.path && !is_created(&outermost)))
     }
 
     fn revert_placement(
