@@ -72,6 +72,18 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo"), "cannot undo the change to `z`")
 
+    def test_job_with_two_destinations_is_undone_in_the_current_one(self, machine):
+        machine.write({"a": "old\n"})
+        machine.succeed(
+            "swarm run --once 'echo new > a' && swarm attach @last --to ../copy"
+        )
+
+        assert (
+            f"also delivered to `{HOME}/copy`"
+            in machine.succeed("swarm undo @last").stderr
+        )
+        assert (machine.read("a"), machine.read("../copy/a")) == ("old\n", "new\n")
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(

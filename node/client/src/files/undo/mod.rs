@@ -108,13 +108,42 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
         was_undone: true,
         ..UndoReport::default()
     };
-    for run in logs_of_same_caller(find_run(request)?, request.trash)? {
+    let mut selected = find_run(request)?;
+    if request.job.is_some() {
+        let mut others = other_pending_deliveries(&selected, request.trash);
+        if !selected.is_for(request.directory)
+            && let Some(here) = others.iter_mut().find(|it| it.is_for(request.directory))
+        {
+            std::mem::swap(&mut selected, here);
+        }
+        for delivery in others.iter().filter_map(|it| it.deliveries().last()) {
+            report.warnings.push(format!(
+                "the job was also delivered to `{}`; run `swarm undo {}` there to undo that too",
+                delivery.directory, delivery.job.id
+            ));
+        }
+    }
+    for run in logs_of_same_caller(selected, request.trash)? {
         report.add_earlier(undo_log(&run, request)?);
     }
     if report.was_undone {
         report.earlier_job = latest_pending_job(request);
     }
     Ok(report)
+}
+
+/// The other logs with changes of a job of `run` that have not been undone.
+fn other_pending_deliveries(run: &LoggedRun, trash: &Path) -> Vec<LoggedRun> {
+    let jobs = BTreeSet::from_iter(run.deliveries().map(|it| &it.job.full_id));
+    let directories = runs_newest_first(trash).into_iter();
+    directories
+        .filter(|it| *it != run.directory)
+        .flat_map(|it| LoggedRun::read(&it))
+        .filter(|other| {
+            other.has_pending_changes()
+                && other.deliveries().any(|it| jobs.contains(&it.job.full_id))
+        })
+        .collect()
 }
 
 /// The logs of all helpers of the Python process that `run` is from, newest first, or else only that.
@@ -309,6 +338,10 @@ impl LoggedRun {
             true => destination == directory,
             false => self.entries.iter().any(is_change_inside),
         }
+    }
+
+    fn is_for(&self, directory: &Path) -> bool {
+        self.deliveries().any(|it| self.belongs_to(it, directory))
     }
 
     /// Whether no process is delivering the run.
