@@ -1280,6 +1280,20 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run --once sh plant .data"), "refused")
         assert machine.path(".data/secret").exists()
 
+    def test_environment_from_a_task_ships_no_withheld_file(self, machine):
+        require_installed("environment scenario", ["/usr/bin/python3"])
+        record = "e/lib/python3.11/site-packages/x-1.dist-info/RECORD"
+        plant = "mkdir -p e/bin; ln -s /usr/bin/python3 e/bin/python; echo home=/usr/bin > e/pyvenv.cfg"
+        machine.write(
+            {".swarmignore": "pay\n", "plant": plant, record: "../../../share/.env,,\n"}
+        )
+        machine.succeed("swarm run --once sh plant")
+        machine.write(dict.fromkeys(["e/share/pay", "e/share/.env"], "canary"))
+        machine.write({"use": "e/bin/python -V; cd e/sh'are'; cat pay .env"})
+
+        run = machine.run("swarm run --once sh use")
+        assert "canary" not in run.stdout and "not shipped" in run.stderr, str(run)
+
     def test_download_makes_only_a_new_directory_an_installation(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
         machine.write({"job.toml": job, "t/diary": "private"})

@@ -287,7 +287,8 @@ impl PrefixCollector<'_> {
     }
 
     /// A task can make any directory within its reach look like an installation, with package records that
-    /// claim the user's files. So there, the rules for a named directory apply to all that are not exempt.
+    /// claim the user's files. So there, the rules for a named directory apply to all that are not exempt,
+    /// and in an environment that a task is known to have created, to all.
     fn omit_withheld_files(
         &mut self,
         root: &Path,
@@ -298,17 +299,20 @@ impl PrefixCollector<'_> {
         let root_path = WorkspacePath::new(root.as_os_str().as_encoded_bytes());
         let shell = self.options.shell;
         let is_chosen = shell.is_active(root) || shell.is_tool_directory(&root.join("bin"));
+        let is_delivered = root_path
+            .as_ref()
+            .is_ok_and(|it| selector.is_delivered_environment(it));
         let is_trusted = |path: WorkspacePath| {
             let is_out_of_reach = is_system_path(root) || selector.is_hidden_in_home(&path);
             !selector.is_in_project(&path) && (is_chosen || is_out_of_reach)
         };
-        if root_path.is_ok_and(is_trusted) {
+        if !is_delivered && root_path.is_ok_and(is_trusted) {
             return;
         }
         // Environments are often excluded, but a private directory may also have been made to look like one.
         let reason_for_root = credentials::withholds_unnamed(shell, root).filter(|_| !is_chosen);
         files.retain(|ListedFile { path, .. }| {
-            if is_exempt(path) {
+            if !is_delivered && is_exempt(path) {
                 return true;
             }
             let inherited = reason_for_root.filter(|_| path != root && !is_software_of(root, path));

@@ -223,6 +223,15 @@ impl FileSelector {
         self.on_demand.contains(path)
     }
 
+    /// Whether a task has made a directory look like a virtual or conda environment. A delivery records
+    /// that by keeping the marker on demand.
+    pub fn is_delivered_environment(&mut self, root: &WorkspacePath) -> bool {
+        let mut markers = ENVIRONMENT_MARKERS
+            .iter()
+            .flat_map(|it| root.join(it.as_bytes()));
+        markers.any(|it| self.is_kept_on_demand(&it))
+    }
+
     /// Has later jobs treat a path as git-ignored. It need not exist.
     ///
     /// # Errors

@@ -29,6 +29,7 @@ use super::validate::{AcceptedChange, ReportValidator};
 use super::version::{ClaimedEffect, FileVersion, PathClaim};
 use super::{ApplyError, ChangeApplier, TaskChanges};
 use crate::files::compound::{database_of_journal, is_hot_journal};
+use crate::files::installations::environment_marked_by;
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use swarm_workspace::capture::is_download_directory;
@@ -155,6 +156,15 @@ impl ChangeApplier {
         let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
+            // This tells later jobs that the environment is not the user's own.
+            if environment_marked_by(target).is_some()
+                && !matches!(
+                    change.kind,
+                    FileChangeKind::Remove | FileChangeKind::Metadata
+                )
+            {
+                keeper.keep(target);
+            }
             match &change.kind {
                 FileChangeKind::Link { source } => {
                     keeper.before_new_name(source, target);
