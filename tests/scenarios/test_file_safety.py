@@ -1251,6 +1251,7 @@ class TestLaterRuns:
     @pytest.mark.parametrize(
         "private, plant, named",
         [
+            ("../d/diary", "mkdir ../d/info; touch ../d/info/index.json", "../d/a"),
             ("../d/diary", "mkdir ../d/conda-meta", "../d/a"),
             ("../d/diary", "mkdir ../d/x-1.dist-info", "../d/a"),
             ("../d/diary", "mkdir ../d/lib; mv cache ../d/lib/python3.11", "../d/a"),

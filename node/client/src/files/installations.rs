@@ -18,12 +18,15 @@ pub(super) fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePat
     parent.ancestors().nth(2).filter(|_| is_standard_library)
 }
 
-/// The ordinary directory whose files the metadata of a Python package at `path` can claim.
+/// The ordinary directory whose files the metadata of a Python or conda package at `path` can claim.
 pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath> {
     let has_suffix = |path: &WorkspacePath, suffixes: [&str; 2]| {
         let name = path.file_name().unwrap_or_default().to_ascii_lowercase();
         suffixes.iter().any(|it| name.ends_with(it.as_bytes()))
     };
+    if path.as_bytes().ends_with(b"/info/index.json") {
+        return path.ancestors().nth(2);
+    }
     let metadata = path
         .ancestors()
         .take(2)

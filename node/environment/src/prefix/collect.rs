@@ -23,7 +23,7 @@ use super::{InstallationPrefix, PrefixContents, PrefixError, PrefixKind, PrefixO
 use crate::{LayerContents, LayerEntry};
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::WithheldFileReason;
+use swarm_workspace::selector::{FileSelector, WithheldFileReason, links_on_the_way};
 
 /// What a virtual environment consists of, besides the files of its packages. After
 /// `python -m venv .`, the rest of its directory is the user's project.
@@ -70,6 +70,7 @@ enum Omission {
 
 struct PrefixCollector<'a> {
     options: PrefixOptions<'a>,
+    selector: FileSelector,
     omissions: BTreeMap<Omission, BTreeSet<PathBuf>>,
     workspace: Option<PathBuf>,
     /// The files and directories that are shipped with their content.
@@ -87,6 +88,7 @@ pub(super) fn collect(
 ) -> Result<PrefixContents, PrefixError> {
     let mut collector = PrefixCollector {
         options,
+        selector: options.shell.selector(),
         omissions: BTreeMap::new(),
         workspace: options
             .has_workspace
@@ -472,7 +474,7 @@ impl PrefixCollector<'_> {
 
     /// Whether the user's patterns allow a module or package. Reports it if not.
     fn accepts_module(&mut self, path: &Path) -> bool {
-        let reason = credentials::withholds_module(&mut self.options.shell.selector(), path);
+        let reason = credentials::withholds_module(&mut self.selector, path);
         let is_excluded = reason == Some(WithheldFileReason::Excluded);
         if is_excluded {
             self.omit(Omission::Excluded, path);
@@ -628,7 +630,9 @@ impl PrefixCollector<'_> {
             self.links.extend(links);
         } else if is_within_credential(&target) && !has_no_secret(&target) {
             self.omit(Omission::LinkToCredential, link);
-        } else if target.is_file() && !self.may_ship_link_target(&target) {
+        } else if self.is_diverted(link, &target)
+            || (target.is_file() && !self.may_ship_link_target(&target))
+        {
             // A task that needs the file misses it, and the rules for the user's files decide.
             if !self.is_in_workspace(&target) {
                 self.omit(Omission::LinkToOwnFile, link);
@@ -651,6 +655,14 @@ impl PrefixCollector<'_> {
         Ok(link.to_owned())
     }
 
+    /// Whether a task's link now leads elsewhere than when it was delivered.
+    fn is_diverted(&mut self, link: &Path, target: &Path) -> bool {
+        let target = WorkspacePath::new(target.as_os_str().as_encoded_bytes()).ok();
+        let untrusted =
+            target.and_then(|it| self.selector.untrusted_link(&links_on_the_way(link), &it));
+        matches!(untrusted, Some((_, WithheldFileReason::BehindDivertedLink)))
+    }
+
     /// Whether a file that an installation links to is software. A task or a cloned repository may
     /// have supplied the link.
     fn may_ship_link_target(&mut self, target: &Path) -> bool {
@@ -660,8 +672,10 @@ impl PrefixCollector<'_> {
         let is_software = is_module_or_package_file || is_installed_file(target);
         let project = &shell.working_directory;
         is_software
+            && credentials::withholds_module(&mut self.selector, target)
+                != Some(WithheldFileReason::Excluded)
             && (shell.is_outside_project(target)
-                || withholds_source(&mut shell.selector(), target, project).is_none())
+                || withholds_source(&mut self.selector, target, project).is_none())
     }
 
     /// Whether a file is in a package of the cache to which uv, pdm or conda link what they install.

@@ -214,6 +214,22 @@ fn mapped_or_linked_namespace_package_ships_no_data() {
 }
 
 #[test]
+fn link_to_an_excluded_file_outside_the_project_is_not_followed() {
+    let tree = tree_with_venv();
+    tree.write("data/.swarmignore", "pay.*\n");
+    tree.touch("data", "pay.zip pay.csv info/index.json");
+    tree.link("venv/lib/a", "@/data/pay.zip");
+    tree.link("venv/lib/b", "@/data/pay.csv");
+
+    let contents = contents_of(&tree, "venv/bin/python", Some("elsewhere"));
+    let layers = format!("{:?}", contents.layers);
+    assert!(
+        layers.contains("venv/lib/a") && !layers.contains("pay."),
+        "{layers}"
+    );
+}
+
+#[test]
 fn import_hooks_and_egg_links_are_followed_or_reported() {
     let tree = tree_with_venv();
     tree.touch("p", "a/__init__.py b.py b.txt c/__init__.py unmapped.py");
