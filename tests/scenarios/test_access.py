@@ -70,6 +70,7 @@ class TestMissesInTheProject:
             " swarm run --once ln -sfn .2 .c",
             "mv d/.gitignore ~/.r; printf '[core]\\nexcludesFile = ~/.r' > .c;"
             " ln -s $PWD/.c ~/.gitconfig; swarm run --once rm .c",
+            "mkdir c; echo c/b > .gitignore; swarm run --once 'mv c e; ln -s e c'; echo 1 > c/b",
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",

@@ -1295,6 +1295,14 @@ class TestLaterRuns:
         run = machine.run("swarm run --once sh use")
         assert "canary" not in run.stdout and "not shipped" in run.stderr, str(run)
 
+    @pytest.mark.parametrize("pattern", ["{conf/pay,other}", "{b,c}on{e,f/p}ay"])
+    def test_link_replaces_no_directory_in_braces(self, machine, pattern):
+        machine.write({".swarmignore": f"{pattern}\n", "conf/a": "1"})
+
+        assert_failed(
+            machine.run("swarm run --once 'mv conf c; ln -s c conf'"), "refused"
+        )
+
     def test_download_makes_only_a_new_directory_an_installation(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
         machine.write({"job.toml": job, "t/diary": "private"})

@@ -69,9 +69,14 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that what the user saves at `link` is about to end up at `target`.
     pub(super) fn before_alias(&mut self, link: &WorkspacePath, target: &WorkspacePath) {
-        if self
-            .selector
-            .is_private_entry(link, !as_std_path(target).is_file())
+        // Patterns such as `conf/local.yml` may lead through the directory.
+        let replaces_directory = as_std_path(link)
+            .symlink_metadata()
+            .is_ok_and(|it| it.is_dir());
+        if replaces_directory
+            || self
+                .selector
+                .is_private_entry(link, !as_std_path(target).is_file())
         {
             self.keep(target);
         }

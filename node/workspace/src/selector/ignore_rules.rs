@@ -249,13 +249,32 @@ impl IgnoreRules {
                 PatternSense::Exclusion => Some(line),
                 PatternSense::Negation => line.strip_prefix('!'),
             })
-            .flat_map(directory_prefixes)
+            .flat_map(expand_braces)
+            .flat_map(|it| directory_prefixes(&it))
         {
-            // The slash may have been inside braces or brackets.
+            // The slash may have been inside brackets.
             let _is_no_pattern = builder.add_line(None, &prefix);
         }
         Ok(builder.build()?)
     }
+}
+
+/// A pattern, and what it becomes with each alternative of its first braces that contain a slash.
+fn expand_braces(line: &str) -> Vec<String> {
+    let group = line.match_indices('{').find_map(|(start, _)| {
+        let (alternatives, suffix) = line[start + 1..].split_once('}')?;
+        alternatives
+            .contains('/')
+            .then_some((&line[..start], alternatives, suffix))
+    });
+    let expanded = group
+        .into_iter()
+        .flat_map(|(prefix, alternatives, suffix)| {
+            alternatives
+                .split(',')
+                .map(move |it| format!("{prefix}{it}{suffix}"))
+        });
+    expanded.chain([line.to_owned()]).collect()
 }
 
 /// The patterns `/a` and `/a/b` for `a/b/c`. A name that is only a wildcard means no particular directory.
