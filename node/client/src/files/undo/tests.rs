@@ -222,6 +222,35 @@ fn replaced_original_returns_without_its_backup_wherever_the_undo_is_interrupted
 }
 
 #[test]
+fn backup_that_was_edited_with_its_time_kept_survives_any_interruption_of_the_undo() {
+    for backup in ["a.orig", "a.txt.bak"] {
+        for points in 0.. {
+            let run = TestRun::new().sent("a.txt", "1");
+            replace_with_backup(&run, backup);
+            let file = fs::File::open(run.local(backup)).unwrap();
+            let modified = file.metadata().unwrap().modified().unwrap();
+            fs::write(run.local(backup), "9").unwrap();
+            file.set_modified(modified).unwrap();
+
+            let has_finished = run_until_point(points, || undo_latest(&run));
+            undo_latest(&run);
+            let files = run.files();
+            assert!(
+                files.contains(&"a.txt=1".to_owned()),
+                "point {points}: {files:?}"
+            );
+            assert!(
+                files.iter().any(|it| it.ends_with("=9")),
+                "point {points}: {files:?}"
+            );
+            if has_finished {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
 fn replaced_original_returns_beside_its_edited_backup() {
     for backup in ["a.orig", "a.txt.bak"] {
         let run = TestRun::new().sent("a.txt", "1");

@@ -149,6 +149,8 @@ impl<'a> RunReverter<'a> {
         let key = (change.task, change.path.clone(), identity);
         // A dry run has no links, and remembers the file's new name instead.
         if !self.is_dry_run()
+            // If only its copy is there, the link may be all that is left of an edit.
+            && self.status(change.path)?.is_some_and(|it| it.inode == old.status.inode)
             && let Some(link) = self.moved_files.remove(&key)
             && self.status(&link)?.is_some()
         {
@@ -292,6 +294,7 @@ impl<'a> RunReverter<'a> {
     /// Removes the links to moved files that did not go back. One without another name leaves the
     /// trash, where it would expire.
     pub(super) fn remove_temporary_links(&mut self) {
+        self.adopt_leftover_links();
         for ((_, path, identity), link) in std::mem::take(&mut self.moved_files) {
             match self.tree.status(&link) {
                 // The link count does not tell, since another link may be in the trash too.
@@ -310,6 +313,24 @@ impl<'a> RunReverter<'a> {
                     self.report.warnings.push(warning);
                 }
                 Ok(None) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Finds the links that an interrupted undo has left after restoring a copy of an edited file.
+    fn adopt_leftover_links(&mut self) {
+        for entry in self.entries {
+            if entry.state == RecordState::Undone
+                && let UndoRecord::Change {
+                    task, path, change, ..
+                } = &entry.record
+                && let Some(old) = change.original().filter(|it| it.copy.is_some())
+                && let Ok(link) =
+                    self.trash
+                        .allot(*task, path, &old.status, TrashPurpose::MovedOriginal)
+            {
+                let key = (*task, path.clone(), self.index.identity(path, &old.status));
+                self.moved_files.entry(key).or_insert(link);
             }
         }
     }
