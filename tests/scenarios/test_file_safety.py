@@ -84,6 +84,12 @@ class TestUndo:
         )
         assert (machine.read("a"), machine.read("../copy/a")) == ("old\n", "new\n")
 
+    def test_link_in_the_trash_of_another_run_is_no_other_name(self, machine):
+        machine.succeed("swarm run --name first --once 'echo text > b' && ln b c")
+
+        machine.succeed("swarm run rm ::: c && swarm undo first")
+        machine.succeed("grep -rx text ~/.local/state/swarm/trash/*/undone")
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(

@@ -759,7 +759,7 @@ impl<'a> RunReverter<'a> {
         if self.simulate(path, None) {
             return Ok(());
         }
-        if status.links > 1 {
+        if self.count_names(path, status) > 1 {
             return self
                 .tree
                 .if_unchanged(path, status, |tree| tree.remove_file(path));
