@@ -90,6 +90,12 @@ class TestUndo:
         machine.succeed("swarm run rm ::: c && swarm undo first")
         machine.succeed("grep -rx text ~/.local/state/swarm/trash/*/undone")
 
+    def test_file_that_is_linked_as_the_index_of_a_journal_is_kept(self, machine):
+        machine.write({"thesis": "text\n"})
+
+        machine.succeed("swarm run --once ln thesis db-shm && echo > db-shm")
+        machine.succeed("grep -rx text ~/.local/state/swarm/trash")
+
     def test_it_needs_no_node_and_keeps_a_later_edit(self, machine):
         machine.write({"a": "one\n", "b": "two\n"})
         run = machine.start(

@@ -16,7 +16,7 @@ use crate::files::trash::log::{OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind};
 
 impl TaskPlan {
-    /// The files that get a new name as a journal, or as the database beside a new journal.
+    /// The files that get a new name as a journal or its index, or as the database beside a new journal.
     pub(super) fn linked_databases(&self) -> Vec<&WorkspacePath> {
         let databases = BTreeSet::from_iter(
             self.placements
@@ -24,7 +24,9 @@ impl TaskPlan {
                 .filter_map(|step| database_of_journal(&step.path)),
         );
         let placed = self.placements.iter().filter(|step| {
-            databases.contains(&step.path) || database_of_journal(&step.path).is_some()
+            databases.contains(&step.path)
+                || database_of_journal(&step.path).is_some()
+                || journal_of_index(&step.path).is_some()
         });
         let staged = BTreeSet::from_iter(placed.map(|step| &step.staged));
         self.link_sources
