@@ -310,7 +310,7 @@ impl fmt::Display for ConflictCause {
             }
             Self::NotADirectory => "is not a directory here",
             Self::NotEmpty => "contains files that the task did not have",
-            Self::TrashFailed => "was not sent, and does not fit into the trash",
+            Self::TrashFailed => "was not sent, and cannot be kept in the trash",
             Self::NotWritable => "cannot be opened for writing",
             Self::ReceivesResults => "receives the results",
         })
