@@ -1008,6 +1008,13 @@ class TestSharedFiles:
         run = machine.succeed("ulimit -t 600; swarm run --once true")
         assert "do not inherit your `ulimit -t 600`" in run.stderr
 
+    def test_shared_lock_stops_only_an_exclusive_one(self, machine):
+        machine.write({"a": "1"})
+
+        machine.succeed("flock -s a swarm run flock -ns a cat ::: a")
+        assert_failed(machine.run("flock -s a swarm run flock -n a rm ::: a"), "lock")
+        assert machine.path("a").exists()
+
     def test_appends_through_a_link_are_merged(self, machine):
         machine.succeed("echo 0 > log; ln -s log current")
 

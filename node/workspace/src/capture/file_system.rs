@@ -283,15 +283,17 @@ pub(super) fn is_gone(path: &WorkspacePath) -> bool {
     fs::symlink_metadata(local_path(path)).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
 }
 
-/// Whether a process holds an exclusive `flock` on a file or directory. Record locks do not count,
-/// since a database takes one for each transaction.
-pub(super) fn is_locked_exclusively(path: &WorkspacePath) -> bool {
+/// Whether a process holds a `flock` that conflicts with a shared or exclusive one. Record locks do not
+/// count, since a database takes one for each transaction.
+pub(super) fn is_lock_contended(path: &WorkspacePath, is_exclusive: bool) -> bool {
     let local = local_path(path);
     // Opening a FIFO or a device can block, or have effects.
     let is_lockable = !is_kernel_path(path) && (local.is_file() || local.is_dir());
+    let would_block = |attempt| matches!(attempt, Err(fs::TryLockError::WouldBlock));
     is_lockable
-        && fs::File::open(local)
-            .is_ok_and(|file| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+        && fs::File::open(local).is_ok_and(|file| {
+            would_block(file.try_lock_shared()) || (is_exclusive && would_block(file.try_lock()))
+        })
 }
 
 /// Whether the path is in `/dev`, `/proc` or `/sys`.

@@ -28,7 +28,7 @@ use swarm_protocol::workspace::{
 
 pub use self::extension::AddedFiles;
 pub use self::planning::PathToAskFor;
-use super::file_system::{LocalFileSystem, ResolvedPath, is_locked_exclusively, local_path};
+use super::file_system::{LocalFileSystem, ResolvedPath, is_lock_contended, local_path};
 use crate::selector::{
     FileSelector, IgnorePatternError, WithheldFileReason, is_temporary_directory,
 };
@@ -514,7 +514,7 @@ fn contended_locks(
     let contended = log.paths.iter().filter(|(path, kinds)| {
         kinds.contains(AccessKinds::LOCKED)
             && !manifest.is_rebuilt(path)
-            && is_locked_exclusively(path)
+            && is_lock_contended(path, kinds.contains(AccessKinds::MUTEX))
     });
     contended.map(|(path, _)| MissedPath::unsendable(path, MissHandling::Locked))
 }
