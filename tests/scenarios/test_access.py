@@ -1015,6 +1015,20 @@ class TestSharedFiles:
         assert_failed(machine.run("flock -s a swarm run flock -n a rm ::: a"), "lock")
         assert machine.path("a").exists()
 
+    @pytest.mark.parametrize(
+        "line, message",
+        [
+            ("""-q awk '{print ENVIRON["EOS_TOKEN"]}'""", "mentions `EOS_TOKEN`"),
+            ("sh step", "mentions `XDG_RUNTIME_DIR`"),
+            ("-q perl -e 'unlink @ARGV if -C $ARGV[0] < 9'", "removed it"),
+        ],
+    )
+    def test_inline_code_is_checked_like_a_script(self, machine, line, message):
+        machine.write({"a": "1", "step": "perl -e 'print $ENV{XDG_RUNTIME_DIR}'"})
+
+        run = machine.run(f"EOS_TOKEN=x XDG_RUNTIME_DIR=/tmp swarm run {line} ::: a")
+        assert message in run.stderr and machine.path("a").exists(), str(run)
+
     def test_appends_through_a_link_are_merged(self, machine):
         machine.succeed("echo 0 > log; ln -s log current")
 

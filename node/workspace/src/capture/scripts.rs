@@ -18,7 +18,7 @@ const SCRIPT_BYTES_MAX: u64 = 1_000_000;
 const TEMPLATES_MAX: usize = 64;
 const TEMPLATE_BYTES_MAX: u64 = 64 << 10;
 /// How Python, JavaScript, PHP, Ruby and Perl read the metadata that is not sent.
-const METADATA_TESTS: [&str; 18] = [
+const METADATA_TESTS: [&str; 19] = [
     ".st_atime",
     ".st_ctime",
     ".st_gid",
@@ -33,10 +33,15 @@ const METADATA_TESTS: [&str; 18] = [
     "fileatime(",
     "filectime(",
     "File.ctime",
-    "(-A ",
-    "(-C ",
+    "$nlink",
+    " (-A ",
+    " (-C ",
     "if -A ",
     "if -C ",
+];
+/// The programs that take code as an argument, without their version numbers.
+const INTERPRETERS: [&str; 10] = [
+    "Rscript", "awk", "gawk", "jq", "mawk", "node", "perl", "php", "python", "ruby",
 ];
 /// The files that `make` runs unasked, in order of preference.
 pub(super) const MAKEFILE_NAMES: [&[u8]; 3] = [b"GNUmakefile", b"makefile", b"Makefile"];
@@ -92,7 +97,7 @@ impl WorkspacePlanner<'_> {
             ScriptKind::Executable => text.strip_prefix(b"#!").is_some_and(|it| it != code),
         };
         if is_other_language {
-            self.warn_about_mentioned_credentials(&user, &text);
+            self.check_unparsed_code(&user, &text);
         }
         // A script may never get there, or erase only its temporary files.
         if let Some(program) = analysis.secure_eraser() {
@@ -101,15 +106,10 @@ impl WorkspacePlanner<'_> {
                 CaptureError::SecureErasure(program)
             ));
         }
-        let test = match is_other_language {
-            true => find_metadata_test(&text),
-            false => analysis.unpreserved_tests.first().map(String::as_str),
-        };
-        if let Some(test) = test {
-            self.tests_unsent_metadata = true;
-            let error = CaptureError::UnpreservedMetadata(test.to_owned());
-            self.warnings.insert(format!("in {user}, {error}"));
+        if let Some(test) = analysis.unpreserved_tests.first() {
+            self.note_metadata_test(&user, test);
         }
+        self.check_inline_code(&user, code, &analysis);
         for name in &analysis.unset_variables {
             match self.request.environment.withheld.get(name) {
                 Some(
@@ -143,6 +143,40 @@ impl WorkspacePlanner<'_> {
         Ok(())
     }
 
+    /// Checks the shell code of `user` for what it may pass to an interpreter, as with `python -c`.
+    pub(super) fn check_inline_code(
+        &mut self,
+        user: &str,
+        code: &[u8],
+        analysis: &shell::LineAnalysis,
+    ) {
+        let is_interpreter = |program: &String| {
+            INTERPRETERS
+                .contains(&program.trim_end_matches(|it: char| it.is_ascii_digit() || it == '.'))
+        };
+        if analysis
+            .programs
+            .iter()
+            .chain(&analysis.required_programs)
+            .any(is_interpreter)
+        {
+            self.check_unparsed_code(user, code);
+        }
+    }
+
+    fn check_unparsed_code(&mut self, user: &str, code: &[u8]) {
+        self.warn_about_mentioned_variables(user, code);
+        if let Some(test) = find_metadata_test(code) {
+            self.note_metadata_test(user, test);
+        }
+    }
+
+    fn note_metadata_test(&mut self, user: &str, test: &str) {
+        self.tests_unsent_metadata = true;
+        let error = CaptureError::UnpreservedMetadata(test.to_owned());
+        self.warnings.insert(format!("in {user}, {error}"));
+    }
+
     /// Warns if a named file may be a template or a query that refers to a withheld credential.
     pub(super) fn check_template_variables(&mut self, input: &ResolvedPath) {
         let is_small = input
@@ -167,19 +201,22 @@ impl WorkspacePlanner<'_> {
                 if let Some(name) = name
                     && self.template_variables.insert(name.to_owned())
                 {
-                    self.warn_about_mentioned_credentials(&user, name.as_bytes());
+                    self.warn_about_mentioned_variables(&user, name.as_bytes());
                 }
             }
         }
     }
 
-    /// Other languages are not parsed, so a name in their `text` may be anything.
-    fn warn_about_mentioned_credentials(&mut self, user: &str, text: &[u8]) {
+    /// Other languages are not parsed, so a name in their `text` may be anything. Only credentials and
+    /// the variables that locate files are worth a warning.
+    fn warn_about_mentioned_variables(&mut self, user: &str, text: &[u8]) {
         let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
         for name in words.flat_map(str::from_utf8) {
-            if let Some(
-                reason @ (WithheldReason::CredentialName | WithheldReason::CredentialValue),
-            ) = self.request.environment.withheld.get(name)
+            if let Some(reason) = self.request.environment.withheld.get(name)
+                && (matches!(
+                    reason,
+                    WithheldReason::CredentialName | WithheldReason::CredentialValue
+                ) || name.starts_with("XDG_"))
             {
                 self.warnings.insert(format!(
                     "{user} mentions `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it, or `env=` in Python"

@@ -82,6 +82,7 @@ impl WorkspacePlanner<'_> {
         let line = Vec::from_iter(parts).concat();
         let analysis = shell::analyze(&line, environment);
         self.check_withheld(&analysis)?;
+        self.check_inline_code("the command", &line, &analysis);
         self.task_variables
             .extend(analysis.task_variables.iter().cloned());
         if let Some(program) = analysis.secure_eraser() {
