@@ -807,3 +807,29 @@ def test_globals_that_a_fork_would_see_differently_are_reported(
     reported = sorted(re.findall(r"`(\w+)`(?: has changed|, whose order)", stderr))
     expected = ["JOINED", "LOOPED", "scale", "settings", "todo"]
     assert reported == (expected if method == "fork" else [])
+
+
+@pytest.mark.parametrize(
+    "setup, work, is_reported",
+    [
+        ("show.register(int, hex)", "show(1)", True),
+        ("np.random.seed(1)", "np.random.rand()", True),
+        ("np.random.seed(1)", "np.random.default_rng(1).random()", False),
+    ],
+)
+def test_registration_or_seed_of_the_main_block_is_reported(
+    tmp_path: Path, setup: str, work: str, is_reported: bool
+) -> None:
+    script = f"""
+        import functools, multiprocessing, numpy as np
+        @functools.singledispatch
+        def show(value): return str(value)
+        def work(_): return {work}
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            {setup}
+            list(swarm.map(work, [1]))
+    """
+    assert (
+        "workers are not forked" in run_script(script, tmp_path).stderr
+    ) == is_reported

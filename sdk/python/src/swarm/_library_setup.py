@@ -18,7 +18,7 @@ from ._errors import print_message
 from ._main_script import MainScript
 
 SETUP_FUNCTION = re.compile(
-    r"(^|[._])(add|config|disable|enable|install|load|patch|register|set|update|use)[^.]*$"
+    r"(^|[._])(add|config|disable|enable|install|load|patch|register|seed|set|update|use)[^.]*$"
 )
 # What workers inherit, and what does not affect their results.
 HARMLESS_PACKAGES = frozenset(
@@ -40,6 +40,7 @@ HARMLESS_PACKAGES = frozenset(
         "numpy",
         "os",
         "pandas",
+        "random",
         "seaborn",
         "signal",
         "sklearn",
@@ -82,16 +83,48 @@ def find_lost_setup(
         for it in worker_code
         if isinstance(it, ast.Name)
     }
+    yield from lost_registrations(caller_code, worker_code, namespace)
     libraries = used - HARMLESS_PACKAGES - own_modules - {""}
     for target in setup_targets(caller_code):
         text = ast.unparse(target)
         package = package_of(namespace.get(text.partition(".")[0]))
         if (
-            package in libraries
+            (
+                package in libraries
+                or (package == "numpy" and is_used_seed(text, worker_code))
+            )
             and text not in repeated
             and not HARMLESS_SETTING.search(text)
         ):
             yield target
+
+
+def is_used_seed(target: str, worker_code: Iterable[ast.AST]) -> bool:
+    """Return whether a function seeds a global generator from which workers draw."""
+    module, _, name = target.rpartition(".")
+    return name == "seed" and any(
+        isinstance(it, ast.Attribute)
+        and it.attr.islower()
+        and it.attr != "default_rng"
+        and ast.unparse(it.value) == module
+        for it in worker_code
+    )
+
+
+def lost_registrations(
+    caller_code: Iterable[ast.AST],
+    worker_code: list[ast.AST],
+    namespace: Mapping[str, Any],
+) -> Iterator[ast.expr]:
+    """Yield the caller's additions to the `functools.singledispatch` functions that workers import."""
+    imported = {it.name for it in worker_code if isinstance(it, ast.FunctionDef)}
+    for node in caller_code:
+        match node:
+            case ast.Attribute(value=ast.Name(id=name), attr="register") if (
+                name in imported
+            ):
+                if node not in worker_code and hasattr(namespace.get(name), "dispatch"):
+                    yield node
 
 
 def split_by_process(tree: ast.Module) -> tuple[list[ast.AST], list[ast.AST]]:
