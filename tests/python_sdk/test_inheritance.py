@@ -833,3 +833,19 @@ def test_registration_or_seed_of_the_main_block_is_reported(
     assert (
         "workers are not forked" in run_script(script, tmp_path).stderr
     ) == is_reported
+
+
+@pytest.mark.full
+def test_selecting_a_withheld_variable_by_prefix_fails_the_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("APP_SECRET", "x")
+    script = """
+        import os
+        def settings(): return {k: v for k, v in os.environ.items() if k.startswith("APP_")}
+        def others(): return [it for it in os.environ if it.startswith("LC_")]
+        if __name__ == "__main__":
+            with swarm.Executor() as pool:
+                print(*(type(pool.submit(it).exception()).__name__ for it in (settings, others)))
+    """
+    assert run_script(script, tmp_path).stdout == "WorkspaceError NoneType\n"

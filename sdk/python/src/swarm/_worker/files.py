@@ -16,7 +16,7 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Iterator, Mapping, Set
-from typing import Any
+from typing import Any, NoReturn
 
 from .. import _paths, _wire
 from .._errors import WorkspaceError
@@ -147,7 +147,7 @@ class ExitHandlers:
         finalizer.__init__ = create_handler
 
     def _accept(self) -> bool:
-        if not is_used_by_user():
+        if not calling_user_code():
             return True
         self.has_any |= not self.is_ignoring
         return not self.is_ignoring
@@ -175,21 +175,36 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
 
     def __setitem__(self, name: str, value: str) -> None:
         is_new = os.environb.get(os.fsencode(name)) != os.fsencode(value)
-        if is_new and is_used_by_user():
+        if is_new and calling_user_code():
             self.changed_by_user |= {name}
         super().__setitem__(name, value)
 
     def __delitem__(self, name: str) -> None:
         super().__delitem__(name)
-        if is_used_by_user():
+        if calling_user_code():
             self.changed_by_user |= {name}
 
     def __getitem__(self, name: str) -> Any:
         try:
             return super().__getitem__(name)
         except KeyError:
-            if name not in self.withheld or not is_used_by_user():
+            if name not in self.withheld or not calling_user_code():
                 raise
+        self._refuse(name)
+
+    def __iter__(self) -> Iterator[str]:
+        # Most loops only copy the variables for a subprocess, but settings are selected by prefix.
+        code = calling_user_code()
+        if code and "startswith" in code.co_names:
+            prefixes = tuple(
+                it for it in code.co_consts if type(it) is str and it.endswith("_")
+            )
+            for name in self.withheld:
+                if name.startswith(prefixes) and os.fsencode(name) not in os.environb:
+                    self._refuse(name)
+        return super().__iter__()
+
+    def _refuse(self, name: str) -> NoReturn:
         self.read_error = WorkspaceError(
             f"a call read the variable `{name}`, which is not passed on because "
             f"{self.withheld[name]}\n"
@@ -345,8 +360,8 @@ def guard_environment() -> GuardedEnvironment:
     return environment  # type: ignore[no-any-return]
 
 
-def is_used_by_user() -> bool:
-    """Return whether the user's code has called into this module.
+def calling_user_code() -> types.CodeType | None:
+    """Return the code that has called into this module, if it is the user's.
 
     Libraries probe for many variables, such as `DISPLAY`, and work without them.
     """
@@ -357,7 +372,7 @@ def is_used_by_user() -> bool:
         "collections.abc",
     ):
         frame = frame.f_back
-    return bool(frame and is_user_code(frame.f_code))
+    return frame.f_code if frame and is_user_code(frame.f_code) else None
 
 
 def is_user_code(code: types.CodeType) -> bool:
