@@ -849,3 +849,20 @@ def test_selecting_a_withheld_variable_by_prefix_fails_the_call(
                 print(*(type(pool.submit(it).exception()).__name__ for it in (settings, others)))
     """
     assert run_script(script, tmp_path).stdout == "WorkspaceError NoneType\n"
+
+
+@pytest.mark.parametrize(
+    "method, outputs", [("spawn", ("1\n", "")), ("fork", ("", "1\n"))]
+)
+def test_only_a_fork_prints_to_a_redirected_file(
+    tmp_path: Path, method: str, outputs: tuple[str, str]
+) -> None:
+    script = f"""
+        import contextlib, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("{method}")
+            with open("table", "w") as table, contextlib.redirect_stdout(table):
+                list(swarm.map(print, [1]))
+    """
+    stdout = run_script(script, tmp_path).stdout
+    assert (stdout, (tmp_path / "table").read_text()) == outputs

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import re
 import sys
 import threading
@@ -82,10 +83,18 @@ class LineStream:
 class TaskOutput:
     """The output of one task. A thread may follow it while another finishes it."""
 
-    def __init__(self, client: NodeClient, job_id: str, index: int) -> None:
+    def __init__(
+        self,
+        client: NodeClient,
+        job_id: str,
+        index: int,
+        *,
+        inherits_streams: bool = True,
+    ) -> None:
         self._client = client
         self._job_id = job_id
         self._index = index
+        self._inherits_streams = inherits_streams
         self._lock = threading.RLock()
         self._is_followed = False
         self._is_closed = False
@@ -175,7 +184,7 @@ class TaskOutput:
 
     def _begin_attempt(self, node: str | None) -> None:
         self._node = node
-        reader = self._reader = StandardErrorReader()
+        reader = self._reader = StandardErrorReader(self._inherits_streams)
         self._stdout = LineStream(lambda content: reader.write("stdout", content))
         self._stderr = LineStream(reader.read)
 
@@ -183,7 +192,8 @@ class TaskOutput:
 class StandardErrorReader:
     """Separates the text in a task's standard error from its warnings and log records."""
 
-    def __init__(self) -> None:
+    def __init__(self, inherits_streams: bool = True) -> None:
+        self._inherits_streams = inherits_streams
         self._has_reached_tracebacks = False
         self._stream_records: set[bytes] = set()
 
@@ -194,9 +204,12 @@ class StandardErrorReader:
         )
 
     def write(self, name: str, content: bytes) -> None:
-        """Write to `stdout` or `stderr`, bypassing a wrapper that the worker has too."""
+        """Write to `stdout` or `stderr`, bypassing a wrapper that the worker has too, or would lack."""
         records = self._stream_records
-        if not records or _wire.wrapped_stream_record(name) not in records:
+        is_wrapped = bool(records) and _wire.wrapped_stream_record(name) in records
+        if not is_wrapped and (
+            self._inherits_streams or not is_opened_file(getattr(sys, name))
+        ):
             write_output(getattr(sys, name), content)
             return
         with _progress.suspended(), contextlib.suppress(OSError, ValueError):
@@ -218,6 +231,12 @@ class StandardErrorReader:
                 self.note_wrapped_streams(part)
             elif part:
                 self.write("stderr", part)
+
+
+def is_opened_file(stream: object) -> bool:
+    """Return whether a stream is a file that was opened by its path, unlike that of a notebook."""
+    name = getattr(stream, "name", None) if type(stream) is io.TextIOWrapper else None
+    return isinstance(name, str) and name not in ("<stdout>", "<stderr>")
 
 
 def without_records(stderr: bytes) -> bytes:

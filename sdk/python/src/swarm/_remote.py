@@ -137,6 +137,7 @@ class RemoteJob:
         fork_join_tasks: How many of its first tasks run calls that the node scheduled.
         script_path: The script that its workers import, if that is known.
         workers: Learns which workers have run its tasks.
+        inherits_streams: Whether local workers would print to a replaced `sys.stdout` too.
     """
 
     connection: _node.Connection
@@ -154,6 +155,7 @@ class RemoteJob:
     fork_join_tasks: int = 0
     script_path: str | None = None
     workers: WorkerPool | None = None
+    inherits_streams: bool = True
 
     def __post_init__(self) -> None:
         self._outputs: dict[int, TaskOutput] = {}
@@ -234,7 +236,7 @@ class RemoteJob:
         """
         with self._outputs_lock:
             output = self._outputs.pop(index, None)
-        output = output or TaskOutput(self.client, self.id, index)
+        output = output or self._new_output(index)
         output.close()
         files = [*record["outputs"], *record.get("failed_outputs", [])]
         blobs = {it["path"]: StoredBlob(it["hash"], it["len_bytes"]) for it in files}
@@ -351,6 +353,11 @@ class RemoteJob:
                     placement_notes.check(self)
                     self._cancel_if_unschedulable()
 
+    def _new_output(self, index: int) -> TaskOutput:
+        return TaskOutput(
+            self.client, self.id, index, inherits_streams=self.inherits_streams
+        )
+
     def _follow_long_tasks(
         self, remaining: set[int], running_before: set[int]
     ) -> set[int]:
@@ -363,7 +370,7 @@ class RemoteJob:
         with self._outputs_lock:
             for index in sorted(running & running_before & remaining):
                 if index not in self._outputs:
-                    self._outputs[index] = TaskOutput(self.client, self.id, index)
+                    self._outputs[index] = self._new_output(index)
                 self._outputs[index].start_following()
         return running
 
