@@ -1315,6 +1315,17 @@ class TestLaterRuns:
             machine.run("swarm run --once 'mv conf c; ln -s c conf'"), "refused"
         )
 
+    @pytest.mark.parametrize("command", ["mv", "cp -r"])
+    def test_link_from_a_task_is_not_trusted_outside_the_project(
+        self, machine, command
+    ):
+        machine.write(
+            {"../notes/a": "canary", "plant": "mkdir r; ln -s ../notes/a r/a"}
+        )
+        machine.succeed(f"swarm run --once sh plant && {command} r ..")
+
+        assert_failed(machine.run("swarm run cat ::: ../r/*"), "not where it led")
+
     def test_download_makes_only_a_new_directory_an_installation(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
         machine.write({"job.toml": job, "t/diary": "private"})

@@ -157,9 +157,9 @@ impl DivertedLinkFinder {
         let Ok(text) = local_path(link).read_link() else {
             return false;
         };
-        // A task may have put the link into a named directory outside its project.
-        let directories = chain.iter().flat_map(|(it, _)| it.ancestors().skip(1));
-        self.is_diverted_in(directories, &text, destination)
+        let projects =
+            HashSet::<_>::from_iter(chain.iter().flat_map(|(it, _)| self.projects_of(it)));
+        self.is_diverted_in(projects.into_iter(), &text, destination)
     }
 
     fn is_diverted_in(
