@@ -1326,6 +1326,16 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run cat ::: ../r/*"), "not where it led")
 
+    @pytest.mark.parametrize("completion", ["mv d e", "ln -s .. e"])
+    def test_link_from_a_task_leads_to_no_private_working_directory(
+        self, machine, completion
+    ):
+        machine.write({"d/.swarmignore": "p\n", "d/p/a": "1", "../p/a": "1"})
+        machine.succeed(f"swarm run --once ln -s e/p out && {completion}")
+
+        assert_failed(machine.run("cd out; swarm run --once true"), "cd -P .")
+        machine.succeed("cd out; cd -P .; swarm run --once true")
+
     def test_download_makes_only_a_new_directory_an_installation(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
         machine.write({"job.toml": job, "t/diary": "private"})

@@ -57,6 +57,12 @@ pub enum CaptureError {
         link: WorkspacePath,
         target: WorkspacePath,
     },
+    #[error("a task's link `{link}` has led to the working directory `{target}`, which {reason}")]
+    LinkedWorkingDirectory {
+        reason: WithheldFileReason,
+        link: WorkspacePath,
+        target: WorkspacePath,
+    },
     #[error(transparent)]
     IgnorePattern(#[from] IgnorePatternError),
     #[error("cannot read `{}`", path.display())]
@@ -75,6 +81,7 @@ impl CaptureError {
             Self::UnpreservedMetadata(_) => {
                 "run that command on this machine, and pipe its output to `swarm run`"
             }
+            Self::LinkedWorkingDirectory { .. } => "if its files may be sent, run `cd -P .` first",
             Self::SecureErasure(_) => "run it without swarm, or use `rm` if the data is not secret",
             Self::UnsentDiskUsage(_) => "print only sizes, with `du --apparent-size` or `ls -l`",
             Self::InheritedDescriptor(number) => {
