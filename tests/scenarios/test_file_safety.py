@@ -1336,6 +1336,15 @@ class TestLaterRuns:
         assert_failed(machine.run("cd out; swarm run --once true"), "cd -P .")
         machine.succeed("cd out; cd -P .; swarm run --once true")
 
+    def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
+        machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
+
+        assert_failed(
+            machine.run("chmod 555 d/z; swarm run mv {} e ::: d"), "cannot remove"
+        )
+        machine.succeed("chmod u+w ?/z; echo other > e/.swarmignore")
+        assert machine.read("d/.swarmignore") == "secret\n"
+
     def test_download_makes_only_a_new_directory_an_installation(self, machine):
         job = 'name = "j"\n[task.t]\ncommand = ["touch", "a", "pyvenv.cfg"]\n'
         machine.write({"job.toml": job, "t/diary": "private"})
