@@ -35,15 +35,14 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
     }
     if report.was_undone {
         stderr_line!("{jobs}: already undone");
+        print_trash_directories(&report);
         if let Some(earlier) = &report.earlier_job {
             stderr_line!("hint: `swarm undo {earlier}` undoes the run before it");
         }
         return Ok(());
     }
     stderr_line!("{jobs}: {}", summarize(&report, args.dry_run));
-    for directory in &report.trash_directories {
-        stderr_line!("the run's files are now in `{}`", sanitize(directory));
-    }
+    print_trash_directories(&report);
     if report.skipped.is_empty() {
         return Ok(());
     }
@@ -52,6 +51,12 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
     let job = sanitize(report.jobs.last().map_or("", String::as_str));
     let hint = format!("if you can remove the causes, `swarm undo {job}` then does the rest");
     Err(ApiError::new(ErrorCode::Failed, format!("{changes} cannot be undone")).hint(hint))
+}
+
+fn print_trash_directories(report: &UndoReport) {
+    for directory in &report.trash_directories {
+        stderr_line!("the run's files are now in `{}`", sanitize(directory));
+    }
 }
 
 fn print_actions(report: &UndoReport) -> Result<(), ApiError> {

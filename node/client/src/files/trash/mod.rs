@@ -176,6 +176,17 @@ impl RunTrash {
         counts
     }
 
+    /// The directories that have files which an undo of this run has taken away.
+    pub(super) fn undone_directories(&self) -> impl Iterator<Item = PathBuf> {
+        roots::all_roots(&self.main_root)
+            .into_iter()
+            .map(|root| root.join(&self.name).join(UNDONE_DIRECTORY))
+            .filter(|it| {
+                it.read_dir()
+                    .is_ok_and(|mut entries| entries.next().is_some())
+            })
+    }
+
     /// Starts a series of changes. Since the last one, the trash may have been emptied.
     pub(super) fn begin_batch(&mut self, delivery: &DeliveryRecord) {
         if self.log.take_if(|log| log.is_deleted()).is_some() {

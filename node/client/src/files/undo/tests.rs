@@ -902,6 +902,8 @@ fn place_of_the_bytes_that_an_undo_cuts_off_is_reported() {
     run.apply(&[&run.result(0).append("log", "1")]);
 
     assert_eq!(undo_latest(&run).trash_directories.len(), 1);
+    let repeated = undo_latest(&run);
+    assert_eq!(repeated.trash_directories.len(), 1);
 }
 
 #[test]

@@ -264,6 +264,10 @@ impl<'a> RunReverter<'a> {
             self.remove_temporary_links();
             self.restore_directories();
             self.log.file.sync_data()?;
+            // An earlier undo may have been killed before it could name them.
+            let directories = self.trash.undone_directories();
+            self.report.trash_directories =
+                directories.map(|it| it.display().to_string()).collect();
         }
         Ok(self.report)
     }
@@ -767,11 +771,7 @@ impl<'a> RunReverter<'a> {
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
         self.tree
-            .if_unchanged(path, status, |tree| tree.replace(path, &kept))?;
-        self.report
-            .trash_directories
-            .extend(kept.parent().map(|it| it.to_string()));
-        Ok(())
+            .if_unchanged(path, status, |tree| tree.replace(path, &kept))
     }
 
     fn remove_directory(
@@ -1129,13 +1129,7 @@ impl<'a> RunReverter<'a> {
             {
                 self.keep_content_elsewhere(change.path, status, offset)
             }
-            Err(error) => Err(error),
-            Ok(()) => {
-                self.report
-                    .trash_directories
-                    .extend(kept.parent().map(|it| it.to_string()));
-                Ok(())
-            }
+            copied => copied,
         }
     }
 
