@@ -71,6 +71,9 @@ class TestMissesInTheProject:
             "mv d/.gitignore ~/.r; printf '[core]\\nexcludesFile = ~/.r' > .c;"
             " ln -s $PWD/.c ~/.gitconfig; swarm run --once rm .c",
             "mkdir c; echo c/b > .gitignore; swarm run --once 'mv c e; ln -s e c'; echo 1 > c/b",
+            "touch t; swarm run --once 'ln t d/c.state; mv t u'; echo 1 > d/c.state",
+            "swarm run --once 'ln -s t b; ln -s ../b d/c.state'; echo 1 > d/c.state",
+            "swarm run --once 'ln -s t z; ln -s ../z d/c.state'; echo 1 > d/c.state",
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",

@@ -5,7 +5,7 @@
 //!
 //! Source: decision 0212.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -25,6 +25,8 @@ pub(super) struct OnDemandKeeper<'a> {
     state_directory: &'a Path,
     /// The old and new paths that have been handled, with the directories around them.
     examined_moves: HashSet<(WorkspacePath, WorkspacePath)>,
+    /// The targets of the new links that are not private, unless another link makes them so.
+    public_aliases: HashMap<WorkspacePath, WorkspacePath>,
     error: Option<io::Error>,
 }
 
@@ -41,6 +43,7 @@ impl<'a> OnDemandKeeper<'a> {
             selector,
             state_directory,
             examined_moves: HashSet::new(),
+            public_aliases: HashMap::new(),
             error: None,
         }
     }
@@ -68,7 +71,7 @@ impl<'a> OnDemandKeeper<'a> {
     }
 
     /// Notes that what the user saves at `link` is about to end up at `target`.
-    pub(super) fn before_alias(&mut self, link: &WorkspacePath, target: &WorkspacePath) {
+    fn before_alias(&mut self, link: &WorkspacePath, target: &WorkspacePath) {
         // Patterns such as `conf/local.yml` may lead through the directory.
         let replaces_directory = as_std_path(link)
             .symlink_metadata()
@@ -78,7 +81,24 @@ impl<'a> OnDemandKeeper<'a> {
                 .selector
                 .is_private_entry(link, !as_std_path(target).is_file())
         {
-            self.keep(target);
+            let mut next = Some(target.clone());
+            while let Some(path) = next {
+                self.keep(&path);
+                next = self.public_aliases.remove(&path);
+            }
+        } else {
+            self.public_aliases.insert(link.clone(), target.clone());
+        }
+    }
+
+    /// Notes that one file is about to have all of these names.
+    pub(super) fn before_hard_links(&mut self, names: &[&WorkspacePath]) {
+        if names.len() > 1
+            && names
+                .iter()
+                .any(|it| self.selector.is_private_entry(it, false))
+        {
+            names.iter().for_each(|it| self.keep(it));
         }
     }
 

@@ -154,6 +154,7 @@ impl ChangeApplier {
             .flatten()
             .filter(|it| it.change.kind == FileChangeKind::Remove);
         let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
+        let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
             // This tells later jobs that the environment is not the user's own.
@@ -168,9 +169,7 @@ impl ChangeApplier {
             match &change.kind {
                 FileChangeKind::Link { source } => {
                     keeper.before_new_name(source, target);
-                    if !removed.contains(source) {
-                        keeper.before_alias(target, source);
-                    }
+                    names.entry(source).or_default().push(target);
                 }
                 FileChangeKind::MovedCache { source } => keeper.before_new_name(source, target),
                 FileChangeKind::Symlink { target: text } => keeper.before_symlink(target, text),
@@ -181,6 +180,10 @@ impl ChangeApplier {
             } else if *target != change.path && change.kind != FileChangeKind::Remove {
                 keeper.before_new_name(&change.path, target);
             }
+        }
+        for (source, mut names) in names {
+            names.extend(Some(source).filter(|it| !removed.contains(it)));
+            keeper.before_hard_links(&names);
         }
         self.warnings.extend(keeper.finish());
     }
