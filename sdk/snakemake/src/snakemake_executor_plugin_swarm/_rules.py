@@ -103,7 +103,7 @@ class RuleCommands:
 
     def _new_file(self, name: str) -> Path:
         """Return the path for a file that exists until the job ends."""
-        # `swarm run` also sends the files beside a script, so each has its own directory.
+        # Concurrent jobs use the same names, so each file has its own directory.
         directory = tempfile.TemporaryDirectory(prefix="swarm-", dir=".snakemake")
         path = Path(self.cleanup.enter_context(directory), name).absolute()
         self.paths.append(str(path))
