@@ -126,6 +126,11 @@ bitflags::bitflags! {
 }
 
 impl AccessKinds {
+    /// Whether the task has examined a path without writing or creating it.
+    fn is_only_observed(self) -> bool {
+        self.intersects(Self::OBSERVED) && !self.intersects(Self::WRITTEN | Self::CREATED)
+    }
+
     /// The accesses on which a task may have based its `changes`, so that these must not be applied
     /// after another task's change to the same path.
     ///
@@ -198,8 +203,7 @@ impl WorkspaceManifest {
         path: &WorkspacePath,
         kinds: AccessKinds,
     ) -> bool {
-        kinds.intersects(AccessKinds::OBSERVED)
-            && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+        kinds.is_only_observed()
             && self.is_in_home_cache(path)
             && !path.components().any(is_cache_name)
             && !self.describes(task, path)
@@ -250,8 +254,7 @@ impl WorkspaceManifest {
         path: &WorkspacePath,
         kinds: AccessKinds,
     ) -> bool {
-        kinds.intersects(AccessKinds::OBSERVED)
-            && !kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
+        kinds.is_only_observed()
             && self.entry(task, path).is_none()
             && self.describes(task, path)
             && self.write_scope(task, path) == WriteScope::Result
