@@ -71,6 +71,8 @@ class TestMissesInTheProject:
             "mv d/.gitignore ~/.r; printf '[core]\\nexcludesFile = ~/.r' > .c;"
             " ln -s $PWD/.c ~/.gitconfig; swarm run --once rm .c",
             "mkdir c; echo c/b > .gitignore; swarm run --once 'mv c e; ln -s e c'; echo 1 > c/b",
+            "echo c/b > .gitignore; swarm run --once 'mkdir e; ln -s e c'; echo 1 > c/b",
+            "swarm run --once 'mkdir e; ln -s ../e d/c'; echo 1 > d/c/b.state",
             "touch t; swarm run --once 'ln t d/c.state; mv t u'; echo 1 > d/c.state",
             "swarm run --once 'ln -s t b; ln -s ../b d/c.state'; echo 1 > d/c.state",
             "swarm run --once 'ln -s t z; ln -s ../z d/c.state'; echo 1 > d/c.state",

@@ -2300,6 +2300,13 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run --once ./s"), "`private` was refused")
 
+    @pytest.mark.parametrize("pattern", ["d/**/*.csv", "d/*/a", "*/*/a", "a\n!/*/a"])
+    def test_link_stays_among_the_directories_of_a_wildcard(self, machine, pattern):
+        machine.write({".swarmignore": pattern, "d/old/b": "", "out/b": ""})
+
+        assert_failed(machine.run("swarm run --once ln -s ../out d/new"), "was refused")
+        machine.succeed("swarm run --once ln -s old d/new")
+
     def test_link_does_not_lead_out_from_under_an_ignore_file(self, machine):
         script = "#!/bin/sh\nln -s ../out d/new\n"
         machine.write({"d/.swarmignore": "*.csv\n", "out/a": "1\n", "s": script})

@@ -76,10 +76,10 @@ impl<'a> OnDemandKeeper<'a> {
         let replaces_directory = as_std_path(link)
             .symlink_metadata()
             .is_ok_and(|it| it.is_dir());
+        let may_be_directory = !as_std_path(target).is_file();
         if replaces_directory
-            || self
-                .selector
-                .is_private_entry(link, !as_std_path(target).is_file())
+            || self.selector.is_private_entry(link, may_be_directory)
+            || (may_be_directory && self.selector.link_evades_git_rule(link, target))
         {
             let mut next = Some(target.clone());
             while let Some(path) = next {

@@ -15,7 +15,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::{identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
-const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
+pub(super) const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
 
 /// The user's `core.excludesFile` and the files that may set it, as written and by their real locations.
 static GLOBAL_FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {

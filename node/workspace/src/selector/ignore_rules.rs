@@ -8,6 +8,7 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::local_path;
+use super::pattern_prefixes::directory_prefixes;
 
 /// The file whose patterns apply to its directory and everything below.
 pub const IGNORE_FILE_NAME: &str = ".swarmignore";
@@ -249,46 +250,15 @@ impl IgnoreRules {
                 PatternSense::Exclusion => Some(line),
                 PatternSense::Negation => line.strip_prefix('!'),
             })
-            .flat_map(expand_braces)
-            .flat_map(|it| directory_prefixes(&it))
+            .flat_map(directory_prefixes)
+            // A name that is only a wildcard means no particular directory.
+            .filter(|it| !it.trim_end_matches('*').ends_with('/'))
         {
             // The slash may have been inside brackets.
             let _is_no_pattern = builder.add_line(None, &prefix);
         }
         Ok(builder.build()?)
     }
-}
-
-/// A pattern, and what it becomes with each alternative of its first braces that contain a slash.
-fn expand_braces(line: &str) -> Vec<String> {
-    let group = line.match_indices('{').find_map(|(start, _)| {
-        let (alternatives, suffix) = line[start + 1..].split_once('}')?;
-        alternatives
-            .contains('/')
-            .then_some((&line[..start], alternatives, suffix))
-    });
-    let expanded = group
-        .into_iter()
-        .flat_map(|(prefix, alternatives, suffix)| {
-            alternatives
-                .split(',')
-                .map(move |it| format!("{prefix}{it}{suffix}"))
-        });
-    expanded.chain([line.to_owned()]).collect()
-}
-
-/// The patterns `/a` and `/a/b` for `a/b/c`. A name that is only a wildcard means no particular directory.
-fn directory_prefixes(line: &str) -> Vec<String> {
-    if line.starts_with(['#', '!']) {
-        return Vec::new();
-    }
-    let pattern = line.trim_end().trim_matches('/');
-    let prefixes = pattern
-        .match_indices('/')
-        .map(|(end, _)| format!("/{}", &pattern[..end]));
-    prefixes
-        .filter(|it| !it.trim_end_matches('*').ends_with('/'))
-        .collect()
 }
 
 /// Whether a file or directory with this name usually holds credentials. That includes a conflict

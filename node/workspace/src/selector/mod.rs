@@ -15,6 +15,7 @@ mod delivered_links;
 mod git_rules;
 mod ignore_rules;
 mod on_demand;
+mod pattern_prefixes;
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -35,6 +36,7 @@ pub use self::ignore_rules::{
 use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
 pub use self::on_demand::ON_DEMAND_DIRECTORY;
 use self::on_demand::OnDemandRecords;
+use self::pattern_prefixes::PatternPrefixes;
 use crate::state::is_state_directory;
 
 /// Directories that every sandbox has for itself. macOS links them to `/private`.
@@ -66,6 +68,7 @@ pub struct FileSelector {
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
     on_demand: OnDemandRecords,
+    pattern_prefixes: PatternPrefixes,
     /// No delivery checks the links that tasks create in these.
     shared_directories: Vec<WorkspacePath>,
     diverted_links: DivertedLinkFinder,
@@ -134,6 +137,7 @@ impl FileSelector {
             git_rules: GitIgnoreRules::new(working_directory),
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
+            pattern_prefixes: PatternPrefixes::default(),
             home: home.cloned(),
             shared_directories: Vec::new(),
             diverted_links: DivertedLinkFinder::new(working_directory),
@@ -526,6 +530,21 @@ impl FileSelector {
             || self
                 .ignore_rules
                 .is_directory_in_pattern(path, PatternSense::Exclusion)?)
+    }
+
+    /// Whether a path below `link` may be excluded or a credential, but not the same one below `target`.
+    pub fn link_evades_exclusion(&mut self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
+        is_credential_parent(link)
+            || self
+                .pattern_prefixes
+                .is_evaded(IGNORE_FILE_NAME, link, target)
+    }
+
+    /// Like [`Self::link_evades_exclusion`], for the patterns of git.
+    pub fn link_evades_git_rule(&mut self, link: &WorkspacePath, target: &WorkspacePath) -> bool {
+        git_rules::PATTERN_FILES
+            .iter()
+            .any(|name| self.pattern_prefixes.is_evaded(name, link, target))
     }
 
     /// Whether a negated pattern names `path` as a directory on the way to what it includes again.

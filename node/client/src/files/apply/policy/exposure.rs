@@ -248,8 +248,8 @@ impl ResultPolicy<'_> {
         }
     }
 
-    /// Whether a link leads to a directory to which an ignore file around it does not apply,
-    /// or for which one makes exceptions. One out of the project counts only if it replaces a directory.
+    /// Whether a link leads to a directory to which one of its own patterns does not apply,
+    /// or for which an ignore file makes exceptions. One out of the project counts only if it replaces a directory.
     fn leaves_ignore_file(&mut self, path: &WorkspacePath, target: &WorkspacePath) -> bool {
         let is_file = match self.changes.get(target) {
             Some(change) => matches!(
@@ -260,15 +260,12 @@ impl ResultPolicy<'_> {
             ),
             None => as_std_path(target).is_file(),
         };
-        let mut left = path
-            .ancestors()
-            .skip(1)
-            .take_while(|it| !target.starts_with(it));
         if is_file || !(self.is_in_project(target) || self.is_local_directory(path)) {
             return false;
         }
         let mut entered = target.ancestors().take_while(|it| !path.starts_with(it));
-        left.any(|it| as_std_path(&it).join(IGNORE_FILE_NAME).exists())
+        self.selector()
+            .is_none_or(|it| it.link_evades_exclusion(path, target))
             || entered.any(|directory| {
                 let is_negated = self
                     .selector()
