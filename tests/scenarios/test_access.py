@@ -76,6 +76,8 @@ class TestMissesInTheProject:
             "touch t; swarm run --once 'ln t d/c.state; mv t u'; echo 1 > d/c.state",
             "swarm run --once 'ln -s t b; ln -s ../b d/c.state'; echo 1 > d/c.state",
             "swarm run --once 'ln -s t z; ln -s ../z d/c.state'; echo 1 > d/c.state",
+            "swarm run --once ln -s d/a.state a.idx && touch .done",
+            "swarm run --once ln -s .hidden/b.state a.idx && touch .done",
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",

@@ -524,6 +524,7 @@ impl WorkspacePlanner<'_> {
                 || self.selector.is_in_project(&target.path)
                 || target.path.parent() == named_target.parent();
             let is_sent = is_near
+                && !self.is_chosen_by_task(&target)
                 && !self.needs_own_name(&target)?
                 && !self.is_withheld_sidecar(&sidecar, path)?
                 && !self.is_withheld_sidecar(&target.path, named_target)?;
@@ -607,10 +608,21 @@ impl WorkspacePlanner<'_> {
         };
         // A file in a shared directory is used in place, and not sent.
         Ok(self.offered_share_of(&target.path).is_some()
-            || self
+            || (self
                 .selector
                 .withholds_link_target(&target.path, false, root)?
-                .is_none())
+                .is_none()
+                && !self.is_chosen_by_task(&target)))
+    }
+
+    /// Whether a task's link leads to a file that is otherwise sent only when it is needed.
+    fn is_chosen_by_task(&mut self, target: &ResolvedPath) -> bool {
+        let links = self.file_system.links_of(target);
+        links
+            .iter()
+            .any(|(link, _)| self.selector.is_delivered_link(link))
+            && (self.selector.is_sent_on_demand(&target.path, false)
+                || self.selector.is_in_on_demand_directory(&target.path))
     }
 
     /// Returns the matches relative to `base`, and lists the directories that bash reads for them.
