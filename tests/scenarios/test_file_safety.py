@@ -2250,6 +2250,22 @@ class TestLaterRuns:
         assert_failed(machine.run(f"swarm run ./s ::: {old}"), "a link between")
         assert not machine.path("public").exists()
 
+    @pytest.mark.parametrize("steps", ["mark move", "move mark"])
+    def test_results_of_one_batch_put_no_credential_into_an_environment(
+        self, machine, steps
+    ):
+        machine.write(
+            {
+                "mark": "touch v/pyvenv.cfg",
+                "move": "mv $1 v/lib",
+                "v/lib/a": "",
+                "d/.env": "1",
+            }
+        )
+        machine.succeed(f"swarm wait $(swarm run --detach sh {{}} d ::: {steps})")
+
+        assert_failed(machine.run("swarm attach @last"), "was refused")
+
     def test_new_ignore_file_is_reported(self, machine):
         machine.write({"s": "#!/bin/sh\nprintf '# note' > .swarmignore\n"})
 

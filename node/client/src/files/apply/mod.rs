@@ -48,7 +48,7 @@ use swarm_protocol::workspace::{
     EntryKind, FileChange, FileChangeKind, FileContent, WorkspaceManifest, WorkspacePath,
     WorkspaceReport, WorkspaceTask, is_cache_name,
 };
-use swarm_workspace::selector::{DeliveredLinks, FileSelector};
+use swarm_workspace::selector::{DeliveredLinks, FileSelector, is_ignore_file};
 
 use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
@@ -69,6 +69,7 @@ pub(crate) use self::unsent_state::UnsentStateMonitor;
 use self::variables::WithheldVariableMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;
+use super::installations::environment_marked_by;
 use super::trash::log::DeliveryRecord;
 use super::trash::roots::TrashSection;
 use super::trash::{DeliveredJob, SharedTrash};
@@ -336,7 +337,8 @@ impl ChangeApplier {
         let mut group = CommitGroup::default();
         for (position, mut result) in results.into_iter().enumerate() {
             let key = ResultKey::of(&result);
-            if self.depends_on(&group, &key, &result) {
+            let is_barrier = result.report.changes.iter().any(changes_rules);
+            if (is_barrier && !group.plans.is_empty()) || self.depends_on(&group, &key, &result) {
                 self.commit_group(std::mem::take(&mut group), &mut outcomes);
             }
             let applied = self.journal.problems_if_applied(&key);
@@ -358,6 +360,9 @@ impl ChangeApplier {
                         self.warn_about_lost_attributes(result.task, result.report);
                         self.warn_about_archived_owners(result.report);
                         group.push(position, plan);
+                        if is_barrier {
+                            self.commit_group(std::mem::take(&mut group), &mut outcomes);
+                        }
                     }
                     Err(error) => drop(outcomes.insert(position, Err(error))),
                 }
@@ -481,6 +486,11 @@ impl CommitGroup {
         (including_children && next.is_some_and(|next| next.starts_with(path)))
             || path.ancestors().any(|it| self.paths.contains(&it))
     }
+}
+
+/// Whether a change affects the policy for other paths, which is checked against the files on the disk.
+fn changes_rules(change: &FileChange) -> bool {
+    is_ignore_file(&change.path) || environment_marked_by(&change.path).is_some()
 }
 
 /// Whether a result appends to a file, so that it must be applied after those of all earlier tasks.
