@@ -226,19 +226,27 @@ impl DownloadTarget {
         })
     }
 
-    /// Keeps a file with git's rules from exposing the files that they have ignored so far.
+    /// Keeps a file with git's rules from exposing the files that they have ignored so far, and
+    /// records that an environment is not the user's own.
     fn keep_ignored_files_on_demand(&self, path: &WorkspacePath) -> io::Result<()> {
         let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
-        if path.parent().is_some_and(is_new) {
+        let marker = path
+            .ancestors()
+            .take(2)
+            .find(|it| environment_marked_by(it).is_some());
+        if marker.is_none() && path.parent().is_some_and(is_new) {
             return Ok(());
         }
         let mut selector = FileSelector::for_ignore_files(&self.directory.root);
-        if selector.directories_with_git_rules_in(path).is_empty() {
+        if marker.is_none() && selector.directories_with_git_rules_in(path).is_empty() {
             return Ok(());
         }
         let state_directory = create_state_directory()?;
         let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
         keeper.before_change(path);
+        if let Some(marker) = &marker {
+            keeper.keep(marker);
+        }
         keeper
             .finish()
             .map_or(Ok(()), |message| Err(io::Error::other(message)))
