@@ -66,6 +66,13 @@ class TestUndo:
         machine.succeed("find . -name '*conflict*' -delete; swarm undo")
         assert machine.files() == before
 
+    def test_other_mode_of_a_recreated_directory_is_reported(self, machine):
+        machine.succeed(
+            "mkdir -m 700 d; touch d/a; swarm run rm -r ::: d; mkdir -m 755 d"
+        )
+
+        assert "it had 700" in machine.succeed("swarm undo").stderr
+
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):
         machine.write({"a": "1"})
         machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")

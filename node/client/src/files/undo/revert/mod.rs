@@ -811,7 +811,13 @@ impl<'a> RunReverter<'a> {
         match current {
             Some(current) if !current.is_directory() => return Err(SkipReason::Occupied),
             // The user has created it again, or it was never removed.
-            Some(_) if change.entry.state == RecordState::Pending => return Ok(()),
+            Some(current) if change.entry.state == RecordState::Pending => {
+                if current.mode != mode && !self.is_simulated(path) {
+                    let path = path.display_from(&self.base);
+                    self.report.warnings.push(format!("the directory `{path}` keeps its later mode {:o}; before the job it had {mode:o}", current.mode));
+                }
+                return Ok(());
+            }
             _ => {}
         }
         if self.is_dry_run() {
