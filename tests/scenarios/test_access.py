@@ -475,6 +475,17 @@ class TestMissesElsewhere:
 
 
 class TestStateOfTheMachine:
+    @pytest.mark.parametrize("test", ["[ -e $D/a ]", "cat $D/a", "ls $D"])
+    def test_file_in_shared_memory_is_a_miss(self, machine, test):
+        machine.write({"a": "1", "prune": script(f"{test} || rm a")})
+        setup = "export D=$(mktemp -d -p /dev/shm); trap 'rm -r $D' EXIT; touch $D/a"
+
+        assert_failed(
+            machine.run(f"{setup}; swarm run --once ./prune"), "looked for `/dev/shm/"
+        )
+        assert machine.read("a") == "1"
+        machine.succeed(f"{setup}; swarm run --without $D --once ./prune")
+
     BIND = """python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind("db")'"""
     CONNECT = BIND.replace("bind", "connect")
 

@@ -55,7 +55,7 @@ impl SandboxRoot {
     }
 
     /// Follows an absolute path. Returns `None` for one that is too long, or that leads into `/dev`,
-    /// `/proc` or `/sys`.
+    /// `/proc` or `/sys`, except for `/dev/shm`.
     pub(super) fn look_up(&self, text: &[u8], follows_last: bool) -> Option<PathLookup> {
         let follows_last = follows_last || text.ends_with(b"/") || text.ends_with(b"/.");
         let mut lookup = PathLookup {
@@ -78,7 +78,9 @@ impl SandboxRoot {
                 lookup.restart(&mut pending);
                 continue;
             }
-            if lookup.path.is_root() && KERNEL_DIRECTORIES.contains(&&name[..]) {
+            let is_shared_memory = name == b"dev" && pending.last().is_some_and(|it| it == b"shm");
+            if lookup.path.is_root() && KERNEL_DIRECTORIES.contains(&&name[..]) && !is_shared_memory
+            {
                 return None;
             }
             let child = lookup.path.join(&name).ok()?;

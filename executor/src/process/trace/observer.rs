@@ -20,6 +20,7 @@ use super::syscalls::{
     SyscallWidth, TracedCall,
 };
 use super::unsent_metadata;
+use crate::process::shared_memory::is_library_segment_name;
 
 /// Memory is read in aligned blocks of this size, so that none crosses into an unmapped page.
 const BLOCK_BYTES: u64 = 256;
@@ -253,8 +254,10 @@ impl SyscallObserver {
     }
 
     fn on_process(&self, call: &StoppedCall, pid: i32) {
-        if self.process_ids.is_foreign(call.thread, pid) {
-            self.recorder.record_foreign_process(pid);
+        if self.process_ids.is_foreign(call.thread, pid)
+            && let Ok(path) = WorkspacePath::new(format!("/proc/{pid}"))
+        {
+            self.recorder.record_foreign_path(path);
         }
     }
 
@@ -332,7 +335,7 @@ impl SyscallObserver {
         let mut is_constant = true;
         for detour in &lookup.detours {
             let owner = recorder.owner_of(detour);
-            is_constant &= owner == PathOwner::Software;
+            is_constant &= owner == PathOwner::Software && !detour.is_in_shared_memory();
             if owner == PathOwner::Workspace {
                 recorder.record(detour.clone(), PathAccess::of(AccessKinds::LOOKED_UP));
             }
@@ -349,6 +352,16 @@ impl SyscallObserver {
                 }
                 recorder.record(path, access);
                 return Ok(Some(lookup));
+            }
+            PathOwner::Software if lookup.path.is_in_shared_memory() => {
+                let is_found = matches!(lookup.state, LookupState::Found { .. });
+                let (path, access) = operation.access_for(&lookup);
+                if !is_found
+                    && access.kinds.is_only_observed()
+                    && !path.components().any(is_library_segment_name)
+                {
+                    recorder.record_foreign_path(path);
+                }
             }
             PathOwner::Software => {
                 let is_found = matches!(lookup.state, LookupState::Found { .. });

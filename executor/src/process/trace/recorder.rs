@@ -343,11 +343,9 @@ impl AccessRecorder {
         }
     }
 
-    /// Records a test for a process from outside the sandbox as a lookup of `/proc/PID`.
-    pub(super) fn record_foreign_process(&self, pid: i32) {
-        if self.is_forbidden.is_none()
-            && let Ok(path) = WorkspacePath::new(format!("/proc/{pid}"))
-        {
+    /// Records a lookup of what only the submitter's machine can have, such as `/proc/PID`.
+    pub(super) fn record_foreign_path(&self, path: WorkspacePath) {
+        if self.is_forbidden.is_none() {
             self.record(path, PathAccess::of(AccessKinds::LOOKED_UP));
         }
     }

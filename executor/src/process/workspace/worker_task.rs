@@ -18,13 +18,14 @@ use swarm_protocol::workspace::{
     WorkspaceViolation, WriteScope,
 };
 
-use super::open_files::{has_data_in_shared_memory, has_deleted_file, has_writable_mapping};
+use super::open_files::{has_deleted_file, has_writable_mapping};
 use super::run::{CommandLog, WorkspaceState, is_result_of_command, now};
 use super::sandbox::{WORKER_DIRECTORY, worker_command};
 use super::scan::{has_valid_changes, scan};
 use super::{ChangeArchive, WorkspaceDefinition, WorkspaceError, WorkspaceTaskRunner};
 use crate::process::environment::fail_if_program_missing;
 use crate::process::persistent_worker::task_request;
+use crate::process::shared_memory::has_data_in_shared_memory;
 use crate::task::{CapturedStreamSize, FinishedTask, TaskInvocation};
 
 /// The response with which a worker has its changes to results reverted, and then gets the same task

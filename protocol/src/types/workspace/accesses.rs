@@ -127,7 +127,7 @@ bitflags::bitflags! {
 
 impl AccessKinds {
     /// Whether the task has examined a path without writing or creating it.
-    fn is_only_observed(self) -> bool {
+    pub fn is_only_observed(self) -> bool {
         self.intersects(Self::OBSERVED) && !self.intersects(Self::WRITTEN | Self::CREATED)
     }
 

@@ -152,6 +152,11 @@ impl WorkspacePath {
         None
     }
 
+    /// Whether the path lies below `/dev/shm`, which each sandbox has for itself.
+    pub fn is_in_shared_memory(&self) -> bool {
+        self.as_bytes().starts_with(b"/dev/shm/")
+    }
+
     pub(super) fn strip_prefix_bytes(&self, directory: &[u8]) -> Option<&[u8]> {
         let rest = self.0.strip_prefix(directory)?;
         if rest.is_empty() || directory == b"/" {

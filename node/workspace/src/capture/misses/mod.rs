@@ -338,7 +338,7 @@ impl MissChecker {
         }
         let is_linked_system_file =
             kinds.contains(AccessKinds::VIA_PROJECT_LINK) && path.mount_point().is_none();
-        if is_linked_system_file && resolved.file.is_some() {
+        if (is_linked_system_file && resolved.file.is_some()) || path.is_in_shared_memory() {
             return misses
                 .missed
                 .push(MissedPath::unsendable(path, MissHandling::Unavailable));
