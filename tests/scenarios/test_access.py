@@ -475,6 +475,15 @@ class TestMissesElsewhere:
 
 
 class TestStateOfTheMachine:
+    @pytest.mark.parametrize(
+        "delivery", ["swarm run {}", "swarm attach $(swarm run --detach {})"]
+    )
+    def test_output_has_the_time_that_its_task_saw(self, machine, delivery):
+        machine.write({"stamp": script("echo 1 > out; date -r out +%s.%N")})
+
+        run = machine.succeed(delivery.format("--once ./stamp"))
+        assert run.stdout == machine.succeed("date -r out +%s.%N").stdout
+
     @pytest.mark.parametrize("test", ["[ -e $D/a ]", "cat $D/a", "ls $D"])
     def test_file_in_shared_memory_is_a_miss(self, machine, test):
         machine.write({"a": "1", "prune": script(f"{test} || rm a")})

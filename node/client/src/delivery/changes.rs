@@ -208,6 +208,7 @@ impl TaskChangeWriter {
         };
         let options = ApplyOptions {
             redo: client.redoes_undone_runs,
+            submitted_at: Some(submission_time(detail)?),
             ..state.apply_options(choose_destination(&manifest)?, job, trash)
         };
         let checker = match (&workspace, &options.destination) {

@@ -527,6 +527,7 @@ impl RunningSession<'_> {
         };
         let options = ApplyOptions {
             redo: self.session.client.redoes_undone_runs,
+            submitted_at: Some(self.session.submitted_at),
             ..state.apply_options(destination, ids, None)
         };
         let manifest = Arc::clone(&job.manifest);

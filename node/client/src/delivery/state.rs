@@ -139,6 +139,7 @@ impl LocalRunState {
             journal: self.directory.join("journals").join(name),
             job,
             redo: false,
+            submitted_at: None,
         }
     }
 

@@ -192,6 +192,7 @@ impl TestRun {
                 full_id,
             },
             redo: false,
+            submitted_at: None,
         }
     }
 

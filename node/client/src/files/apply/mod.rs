@@ -12,6 +12,7 @@
 //! - Nothing replaces [`Destination::Below`], sets its mode or is written beside it.
 //! - A result is applied exactly once, wherever the process is killed.
 
+mod clock;
 mod commit;
 mod coordination;
 mod databases;
@@ -40,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use swarm_api::display::pluralize;
 use swarm_protocol::Hash;
@@ -50,6 +52,7 @@ use swarm_protocol::workspace::{
 };
 use swarm_workspace::selector::{DeliveredLinks, FileSelector, is_ignore_file};
 
+use self::clock::NodeClockCheck;
 use self::commit::TaskPlan;
 pub use self::commit::finish_commits;
 use self::coordination::CoordinationMonitor;
@@ -96,6 +99,8 @@ pub struct ApplyOptions {
     pub job: DeliveredJob,
     /// Whether to apply the results again if they were undone.
     pub redo: bool,
+    /// When the job was submitted. Without it, all times are translated from the node's clock.
+    pub submitted_at: Option<SystemTime>,
 }
 
 /// The result of one task.
@@ -155,6 +160,7 @@ pub struct ChangeApplier {
     syncs: PendingSyncs,
     trash: SharedTrash,
     delivery: DeliveryRecord,
+    node_clock: Option<NodeClockCheck>,
     inputs: InputMonitor,
     variables: WithheldVariableMonitor,
     coordination: CoordinationMonitor,
@@ -224,6 +230,9 @@ impl ChangeApplier {
         let trash_root = options.trash.lock().main_root().to_owned();
         let state_directory = trash_root.parent().unwrap_or(&trash_root);
         let mut applier = Self {
+            node_clock: options
+                .submitted_at
+                .map(|time| NodeClockCheck::new(&manifest, time)),
             policy_context: PolicyContext::new(&manifest, &trash_root),
             delivered_links: DeliveredLinks::new(state_directory, &delivery.directory),
             selector: FileSelector::for_ignore_files(&delivery.directory),

@@ -98,9 +98,19 @@ impl ChangeApplier {
             seconds: time.seconds.saturating_sub(1),
             ..time
         });
+        let latest_end = before_edit.map_or(now, |time| time.min(now));
+        let keeps_times = !result.is_reused
+            && self
+                .node_clock
+                .as_ref()
+                .is_some_and(|it| it.agrees(result.task, result.report, latest_end));
         let notable_count = self.summary.notable_files.len();
         let mut planner = TaskPlanner {
-            now: before_edit.map_or(now, |time| time.min(now)),
+            now: if keeps_times {
+                result.report.finished
+            } else {
+                latest_end
+            },
             applier: self,
             manifest: &manifest,
             result,
@@ -531,7 +541,7 @@ impl TaskPlanner<'_> {
         (self.result.report.started..=self.result.report.finished).contains(&time)
     }
 
-    /// Translates a time during the task to the local clock, as if the task had just finished.
+    /// Translates a time during the task to the local clock.
     fn local_time(&self, time: FileTime) -> FileTime {
         if !self.is_during_task(time) {
             return time;
