@@ -475,6 +475,12 @@ class TestMissesElsewhere:
 
 
 class TestStateOfTheMachine:
+    @pytest.mark.parametrize("copy", ["ln", "cp -p"])
+    def test_hard_link_to_a_new_file_is_reported(self, machine, copy):
+        run = machine.succeed(f"swarm run --once 'echo 1 > a; {copy} a b'")
+
+        assert ("`b`, are delivered as copies" in run.stderr) == (copy == "ln")
+
     @pytest.mark.parametrize(
         "delivery", ["swarm run {}", "swarm attach $(swarm run --detach {})"]
     )

@@ -114,6 +114,9 @@ impl WorkspaceTree {
                 log.paths.insert(path, kinds);
             }
         }
+        if let Some(path) = self.find_new_hard_link(changes) {
+            *log.unsent_metadata.entry(path).or_default() |= UnsentMetadata::NEW_HARD_LINK;
+        }
         if !has_failed {
             log.missing_software.clear();
         }
@@ -171,6 +174,28 @@ impl WorkspaceTree {
             .flatten()
             .map(|(path, _)| path)
             .collect()
+    }
+
+    /// One of the written files that is the same as another, and will be delivered as its copy.
+    fn find_new_hard_link(&mut self, changes: &[FileChange]) -> Option<WorkspacePath> {
+        let mut by_stamp = BTreeMap::<_, Vec<_>>::new();
+        for change in changes.iter().filter(|it| it.content_len() > 0) {
+            by_stamp
+                .entry(change.modified)
+                .or_default()
+                .push(&change.path);
+        }
+        let mut inodes = BTreeSet::new();
+        by_stamp
+            .into_values()
+            .filter(|paths| paths.len() > 1)
+            .flatten()
+            .find(|path| {
+                self.root
+                    .status(path)
+                    .is_ok_and(|it| it.is_some_and(|it| !inodes.insert(it.inode)))
+            })
+            .cloned()
     }
 
     /// Starts the log of the task that follows `previous`.

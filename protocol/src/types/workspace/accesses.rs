@@ -122,6 +122,8 @@ bitflags::bitflags! {
         const ATTRIBUTES = 1 << 4;
         /// It has set an extended attribute or an ACL.
         const NEW_ATTRIBUTE = 1 << 5;
+        /// It has written the file, and given it another name.
+        const NEW_HARD_LINK = 1 << 6;
     }
 }
 

@@ -28,6 +28,7 @@ enum UnsentState {
     Identity,
     Attributes,
     NewAttribute,
+    NewHardLink,
 }
 
 /// Warns once about each kind of state.
@@ -83,7 +84,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
             removed.get(path).copied()
         }
         // Any walk of a directory inspects its files.
-        UnsentState::Identity | UnsentState::NewAttribute => None,
+        UnsentState::Identity | UnsentState::NewAttribute | UnsentState::NewHardLink => None,
     })
 }
 
@@ -122,6 +123,9 @@ fn find_differences<'a>(
         let mut add = |state| differences.push((state, path));
         if used.contains(UnsentMetadata::NEW_ATTRIBUTE) {
             add(UnsentState::NewAttribute);
+        }
+        if used.contains(UnsentMetadata::NEW_HARD_LINK) {
+            add(UnsentState::NewHardLink);
         }
         let Ok(file) = as_std_path(path).symlink_metadata() else {
             continue;
@@ -187,6 +191,9 @@ impl UnsentState {
             ),
             Self::Attributes => format!(
                 "a task did not see the extended attributes or ACLs of files such as `{path}`, which are not sent"
+            ),
+            Self::NewHardLink => format!(
+                "hard links among a task's own files, such as `{path}`, are delivered as copies"
             ),
             Self::NewAttribute => format!(
                 "a task set extended attributes or ACLs on files such as `{path}`, which are not delivered"
