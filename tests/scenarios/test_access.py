@@ -475,6 +475,14 @@ class TestMissesElsewhere:
 
 
 class TestStateOfTheMachine:
+    @pytest.mark.parametrize("name", ["a", "helper"])
+    def test_bytecode_that_is_the_only_product_is_reported(self, machine, name):
+        step = script(f"mkdir -p __pycache__; cp $1 __pycache__/{name}.pyc")
+        machine.write({"a.py": "1", "compile": step})
+
+        run = machine.succeed("swarm run ./compile ::: a.py")
+        assert ("__pycache__" in run.stderr) == (name == "a")
+
     @pytest.mark.parametrize("copy", ["ln", "cp -p"])
     def test_hard_link_to_a_new_file_is_reported(self, machine, copy):
         run = machine.succeed(f"swarm run --once 'echo 1 > a; {copy} a b'")

@@ -365,7 +365,7 @@ impl WorkspaceTree {
         })
     }
 
-    /// A file of `mktemp` or in `~/.cache` that may be what the task was run for, because it is named
+    /// A file of `mktemp` or in a cache that may be what the task was run for, because it is named
     /// after an item or is all that the task has produced.
     fn find_discarded_product(&mut self, has_other_effect: bool) -> Option<WorkspacePath> {
         let is_named_after_item = |path: &WorkspacePath| {
@@ -374,8 +374,18 @@ impl WorkspaceTree {
                 && items
                     .any(|item| path.file_name().and_then(stem) == item.file_name().and_then(stem))
         };
-        let may_be_product = |path: &WorkspacePath, kinds| {
-            self.is_discarded_write(path, kinds) && (!has_other_effect || is_named_after_item(path))
+        let may_be_product = |path: &WorkspacePath, kinds: AccessKinds| {
+            if self.is_discarded_write(path, kinds) {
+                return !has_other_effect || is_named_after_item(path);
+            }
+            // Any import fills `__pycache__`, so there it takes both.
+            !has_other_effect
+                && kinds.contains(AccessKinds::WRITTEN)
+                && self
+                    .definition
+                    .manifest
+                    .is_in_removable_cache(&self.task, path)
+                && is_named_after_item(path)
         };
         let mut paths = self
             .recorder
