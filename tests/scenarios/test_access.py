@@ -718,6 +718,20 @@ class TestWithheldVariables:
 
 
 class TestSharedFiles:
+    @pytest.mark.parametrize("option", ["", "-p"])
+    def test_directory_that_two_tasks_claim_and_fill_is_reported(self, machine, option):
+        machine.write({"claim": script(f"mkdir {option} $1 && echo 1 > $1/data")})
+
+        run = machine.succeed("swarm run ./claim ::: a a b")
+        assert ("several tasks created `a`" in run.stderr) == (not option)
+
+    @pytest.mark.parametrize("directory", ["/tmp/busy", "~/.tool/busy"])
+    def test_directory_of_the_user_cannot_be_claimed(self, machine, directory):
+        machine.write({"claim": script(f"mkdir {directory}$1 || echo taken")})
+
+        run = machine.succeed(f"mkdir -p {directory}1; swarm run ./claim ::: 1")
+        assert run.stdout == "taken\n"
+
     @pytest.mark.parametrize("write", [">>", ">"])
     def test_file_is_not_newer_than_what_is_derived_from_it(self, machine, write):
         machine.write({"table": "1\n"})

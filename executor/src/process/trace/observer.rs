@@ -136,7 +136,12 @@ impl SyscallObserver {
             }
             TracedCall::Truncate => self.on_path(call, PLAIN, true, Overwrite),
             TracedCall::Execute(path) => self.on_path(call, path, true, Execute),
-            TracedCall::Create(path) => self.on_path(call, path, false, Create),
+            TracedCall::Create(path) => {
+                if call.is_from_strict_mkdir() {
+                    self.on_path(call, path, false, Use(AccessKinds::CLAIMED))?;
+                }
+                self.on_path(call, path, false, Create)
+            }
             TracedCall::Link(source, path) => {
                 self.on_path(call, source, false, Use(AccessKinds::READ))?;
                 self.on_path(call, source, true, Use(AccessKinds::READ))?;
@@ -450,6 +455,14 @@ impl StoppedCall {
     pub(super) fn is_from(&self, programs: &[&str]) -> bool {
         let executable = fs::read_link(format!("/proc/{}/exe", self.thread));
         executable.is_ok_and(|path| programs.iter().any(|it| path.ends_with(it)))
+    }
+
+    /// With `-p` or `--parents`, an existing directory is no error.
+    fn is_from_strict_mkdir(&self) -> bool {
+        let is_parents_option = |word: &[u8]| word.starts_with(b"-") && word.contains(&b'p');
+        self.is_from(&["mkdir"])
+            && fs::read(format!("/proc/{}/cmdline", self.thread))
+                .is_ok_and(|words| !words.split(|byte| *byte == 0).any(is_parents_option))
     }
 
     /// Examines the `struct flock` of an `fcntl`. For a 32-bit program, in which the position of

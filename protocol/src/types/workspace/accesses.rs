@@ -61,10 +61,10 @@ pub struct AccessLog {
 /// Once it has replaced or removed a file, its later uses of the path are not recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct AccessKinds(u16);
+pub struct AccessKinds(u32);
 
 bitflags::bitflags! {
-    impl AccessKinds: u16 {
+    impl AccessKinds: u32 {
         /// It tested whether the path exists, or followed it as a symbolic link.
         const LOOKED_UP = 1;
         /// It read the metadata, including the size and the time.
@@ -94,6 +94,8 @@ bitflags::bitflags! {
         const OBSERVED_AFTER_CHANGE = 1 << 14;
         /// A shell, `ls` or `find` listed the working directory, which many programs do by themselves.
         const LISTED_ON_PURPOSE = 1 << 15;
+        /// It ran `mkdir` without `-p`, whose exit status tells whether the path was free.
+        const CLAIMED = 1 << 16;
 
         /// The accesses by which a task learns something about what was there.
         const OBSERVED = Self::LOOKED_UP.bits()
@@ -186,7 +188,7 @@ impl WorkspaceManifest {
         path: &WorkspacePath,
         kinds: AccessKinds,
     ) -> bool {
-        let is_discarded_write = !kinds.intersects(AccessKinds::OBSERVED)
+        let is_discarded_write = !kinds.intersects(AccessKinds::OBSERVED | AccessKinds::CLAIMED)
             && self.write_scope(task, path) == WriteScope::Scratch;
         // What the user has linked into the project is data, even if it lies among the caches.
         let is_linked_data =

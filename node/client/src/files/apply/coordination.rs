@@ -35,7 +35,7 @@ pub(super) struct CoordinationMonitor {
     listing_tasks: BTreeMap<WorkspacePath, usize>,
     numbered_directories: BTreeSet<WorkspacePath>,
     stamp_files: BTreeSet<WorkspacePath>,
-    /// The empty directories that they have created, by parent.
+    /// The directories that they have claimed or left empty, by parent.
     markers: BTreeMap<WorkspacePath, MarkerDirectories>,
     /// The sent files that they have changed, each with what its task has done to it.
     rewritten_files: BTreeMap<WorkspacePath, AccessKinds>,
@@ -206,7 +206,7 @@ impl ChangeApplier {
         touched.find_map(|it| self.coordination.stamp_files.replace(it.path.clone()))
     }
 
-    /// An empty directory by which several tasks may have claimed the same key. Unlike one that all
+    /// A directory by which several tasks may have claimed the same key. Unlike one that all
     /// tasks create just in case, it has siblings from the tasks with other keys.
     fn find_shared_marker(&mut self, result: &TaskChanges<'_>) -> Option<WorkspacePath> {
         let changes = &result.report.changes;
@@ -214,10 +214,13 @@ impl ChangeApplier {
         for parent in changes.iter().filter_map(|it| it.path.parent()) {
             *child_counts.entry(parent).or_default() += 1;
         }
-        let mut empty = changes.iter().filter(|it| {
-            it.kind == FileChangeKind::CreateDirectory && !child_counts.contains_key(&it.path)
+        let log = result.report.accesses.as_ref();
+        let is_claimed = |path| log.is_some_and(|it| it.kinds(path).contains(AccessKinds::CLAIMED));
+        let mut candidates = changes.iter().filter(|it| {
+            it.kind == FileChangeKind::CreateDirectory
+                && (is_claimed(&it.path) || !child_counts.contains_key(&it.path))
         });
-        empty.find_map(|FileChange { path, .. }| {
+        candidates.find_map(|FileChange { path, .. }| {
             let parent = path.parent().filter(|it| child_counts[it] == 1)?;
             let markers = self.coordination.markers.entry(parent).or_default();
             if !markers.created.insert(path.clone()) {

@@ -467,7 +467,9 @@ fn need_of(
     kinds: AccessKinds,
     is_scratch: bool,
 ) -> Option<Addition> {
-    let is_own = is_scratch && kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED);
+    let is_own = is_scratch
+        && !kinds.contains(AccessKinds::CLAIMED)
+        && kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED);
     let Some(file) = resolved
         .file
         .as_ref()
