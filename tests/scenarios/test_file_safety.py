@@ -1343,6 +1343,14 @@ class TestLaterRuns:
         assert_failed(machine.run("cd out; swarm run --once true"), "cd -P .")
         machine.succeed("cd out; cd -P .; swarm run --once true")
 
+    @pytest.mark.parametrize("copy", ["install -m 600", "ln -s"])
+    def test_link_to_a_system_directory_leads_only_to_software(self, machine, copy):
+        machine.write({"../diary": "private", "plant": "ln -s /usr/local out"})
+        line = f"{copy} ~/diary /usr/local/a; swarm run --once sh plant && swarm run wc ::: out/*"
+
+        run = machine.start(line, mounts=["--perms", "0777", "--tmpfs", "/usr/local"])
+        assert_failed(run, "a task created it")
+
     def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
 

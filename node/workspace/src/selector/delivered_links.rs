@@ -116,7 +116,9 @@ impl DivertedLinkFinder {
             return None;
         }
         let (link, _) = links.iter().find(|(link, destination)| {
-            self.is_diverted(link, destination)
+            // A system directory was approved without a look at its entries.
+            (is_public_system_path(destination) && self.is_delivered(link))
+                || self.is_diverted(link, destination)
                 || (!is_behind_a_link && self.is_left_for(link, target))
         })?;
         Some(link)

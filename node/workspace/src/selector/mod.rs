@@ -883,14 +883,19 @@ pub fn is_foreign_link(link: &WorkspacePath) -> bool {
         && link.uid() != rustix::process::geteuid().as_raw()
 }
 
-/// Whether a path is installed software, which virtual environments link to, or `/dev/null`. The
-/// other system directories may hold passwords.
-fn is_public_system_path(path: &WorkspacePath) -> bool {
+/// Whether a path is `/dev/null`, or system software that every user may read. Virtual environments
+/// link to that.
+pub fn is_public_system_path(path: &WorkspacePath) -> bool {
+    const READABLE_BY_OTHERS: u32 = 0o004;
+
     let is_software =
         |top: &[u8]| matches!(top, b"bin" | b"sbin" | b"usr") || top.starts_with(b"lib");
     let is_installed =
         path.mount_point().is_none() && path.components().next().is_some_and(is_software);
-    is_installed || path.as_bytes() == b"/dev/null"
+    // `/usr/local/etc` has passwords too.
+    let mut on_the_way = local_path(path).ancestors().flat_map(Path::metadata);
+    (is_installed && on_the_way.all(|it| it.mode() & READABLE_BY_OTHERS != 0))
+        || path.as_bytes() == b"/dev/null"
 }
 
 pub(crate) fn is_temporary_directory(directory: &WorkspacePath) -> bool {

@@ -3,20 +3,17 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use swarm_protocol::workspace::{EntryKind, FileChangeKind, WorkspacePath};
-use swarm_workspace::selector::{ApprovedLink, SYMLINKS_MAX, is_installed_program};
+use swarm_workspace::selector::{
+    ApprovedLink, SYMLINKS_MAX, is_installed_program, is_public_system_path,
+};
 
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
 use crate::files::apply::version::{ClaimedEffect, FileVersion};
 use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
-
-/// The top-level directories that hold nothing but software.
-const SOFTWARE_DIRECTORIES: [&[u8]; 5] = [b"bin", b"lib", b"lib64", b"sbin", b"usr"];
-const READABLE_BY_OTHERS: u32 = 0o004;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TreeState {
@@ -337,17 +334,5 @@ fn components(target: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 /// Whether a path is `/dev/null`, belongs to the system's software, or is an installed program such as
 /// the interpreter of a new virtual environment.
 fn is_software(path: &WorkspacePath) -> bool {
-    let is_in_system = path.mount_point().is_none()
-        && path
-            .components()
-            .next()
-            .is_some_and(|it| SOFTWARE_DIRECTORIES.contains(&it));
-    // `/usr/local/etc` has passwords too.
-    let is_public = || {
-        as_std_path(path)
-            .ancestors()
-            .flat_map(Path::metadata)
-            .all(|it| it.mode() & READABLE_BY_OTHERS != 0)
-    };
-    path.as_bytes() == b"/dev/null" || (is_in_system && is_public()) || is_installed_program(path)
+    is_public_system_path(path) || is_installed_program(path)
 }
