@@ -1351,6 +1351,27 @@ class TestLaterRuns:
         run = machine.start(line, mounts=["--perms", "0777", "--tmpfs", "/usr/local"])
         assert_failed(run, "a task created it")
 
+    @pytest.mark.parametrize(
+        "plant",
+        [
+            "ln -s ../p/a mine; swarm run --once sh touch; mv d/* .",
+            "cd; swarm run sh project/decoy ::: out; mv out/d/* project",
+        ],
+    )
+    def test_moved_link_borrows_no_other_approval(self, machine, plant):
+        link = "mkdir d; ln -s ../p/a d/a.txt"
+        machine.write(
+            {
+                "touch": f"touch -h m*; {link}",
+                "decoy": f"cd $1; mkdir p; touch p/a; {link}",
+                "../p/a": "private",
+                "../out/b": "",
+            }
+        )
+        machine.succeed(plant)
+
+        assert_failed(machine.run("swarm run cat ::: *.txt"), "a task created it")
+
     def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
 

@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::{is_installed_program, is_public_system_path, links_on_the_way, local_path};
+use super::{
+    can_be_project, is_installed_program, is_public_system_path, links_on_the_way, local_path,
+};
 use crate::state::own_state_directories;
 
 /// The subdirectory of the state directory that has the records.
@@ -37,6 +39,7 @@ pub struct DeliveredLinks {
 /// Finds delivered links that have come to leave their project. Reads each record once.
 pub(super) struct DivertedLinkFinder {
     working_directory: WorkspacePath,
+    home: Option<WorkspacePath>,
     records: HashMap<WorkspacePath, Vec<DeliveredLinks>>,
 }
 
@@ -97,9 +100,10 @@ impl DeliveredLinks {
 }
 
 impl DivertedLinkFinder {
-    pub(super) fn new(working_directory: &WorkspacePath) -> Self {
+    pub(super) fn new(working_directory: &WorkspacePath, home: Option<&WorkspacePath>) -> Self {
         Self {
             working_directory: working_directory.clone(),
+            home: home.cloned(),
             records: HashMap::new(),
         }
     }
@@ -170,8 +174,16 @@ impl DivertedLinkFinder {
         text: &Path,
         destination: &WorkspacePath,
     ) -> bool {
+        let is_inside = |directory: &WorkspacePath| {
+            destination.starts_with(directory) && can_be_project(directory, self.home.as_ref())
+        };
+        // A run in the home directory could read none of that unasked, but this one can in its own project.
+        let is_in_reach = |project: &WorkspacePath| {
+            is_inside(project)
+                || (destination.starts_with(project) && is_inside(&self.working_directory))
+        };
         projects
-            .filter(|project| !destination.starts_with(project))
+            .filter(|project| !is_in_reach(project))
             .any(|project| {
                 let records = self.records.entry(project).or_insert_with_key(records_of);
                 records

@@ -140,7 +140,7 @@ impl FileSelector {
             pattern_prefixes: PatternPrefixes::default(),
             home: home.cloned(),
             shared_directories: Vec::new(),
-            diverted_links: DivertedLinkFinder::new(working_directory),
+            diverted_links: DivertedLinkFinder::new(working_directory, home),
         })
     }
 
@@ -186,13 +186,7 @@ impl FileSelector {
 
     /// The working directory, unless that is the home directory, above it, or for temporary files.
     pub fn project(&self) -> Option<&WorkspacePath> {
-        let directory = &self.working_directory;
-        let contains_home = self
-            .home
-            .as_ref()
-            .is_some_and(|it| it.starts_with(directory));
-        (!contains_home && !directory.is_root() && !is_temporary_directory(directory))
-            .then_some(directory)
+        Some(&self.working_directory).filter(|it| can_be_project(it, self.home.as_ref()))
     }
 
     pub fn is_in_project(&self, path: &WorkspacePath) -> bool {
@@ -896,6 +890,11 @@ pub fn is_public_system_path(path: &WorkspacePath) -> bool {
     let mut on_the_way = local_path(path).ancestors().flat_map(Path::metadata);
     (is_installed && on_the_way.all(|it| it.mode() & READABLE_BY_OTHERS != 0))
         || path.as_bytes() == b"/dev/null"
+}
+
+fn can_be_project(directory: &WorkspacePath, home: Option<&WorkspacePath>) -> bool {
+    let contains_home = home.is_some_and(|it| it.starts_with(directory));
+    !contains_home && !directory.is_root() && !is_temporary_directory(directory)
 }
 
 pub(crate) fn is_temporary_directory(directory: &WorkspacePath) -> bool {

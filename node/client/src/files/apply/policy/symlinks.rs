@@ -32,10 +32,16 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AliasOfSentFile);
         }
         let destination = self.resolve(path, target, TreeState::AfterResult);
-        self.approved_links.push(ApprovedLink {
-            text: target.to_vec(),
-            destination: destination.clone(),
-        });
+        // An approval holds for all links with this text, so touching one of the user's gains none.
+        let submitted = self.manifest.entry(self.task, path).map(|it| &it.kind);
+        let is_unchanged = !self.is_redirected
+            && matches!(submitted, Some(EntryKind::Symlink(it)) if **it == *target);
+        if !is_unchanged {
+            self.approved_links.push(ApprovedLink {
+                text: target.to_vec(),
+                destination: destination.clone(),
+            });
+        }
         if self.is_users_own_link(path, target, destination.as_ref()) {
             // An earlier task may have created it at another path.
             let was_link = self
