@@ -1343,6 +1343,11 @@ class TestLaterRuns:
         assert_failed(machine.run("cd out; swarm run --once true"), "cd -P .")
         machine.succeed("cd out; cd -P .; swarm run --once true")
 
+        job = 'name = "j"\n[task.t]\ncommand = ["true"]\neach.files = "a*"\n'
+        machine.succeed(f"echo '{job}' > out/job.toml")
+        for line in ["cd out; swarm plan job.toml", "swarm plan out/job.toml"]:
+            assert_failed(machine.run(line), "symbolic link")
+
     @pytest.mark.parametrize("copy", ["install -m 600", "ln -s"])
     def test_link_to_a_system_directory_leads_only_to_software(self, machine, copy):
         machine.write({"../diary": "private", "plant": "ln -s /usr/local out"})

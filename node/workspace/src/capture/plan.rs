@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
-use super::file_system::{DirectoryKind, LocalFile, LocalFileSystem, ResolvedPath, is_gone};
+use super::file_system::{DirectoryKind, LocalFile, LocalFileSystem, is_gone};
 use super::{CaptureError, CaptureRequest, InvokedPrograms};
 use crate::selector::{FileSelector, is_temporary_directory};
 
@@ -140,7 +140,17 @@ impl<'a> WorkspacePlanner<'a> {
             planner.selector.add_shared_directories(directories);
         }
         if let Some(logical) = &logical {
-            planner.check_route_to_working_directory(logical)?;
+            let links = planner.file_system.links_of(logical);
+            if let Some((link, reason)) = planner
+                .selector
+                .delivered_link_to_private_directory(&links, &logical.path)?
+            {
+                return Err(CaptureError::LinkedWorkingDirectory {
+                    reason,
+                    link,
+                    target: logical.path.clone(),
+                });
+            }
         }
         planner.use_share(&start.path);
         for directory in [Some(start), home, logical].into_iter().flatten() {
@@ -149,33 +159,6 @@ impl<'a> WorkspacePlanner<'a> {
         }
         planner.guard_temporary_paths_in_variables();
         Ok(planner)
-    }
-
-    /// Fails if a task's link has taken the user's `cd` to a directory that the task could not read.
-    fn check_route_to_working_directory(
-        &mut self,
-        route: &ResolvedPath,
-    ) -> Result<(), CaptureError> {
-        let links = self.file_system.links_of(route);
-        for (link, _) in &links {
-            if !self.selector.is_delivered_link(link) {
-                continue;
-            }
-            let directory = link.parent().unwrap_or_else(WorkspacePath::root);
-            let mut from_outside = FileSelector::for_ignore_files(&directory);
-            let reason = match from_outside.untrusted_link(&links, &route.path) {
-                Some((_, reason)) => Some(reason),
-                None => from_outside.withholds_needed(&route.path, true)?,
-            };
-            if let Some(reason) = reason {
-                return Err(CaptureError::LinkedWorkingDirectory {
-                    reason,
-                    link: link.clone(),
-                    target: route.path.clone(),
-                });
-            }
-        }
-        Ok(())
     }
 
     /// Whether a directory is never sent or made writable just because a word names it.

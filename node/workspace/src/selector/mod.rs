@@ -64,6 +64,8 @@ pub const SYMLINKS_MAX: usize = 40;
 /// The rules of one job. Reads `.swarmignore` files as it needs them.
 pub struct FileSelector {
     working_directory: WorkspacePath,
+    /// The symbolic links through which the user has reached it, if it was given as a local path.
+    entry_links: Vec<(WorkspacePath, WorkspacePath)>,
     home: Option<WorkspacePath>,
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
@@ -138,6 +140,7 @@ impl FileSelector {
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
             pattern_prefixes: PatternPrefixes::default(),
+            entry_links: Vec::new(),
             home: home.cloned(),
             shared_directories: Vec::new(),
             diverted_links: DivertedLinkFinder::new(working_directory, home),
@@ -147,9 +150,19 @@ impl FileSelector {
     /// Like [`Self::new`] without patterns, for paths that may lead through links. Without a working
     /// directory, there is no project.
     pub fn in_directory(working_directory: &Path, home: Option<&Path>) -> Self {
+        let mut entry_links = links_on_the_way(working_directory);
         let working_directory = real_path(working_directory).unwrap_or_else(WorkspacePath::root);
-        Self::new(&working_directory, home.and_then(real_path).as_ref(), &[])
-            .expect("there are no patterns")
+        // Only the shell knows how its `cd` was spelled.
+        if let Some(logical) = std::env::var_os("PWD").map(PathBuf::from)
+            && real_path(&logical).as_ref() == Some(&working_directory)
+        {
+            entry_links.extend(links_on_the_way(&logical));
+        }
+        let selector = Self::new(&working_directory, home.and_then(real_path).as_ref(), &[]);
+        Self {
+            entry_links,
+            ..selector.expect("there are no patterns")
+        }
     }
 
     /// Creates a selector that knows only the ignore files, which apply to every job.
@@ -393,7 +406,9 @@ impl FileSelector {
             return Ok(NamedPath::Ordinary);
         };
         let links = links_on_the_way(path);
-        match self.untrusted_link(&links, &target) {
+        let (entry_links, directory) = (self.entry_links.clone(), self.working_directory.clone());
+        let on_entry = self.delivered_link_to_private_directory(&entry_links, &directory)?;
+        match on_entry.or_else(|| self.untrusted_link(&links, &target)) {
             Some((link, reason)) => Ok(NamedPath::Disguised {
                 reason,
                 link,
@@ -424,6 +439,30 @@ impl FileSelector {
             }
             is_foreign_link(link).then(|| (link.clone(), WithheldFileReason::BehindForeignLink))
         })
+    }
+
+    /// The one of the `links` by which a task has taken the user to a `directory` that it could not read.
+    /// A job that starts there would withhold none of it.
+    pub(crate) fn delivered_link_to_private_directory(
+        &mut self,
+        links: &[(WorkspacePath, WorkspacePath)],
+        directory: &WorkspacePath,
+    ) -> Result<Option<(WorkspacePath, WithheldFileReason)>, IgnorePatternError> {
+        for (link, _) in links {
+            if !self.is_delivered_link(link) {
+                continue;
+            }
+            let parent = link.parent().unwrap_or_else(WorkspacePath::root);
+            let mut from_outside = Self::new(&parent, self.home.as_ref(), &[])?;
+            let reason = match from_outside.untrusted_link(links, directory) {
+                Some((_, reason)) => Some(reason),
+                None => from_outside.withholds_needed(directory, true)?,
+            };
+            if let Some(reason) = reason {
+                return Ok(Some((link.clone(), reason)));
+            }
+        }
+        Ok(None)
     }
 
     /// Whether a task has created a symbolic link with the text of this one.
@@ -773,7 +812,8 @@ pub fn is_installed_program(path: &WorkspacePath) -> bool {
 pub fn links_on_the_way(path: &Path) -> Vec<(WorkspacePath, WorkspacePath)> {
     let (mut links, mut pending) = (Vec::new(), vec![path.to_owned()]);
     while let Some(path) = pending.pop().filter(|_| links.len() <= SYMLINKS_MAX) {
-        for link in path.ancestors() {
+        // With `/` or `/.` after a link, the kernel would follow it instead of reading it.
+        for link in PathBuf::from_iter(path.components()).ancestors() {
             if let Ok(text) = link.read_link()
                 && let Some(pair) = real_location(link).zip(real_path(link))
             {
