@@ -49,6 +49,10 @@ struct ListingWalk {
     wasted_names: usize,
     /// The files that may be sent, with their sizes.
     candidates: Vec<(u64, WorkspacePath, ContentBudget)>,
+    /// The targets of the links among their hidden, ignored or withheld neighbors.
+    private_targets: HashSet<WorkspacePath>,
+    /// The devices and inodes of the files among those neighbors.
+    private_inodes: HashSet<(u64, u64)>,
 }
 
 impl WorkspacePlanner<'_> {
@@ -93,6 +97,15 @@ impl WorkspacePlanner<'_> {
 
         walk.candidates.retain(|(_, path, _)| {
             !named_files.contains(path) && !self.is_document_beside_script(path)
+        });
+        // What the user saves under a private name may appear under an ordinary one too.
+        walk.candidates.retain(|(_, path, _)| {
+            let file = self.file_system.file(path);
+            let is_aliased = path
+                .ancestors()
+                .any(|it| walk.private_targets.contains(&it))
+                || file.is_some_and(|it| walk.private_inodes.contains(&it.stamp.identity()));
+            !is_aliased || path.ancestors().any(|it| self.named_paths.contains(&it))
         });
         self.send_smallest(walk.candidates);
         Ok(())
@@ -172,6 +185,16 @@ impl WorkspacePlanner<'_> {
             let is_withheld = budget.is_none()
                 || (!is_named() && self.selector.is_sent_on_demand(&path, is_directory))
                 || self.is_withheld(&path, is_directory)?;
+            if is_withheld && budget.is_some() {
+                walk.private_inodes.insert(file.stamp.identity());
+                let target = file
+                    .file_type
+                    .is_symlink()
+                    .then(|| self.file_system.follow(&path))
+                    .flatten();
+                walk.private_targets
+                    .extend(target.map(|it| it.path).filter(|it| !path.starts_with(it)));
+            }
             let budget = budget.filter(|_| !is_withheld);
             if is_directory {
                 match self.file_system.directory_kind(&path) {

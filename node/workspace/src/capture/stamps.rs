@@ -71,6 +71,13 @@ impl From<&Metadata> for FileStamp {
     }
 }
 
+impl FileStamp {
+    /// The device and the inode.
+    pub(super) const fn identity(&self) -> (u64, u64) {
+        (self.device, self.inode)
+    }
+}
+
 impl StampPolicy {
     /// `process` is the caller, whose memory mappings are known only on Linux.
     pub(super) fn starting_now(process: u32) -> Self {

@@ -154,8 +154,8 @@ fn read_patterns(directory: &WorkspacePath, project: &WorkspacePath) -> Gitignor
     build(&lines)
 }
 
-/// Whether a file is behind a link that leads nowhere, or may not be read.
+/// Whether a file is behind a link that leads to no regular file, or may not be read.
 fn is_unreadable(file: &Path) -> bool {
     let access = rustix::fs::access(file, rustix::fs::Access::READ_OK);
-    access.is_err_and(|error| error == rustix::io::Errno::ACCESS || file.is_symlink())
+    access == Err(rustix::io::Errno::ACCESS) || (file.is_symlink() && !file.is_file())
 }
