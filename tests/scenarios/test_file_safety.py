@@ -1377,6 +1377,27 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm run cat ::: *.txt"), "a task created it")
 
+    @pytest.mark.parametrize(
+        "move", ["mv d e", "mv d/.swarmignore .; rm -r d", "rm -r d/z; mv b d/z"]
+    )
+    def test_nothing_moves_if_another_task_has_added_to_a_removed_directory(
+        self, machine, move
+    ):
+        machine.write(
+            {
+                "d/.swarmignore": "secret",
+                "d/z/a": "1",
+                "b": "2",
+                "add": "touch d/z/new",
+                # An append is applied after the results of all earlier tasks.
+                "move": f"{move}; echo >> log",
+            }
+        )
+        before = set(machine.files())
+
+        assert_failed(machine.run("swarm run sh {} d ::: add move"), "conflict")
+        assert set(machine.files()) == before | {"d/z/new"}
+
     def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
 

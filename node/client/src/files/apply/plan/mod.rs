@@ -321,7 +321,6 @@ impl TaskPlanner<'_> {
                 names.flat_map(|it| directory.join(it)).any(|child| {
                     self.manifest.entry(self.result.task, &child).is_none()
                         && !child.ancestors().any(|it| self.manifest.is_cache(&it))
-                        && !self.applier.has_delivered(&child)
                 })
             })
             .cloned()
