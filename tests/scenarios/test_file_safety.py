@@ -73,6 +73,16 @@ class TestUndo:
 
         assert "it had 700" in machine.succeed("swarm undo").stderr
 
+    def test_original_is_not_kept_in_a_sibling_directory(self, machine):
+        machine.write({"/srv/docs/thesis": "1", "/srv/tmp/a": "2"})
+        unlock = "trap 'chmod u+w /srv' EXIT"
+        machine.succeed(
+            f"{unlock}; cd /srv; chmod a-w .; swarm run --once rm docs/* tmp/*"
+        )
+
+        machine.run("cd /srv; find tmp -mindepth 1 -delete; swarm undo")
+        assert machine.read("/srv/docs/thesis") == "1"
+
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):
         machine.write({"a": "1"})
         machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")

@@ -63,12 +63,13 @@ pub struct RunTrash {
     mounts: HashMap<WorkspacePath, MountId>,
     /// The result of [`find_related_ignore_files`] for each directory whose rules this batch has changed.
     related_ignore_files: HashMap<WorkspacePath, Vec<(WorkspacePath, Hash)>>,
-    accounts: HashMap<MountId, RootAccount>,
+    accounts: Vec<RootAccount>,
 }
 
 /// What one root holds.
 #[derive(Debug)]
 struct RootAccount {
+    mount: MountId,
     root: PathBuf,
     own: RunDirectory,
     own_bytes: u64,
@@ -136,7 +137,7 @@ impl RunTrash {
             has_unsynced_records: false,
             mounts: HashMap::new(),
             related_ignore_files: HashMap::new(),
-            accounts: HashMap::new(),
+            accounts: Vec::new(),
         }
     }
 
@@ -202,7 +203,7 @@ impl RunTrash {
         });
         self.related_ignore_files.clear();
         self.mounts.clear();
-        self.accounts.retain(|_, account| {
+        self.accounts.retain_mut(|account| {
             account.is_in_use = false;
             account.measured_at.elapsed() < OTHER_RUNS_REFRESH_INTERVAL
         });
@@ -210,7 +211,7 @@ impl RunTrash {
 
     /// The sections of other runs that have been deleted since the last call.
     pub(super) fn take_evicted(&mut self) -> Vec<TrashSection> {
-        let accounts = self.accounts.values_mut();
+        let accounts = self.accounts.iter_mut();
         accounts
             .flat_map(|it| std::mem::take(&mut it.evicted))
             .collect()
@@ -381,11 +382,18 @@ impl RunTrash {
             None => MountId::of(existing())?,
         };
         self.mounts.insert(directory.clone(), mount);
-        let account = match self.accounts.remove(&mount) {
-            Some(account) => account,
-            None => RootAccount::measure(roots::root_for(&self.main_root, existing())?, &self.name),
-        };
-        Ok(self.accounts.entry(mount).or_insert(account))
+        if let Some(known) = self
+            .accounts
+            .iter()
+            .position(|it| it.serves(mount, directory))
+        {
+            return Ok(&mut self.accounts[known]);
+        }
+        let root = roots::root_for(&self.main_root, existing())?;
+        let position = self.accounts.len();
+        self.accounts
+            .push(RootAccount::measure(mount, root, &self.name));
+        Ok(&mut self.accounts[position])
     }
 
     fn append(&mut self, record: &UndoRecord) -> io::Result<()> {
@@ -409,7 +417,7 @@ impl RunTrash {
 }
 
 impl RootAccount {
-    fn measure(root: PathBuf, own_name: &str) -> Self {
+    fn measure(mount: MountId, root: PathBuf, own_name: &str) -> Self {
         let own = RunDirectory {
             path: root.join(own_name),
             last_use: SystemTime::now(),
@@ -417,6 +425,7 @@ impl RootAccount {
         let mut others = VecDeque::from(roots::eviction_candidates(&root));
         others.retain(|it| it.run.path != own.path || it.section == TrashSection::Undone);
         Self {
+            mount,
             root,
             own_bytes: own.section_size(TrashSection::Originals),
             own,
@@ -426,6 +435,19 @@ impl RootAccount {
             measured_at: Instant::now(),
             is_in_use: false,
         }
+    }
+
+    /// A root among the user's files takes none from beside its own directory, which the user may empty.
+    fn serves(&self, mount: MountId, directory: &WorkspacePath) -> bool {
+        let is_main_root = !self
+            .root
+            .file_name()
+            .is_some_and(|it| is_reserved_name(it.as_bytes()));
+        let is_above = self
+            .root
+            .parent()
+            .is_some_and(|it| as_std_path(directory).starts_with(it));
+        self.mount == mount && (is_main_root || is_above)
     }
 
     /// Counts a new file of `bytes`, for which older runs give way if that makes it fit.
