@@ -83,6 +83,14 @@ class TestUndo:
         machine.run("cd /srv; find tmp -mindepth 1 -delete; swarm undo")
         assert machine.read("/srv/docs/thesis") == "1"
 
+    @pytest.mark.parametrize("line", ["sed -i.bak 1d a; rm a.bak", "'echo > a'; rm a"])
+    def test_copy_of_an_original_has_its_attributes(self, machine, line):
+        machine.write({"a": "1\n2\n"})
+        os.setxattr(machine.path("a"), "user.tag", b"red")
+
+        machine.succeed(f"swarm run --once {line}; swarm undo")
+        assert os.getxattr(machine.path("a"), "user.tag") == b"red"
+
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):
         machine.write({"a": "1"})
         machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")

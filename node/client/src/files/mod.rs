@@ -5,6 +5,7 @@
 //! is verified. `trash` logs what `apply` does and keeps the originals, with which `undo` reverses it.
 
 pub mod apply;
+mod attributes;
 mod compound;
 pub(crate) mod destination;
 pub(crate) mod download;

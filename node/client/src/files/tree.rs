@@ -166,6 +166,7 @@ impl FileTree {
         let mut file = self.create(path)?;
         let mut copy = || {
             io::copy(source, &mut file)?;
+            super::attributes::copy_attributes(source, &file)?;
             self.set_mode(path, status.mode | 0o400)?;
             self.set_modified(path, status.modified)
         };

@@ -22,12 +22,10 @@ use super::journal::JournalRecord;
 use super::originals::PlanContext;
 use super::problem::ConflictCause;
 use super::{ApplyError, ChangeApplier, interruption_point};
+use crate::files::attributes::has_extended_attributes;
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
-
-/// Linux's `XATTR_LIST_MAX`.
-const ATTRIBUTE_NAMES_BYTES_MAX: usize = 64 << 10;
 
 /// Copies a temporary file into the file at its path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -212,14 +210,6 @@ pub(super) fn has_own_attributes(path: &WorkspacePath) -> bool {
         false => rustix::process::getegid().as_raw(),
     };
     file.gid() != new_group || has_extended_attributes(path)
-}
-
-/// Whether a file has an ACL, or extended attributes of the user.
-pub(super) fn has_extended_attributes(path: &Path) -> bool {
-    let mut names = vec![0_u8; ATTRIBUTE_NAMES_BYTES_MAX];
-    let len = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
-    let mut names = names[..len].split(|byte| *byte == 0);
-    names.any(|it| it.starts_with(b"user.") || it == b"system.posix_acl_access")
 }
 
 /// Whether some process is known to have a regular file open for writing.

@@ -14,7 +14,7 @@ use swarm_protocol::workspace::{
 };
 
 use super::is_appended;
-use super::overwrite::has_extended_attributes;
+use crate::files::attributes::has_extended_attributes;
 use crate::files::tree::as_std_path;
 
 /// Something of which tasks see the sandbox's version.
