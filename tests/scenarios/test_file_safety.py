@@ -91,6 +91,15 @@ class TestUndo:
         machine.succeed(f"swarm run --once {line}; swarm undo")
         assert os.getxattr(machine.path("a"), "user.tag") == b"red"
 
+    @pytest.mark.parametrize("command", ["rm", "sed -i 1d"])
+    def test_relinked_file_with_other_content_is_not_the_original(
+        self, machine, command
+    ):
+        machine.succeed(f"echo 1 > a; touch -d @1 a; ln a b; swarm run {command} ::: a")
+        machine.succeed("echo 2 > b; touch -d @1 b; ln -f b a")
+
+        assert_failed(machine.run("swarm undo"), "the original is")
+
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):
         machine.write({"a": "1"})
         machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")

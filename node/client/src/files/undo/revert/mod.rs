@@ -549,6 +549,7 @@ impl<'a> RunReverter<'a> {
     ) -> StepResult {
         if let Some((current, old)) = current.zip(old)
             && is_original(&current, old)
+            && !self.differs_from_spare_copy(change.path, old)?
         {
             self.note_return(change.path, old, &current);
             self.remove_unneeded_link(change, old)?;
@@ -615,7 +616,10 @@ impl<'a> RunReverter<'a> {
         old: &Original,
     ) -> StepResult {
         match current {
-            Some(current) if is_original(&current, old) => {
+            Some(current)
+                if is_original(&current, old)
+                    && !self.differs_from_spare_copy(change.path, old)? =>
+            {
                 self.note_return(change.path, old, &current);
                 Ok(self.remove_unneeded_link(change, old)?)
             }
@@ -730,6 +734,24 @@ impl<'a> RunReverter<'a> {
         // Tag editors keep the size and the time.
         let is_unedited = seems_unedited && self.continues_with(kept, original, 0, &copy)?;
         Ok(Some(if is_unedited { kept.clone() } else { copy }))
+    }
+
+    /// Whether the file at `path` has been edited through another hard link, with its size and time kept.
+    fn differs_from_spare_copy(
+        &mut self,
+        path: &WorkspacePath,
+        old: &Original,
+    ) -> io::Result<bool> {
+        let OriginalFate::Kept(kept) = &old.fate else {
+            return Ok(false);
+        };
+        let copy = spare_copy_path(kept)?;
+        let is_complete = self
+            .status(&copy)?
+            .is_some_and(|it| has_same_stamp(&it, &old.status));
+        Ok(is_complete
+            && !self.is_simulated(path)
+            && !self.continues_with(path, &old.status, 0, &copy)?)
     }
 
     /// Records that an original is at its former path, unless the `current` file is only its copy.
