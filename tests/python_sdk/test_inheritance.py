@@ -866,3 +866,22 @@ def test_only_a_fork_prints_to_a_redirected_file(
     """
     stdout = run_script(script, tmp_path).stdout
     assert (stdout, (tmp_path / "table").read_text()) == outputs
+
+
+@pytest.mark.full
+def test_setting_that_a_call_fills_with_its_default_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "model.py").write_text(
+        "_settings, _squares = {}, {}\n"
+        "def square(x): return _squares.setdefault(x, x * x)\n"
+        "def work(x): return _settings.setdefault('scale', 1), square(x)\n"
+    )
+    script = """
+        import model, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            model._settings["scale"] = model.square(2) + model.square(3)
+            list(swarm.map(model.work, [2]))
+    """
+    assert re.findall(r"`model\.(\w+)`", run_script(script, tmp_path).stderr) == [
+        "_settings"
+    ]

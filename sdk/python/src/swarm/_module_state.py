@@ -139,7 +139,19 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
             and kind not in SETTING_TYPES
         ):
             state[name] = value
+            state.update(plain_items(name, value))
     return state
+
+
+def plain_items(name: str, table: Any) -> dict[str, Any]:
+    """Return the settings in a small dictionary. Unlike its keys, they are equal even in a cache."""
+    if not issubclass(type(table), dict) or dict.__len__(table) > SAMPLE_LENGTH:
+        return {}
+    return {
+        f"{name}{NAME_END}{digest(key, ()).hex()}": value
+        for key, value in list(dict.items(table))
+        if is_setting(key) and is_setting(value)
+    }
 
 
 def plain_defaults(name: str, function: types.FunctionType) -> dict[str, Any]:
