@@ -885,3 +885,24 @@ def test_setting_that_a_call_fills_with_its_default_is_reported(tmp_path: Path) 
     assert re.findall(r"`model\.(\w+)`", run_script(script, tmp_path).stderr) == [
         "_settings"
     ]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("initializer", ["None", "common.prepare"])
+def test_setup_of_a_library_in_a_helper_module_is_reported(
+    tmp_path: Path, initializer: str
+) -> None:
+    (tmp_path / "common.py").write_text(
+        "import calendar\ndef prepare(): calendar.setfirstweekday(6)\n"
+    )
+    script = f"""
+        import calendar, common, multiprocessing
+        def work(): return calendar.firstweekday()
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            common.prepare()
+            with swarm.Pool(1, {initializer}) as pool:
+                pool.apply(work)
+    """
+    is_reported = "so `common.prepare` in line" in run_script(script, tmp_path).stderr
+    assert is_reported == (initializer == "None")

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import ast
 import functools
+import inspect
 import re
+import textwrap
 import tokenize
 import types
 from collections.abc import Iterable, Iterator, Mapping
@@ -97,6 +99,52 @@ def find_lost_setup(
             and not HARMLESS_SETTING.search(text)
         ):
             yield target
+    yield from lost_helper_calls(caller_code, worker_code, namespace, own_modules)
+
+
+def lost_helper_calls(
+    caller_code: list[ast.AST],
+    worker_code: list[ast.AST],
+    namespace: Mapping[str, Any],
+    own_modules: frozenset[str],
+) -> Iterator[ast.expr]:
+    """Yield the functions of the user's modules that set up a library, if only the caller runs them."""
+    callees = [it.func for it in caller_code if isinstance(it, ast.Call)]
+    other_uses = {*caller_code}.difference(callees).union(worker_code)
+    shared = {id(resolve(it, namespace)) for it in other_uses}
+    for callee in callees:
+        function = resolve(callee, namespace)
+        if (
+            type(function) is types.FunctionType
+            and id(function) not in shared
+            and function.__globals__ is not namespace
+            and package_of(function) in own_modules
+            and configured_packages(function) - HARMLESS_PACKAGES - own_modules - {""}
+        ):
+            yield callee
+
+
+def resolve(node: ast.AST, namespace: Mapping[str, Any]) -> Any:
+    """Return the value of a global name or of a module's attribute, and otherwise `None`."""
+    match node:
+        case ast.Name(id=name):
+            return namespace.get(name)
+        case ast.Attribute(value=owner, attr=name):
+            module = resolve(owner, namespace)
+            return vars(module).get(name) if type(module) is types.ModuleType else None
+    return None
+
+
+def configured_packages(function: types.FunctionType) -> set[str]:
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+    except (OSError, SyntaxError, TypeError, tokenize.TokenError):  # it has no source
+        return set()
+    return {
+        package_of(function.__globals__.get(text.partition(".")[0]))
+        for text in map(ast.unparse, setup_targets(ast.walk(tree)))
+        if not HARMLESS_SETTING.search(text)
+    }
 
 
 def is_used_seed(target: str, worker_code: Iterable[ast.AST]) -> bool:
