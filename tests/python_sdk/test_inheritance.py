@@ -906,3 +906,21 @@ def test_setup_of_a_library_in_a_helper_module_is_reported(
     """
     is_reported = "so `common.prepare` in line" in run_script(script, tmp_path).stderr
     assert is_reported == (initializer == "None")
+
+
+@pytest.mark.full
+def test_order_of_a_set_that_a_call_builds_from_a_global_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "random")
+    script = """
+        import multiprocessing
+        LABELS, SORTED, NUMBERS = ["a", "b"], ["a", "b"], [1, 2]
+        def work(_): return list(set(LABELS)), sorted(set(SORTED)), list(set(NUMBERS))
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            list(swarm.map(work, [1]))
+    """
+    assert re.findall(r"set\((\w+)\)", run_script(script, tmp_path).stderr) == [
+        "LABELS"
+    ]

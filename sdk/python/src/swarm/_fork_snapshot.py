@@ -52,6 +52,13 @@ class ForkSnapshot:
                     "order differs between workers and your program\n"
                     f"hint: use `sorted({name})`, or start Python with `PYTHONHASHSEED=0`"
                 )
+        for name in sorted(set(deduplicated_globals(code))):
+            if {str, bytes} & set(map(type, summarize(self._namespace.get(name)))):
+                print_message(
+                    f"warning: `{code.co_name}` iterates over `set({name})`, whose "
+                    "order differs between workers and your program\n"
+                    "hint: use `sorted`, or start Python with `PYTHONHASHSEED=0`"
+                )
 
 
 def summarize(value: Any) -> tuple[Any, ...]:
@@ -77,6 +84,18 @@ def iterated_globals(code: types.CodeType) -> Iterator[str]:
                 yield first.argval
             elif second.opname == "LOAD_GLOBAL" and first.argval in ORDERING_FUNCTIONS:
                 yield second.argval
+
+
+def deduplicated_globals(code: types.CodeType) -> Iterator[str]:
+    """Yield `NAME` for expressions such as `list(set(NAME))`."""
+    for block in (code, *nested_code(code)):
+        names = [
+            it.argval if it.opname == "LOAD_GLOBAL" else None
+            for it in instructions_of(block)
+        ]
+        for outer, inner, name in zip(names, names[1:], names[2:], strict=False):
+            if outer in ORDERING_FUNCTIONS and inner == "set" and name:
+                yield name
 
 
 def is_set_of_strings(value: Any) -> bool:
