@@ -134,6 +134,7 @@ def test_ignored_directory_of_200_megabytes_needs_no_option(workstations):
         pytest.param(CACHED_IN_A_FILE, id="file", marks=pytest.mark.full),
     ],
 )
+@pytest.mark.full
 def test_next_map_does_not_get_a_cached_file_that_has_changed(main, workstations):
     with workstations.create() as workstation:
         workstation.write({"main.py": main})
@@ -168,6 +169,7 @@ def test_assignment_that_only_a_fork_would_inherit_is_reported(start, workstatio
         assert "`settings.SCALE`" in warning and "initializer=" in warning
 
 
+@pytest.mark.full
 def test_configuration_outside_the_project_is_not_ignored(workstations):
     path = "~/.config/tool/settings"
     with workstations.create() as workstation:

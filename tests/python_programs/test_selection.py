@@ -135,6 +135,7 @@ def dump(_):
         assert (SECRET in workstation.succeed("python main.py").stdout) == is_shipped
 
 
+@pytest.mark.full
 def test_excluded_module_is_imported_only_if_it_is_included(workstations):
     main = """import sys, private, swarm
 print(*swarm.map(lambda _: private.KEY, [1], include=sys.argv[1:]))
@@ -169,6 +170,7 @@ def test_previews_list_what_would_be_sent(workstations):
     ],
 )
 @pytest.mark.variants_in_full
+@pytest.mark.full
 def test_undo_keeps_the_exclusion_of_a_file_that_arrived_between_jobs(
     workstations, first, between, second
 ):

@@ -101,6 +101,7 @@ def test_shared_generator_causes_a_warning() -> None:
     assert len(set(swarm.map(draw, generator.spawn(2)))) == 2
 
 
+@pytest.mark.full
 def test_interrupt_cancels_all_but_detached_jobs(tmp_path: Path) -> None:
     script = """
         import time
@@ -130,6 +131,7 @@ def test_interrupt_cancels_all_but_detached_jobs(tmp_path: Path) -> None:
     swarm.job(detached).cancel()
 
 
+@pytest.mark.full
 def test_temporary_node_survives_an_interrupt_and_ends_with_its_parent(
     tmp_path: Path,
 ) -> None:

@@ -197,6 +197,7 @@ def test_native_package_from_macos_needs_the_same_version_on_the_node(
     assert "needs version 1, but it has 2." in worker.stderr
 
 
+@pytest.mark.full
 def test_environment_is_packed_again_only_after_an_edit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pack_requests: list[Any]
 ) -> None:
@@ -238,6 +239,7 @@ def test_environment_is_packed_again_for_a_new_node_or_a_lost_layer(
     assert len(pack_requests) == 2
 
 
+@pytest.mark.full
 def test_imported_copy_of_an_installed_package_is_sent(
     site: Path, tmp_path: Path
 ) -> None:
@@ -346,6 +348,7 @@ def test_placement_note_is_printed_when_it_changes(
     ]
 
 
+@pytest.mark.full
 def test_program_runs_only_if_it_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -118,6 +118,7 @@ def test_pickling_error_names_the_variable() -> None:
         assert "result, a `lock`" in str(pool.submit(threading.Lock).exception())
 
 
+@pytest.mark.full
 def test_shared_mutable_state_is_refused(tmp_path: Path) -> None:
     writable = numpy.memmap(tmp_path / "table", mode="w+", shape=100)
     for array in (writable, numpy.asarray(writable)[1:]):

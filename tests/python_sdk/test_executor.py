@@ -26,6 +26,7 @@ def test_submit_resolves_futures() -> None:
     assert repr(futures[2]) == "<swarm.Future of divmod: raised ZeroDivisionError>"
 
 
+@pytest.mark.full
 def test_map_preserves_order() -> None:
     with swarm.Executor() as pool:
         assert list(pool.map(operator.neg, range(2000))) == list(range(0, -2000, -1))

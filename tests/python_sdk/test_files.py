@@ -78,6 +78,7 @@ def test_one_worker_sees_each_change_and_keeps_its_scratch_space(
     assert pool.submit(look).result() == (5, {"moved/state": "aa"})
 
 
+@pytest.mark.full
 def test_reading_an_excluded_file_fails_only_that_call_and_delivers_nothing() -> None:
     def read(stem: str) -> bytes:
         Path(f"{stem}-done").touch()

@@ -29,6 +29,7 @@ def test_recursion_deeper_than_the_slots_keeps_the_order() -> None:
     assert list(swarm.job(job.id)) == expected
 
 
+@pytest.mark.full
 def test_exceptions_and_crashes_reach_the_parent_and_then_the_caller() -> None:
     class NegativeError(Exception):
         def __init__(self, number: int) -> None:

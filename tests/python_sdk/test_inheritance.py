@@ -336,6 +336,7 @@ def test_disabled_log_levels_are_inherited(tmp_path: Path) -> None:
     assert run_script(script, tmp_path).stdout == "False True\n"
 
 
+@pytest.mark.full
 def test_changed_buffers_keep_their_views_and_writers(tmp_path: Path) -> None:
     script = """
         import csv, io, numpy
@@ -352,6 +353,7 @@ def test_changed_buffers_keep_their_views_and_writers(tmp_path: Path) -> None:
     assert run_script(script, tmp_path).stdout == "1;3;\n"
 
 
+@pytest.mark.full
 def test_write_during_a_delivery_overwrites_no_row(tmp_path: Path) -> None:
     script = """
         import contextlib, multiprocessing
@@ -376,6 +378,7 @@ def test_write_during_a_delivery_overwrites_no_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("function", ["steps.run", "work"])
+@pytest.mark.full
 def test_registered_callback_sees_the_current_variables(
     tmp_path: Path, function: str
 ) -> None:
@@ -472,6 +475,7 @@ def test_large_and_native_objects_are_compared(
     assert "of `config.CHANGED`, because" in run_script(script, tmp_path).stderr
 
 
+@pytest.mark.full
 def test_objects_of_libraries_are_the_workers_own(tmp_path: Path) -> None:
     script = """
         import decimal, os
@@ -526,6 +530,7 @@ def test_handler_that_the_main_block_adds_gets_the_records(
     assert (tmp_path / "run.log").read_text() == "rejected\n"
 
 
+@pytest.mark.full
 def test_extra_fields_of_a_record_keep_their_types(tmp_path: Path) -> None:
     script = """
         import collections, datetime, http, json, logging, numpy, pathlib
@@ -728,6 +733,7 @@ def test_subclasses_in_modules_are_compared(tmp_path: Path) -> None:
         ("socket.setdefaulttimeout(600)", False),
     ],
 )
+@pytest.mark.full
 def test_setup_of_a_library_in_the_main_block_is_reported(
     tmp_path: Path, setup: str, is_lost: bool
 ) -> None:
@@ -817,6 +823,7 @@ def test_globals_that_a_fork_would_see_differently_are_reported(
         ("np.random.seed(1)", "np.random.default_rng(1).random()", False),
     ],
 )
+@pytest.mark.full
 def test_registration_or_seed_of_the_main_block_is_reported(
     tmp_path: Path, setup: str, work: str, is_reported: bool
 ) -> None:

@@ -62,6 +62,7 @@ def test_shared_object_is_sent_once(transfers: list[int]) -> None:
         assert len(transfers) == 2
 
 
+@pytest.mark.full
 def test_array_is_not_sent_again_for_another_function(transfers: list[int]) -> None:
     array = numpy.random.default_rng().random(MB // 4)
     assert list(swarm.map(lambda index: array[index], [0])) == [array[0]]

@@ -20,6 +20,7 @@ from swarm import _local, _node
 from tests.python_sdk.support import SLOTS, run_script
 
 
+@pytest.mark.full
 def test_results_are_in_input_order() -> None:
     assert list(swarm.map(pow, range(100), itertools.repeat(2))) == [
         number**2 for number in range(100)
@@ -56,6 +57,7 @@ def test_persistent_worker_is_reused_across_jobs() -> None:
     assert pid_namespaces[0] & pid_namespaces[1]
 
 
+@pytest.mark.full
 def test_slow_call_does_not_block_others() -> None:
     job = swarm.map(time.sleep, [3600, *[0] * 9])
     results = job.as_completed()
@@ -63,6 +65,7 @@ def test_slow_call_does_not_block_others() -> None:
     job.cancel()
 
 
+@pytest.mark.full
 def test_function_state_is_initialized_once_per_slot() -> None:
     models: list[str] = []
 
@@ -96,6 +99,7 @@ def test_modules_without_files_are_skipped(
     assert list(swarm.map(abs, [-1], packages=[synthetic.__name__, "xxsubtype"])) == [1]
 
 
+@pytest.mark.full
 def test_module_with_a_computed_name_is_sent_after_the_first_attempt() -> None:
     def is_available(name: str) -> bool:
         return importlib.util.find_spec(name) is not None
@@ -150,6 +154,7 @@ def test_node_failure_loses_no_results() -> None:
         assert [result.value for result in (first, *results)] == [sum(range(10**6))] * 6
 
 
+@pytest.mark.full
 def test_detached_job_without_a_replica_warns() -> None:
     with swarm.local(nodes=2, disk="1GiB") as processes:
         with warnings.catch_warnings():
@@ -169,6 +174,7 @@ def test_unavailable_node_error_suggests_starting_one(
         swarm.map(abs, [1])
 
 
+@pytest.mark.full
 def test_spawned_calls_run_recursively() -> None:
     def place(queens: list[int]) -> int:
         if len(queens) == 6:
@@ -232,6 +238,7 @@ def test_job_shows_its_progress(capsys: pytest.CaptureFixture[str]) -> None:
     assert repr(job) == f"<swarm.Job {job.id}: 3 of 3 calls finished, 1 failed>"
 
 
+@pytest.mark.full
 def test_process_waits_for_its_calls_and_reports_unread_failures(
     tmp_path: Path,
 ) -> None:

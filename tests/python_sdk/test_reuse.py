@@ -128,6 +128,7 @@ def test_reuse_is_refused_for_calls_with_side_effects() -> None:
     "lookup", ["globals()[name]", "eval(name)", "getattr(sys.modules[__name__], name)"]
 )
 @pytest.mark.variants_in_full
+@pytest.mark.full
 def test_edit_of_a_function_that_is_found_by_name_counts(
     tmp_path: Path, lookup: str
 ) -> None:

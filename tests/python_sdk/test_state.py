@@ -66,6 +66,7 @@ def test_array_may_be_modified_after_submit() -> None:
     assert [future.result() for future in futures] == [0, 1, 2]
 
 
+@pytest.mark.full
 def test_reverted_global_variable_is_seen(tmp_path: Path) -> None:
     script = """
         class Model:
@@ -80,6 +81,7 @@ def test_reverted_global_variable_is_seen(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("statement", ["return", "raise"])
 @pytest.mark.variants_in_full
+@pytest.mark.full
 def test_returned_instance_does_not_modify_the_local_class(
     tmp_path: Path, statement: str
 ) -> None:
@@ -118,6 +120,7 @@ def test_script_runs_and_executors_do_not_share_worker_state(tmp_path: Path) -> 
         assert script_result(script, tmp_path) == [[1, 1]] * 3
 
 
+@pytest.mark.full
 def test_forked_process_does_not_share_workers(
     tmp_path: Path,
 ) -> None:
@@ -136,6 +139,7 @@ def test_forked_process_does_not_share_workers(
     assert script_result(script, tmp_path) == [1]
 
 
+@pytest.mark.full
 def test_unclosed_files_are_written_although_a_thread_outlives_the_script(
     tmp_path: Path,
 ) -> None:
@@ -188,6 +192,7 @@ def test_model_is_loaded_once_by_map_executor_and_joblib(tmp_path: Path) -> None
     assert script_result(script, tmp_path) == [1, 1, 1, 1]
 
 
+@pytest.mark.full
 def test_initializer_sets_the_globals_of_later_calls(tmp_path: Path) -> None:
     script = """
         import threading
@@ -235,6 +240,7 @@ def test_bound_method_starts_from_a_fresh_copy() -> None:
         assert list(pool.map([1, 2].pop, [0, 0, 0])) == [1, 1, 1]
 
 
+@pytest.mark.full
 def test_worker_is_replaced_after_max_tasks_per_child() -> None:
     with swarm.Executor(1, max_tasks_per_child=2) as pool:
         pids = list(pool.map(lambda _: os.getpid(), range(6)))
@@ -253,6 +259,7 @@ def test_joblib_gives_each_batch_fresh_variables() -> None:
     assert parallel(map(joblib.delayed(count), range(6))) == [1] * 6
 
 
+@pytest.mark.full
 def test_file_that_appears_after_the_submission_is_reported(tmp_path: Path) -> None:
     script = """
         import os

@@ -110,6 +110,7 @@ def test_caches_of_earlier_functions_do_not_count_as_memory(
     assert script_result(script, tmp_path) == [80_000_000 + it for it in range(8)]
 
 
+@pytest.mark.full
 def test_pool_of_one_runs_all_calls_in_one_process() -> None:
     with swarm.Pool(1) as pool:
         assert len({pool.apply(os.getpid) for _ in range(10)}) == 1
@@ -152,6 +153,7 @@ def test_breakpoint_says_what_to_do() -> None:
         pool.apply(breakpoint)
 
 
+@pytest.mark.full
 def test_exit_in_a_call_does_not_end_the_program() -> None:
     with (
         swarm.Pool() as pool,

@@ -31,6 +31,7 @@ def sent_files(machine, command):
 
 
 class TestMissesInTheProject:
+    @pytest.mark.full
     def test_job_that_has_missed_a_file_is_listed_as_continued(self, machine):
         machine.write({"listed-twice": script("cat .$1"), ".a": "text\n"})
         machine.succeed("swarm run ./listed-twice ::: a")
@@ -153,6 +154,7 @@ class TestMissesInTheProject:
         listing = machine.succeed("cd build && swarm run --dry-run --once true").stderr
         assert "plain" in listing and "b.state" not in listing
 
+    @pytest.mark.full
     def test_directory_that_is_kept_on_demand_keeps_its_rules(self, machine):
         machine.write(
             {".gitignore": "*.state\nold/\n", "read": script("cat da'ta'/*.csv")}
@@ -1117,6 +1119,7 @@ class TestSharedFiles:
         assert not machine.path("b.md").exists()
         assert "which stays" in machine.succeed("swarm run sh clear ::: a").stderr
 
+    @pytest.mark.full
     def test_readers_of_a_database_do_not_conflict(self, machine):
         query = "import sqlite3, sys\nsqlite3.connect(sys.argv[1], uri=True).executescript(sys.argv[2])"
         body = "python3 query.py 'file:db?mode=ro' 'select * from t'; ls a.out b.out; echo > $1.out"

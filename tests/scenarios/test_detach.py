@@ -175,6 +175,7 @@ class TestAttach:
 class TestFailedPeer:
     nodes = (NodeOptions("node1"), NodeOptions("node2"))
 
+    @pytest.mark.full
     def test_peer_that_is_still_listed_as_alive_is_not_a_replica(
         self, machine, cluster, subtests
     ):

@@ -408,6 +408,7 @@ class TestUndo:
         directory = run.stderr.split("`")[-2]
         assert machine.succeed(f"cat {directory}/b.*").stdout == "text\n"
 
+    @pytest.mark.full
     def test_repeated_interrupts_do_not_leave_files_half_moved(self, machine):
         machine.succeed("touch f{1..500}")
         job = machine.detach("--once 'mkdir moved; mv f* moved'")
@@ -540,6 +541,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
             ("mv a b", "b"),
         ],
     )
+    @pytest.mark.full
     def test_undo_keeps_the_objects_of_a_newer_tag(self, machine, command, repository):
         machine.succeed(f"git init -q a; cd a; {self.COMMIT} one")
         machine.succeed(f"swarm run --once '{command}' && git -C {repository} tag v1")
@@ -557,6 +559,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
     @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize("ending", ["", "crash"])
+    @pytest.mark.full
     def test_rows_that_were_deleted_in_a_log_survive_a_query(self, machine, ending):
         machine.succeed(f"./sql a 'insert into t values (7)' {ending}")
         delete = "swarm run --once \"./sql a 'delete from t' crash\""
@@ -603,6 +606,7 @@ with open("a", "r+") as file:
         assert_failed(machine.run("python3 hold.py"), "`a`", "has locked")
         assert machine.read("a") == "1\n"
 
+    @pytest.mark.full
     def test_old_reference_does_not_hide_a_newer_commit(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one; swarm run --once git gc -q")
         machine.succeed(f"{self.COMMIT} two; git gc -q")

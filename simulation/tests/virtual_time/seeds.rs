@@ -11,7 +11,7 @@ use crate::support::assert_invariants_hold;
 
 /// The seeds of each mode that `make test` runs. Seed 0 is not among them, because a sweep runs it
 /// twice with a full trace.
-const QUICK_SEEDS: Range<u64> = 1..4;
+const QUICK_SEEDS: Range<u64> = 1..2;
 /// The seeds of each mode that `make test-full` runs.
 const FULL_SEEDS: Range<u64> = 0..40;
 /// How many seeds to run so that every kind of fault occurs.
@@ -71,7 +71,16 @@ fn every_fault_kind_occurs_without_violations() {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    for seed in 0..5 {
+    assert_traces_repeat(0..1);
+}
+
+#[test]
+fn same_seed_produces_same_trace_for_more_seeds() {
+    assert_traces_repeat(1..5);
+}
+
+fn assert_traces_repeat(seeds: Range<u64>) {
+    for seed in seeds {
         let scenario = SimScenario::new(seed, 4);
         let first = run(&scenario, SimTraceRecordingMode::HashText);
         let second = run(&scenario, SimTraceRecordingMode::HashText);
