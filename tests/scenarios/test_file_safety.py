@@ -1429,6 +1429,14 @@ class TestLaterRuns:
         assert_failed(machine.run("swarm run sh {} d ::: add move"), "conflict")
         assert set(machine.files()) == before | {"d/z/new"}
 
+    @pytest.mark.parametrize("path", ["out/", "out/.", "again"])
+    def test_trailing_slash_does_not_hide_a_link(self, machine, path):
+        job = f'name = "j"\n[task.t]\ncommand = ["true"]\ninputs.a.dir = "{path}"\n'
+        machine.write({"job.toml": job, "../p/a": "1"})
+        machine.succeed("swarm run --once ln -s e/p out; ln -s .. e; ln -s out/ again")
+
+        assert_failed(machine.run("swarm plan job.toml"), "symbolic link")
+
     def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
 
