@@ -1437,6 +1437,18 @@ class TestLaterRuns:
 
         assert_failed(machine.run("swarm plan job.toml"), "symbolic link")
 
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "swarm run --once 'ln -s d/e hop; ln -s ../hop d/new'",
+            "mkdir -m 0 ../p; ln -s ~/p/a d/a; swarm run --once sh link",
+        ],
+    )
+    def test_link_is_judged_by_its_whole_route(self, machine, line):
+        machine.write({"d/.swarmignore": "*.csv", "d/e/a": "", "link": "ln -s d out"})
+
+        assert_failed(machine.run(line), "was refused")
+
     def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
 

@@ -121,6 +121,14 @@ impl ResultPolicy<'_> {
             if self.is_withheld(&path, entry.file_type().is_dir(), None) {
                 return Err(Refusal::ExposesWithheldFile);
             }
+            let is_sealed = entry.path_is_symlink()
+                && entry
+                    .path()
+                    .metadata()
+                    .is_err_and(|it| it.kind() == io::ErrorKind::PermissionDenied);
+            if is_sealed {
+                return Err(Refusal::Unexaminable);
+            }
             if entry.path_is_symlink()
                 && let Ok(target) = entry
                     .path()

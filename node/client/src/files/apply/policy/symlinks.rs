@@ -64,11 +64,10 @@ impl ResultPolicy<'_> {
             return Err(Refusal::AmbiguousLink);
         }
         self.check_alias(path, &destination)?;
-        // A later task could replace the next link on the way by a file.
-        self.check_alias(
-            path,
-            &first_hop(path, target).ok_or(Refusal::AmbiguousLink)?,
-        )?;
+        // A later task could replace the next link on the way by a file or a directory.
+        let next = first_hop(path, target).ok_or(Refusal::AmbiguousLink)?;
+        self.check_alias(path, &next)?;
+        self.check_link_in_pattern(path, &next)?;
         self.check_link_in_pattern(path, &destination)?;
         self.check_link_to_ignore_file(path, &destination)?;
         // The task's other changes may conflict or go elsewhere, and leave the user's file behind the link.
