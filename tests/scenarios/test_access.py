@@ -83,6 +83,7 @@ class TestMissesInTheProject:
             "touch t; ln t u; swarm run --once mv t .token; echo 1 > .token",
             "echo 1 > settings; ln -s settings .env",
             "swarm run --once ln -s /dev/null .gitignore; echo b | tee b .gitignore",
+            "swarm run --once ln -s ../t .hidden/token; echo 1 > .hidden/token",
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",

@@ -78,7 +78,13 @@ impl<'a> OnDemandKeeper<'a> {
             .is_ok_and(|it| it.is_dir());
         let may_be_directory = !as_std_path(target).is_file();
         if replaces_directory
-            || self.selector.is_private_entry(link, may_be_directory)
+            || link
+                .ancestors()
+                .take_while(|it| !target.starts_with(it))
+                .any(|it| {
+                    self.selector
+                        .is_private_entry(&it, may_be_directory || it != *link)
+                })
             || (may_be_directory && self.selector.link_evades_git_rule(link, target))
         {
             let mut next = Some(target.clone());
