@@ -100,6 +100,17 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo"), "the original is")
 
+    @pytest.mark.parametrize("original", ["b", "d/e"])
+    def test_conflict_copy_is_no_link_to_a_moved_original(self, machine, original):
+        machine.write({original: "1", "d/a/a": "2"})
+        line = f"chmod u+w d/a; mv {original} t; rm -r d; mv t d"
+        assert_failed(
+            machine.run(f"chmod a-w d/a; swarm run --once '{line}'"), "conflict"
+        )
+
+        machine.run("echo other > d.swarm-conflict-1; swarm undo")
+        assert machine.read(original) == "1"
+
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):
         machine.write({"a": "1"})
         machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")

@@ -363,6 +363,9 @@ impl ChangeApplier {
         for step in &plan.late_placements {
             self.place(context, step)?;
         }
+        if !self.journal.problems(&plan.key).is_empty() {
+            self.separate_unfinished_moves(context, &plan.removals)?;
+        }
         self.remove_transit_links(context, plan);
         for step in plan.metadata.iter().rev() {
             self.set_metadata(context, step)?;
@@ -592,6 +595,7 @@ impl ChangeApplier {
                 self.discard([staged]);
                 return Ok(());
             }
+            self.detach_from_original(context, staged).map_err(&at)?;
             self.keep_beside(context, staged, path, cause)?;
         }
         self.summary.files_written += 1;

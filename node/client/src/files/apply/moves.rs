@@ -7,9 +7,12 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use rustix::fs::OFlags;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::is_ignore_file;
 
+use super::commit::RemovalStep;
+use super::layout::with_suffix;
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
@@ -41,6 +44,69 @@ impl ChangeApplier {
             status,
             is_edited: !status.is_unchanged_since(&planned),
         })
+    }
+
+    /// Turns the new names of the files whose `removals` have failed into copies.
+    pub(super) fn separate_unfinished_moves(
+        &mut self,
+        context: &PlanContext<'_>,
+        removals: &[RemovalStep],
+    ) -> Result<(), ApplyError> {
+        for RemovalStep { path: source, .. } in removals {
+            for step in context.new_names_of(source) {
+                let (path, at) = (&step.path, ApplyError::at(&step.path));
+                let linked = self
+                    .tree
+                    .status(path)
+                    .ok()
+                    .flatten()
+                    .filter(|it| it.inode == step.inode);
+                let Some(linked) = linked.filter(|_| self.has_inode(source, step.inode)) else {
+                    continue;
+                };
+                let (copy, new) = self.copy_beside(&step.staged, path, &linked).map_err(&at)?;
+                let change = RecordedChange::Placed {
+                    new,
+                    old: None,
+                    content: None,
+                    is_excluded: self.is_excluded(path, &new),
+                };
+                self.log(context, path, change)?;
+                self.tree
+                    .if_unchanged(path, &linked, |tree| tree.replace(&copy, path))
+                    .map_err(at)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the temporary link to a moved original by a copy, if the trash has another link.
+    pub(super) fn detach_from_original(
+        &mut self,
+        context: &PlanContext<'_>,
+        staged: &WorkspacePath,
+    ) -> io::Result<()> {
+        if context.move_source(staged).is_some()
+            && let Some(status) = self.tree.status(staged)?.filter(|it| it.links > 1)
+        {
+            let (copy, _) = self.copy_beside(staged, staged, &status)?;
+            self.tree.replace(&copy, staged)?;
+        }
+        Ok(())
+    }
+
+    /// Copies `source` to another temporary file beside `staged`.
+    fn copy_beside(
+        &mut self,
+        staged: &WorkspacePath,
+        source: &WorkspacePath,
+        status: &FileStatus,
+    ) -> io::Result<(WorkspacePath, FileStatus)> {
+        let copy = with_suffix(staged, ".copy")?;
+        let mut content = self.tree.open(source, OFlags::RDONLY)?;
+        self.tree.copy_to(&mut content, &copy, status)?;
+        let status = self.tree.status(&copy)?.ok_or(io::ErrorKind::NotFound)?;
+        Ok((copy, status))
     }
 
     /// Renames `staged` to `path`, or the moved file to which it is a link.

@@ -50,6 +50,11 @@ impl<'a> PlanContext<'a> {
         self.new_names.contains_key(path)
     }
 
+    /// The steps that give the file at `source` its new names.
+    pub(super) fn new_names_of(&self, source: &WorkspacePath) -> &[&'a PlacementStep] {
+        self.new_names.get(source).map_or(&[], Vec::as_slice)
+    }
+
     /// The hash of a sent file that gets a new name.
     pub(super) fn moved_content(&self, source: &WorkspacePath) -> Option<Hash> {
         let mut steps = self.new_names.get(source)?.iter();

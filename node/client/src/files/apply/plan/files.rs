@@ -321,15 +321,10 @@ impl TaskPlanner<'_> {
         let is_read_only = |directory: WorkspacePath| {
             rustix::fs::access(as_std_path(&directory), Access::WRITE_OK).is_err()
         };
-        let has_blocked_removal = || {
-            let changes = self.result.report.changes.iter();
-            let removals = changes.filter(|it| it.kind == FileChangeKind::Remove);
-            removals.filter_map(|it| it.path.parent()).any(is_read_only)
-        };
         // Rules are removed last, and only if all other removals succeed.
         let may_keep_rules = || {
             (is_ignore_file(local) || self.applier.policy_context.is_behind_ignore_file(local))
-                && (local.file_name() != place.path.file_name() || has_blocked_removal())
+                && local.file_name() != place.path.file_name()
         };
         is_moved && (may_keep_rules() || local.parent().is_some_and(is_read_only))
     }
