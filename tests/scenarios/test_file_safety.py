@@ -111,6 +111,15 @@ class TestUndo:
         machine.run("echo other > d.swarm-conflict-1; swarm undo")
         assert machine.read(original) == "1"
 
+    def test_trash_that_prevents_a_removal_is_named(self, machine):
+        machine.write({"/srv/d/a": "1"})
+        lock = "trap 'chmod u+w /srv' EXIT; cd /srv; chmod a-w ."
+
+        assert_failed(
+            machine.run(f"{lock}; swarm run --once 'chmod u+w .; rm -r d'"),
+            "holds swarm's trash",
+        )
+
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):
         machine.write({"a": "1"})
         machine.succeed("swarm run --once 'ln a z; chmod 666 z' && rm z")

@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use swarm_protocol::Hash;
-use swarm_protocol::workspace::{FileTime, WorkspacePath, is_cache_name};
+use swarm_protocol::workspace::{FileTime, WorkspacePath, is_cache_name, is_trash_name};
 use swarm_workspace::selector::is_ignore_file;
 
 use super::error::duplicate;
@@ -810,6 +810,11 @@ impl ChangeApplier {
         let mut caches = Vec::new();
         // A directory that cannot be listed can still be removed if it is empty.
         for name in self.tree.list(path).unwrap_or_default() {
+            if is_trash_name(&name) {
+                let cause =
+                    "it holds swarm's trash, without which `swarm undo` cannot restore your files";
+                return Ok(Some(ProblemKind::NotRemoved(cause.to_owned())));
+            }
             let child = path.join(&name).ok();
             let cache = child.and_then(|child| Some((self.cache_status(&child)?, child)));
             let Some(cache) = cache else {
