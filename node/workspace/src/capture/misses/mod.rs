@@ -40,6 +40,10 @@ pub const AUTOMATIC_ENTRIES_MAX: usize = 50_000;
 
 /// Where the machine and its installed software keep their state.
 const MACHINE_STATE_DIRECTORIES: [&str; 3] = ["/run", "/var/cache", "/var/lib"];
+/// The services in `/var/lib` that libraries consult by themselves. The files of others are data.
+const AMBIENT_SERVICES: [&str; 8] = [
+    "dbus", "flatpak", "locales", "misc", "nscd", "snapd", "sss", "systemd",
+];
 /// What nearly every program looks for, and does without.
 const OPTIONAL_SOFTWARE: [&str; 7] = [
     "/etc/ld.so.",
@@ -504,7 +508,19 @@ fn is_machine_file(resolved: &ResolvedPath) -> bool {
         || is_in(&"/run/user")
         || (MACHINE_STATE_DIRECTORIES.iter().any(is_in)
             && !is_in(&"/run/media")
-            && is_owned_by_root())
+            && is_owned_by_root()
+            && !is_service_data(resolved))
+}
+
+/// Whether a path is a readable file such as the database of installed packages.
+fn is_service_data(resolved: &ResolvedPath) -> bool {
+    let local = local_path(&resolved.path);
+    let is_ambient = |relative: &Path| AMBIENT_SERVICES.iter().any(|it| relative.starts_with(it));
+    resolved.is_file()
+        && local
+            .strip_prefix("/var/lib")
+            .is_ok_and(|it| !is_ambient(it))
+        && rustix::fs::access(local, Access::READ_OK).is_ok()
 }
 
 /// The locks that a task has taken, and could not have taken here. One that was released in the
@@ -549,4 +565,25 @@ fn is_on_search_path(path: &WorkspacePath, search_path: &BTreeSet<WorkspacePath>
 
 fn is_within(path: &WorkspacePath, directories: &BTreeSet<WorkspacePath>) -> bool {
     !directories.is_empty() && path.ancestors().any(|it| directories.contains(&it))
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_test_support::skip_missing_prerequisite;
+
+    use super::*;
+
+    #[test]
+    fn package_database_is_data_unlike_its_directory() {
+        let [database, directory] = ["/var/lib/dpkg/status", "/var/lib/dpkg"].map(|path| {
+            LocalFileSystem::default()
+                .follow(&WorkspacePath::new(path).unwrap())
+                .unwrap()
+        });
+        if !database.is_file() {
+            return skip_missing_prerequisite("dpkg is not installed");
+        }
+        assert!(!is_machine_file(&database));
+        assert!(is_machine_file(&directory));
+    }
 }
