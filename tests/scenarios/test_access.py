@@ -482,6 +482,14 @@ class TestMissesElsewhere:
 
 
 class TestStateOfTheMachine:
+    @pytest.mark.parametrize("test", ["grep -s a $f", "false"])
+    def test_ledger_among_the_caches_is_reported(self, machine, test):
+        step = f"mkdir -p ~/.cache; f=~/.cache/$1; {test} || echo a >> $f; echo done"
+        machine.write({"step": script(step)})
+
+        run = machine.succeed("swarm run ./step ::: seen")
+        assert (".cache/seen" in run.stderr) == (test != "false")
+
     @pytest.mark.parametrize("name", ["a", "helper"])
     def test_bytecode_that_is_the_only_product_is_reported(self, machine, name):
         step = script(f"mkdir -p __pycache__; cp $1 __pycache__/{name}.pyc")

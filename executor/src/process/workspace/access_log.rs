@@ -298,7 +298,9 @@ impl WorkspaceTree {
     ) -> Option<WorkspacePath> {
         let manifest = &self.definition.manifest;
         let is_discarded = |path: &WorkspacePath, kinds: AccessKinds| {
-            self.is_discarded_write(path, kinds) && !manifest.is_rebuilt(path)
+            // A list that is consulted and extended cannot be rebuilt, even if it lies among the caches.
+            let is_ledger = kinds.contains(AccessKinds::READ | AccessKinds::APPENDED);
+            self.is_discarded_write(path, kinds) && (is_ledger || !manifest.is_rebuilt(path))
         };
         let mut paths = self.recorder.as_ref()?.log(is_discarded).paths.into_keys();
         let mut text = None;
