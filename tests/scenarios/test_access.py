@@ -695,6 +695,16 @@ class TestStateOfTheMachine:
 
 class TestWithheldVariables:
     @pytest.mark.parametrize(
+        "code",
+        ["v=$1_TOKEN; echo ${!v}", "printenv $1_TOKEN; true", "eval echo \\$$1_TOKEN"],
+    )
+    def test_computed_name_gets_a_warning(self, machine, code):
+        machine.write({"sign": script(code)})
+
+        run = machine.succeed("DEV_TOKEN=x OTHER_SECRET=y swarm run ./sign ::: DEV")
+        assert re.findall(r"--env (\w+)", run.stderr) == ["DEV_TOKEN"]
+
+    @pytest.mark.parametrize(
         "text", ["a=${END_TOKEN}", ".[env.END_TOKEN]", "END_TOKEN=$END_TOKENS"]
     )
     def test_template_gets_a_warning(self, machine, text):

@@ -39,6 +39,8 @@ const METADATA_TESTS: [&str; 19] = [
     "if -A ",
     "if -C ",
 ];
+/// How shell code reads a variable whose name is a value.
+const INDIRECT_EXPANSIONS: [&str; 5] = ["${!", "declare -n", "eval ", "local -n", "printenv "];
 /// The programs that take code as an argument, without their version numbers.
 const INTERPRETERS: [&str; 10] = [
     "Rscript", "awk", "gawk", "jq", "mawk", "node", "perl", "php", "python", "ruby",
@@ -143,7 +145,8 @@ impl WorkspacePlanner<'_> {
         Ok(())
     }
 
-    /// Checks the shell code of `user` for what it may pass to an interpreter, as with `python -c`.
+    /// Checks the shell code of `user` for what it may pass to an interpreter, as with `python -c`,
+    /// or evaluate itself.
     pub(super) fn check_inline_code(
         &mut self,
         user: &str,
@@ -161,6 +164,30 @@ impl WorkspacePlanner<'_> {
             .any(is_interpreter)
         {
             self.check_unparsed_code(user, code);
+        }
+        self.warn_about_computed_names(user, &String::from_utf8_lossy(code));
+    }
+
+    /// Warns about the credentials whose names shell code may put together from their first or last word.
+    fn warn_about_computed_names(&mut self, user: &str, code: &str) {
+        if !INDIRECT_EXPANSIONS.iter().any(|it| code.contains(it)) {
+            return;
+        }
+        for (name, reason) in &self.request.environment.withheld {
+            let prefix = name.find('_').map(|end| &name[..=end]);
+            let suffix = name.rfind('_').map(|start| &name[start..]);
+            if matches!(
+                reason,
+                WithheldReason::CredentialName | WithheldReason::CredentialValue
+            ) && prefix
+                .into_iter()
+                .chain(suffix)
+                .any(|it| it.len() > 1 && code.contains(it))
+            {
+                self.warnings.insert(format!(
+                    "{user} may compute the name `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it"
+                ));
+            }
         }
     }
 
