@@ -931,3 +931,25 @@ def test_order_of_a_set_that_a_call_builds_from_a_global_is_reported(
     assert re.findall(r"set\((\w+)\)", run_script(script, tmp_path).stderr) == [
         "LABELS"
     ]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "settings", ["dict(logs=dict(days=days))", "types.SimpleNamespace(days=days)"]
+)
+def test_settings_that_a_call_loads_by_default_are_reported(
+    tmp_path: Path, settings: str
+) -> None:
+    (tmp_path / "model.py").write_text(
+        "import types\n_settings = None\n"
+        f"def load(days): global _settings; _settings = {settings}\n"
+        "def work(_): return _settings or load(7)\n"
+    )
+    script = """
+        import model, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            model.load(365)
+            list(swarm.map(model.work, [0]))
+    """
+    assert "`model._settings`" in run_script(script, tmp_path).stderr

@@ -139,19 +139,34 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
             and kind not in SETTING_TYPES
         ):
             state[name] = value
-            state.update(plain_items(name, value))
+            state.update(
+                plain_items(
+                    name,
+                    attributes_of(value) if is_own_record(value, namespace) else value,
+                )
+            )
     return state
 
 
-def plain_items(name: str, table: Any) -> dict[str, Any]:
-    """Return the settings in a small dictionary. Unlike its keys, they are equal even in a cache."""
-    if not issubclass(type(table), dict) or dict.__len__(table) > SAMPLE_LENGTH:
+def is_own_record(value: Any, namespace: Mapping[str, Any]) -> bool:
+    return type(value).__module__ in (namespace["__name__"], *RECORD_MODULES)
+
+
+def plain_items(name: str, table: Any, count_max: int = OBJECTS_MAX) -> dict[str, Any]:
+    """Return the settings in small, nested dictionaries. Unlike the keys, they are equal even in a cache."""
+    if not issubclass(type(table), dict) or dict.__len__(table) > min(
+        count_max, SAMPLE_LENGTH
+    ):
         return {}
-    return {
-        f"{name}{NAME_END}{digest(key, ()).hex()}": value
-        for key, value in list(dict.items(table))
-        if is_setting(key) and is_setting(value)
-    }
+    settings = {}
+    items = [it for it in list(dict.items(table)) if is_setting(it[0])]
+    for key, value in items:
+        description = f"{name}{NAME_END}{digest(key, ()).hex()}"
+        if is_setting(value):
+            settings[description] = value
+        else:
+            settings |= plain_items(description, value, count_max // (len(items) + 1))
+    return settings
 
 
 def plain_defaults(name: str, function: types.FunctionType) -> dict[str, Any]:
