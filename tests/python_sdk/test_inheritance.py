@@ -953,3 +953,18 @@ def test_settings_that_a_call_loads_by_default_are_reported(
             list(swarm.map(model.work, [0]))
     """
     assert "`model._settings`" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_setup_of_a_library_that_only_a_module_uses_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "model.py").write_text(
+        "import calendar\ndef work(_): return calendar.firstweekday()\n"
+    )
+    script = """
+        import calendar, model, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            calendar.setfirstweekday(6)
+            list(swarm.map(model.work, [0]))
+    """
+    assert "`calendar.setfirstweekday`" in run_script(script, tmp_path).stderr

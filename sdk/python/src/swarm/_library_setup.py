@@ -18,6 +18,7 @@ from typing import Any
 
 from ._errors import print_message
 from ._main_script import MainScript
+from ._module_state import imported_modules
 
 SETUP_FUNCTION = re.compile(
     r"(^|[._])(add|config|disable|enable|install|load|patch|register|seed|set|update|use)[^.]*$"
@@ -85,6 +86,9 @@ def find_lost_setup(
         for it in worker_code
         if isinstance(it, ast.Name)
     }
+    for _, module in imported_modules(own_modules):
+        if vars(module) is not namespace:
+            used.update(map(package_of, list(vars(module).values())))
     yield from lost_registrations(caller_code, worker_code, namespace)
     libraries = used - HARMLESS_PACKAGES - own_modules - {""}
     for target in setup_targets(caller_code):
