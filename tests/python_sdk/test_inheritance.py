@@ -795,23 +795,25 @@ def test_globals_that_a_fork_would_see_differently_are_reported(
 ) -> None:
     monkeypatch.setenv("PYTHONHASHSEED", "random")
     script = f"""
-        import multiprocessing
+        import multiprocessing, numpy
+        weights = numpy.ones(2)
         LOOPED, JOINED, TESTED = set("ab"), set("ab"), set("ab")
         todo, settings, scale, early, unused = [1], dict(rate=1), 1, 1, 1
         def work():
             order = [it in TESTED for it in LOOPED], "".join(JOINED), sorted(TESTED)
-            return order, todo, settings, scale, early
+            return order, todo, settings, scale, early, weights
         if __name__ == "__main__":
             multiprocessing.set_start_method("{method}")
             early = float("nan")
             with swarm.Pool(1) as pool:
                 todo.pop()
+                weights /= 2
                 settings["rate"] = scale = unused = 2
                 pool.apply(work), pool.apply(work)
     """
     stderr = run_script(script, tmp_path).stderr
     reported = sorted(re.findall(r"`(\w+)`(?: has changed|, whose order)", stderr))
-    expected = ["JOINED", "LOOPED", "scale", "settings", "todo"]
+    expected = ["JOINED", "LOOPED", "scale", "settings", "todo", "weights"]
     assert reported == (expected if method == "fork" else [])
 
 

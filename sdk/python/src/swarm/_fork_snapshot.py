@@ -6,6 +6,7 @@ It has the values from when its pool started, and its sets have the parent's ord
 from __future__ import annotations
 
 import itertools
+import sys
 import types
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -64,6 +65,8 @@ class ForkSnapshot:
 def summarize(value: Any) -> tuple[Any, ...]:
     """Return a value's type, length and first scalars, without running any of the user's code."""
     kind = type(value)
+    if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
+        return (kind, value.shape, hash(value.flat[:SAMPLE_ITEMS_MAX].tobytes()))
     if kind not in (dict, list, set, tuple):
         return (scalar_or_type(value),)
     sample = list(
