@@ -970,3 +970,21 @@ def test_setup_of_a_library_that_only_a_module_uses_is_reported(tmp_path: Path) 
             list(swarm.map(model.work, [0]))
     """
     assert "`calendar.setfirstweekday`" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_filter_of_the_main_block_can_redact_arguments(tmp_path: Path) -> None:
+    script = """
+        import fractions, logging, sys
+        def redact(record):
+            if isinstance(record.args, dict): record.args["password"] = "***"
+            return True
+        def work(_):
+            logging.getLogger("app").error("%(password)s", dict(password="canary"))
+            logging.getLogger("app").error("%.1f%%", fractions.Fraction(1, 2))
+        if __name__ == "__main__":
+            logging.basicConfig(stream=sys.stdout, format="%(message)s")
+            logging.getLogger("app").addFilter(redact)
+            list(swarm.map(work, [0]))
+    """
+    assert run_script(script, tmp_path).stdout == "***\n0.5%\n"

@@ -6,6 +6,8 @@ not pickled, and decoding constructs only the types that are listed here.
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import pkgutil
 import sys
 import types
@@ -13,6 +15,8 @@ from typing import Any
 
 DEPTH_MAX = 8
 ARRAY_ITEMS_MAX = 10_000
+# With longer arguments, only the text of a message is sent.
+ARGUMENTS_LENGTH_MAX = 4096
 # Those of NumPy's types whose items Python's numbers can hold.
 NUMERIC_TYPE_CODES = "?bBhHiIlLqQefd"
 PLAIN_TYPES = (bool, float, int, str, types.NoneType)
@@ -46,6 +50,24 @@ class PrintedValue:
 
     def __format__(self, specification: str) -> str:
         return format(self._text, specification)
+
+
+def encode_arguments(record: logging.LogRecord) -> dict[str, Any]:
+    """Return a field with the format and arguments of a message, which a filter may redact."""
+    if record.args and len(record.message) <= ARGUMENTS_LENGTH_MAX:
+        with contextlib.suppress(Exception):  # an object may have no `repr`
+            encoded = encode_field((record.msg, record.args))
+            if len(repr(encoded)) <= ARGUMENTS_LENGTH_MAX:
+                return {"args": encoded}
+    return {}
+
+
+def restore_arguments(fields: dict[str, Any]) -> None:
+    """Put them in the place of the decoded message, provided that they give the same text."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        template, arguments = fields.pop("args")
+        if template % arguments == fields["msg"]:
+            fields.update(msg=template, args=arguments)
 
 
 def encode_field(value: Any, depth: int = 0) -> Any:

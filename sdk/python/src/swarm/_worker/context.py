@@ -20,7 +20,7 @@ from typing import Any
 
 from .. import _wire
 from .._entry_points import entry_point_modules
-from .._log_fields import encode_field
+from .._log_fields import encode_arguments, encode_field
 from .._logged_exceptions import describe_exception
 from .._wire import Event
 
@@ -374,7 +374,7 @@ class LogForwarder(logging.Handler):
             self.handleError(record)
             return
         # The message comes first, for those who read `swarm logs`.
-        fields = {"msg": fields.pop("message"), **fields}
+        fields = {"msg": fields.pop("message"), **fields, **encode_arguments(record)}
         filters = list(map(_wire.filter_name, logging.getLogger(record.name).filters))
         self.writer.write(
             _wire.LogRecord(
