@@ -121,6 +121,7 @@ EGG_INFO = (
     ],
 )
 @pytest.mark.variants_in_full
+@pytest.mark.full
 def test_shipped_modules(workstations, secret, setup, is_shipped):
     package = """import subprocess
 def dump(_):

@@ -25,6 +25,7 @@ from tests.python_sdk.support import (
 )
 
 
+@pytest.mark.full
 def test_calls_inherit_arguments_and_search_path(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -35,6 +36,7 @@ def test_calls_inherit_arguments_and_search_path(
     assert "/opt/plugins" in path
 
 
+@pytest.mark.full
 def test_output_arrives_before_the_result(capsys: pytest.CaptureFixture[str]) -> None:
     def talk(text: str) -> None:
         print(text)
@@ -159,6 +161,7 @@ def test_temporary_node_survives_an_interrupt_and_ends_with_its_parent(
     wait_until(lambda: not os.path.exists(directory))
 
 
+@pytest.mark.full
 def test_workers_import_a_guarded_script(tmp_path: Path) -> None:
     (tmp_path / "registry.py").write_text("HANDLERS = []\nDIGITS = 1")
     (tmp_path / "formats.py").write_text(

@@ -44,6 +44,7 @@ def create_unsent(name: str) -> None:
     os.truncate(name, UNSENT_BYTES)
 
 
+@pytest.mark.full
 def test_files_arrive_before_the_future_completes(pool: swarm.Executor) -> None:
     def convert(source: str, target: str) -> str:
         os.makedirs(os.path.dirname(target))
@@ -58,6 +59,7 @@ def test_files_arrive_before_the_future_completes(pool: swarm.Executor) -> None:
         assert Path(target).read_text() == "TEXT" and not os.path.exists(source)
 
 
+@pytest.mark.full
 def test_one_worker_sees_each_change_and_keeps_its_scratch_space(
     pool: swarm.Executor,
 ) -> None:
@@ -97,6 +99,7 @@ def test_reading_an_excluded_file_fails_only_that_call_and_delivers_nothing() ->
     assert list(swarm.map(read, ["large"], include=["large.bin"])) == [b"head"]
 
 
+@pytest.mark.full
 def test_result_that_is_a_path_sends_its_file_to_the_next_call(
     pool: swarm.Executor,
 ) -> None:
@@ -164,6 +167,7 @@ def test_writes_through_a_file_that_the_worker_keeps_open_arrive(
     assert Path("marks").read_text() == "xx"
 
 
+@pytest.mark.full
 def test_file_that_would_be_lost_or_missed_is_an_error(pool: swarm.Executor) -> None:
     with pytest.raises(swarm.WorkspaceError, match="outside the working directory"):
         pool.submit(lambda: Path.cwd().with_name("elsewhere").touch()).result()
@@ -194,6 +198,7 @@ def test_unread_error_is_printed_while_the_program_waits_for_its_effect(
     assert "has not been read yet" in printed and "multiprocessing.managers" in printed
 
 
+@pytest.mark.full
 def test_error_in_a_future_that_nobody_reads_is_printed_at_exit(
     directory: Path,
 ) -> None:
@@ -244,6 +249,7 @@ def test_variables_and_umask_are_inherited_but_credentials_are_not(
     assert list(passed) == ["passed"]
 
 
+@pytest.mark.full
 def test_detached_job_delivers_its_files_once_to_each_directory(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -261,6 +267,7 @@ def test_detached_job_delivers_its_files_once_to_each_directory(
         assert Path("notes").read_text() == "x"
 
 
+@pytest.mark.full
 def test_long_list_of_blobs_and_a_killed_helper_do_not_matter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

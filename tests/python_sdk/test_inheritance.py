@@ -11,6 +11,7 @@ pytestmark = pytest.mark.variants_in_full
 
 
 @pytest.mark.parametrize("method, output", [("fork", "high x"), ("spawn", "low xx")])
+@pytest.mark.full
 def test_variables_that_the_top_level_sets(
     tmp_path: Path, method: str, output: str
 ) -> None:
@@ -68,6 +69,7 @@ def test_state_that_only_the_caller_has_is_reported(tmp_path: Path) -> None:
     assert "of `run_id()`, `settings._values`, `work(directory=)`, because" in stderr
 
 
+@pytest.mark.full
 def test_log_of_the_caller_is_no_edited_input(tmp_path: Path) -> None:
     script = """
         import logging, pathlib
@@ -116,6 +118,7 @@ def test_variables_of_decorators_and_subclasses_are_sent(tmp_path: Path) -> None
     assert run_script(script, tmp_path).stdout == "25\n"
 
 
+@pytest.mark.full
 def test_filter_of_a_handler_sees_the_context_of_the_call(tmp_path: Path) -> None:
     script = """
         import logging, threading
@@ -150,6 +153,7 @@ def test_child_interpreter_gets_the_packages_of_its_script(
 
 
 @pytest.mark.parametrize("guard", ['__name__ == "__main__"', "True"])
+@pytest.mark.full
 def test_seed_and_exit_handler_of_an_import_are_not_repeated(
     tmp_path: Path, guard: str
 ) -> None:
@@ -168,6 +172,7 @@ def test_seed_and_exit_handler_of_an_import_are_not_repeated(
 
 
 @pytest.mark.parametrize("change", ["pass", "stage.label = 1"])
+@pytest.mark.full
 def test_destructors_run_only_for_the_objects_of_calls(
     tmp_path: Path, change: str
 ) -> None:
@@ -252,6 +257,7 @@ def test_private_attributes_and_databases_in_memory_are_compared(
     assert f"of {names}, because" in run_script(script, tmp_path).stderr
 
 
+@pytest.mark.full
 def test_caller_continues_a_file_after_the_rows_of_calls(tmp_path: Path) -> None:
     script = """
         import multiprocessing
@@ -287,6 +293,7 @@ def test_file_that_only_the_import_of_a_worker_opens_is_reported(
 @pytest.mark.parametrize(
     "reset", ["open('out/table', 'w')", "shutil.rmtree('out'); os.mkdir('out')"]
 )
+@pytest.mark.full
 def test_import_in_a_call_erases_nothing(tmp_path: Path, reset: str) -> None:
     (tmp_path / "out").mkdir()
     (tmp_path / "report.py").write_text(f"import os, shutil; {reset}")
@@ -428,6 +435,7 @@ def test_functions_that_a_library_has_been_given(tmp_path: Path, place: str) -> 
         "error.add_note(name); raise",
     ],
 )
+@pytest.mark.full
 def test_formatter_gets_the_exception_of_a_record(tmp_path: Path, failure: str) -> None:
     script = f"""
         import logging
@@ -790,6 +798,7 @@ def test_withheld_variable_in_a_started_script_is_reported(
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.full
 def test_globals_that_a_fork_would_see_differently_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -863,6 +872,7 @@ def test_selecting_a_withheld_variable_by_prefix_fails_the_call(
 @pytest.mark.parametrize(
     "method, outputs", [("spawn", ("1\n", "")), ("fork", ("", "1\n"))]
 )
+@pytest.mark.full
 def test_only_a_fork_prints_to_a_redirected_file(
     tmp_path: Path, method: str, outputs: tuple[str, str]
 ) -> None:

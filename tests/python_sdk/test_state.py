@@ -46,6 +46,7 @@ def test_array_snapshot_is_not_aliased_by_in_place_updates(
     assert script_result(script, tmp_path) == [[0, 1, 2]] * 3
 
 
+@pytest.mark.full
 def test_generator_may_reuse_its_array() -> None:
     def states() -> Iterator[Any]:
         state = numpy.zeros(ARRAY_LENGTH)
@@ -160,6 +161,7 @@ def test_unclosed_files_are_written_although_a_thread_outlives_the_script(
     assert (tmp_path / "binary").read_text() == "done"
 
 
+@pytest.mark.full
 def test_spawn_does_not_reload_the_function() -> None:
     depths: list[int] = []
 
@@ -223,6 +225,7 @@ def test_initializer_sets_the_globals_of_later_calls(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.full
 def test_calls_may_modify_their_shared_arguments() -> None:
     def modify(array: Any, items: list[int]) -> tuple[float, int]:
         array += 1
@@ -235,6 +238,7 @@ def test_calls_may_modify_their_shared_arguments() -> None:
     assert list(results) == [(1, 50_001)] * 3
 
 
+@pytest.mark.full
 def test_bound_method_starts_from_a_fresh_copy() -> None:
     with swarm.Executor() as pool:
         assert list(pool.map([1, 2].pop, [0, 0, 0])) == [1, 1, 1]

@@ -109,6 +109,7 @@ class TestMissesInTheProject:
             "echo data/ > .gitignore",
         ],
     )
+    @pytest.mark.full
     def test_remembered_needs_do_not_widen(self, machine, change):
         machine.write({"read": script("cat .set'tings' da'ta'/*")})
         machine.write(
@@ -166,6 +167,7 @@ class TestMissesInTheProject:
         assert machine.succeed("swarm run --once ./read").stdout == "11"
         assert "data/c.state" not in sent_files(machine, "--once ./read")
 
+    @pytest.mark.full
     def test_git_log_works_at_the_first_try(self, machine):
         require_installed("git scenario", ["git"])
         machine.write({"a": "text\n"})
@@ -269,6 +271,7 @@ class TestMissesInTheProject:
             assert_failed(run, name.removeprefix("../"), "--include")
             assert SECRET not in run.stdout
 
+    @pytest.mark.full
     def test_running_task_does_not_have_to_finish(self, machine):
         gate = Gate()
         step = f'[ "$(cat .ex"tra")" = extra ] || {gate}; echo done'
@@ -276,6 +279,7 @@ class TestMissesInTheProject:
 
         assert machine.succeed("swarm run --once ./step.sh").stdout == "done\n"
 
+    @pytest.mark.full
     def test_detached_job_gets_what_its_first_task_has_missed(self, machine):
         machine.write({".extra": "extra\n", "step.sh": script('cat .ex"tra"')})
         job = machine.detach("./step.sh ::: a b")
@@ -284,6 +288,7 @@ class TestMissesInTheProject:
 
 
 class TestMissesElsewhere:
+    @pytest.mark.full
     def test_result_is_withheld_and_the_hint_works(self, machine):
         machine.write(PHOTOS)
 
@@ -441,6 +446,7 @@ class TestMissesElsewhere:
             "mkdir -p ~/.cache/lab; cd ~/.cache/lab; touch log; cat gain",
         ],
     )
+    @pytest.mark.full
     def test_cache_entry_that_is_not_rebuilt_is_missed(self, machine, body):
         machine.write({"../.cache/lab/gain": "2\n", "measure": script(body)})
 
@@ -562,6 +568,7 @@ class TestStateOfTheMachine:
         machine.succeed("flock other.lock swarm run --once ./once.sh && [ -e ran ]")
 
     @pytest.mark.parametrize("test", ["kill -0 $pid", "[ -d /proc/$pid ]"])
+    @pytest.mark.full
     def test_running_process_is_not_taken_for_dead(self, machine, test):
         # One of two distant ids is outside the few that the sandbox has used.
         body = f"for pid in $(cat pids); do {test} && exit; done; rm data"
@@ -949,6 +956,7 @@ class TestSharedFiles:
         stderr = assert_succeeded(gate.open_for(run)).stderr
         assert warning in stderr if warning else stderr == ""
 
+    @pytest.mark.full
     def test_only_real_changes_to_a_git_index_are_delivered(self, machine):
         require_installed("git scenario", ["git"])
         machine.write({"a": "1", "longer-name": "2"})
@@ -1048,6 +1056,7 @@ class TestSharedFiles:
         run = machine.succeed("swarm run ./step ::: a b c")
         assert ("each other's changes" in run.stderr) == is_reported
 
+    @pytest.mark.full
     def test_archive_of_another_users_file_is_reported(self, machine):
         if os.geteuid() != 0:
             skip_missing("a file of another user", "needs root")
@@ -1123,6 +1132,7 @@ class TestSharedFiles:
             in machine.succeed("SPLIT_TOKEN=x swarm run --once make").stderr
         )
 
+    @pytest.mark.full
     def test_entries_of_the_home_cache_are_compared_before_a_removal(self, machine):
         machine.write({"../.cache/data/a": "1", "a.md": "1", "b.md": "1"})
         machine.write(
@@ -1205,6 +1215,7 @@ class TestReuse:
 
         assert machine.succeed(line).stdout == "1\n2\n"
 
+    @pytest.mark.full
     def test_failed_removal_of_a_directory_depends_on_its_entries(self, machine):
         machine.write({"d/a": ""})
         line = "swarm run --reuse --name rmdir --once 'rmdir d || echo busy'"
@@ -1220,6 +1231,7 @@ class TestReuse:
             machine.succeed("swarm run --reuse ./both.sh ::: list").stdout == "1\n3\n"
         )
 
+    @pytest.mark.full
     def test_make_follows_an_input_that_is_edited_and_reverted(self, machine):
         require_installed("make scenario", ["make"])
         machine.write({"Makefile": "%.out: %.in\n\tcp $< $@\n", "a.in": "original\n"})
@@ -1229,6 +1241,7 @@ class TestReuse:
 
         assert machine.read("a.out") == "original\n"
 
+    @pytest.mark.full
     def test_file_that_a_command_would_not_overwrite_is_kept(self, machine):
         body = "echo new > draft; mv -n draft out; rm -f draft"
         machine.write({"make.sh": script(body)})
@@ -1238,6 +1251,7 @@ class TestReuse:
         machine.succeed("swarm run --reuse --name noclobber --once ./make.sh")
         assert machine.read("out") == "edited\n"
 
+    @pytest.mark.full
     def test_output_keeps_the_mode_that_the_user_has_given_it(self, machine):
         machine.write({"make.sh": script("echo new > out")})
         run = "swarm run --reuse --name mode --once ./make.sh"
@@ -1245,6 +1259,7 @@ class TestReuse:
         modes = machine.succeed(f"{run} && chmod 600 out && {run} && stat -c %a out")
         assert modes.stdout == "600\n"
 
+    @pytest.mark.full
     def test_nothing_passes_through_the_home_directory(self, machine):
         step = script(
             "cat ~/.tool/* 2>/dev/null; mkdir -p ~/.tool; echo $1 > ~/.tool/$1"
@@ -1253,6 +1268,7 @@ class TestReuse:
 
         assert machine.succeed("swarm run --reuse ./leave.sh ::: {1..12}").stdout == ""
 
+    @pytest.mark.full
     def test_only_touched_files_count_and_are_named(self, machine):
         step = script("[ -e fl'ag' ] && echo flag; cat $1")
         machine.write({"a": "1\n", "notes": "", "flag.sh": step})

@@ -138,6 +138,7 @@ class TestUndo:
         )
         assert (machine.read("a"), machine.read("../copy/a")) == ("old\n", "new\n")
 
+    @pytest.mark.full
     def test_link_in_the_trash_of_another_run_is_no_other_name(self, machine):
         machine.succeed("swarm run --name first --once 'echo text > b' && ln b c")
 
@@ -173,6 +174,7 @@ class TestUndo:
         machine.succeed(f"swarm attach {job} --redo")
         assert machine.files() == {"log": "a\n"}
 
+    @pytest.mark.full
     def test_trash_is_shown_is_not_sent_and_can_be_emptied(self, machine):
         machine.write({"/srv/a": "private\n", "/srv/b": "public\n"})
         machine.succeed("cd /srv && swarm run rm ::: a")
@@ -217,6 +219,7 @@ class TestUndo:
         machine.succeed("swarm undo")
         assert machine.files() == {"a": "one\n"}
 
+    @pytest.mark.full
     def test_attempt_out_of_order_does_not_spoil_the_right_order(self, machine):
         machine.write({"a": "one\n"})
         machine.succeed("swarm run --name edit mv {} {}.bak ::: a")
@@ -226,6 +229,7 @@ class TestUndo:
         machine.succeed("swarm undo tidy && swarm undo edit")
         assert machine.files() == {"a": "one\n"}
 
+    @pytest.mark.full
     def test_it_keeps_a_file_that_is_being_written(self, machine):
         machine.succeed("swarm run --once 'echo one > log'")
 
@@ -414,6 +418,7 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "changed after the job")
         assert machine.path(".secrets/__pycache__/key").exists()
 
+    @pytest.mark.full
     def test_undo_in_a_subdirectory_finds_the_run_that_has_changed_it(self, machine):
         machine.write({"d/a": "1"})
         machine.succeed("(cd d && swarm run touch ::: b) && swarm run rm ::: d/a")
@@ -462,6 +467,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
     @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize("command, name", [("mv", "b"), ("ln", "a"), ("ln", "b")])
+    @pytest.mark.full
     def test_database_with_a_new_name_is_copied_too(self, machine, command, name):
         machine.succeed("cp a ../original")
         machine.write({"step": f"{command} a b; ./sql {name} 'drop table t' crash"})
@@ -473,6 +479,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
     @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize("command", ["mv {} old.{}", "gzip"])
+    @pytest.mark.full
     def test_wildcard_does_not_take_the_log_from_a_database(self, machine, command):
         machine.succeed("./sql a 'insert into t values (7)' crash")
 
@@ -482,6 +489,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert machine.succeed(query).stdout == "7\n"
 
     @pytest.mark.usefixtures("database")
+    @pytest.mark.full
     def test_other_conflict_does_not_separate_a_database_from_its_log(self, machine):
         machine.succeed("./sql a 'insert into t values (7)' crash")
         job = machine.detach("--once 'rm a a-*; touch a; echo 1 > note'")
@@ -507,6 +515,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
         assert_failed(run, "corrupt a database")
         assert machine.succeed(f"./sql {directory}/a 'select a from t'").stdout == "7\n"
 
+    @pytest.mark.full
     def test_duckdb_file_keeps_its_log(self, machine):
         machine.write(
             {"a": "checksumDUCK", "a.wal": "rows", "b": "text", "b.wal": "text"}
@@ -536,6 +545,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
     @pytest.mark.parametrize(
         "command", ["./sql a vacuum", "'touch a; truncate -s0 a-wal'"]
     )
+    @pytest.mark.full
     def test_old_log_does_not_return_beside_another_database(self, machine, command):
         machine.succeed("cp a ../backup; ./sql ../backup 'insert into t values (7)'")
         machine.succeed("./sql a 'insert into t values (1)' crash")
@@ -546,6 +556,7 @@ os._exit(0) if sys.argv[3:] else connection.close()
 
     @pytest.mark.usefixtures("database")
     @pytest.mark.parametrize("command", ["./sql a vacuum", "gzip a"])
+    @pytest.mark.full
     def test_delivery_keeps_a_database_with_a_newer_log(self, machine, command):
         job = machine.detach(f"--once {command}")
         machine.succeed("./sql a 'insert into t values (7)' crash")
@@ -634,6 +645,7 @@ with open("a", "r+") as file:
         assert_failed(machine.run("swarm undo"), "its repository has changed")
         assert machine.succeed("git log --format=%s").stdout == "two\none\n"
 
+    @pytest.mark.full
     def test_commit_is_undone_although_the_index_was_refreshed(self, machine):
         machine.succeed(f"git init -q; echo > a; git add a; {self.COMMIT} one")
         machine.succeed(f"swarm run --once {self.COMMIT} two; touch .git/index")
@@ -648,6 +660,7 @@ with open("a", "r+") as file:
         assert_failed(machine.run("swarm undo"), "did not move `b` back to `a`")
         assert machine.succeed("ls; git -C b status --short").stdout == "b\n"
 
+    @pytest.mark.full
     def test_commits_are_undone_in_reverse_order(self, machine):
         machine.succeed(f"git init -q; {self.COMMIT} one")
         for name in ["two", "three"]:
