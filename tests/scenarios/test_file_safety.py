@@ -83,6 +83,27 @@ class TestUndo:
         machine.run("cd /srv; find tmp -mindepth 1 -delete; swarm undo")
         assert machine.read("/srv/docs/thesis") == "1"
 
+    @pytest.mark.parametrize(
+        "line, warning",
+        [
+            ("swarm run rm ::: ?/f", "not kept"),
+            ("swarm run rm ::: a/f; swarm run rm ::: b/f", "1 earlier run"),
+        ],
+    )
+    def test_trash_directories_of_one_disk_share_its_limit(
+        self, machine, line, warning
+    ):
+        setup = "cd /srv; head -c 80K /dev/zero | tee a/f > b/f"
+        disk = f"--perms 0555 --size {1 << 20} --tmpfs /srv"
+        disk += " --perms 0777 --dir /srv/a --perms 0777 --dir /srv/b"
+        run = machine.start(
+            f"{setup}; {line}; find . -size +70k | wc -l",
+            mounts=disk.split(),
+        )
+
+        assert assert_succeeded(run).stdout == "1\n", str(run)
+        assert warning in run.stderr
+
     @pytest.mark.parametrize("line", ["sed -i.bak 1d a; rm a.bak", "'echo > a'; rm a"])
     def test_copy_of_an_original_has_its_attributes(self, machine, line):
         machine.write({"a": "1\n2\n"})

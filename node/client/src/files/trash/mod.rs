@@ -6,18 +6,18 @@
 //!   in place, has other hard links, or lives on as a backup, is copied.
 //! - Older runs give way to newer ones, and all give way to the user's need for disk space.
 //!
-//! See also: `roots` has the directories and their limits, and `files::undo` reads the log.
+//! See also: `roots` has the directories, `budget` their limit, and `files::undo` reads the log.
 
+pub(super) mod budget;
 pub(super) mod log;
 pub(super) mod roots;
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use swarm_api::display::format_bytes;
@@ -26,18 +26,16 @@ use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file, is_reserved_name};
 use walkdir::WalkDir;
 
+use self::budget::TrashBudget;
 pub use self::log::DeliveredJob;
 use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
 use self::roots::{
-    DiskSpace, EvictionCandidate, MountId, RunDirectory, SENT_DIRECTORY, TrashSection,
-    UNDONE_DIRECTORY, UNSENT_DIRECTORY,
+    DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, TrashSection, UNDONE_DIRECTORY,
+    UNSENT_DIRECTORY,
 };
 pub use self::roots::{TrashUsage, empty, measure};
 use super::apply::with_suffix;
 use super::tree::{FileStatus, FileTree, as_std_path, to_workspace_path};
-
-/// How long the sizes of other runs are trusted, which other processes may change.
-const OTHER_RUNS_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The trash of a run that has several deliveries, such as the jobs of one Python process.
 pub type SharedTrash = Arc<Mutex<RunTrash>>;
@@ -63,22 +61,16 @@ pub struct RunTrash {
     mounts: HashMap<WorkspacePath, MountId>,
     /// The result of [`find_related_ignore_files`] for each directory whose rules this batch has changed.
     related_ignore_files: HashMap<WorkspacePath, Vec<(WorkspacePath, Hash)>>,
-    accounts: Vec<RootAccount>,
+    open_roots: Vec<OpenRoot>,
+    /// For the device of each open root.
+    budgets: HashMap<u64, TrashBudget>,
 }
 
-/// What one root holds.
+/// A root that the run has found or created.
 #[derive(Debug)]
-struct RootAccount {
+struct OpenRoot {
     mount: MountId,
-    root: PathBuf,
-    own: RunDirectory,
-    own_bytes: u64,
-    /// Everything but the run's own originals, in the order in which it gives way.
-    others: VecDeque<EvictionCandidate>,
-    others_bytes: u64,
-    /// The sections that have been deleted since the user was last told.
-    evicted: Vec<TrashSection>,
-    measured_at: Instant,
+    path: PathBuf,
     /// Whether the run's directories have been prepared in this batch.
     is_in_use: bool,
 }
@@ -137,7 +129,8 @@ impl RunTrash {
             has_unsynced_records: false,
             mounts: HashMap::new(),
             related_ignore_files: HashMap::new(),
-            accounts: Vec::new(),
+            open_roots: Vec::new(),
+            budgets: HashMap::new(),
         }
     }
 
@@ -155,9 +148,9 @@ impl RunTrash {
         self.caller.is_none() && !roots::list_runs(&self.main_root).iter().any(is_live_log)
     }
 
-    /// See [`roots::enforce_limits`].
+    /// See [`budget::enforce_limits`].
     pub(super) fn enforce_limits(&self) -> Vec<TrashSection> {
-        roots::enforce_limits(&self.main_root, &self.name)
+        budget::enforce_limits(&self.main_root, &self.name)
     }
 
     /// How many names each file with several hard links has in the trash of other runs, by device
@@ -194,7 +187,8 @@ impl RunTrash {
             self.has_lost_log = true;
             self.logged_deliveries.clear();
             self.logged_directories.clear();
-            self.accounts.clear();
+            self.open_roots.clear();
+            self.budgets.clear();
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
         self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| DeliveryRecord {
@@ -203,16 +197,17 @@ impl RunTrash {
         });
         self.related_ignore_files.clear();
         self.mounts.clear();
-        self.accounts.retain_mut(|account| {
-            account.is_in_use = false;
-            account.measured_at.elapsed() < OTHER_RUNS_REFRESH_INTERVAL
+        self.budgets.retain(|_, budget| !budget.is_stale());
+        self.open_roots.retain_mut(|root| {
+            root.is_in_use = false;
+            self.budgets.contains_key(&root.mount.device())
         });
     }
 
     /// The sections of other runs that have been deleted since the last call.
     pub(super) fn take_evicted(&mut self) -> Vec<TrashSection> {
-        let accounts = self.accounts.iter_mut();
-        accounts
+        self.budgets
+            .values_mut()
             .flat_map(|it| std::mem::take(&mut it.evicted))
             .collect()
     }
@@ -308,18 +303,21 @@ impl RunTrash {
         if !self.keeps_originals {
             return Err(KeepError::Disabled);
         }
-        let account = self.account(&path.parent().unwrap_or_else(WorkspacePath::root))?;
-        if !std::mem::replace(&mut account.is_in_use, true) {
-            roots::begin_use(&account.own.path).inspect_err(|_| account.is_in_use = false)?;
+        let name = self.name.clone();
+        let (root, budget) = self.open_root(&path.parent().unwrap_or_else(WorkspacePath::root))?;
+        let run_directory = root.path.join(name);
+        if !root.is_in_use {
+            roots::begin_use(&run_directory)?;
+            root.is_in_use = true;
         }
         let is_from_undo = matches!(purpose, TrashPurpose::Undo | TrashPurpose::MovedOriginal);
         if !is_from_undo {
-            account.admit(match status.is_directory() {
+            budget.admit(match status.is_directory() {
                 true => roots::disk_usage(as_std_path(path)),
                 false => status.disk_bytes,
             })?;
         }
-        let directory = account.own.path.join(match purpose {
+        let directory = run_directory.join(match purpose {
             TrashPurpose::UnsentOriginal | TrashPurpose::MovedOriginal => UNSENT_DIRECTORY,
             TrashPurpose::SentOriginal => SENT_DIRECTORY,
             TrashPurpose::Undo => UNDONE_DIRECTORY,
@@ -351,27 +349,17 @@ impl RunTrash {
         let missing_bytes = || {
             DiskSpace::of(as_std_path(directory)).map_or(0, |it| bytes.saturating_sub(it.available))
         };
-        let is_short = || missing_bytes() > 0;
-        if !is_short() {
-            return false;
-        }
-        let Ok(account) = self.account(directory) else {
-            return false;
-        };
-        let own_sent_bytes = roots::disk_usage(&account.own.path.join(SENT_DIRECTORY));
-        if account.others_bytes + own_sent_bytes < missing_bytes() {
-            return false;
-        }
-        while is_short() && account.evict_oldest() {}
-        if !is_short() {
-            return false;
-        }
-        account.own.evict(&[SENT_DIRECTORY]);
-        let remaining = roots::disk_usage(&account.own.path.join(UNSENT_DIRECTORY));
-        std::mem::replace(&mut account.own_bytes, remaining) > remaining
+        missing_bytes() > 0
+            && self
+                .open_root(directory)
+                .is_ok_and(|(_, budget)| budget.give_way(missing_bytes))
     }
 
-    fn account(&mut self, directory: &WorkspacePath) -> io::Result<&mut RootAccount> {
+    /// The root for the entries of `directory`.
+    fn open_root(
+        &mut self,
+        directory: &WorkspacePath,
+    ) -> io::Result<(&mut OpenRoot, &mut TrashBudget)> {
         // An undo restores files to directories that it has yet to create.
         let existing = || {
             let mut ancestors = as_std_path(directory).ancestors();
@@ -382,18 +370,30 @@ impl RunTrash {
             None => MountId::of(existing())?,
         };
         self.mounts.insert(directory.clone(), mount);
-        if let Some(known) = self
-            .accounts
+        let known = self
+            .open_roots
             .iter()
-            .position(|it| it.serves(mount, directory))
-        {
-            return Ok(&mut self.accounts[known]);
+            .position(|it| it.serves(mount, directory));
+        if known.is_none() {
+            let path = roots::root_for(&self.main_root, existing())?;
+            let on_device = budget::roots_by_device(&self.main_root).remove(&mount.device());
+            let on_device = on_device.unwrap_or_else(|| vec![path.clone()]);
+            self.budgets
+                .entry(mount.device())
+                .and_modify(|budget| budget.set_roots(on_device.clone()))
+                .or_insert_with(|| TrashBudget::measure(on_device, &self.name));
+            self.open_roots.push(OpenRoot {
+                mount,
+                path,
+                is_in_use: false,
+            });
         }
-        let root = roots::root_for(&self.main_root, existing())?;
-        let position = self.accounts.len();
-        self.accounts
-            .push(RootAccount::measure(mount, root, &self.name));
-        Ok(&mut self.accounts[position])
+        let position = known.unwrap_or(self.open_roots.len() - 1);
+        let budget = self.budgets.get_mut(&mount.device());
+        Ok((
+            &mut self.open_roots[position],
+            budget.ok_or(io::ErrorKind::NotFound)?,
+        ))
     }
 
     fn append(&mut self, record: &UndoRecord) -> io::Result<()> {
@@ -416,67 +416,18 @@ impl RunTrash {
     }
 }
 
-impl RootAccount {
-    fn measure(mount: MountId, root: PathBuf, own_name: &str) -> Self {
-        let own = RunDirectory {
-            path: root.join(own_name),
-            last_use: SystemTime::now(),
-        };
-        let mut others = VecDeque::from(roots::eviction_candidates(&root));
-        others.retain(|it| it.run.path != own.path || it.section == TrashSection::Undone);
-        Self {
-            mount,
-            root,
-            own_bytes: own.section_size(TrashSection::Originals),
-            own,
-            others_bytes: others.iter().map(|it| it.bytes).sum(),
-            others,
-            evicted: Vec::new(),
-            measured_at: Instant::now(),
-            is_in_use: false,
-        }
-    }
-
+impl OpenRoot {
     /// A root among the user's files takes none from beside its own directory, which the user may empty.
     fn serves(&self, mount: MountId, directory: &WorkspacePath) -> bool {
         let is_main_root = !self
-            .root
+            .path
             .file_name()
             .is_some_and(|it| is_reserved_name(it.as_bytes()));
         let is_above = self
-            .root
+            .path
             .parent()
             .is_some_and(|it| as_std_path(directory).starts_with(it));
         self.mount == mount && (is_main_root || is_above)
-    }
-
-    /// Counts a new file of `bytes`, for which older runs give way if that makes it fit.
-    fn admit(&mut self, bytes: u64) -> Result<(), KeepError> {
-        if bytes == 0 {
-            return Ok(());
-        }
-        let needed = self.own_bytes.saturating_add(bytes);
-        let mut space = DiskSpace::of(&self.root)?;
-        let limit = space.trash_limit_after_freeing(self.others_bytes);
-        if needed > limit {
-            return Err(KeepError::NoRoom(limit));
-        }
-        while needed + self.others_bytes > space.trash_limit() && self.evict_oldest() {
-            space = DiskSpace::of(&self.root)?;
-        }
-        self.own_bytes = needed;
-        Ok(())
-    }
-
-    /// Returns whether there was anything to evict.
-    fn evict_oldest(&mut self) -> bool {
-        let Some(candidate) = self.others.pop_front() else {
-            return false;
-        };
-        candidate.run.evict(candidate.section.subdirectories());
-        self.others_bytes -= candidate.bytes;
-        self.evicted.push(candidate.section);
-        true
     }
 }
 

@@ -1,4 +1,4 @@
-//! The trash directories of a user, and their limits.
+//! The trash directories of a user.
 //!
 //! A *root* has one directory for each run. The main root is in the user's state directory. Files on
 //! another mount cannot be renamed to it, so they go to `.swarm-trash-UID` in the outermost writable
@@ -21,7 +21,7 @@ use swarm_protocol::workspace::{TRASH_NAME_PREFIX, is_trash_name};
 
 /// How long a run's files are kept after its last change.
 pub(super) const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// A root holds at most the size of its file system divided by this.
+/// The trash holds at most the size of a file system divided by this.
 const FILE_SYSTEM_SHARE_DIVISOR: u64 = 10;
 /// The subdirectory of a run's directory for files whose content the swarm has too.
 pub(super) const SENT_DIRECTORY: &str = "sent";
@@ -60,15 +60,6 @@ pub(in crate::files) struct RunDirectory {
 pub(in crate::files) enum TrashSection {
     Undone,
     Originals,
-}
-
-/// A section of a run that has files.
-#[derive(Debug)]
-pub(super) struct EvictionCandidate {
-    pub run: RunDirectory,
-    pub section: TrashSection,
-    /// Its disk usage.
-    pub bytes: u64,
 }
 
 /// The space of a file system, in bytes.
@@ -123,47 +114,6 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
         });
     }
     result.map(|()| removed)
-}
-
-/// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
-/// again. Returns the sections that were deleted before their time. The run with the directory
-/// name `current_run` keeps its originals, as it would without an interruption.
-pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> Vec<TrashSection> {
-    let mut evicted = Vec::new();
-    let _ = empty(main_root, TRASH_RETENTION, false);
-    for root in all_roots(main_root) {
-        let candidates = eviction_candidates(&root);
-        let mut held: u64 = candidates.iter().map(|it| it.bytes).sum();
-        for candidate in candidates {
-            if !DiskSpace::of(&root).is_ok_and(|space| held > space.trash_limit()) {
-                break;
-            }
-            if candidate.section == TrashSection::Originals
-                && candidate.run.path.ends_with(current_run)
-            {
-                continue;
-            }
-            candidate.run.evict(candidate.section.subdirectories());
-            held -= candidate.bytes;
-            evicted.push(candidate.section);
-        }
-    }
-    evicted
-}
-
-/// What a root holds, in the order in which it gives way. No undo may cost a run its originals.
-pub(super) fn eviction_candidates(root: &Path) -> Vec<EvictionCandidate> {
-    let runs = list_runs(root);
-    let mut candidates = Vec::new();
-    for section in TrashSection::IN_EVICTION_ORDER {
-        candidates.extend(runs.iter().map(|run| EvictionCandidate {
-            run: run.clone(),
-            section,
-            bytes: run.section_size(section),
-        }));
-    }
-    candidates.retain(|it| it.bytes > 0);
-    candidates
 }
 
 /// The runs in a root, oldest first.
@@ -276,7 +226,7 @@ impl RunDirectory {
 }
 
 impl TrashSection {
-    const IN_EVICTION_ORDER: [Self; 2] = [Self::Undone, Self::Originals];
+    pub(super) const IN_EVICTION_ORDER: [Self; 2] = [Self::Undone, Self::Originals];
 
     pub(super) const fn subdirectories(self) -> &'static [&'static str] {
         match self {
@@ -311,7 +261,7 @@ impl DiskSpace {
         })
     }
 
-    /// How much a root may hold: a share of the file system, and no more than is still free there.
+    /// How much the trash may hold: a share of the file system, and no more than is still free there.
     pub(super) fn trash_limit(&self) -> u64 {
         self.trash_limit_after_freeing(0)
     }
@@ -323,6 +273,10 @@ impl DiskSpace {
 }
 
 impl MountId {
+    pub(super) const fn device(self) -> u64 {
+        self.0
+    }
+
     pub(super) fn of(directory: &Path) -> io::Result<Self> {
         Ok(Self(
             fs::metadata(directory)?.dev(),

@@ -1546,7 +1546,7 @@ fn copy_of_a_linked_original_does_not_overfill_the_trash() {
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
     run.apply(&[&run.result(0).remove("a")]);
 
-    assert_eq!(roots::enforce_limits(&run.trash(), "another"), []);
+    assert_eq!(trash::budget::enforce_limits(&run.trash(), "another"), []);
     assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
 }
 

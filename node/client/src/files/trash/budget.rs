@@ -1,0 +1,177 @@
+//! The limit on the size of the trash, which all roots on one file system share.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::KeepError;
+use super::roots::{self, DiskSpace, RunDirectory, SENT_DIRECTORY, TrashSection};
+
+/// How long the sizes of other runs are trusted, which other processes may change.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What the trash holds on one file system, from the view of the current run.
+#[derive(Debug)]
+pub(super) struct TrashBudget {
+    /// Never empty.
+    roots: Vec<PathBuf>,
+    own_name: String,
+    own_bytes: u64,
+    /// Everything but the run's own originals, in the order in which it gives way.
+    others: VecDeque<EvictionCandidate>,
+    others_bytes: u64,
+    /// The sections that have been deleted since the user was last told.
+    pub(super) evicted: Vec<TrashSection>,
+    measured_at: Instant,
+}
+
+/// A section of a run that has files.
+#[derive(Debug)]
+struct EvictionCandidate {
+    /// The run's directory in each root.
+    directories: Vec<RunDirectory>,
+    section: TrashSection,
+    /// Its disk usage.
+    bytes: u64,
+}
+
+/// Applies the limits on age and size to all roots. Failures are ignored, since the next run tries
+/// again. Returns the sections that were deleted before their time. The run with the directory
+/// name `current_run` keeps its originals, as it would without an interruption.
+pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> Vec<TrashSection> {
+    let _ = roots::empty(main_root, roots::TRASH_RETENTION, false);
+    let mut evicted = Vec::new();
+    for roots in roots_by_device(main_root).into_values() {
+        let mut budget = TrashBudget::measure(roots, current_run);
+        budget.evict_excess();
+        evicted.append(&mut budget.evicted);
+    }
+    evicted
+}
+
+/// The roots that exist, by the device numbers of their file systems.
+pub(super) fn roots_by_device(main_root: &Path) -> BTreeMap<u64, Vec<PathBuf>> {
+    // Bind mounts can show one root at several paths.
+    let identify = |root: PathBuf| root.metadata().map(|it| ((it.dev(), it.ino()), root));
+    let distinct = BTreeMap::from_iter(roots::all_roots(main_root).into_iter().flat_map(identify));
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for ((device, _), root) in distinct {
+        groups.entry(device).or_default().push(root);
+    }
+    groups
+}
+
+impl TrashBudget {
+    /// Measures one or more `roots` of a file system.
+    pub(super) fn measure(roots: Vec<PathBuf>, own_name: &str) -> Self {
+        let is_own = |it: &EvictionCandidate| {
+            it.section == TrashSection::Originals && it.directories[0].path.ends_with(own_name)
+        };
+        let (own, others): (VecDeque<_>, VecDeque<_>) =
+            eviction_candidates(&roots).into_iter().partition(is_own);
+        Self {
+            roots,
+            own_name: own_name.to_owned(),
+            own_bytes: own.iter().map(|it| it.bytes).sum(),
+            others_bytes: others.iter().map(|it| it.bytes).sum(),
+            others,
+            evicted: Vec::new(),
+            measured_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn is_stale(&self) -> bool {
+        self.measured_at.elapsed() >= REFRESH_INTERVAL
+    }
+
+    /// Takes the current `roots`, after the run may have created another.
+    pub(super) fn set_roots(&mut self, roots: Vec<PathBuf>) {
+        self.roots = roots;
+    }
+
+    /// Counts a new file of `bytes`, for which older runs give way if that makes it fit.
+    pub(super) fn admit(&mut self, bytes: u64) -> Result<(), KeepError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        let needed = self.own_bytes.saturating_add(bytes);
+        let space = DiskSpace::of(&self.roots[0])?;
+        let limit = space.trash_limit_after_freeing(self.others_bytes);
+        if needed > limit {
+            return Err(KeepError::NoRoom(limit));
+        }
+        self.own_bytes = needed;
+        if self.exceeds_limit(&space) {
+            self.evict_excess();
+        }
+        Ok(())
+    }
+
+    /// Deletes files until `missing_bytes` returns zero, if there are enough. Returns whether that
+    /// has cost the run its sent originals.
+    pub(super) fn give_way(&mut self, missing_bytes: impl Fn() -> u64) -> bool {
+        let runs = self.roots.iter().flat_map(|it| roots::list_runs(it));
+        let own = Vec::from_iter(runs.filter(|it| it.path.ends_with(&self.own_name)));
+        let sent_bytes: u64 = own
+            .iter()
+            .map(|it| roots::disk_usage(&it.path.join(SENT_DIRECTORY)))
+            .sum();
+        if self.others_bytes + sent_bytes < missing_bytes() {
+            return false;
+        }
+        while missing_bytes() > 0 && self.evict_oldest() {}
+        if missing_bytes() == 0 {
+            return false;
+        }
+        for directory in &own {
+            directory.evict(&[SENT_DIRECTORY]);
+        }
+        self.own_bytes = self.own_bytes.saturating_sub(sent_bytes);
+        sent_bytes > 0
+    }
+
+    fn exceeds_limit(&self, space: &DiskSpace) -> bool {
+        self.own_bytes + self.others_bytes > space.trash_limit()
+    }
+
+    fn evict_excess(&mut self) {
+        while DiskSpace::of(&self.roots[0]).is_ok_and(|it| self.exceeds_limit(&it))
+            && self.evict_oldest()
+        {}
+    }
+
+    /// Returns whether there was anything to evict.
+    fn evict_oldest(&mut self) -> bool {
+        let Some(candidate) = self.others.pop_front() else {
+            return false;
+        };
+        for directory in &candidate.directories {
+            directory.evict(candidate.section.subdirectories());
+        }
+        self.others_bytes -= candidate.bytes;
+        self.evicted.push(candidate.section);
+        true
+    }
+}
+
+/// What some roots hold, in the order in which it gives way. No undo may cost a run its originals.
+fn eviction_candidates(roots: &[PathBuf]) -> Vec<EvictionCandidate> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for directory in roots.iter().flat_map(|it| roots::list_runs(it)) {
+        let name = directory.path.file_name().unwrap_or_default().to_owned();
+        by_name.entry(name).or_default().push(directory);
+    }
+    let mut runs = Vec::from_iter(by_name.into_values());
+    runs.sort_by_key(|directories| directories.iter().map(|it| it.last_use).max());
+    let mut candidates = Vec::new();
+    for section in TrashSection::IN_EVICTION_ORDER {
+        candidates.extend(runs.iter().map(|directories| EvictionCandidate {
+            directories: directories.clone(),
+            section,
+            bytes: directories.iter().map(|it| it.section_size(section)).sum(),
+        }));
+    }
+    candidates.retain(|it| it.bytes > 0);
+    candidates
+}
