@@ -66,6 +66,14 @@ class TestUndo:
         machine.succeed("find . -name '*conflict*' -delete; swarm undo")
         assert machine.files() == before
 
+    def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
+        machine.write({"a": "1", "b": "2"})
+        job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()
+        machine.succeed(f"swarm attach {job} && swarm run --name {job} rm ::: b")
+
+        machine.succeed(f"swarm undo {job}")
+        assert machine.files() == {"a": "1"}
+
     def test_other_mode_of_a_recreated_directory_is_reported(self, machine):
         machine.succeed(
             "mkdir -m 700 d; touch d/a; swarm run rm -r ::: d; mkdir -m 755 d"

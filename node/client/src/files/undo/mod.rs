@@ -228,8 +228,15 @@ impl UndoError {
 }
 
 fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
+    // A name may look like the id of another job.
+    let is_known_id = request.job.is_some_and(|reference| {
+        let directories = runs_newest_first(request.trash).into_iter();
+        let mut runs = directories.flat_map(|it| LoggedRun::read(&it));
+        runs.any(|run| run.deliveries().any(|it| is_id_of(reference, &it.job)))
+    });
     let is_wanted = |run: &LoggedRun, delivery: &DeliveryRecord| match request.job {
-        Some(reference) => refers_to(reference, &delivery.job),
+        Some(reference) if is_known_id => is_id_of(reference, &delivery.job),
+        Some(reference) => reference == LAST_JOB_ALIAS || reference == name_of(&delivery.job),
         None => run.belongs_to(delivery, request.directory),
     };
     let mut latest = None;
@@ -293,16 +300,17 @@ fn runs_newest_first(trash: &Path) -> Vec<PathBuf> {
     runs.into_iter().map(|(_, directory)| directory).collect()
 }
 
-/// Whether `reference` is the job's name, enough of its id, or both.
-fn refers_to(reference: &str, job: &DeliveredJob) -> bool {
-    let name = job.id.rsplit_once('-').map_or("", |(name, _)| name);
+fn name_of(job: &DeliveredJob) -> &str {
+    job.id.rsplit_once('-').map_or("", |(name, _)| name)
+}
+
+/// Whether `reference` is enough of the job's id, with or without its name.
+fn is_id_of(reference: &str, job: &DeliveredJob) -> bool {
     let after_name = reference
-        .strip_prefix(name)
+        .strip_prefix(name_of(job))
         .and_then(|it| it.strip_prefix('-'));
     let digits = after_name.unwrap_or(reference);
-    reference == LAST_JOB_ALIAS
-        || reference == name
-        || (digits.len() >= ID_DIGITS_MIN && job.full_id.starts_with(digits))
+    digits.len() >= ID_DIGITS_MIN && job.full_id.starts_with(digits)
 }
 
 const fn is_change(entry: &LogEntry) -> bool {
