@@ -565,7 +565,15 @@ impl ChangeApplier {
         let current = self.tree.status(path).map_err(&at)?;
         let is_placed = current.is_some_and(|it| it.inode == step.inode);
         let Some(new) = self.tree.status(staged).map_err(&at)? else {
-            return if is_placed {
+            // See `separate_unfinished_moves`.
+            let is_separated = current.zip(context.move_source(staged)).is_some_and(
+                |(copy, (source, original))| {
+                    (copy.len, copy.modified) == (original.len, original.modified)
+                        && self.has_inode(source, step.inode)
+                        && !self.journal.problems(context.key).is_empty()
+                },
+            );
+            return if is_placed || is_separated {
                 Ok(())
             } else {
                 self.report_lost(context.key, path)

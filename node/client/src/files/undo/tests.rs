@@ -1671,6 +1671,50 @@ fn resumed_delivery_keeps_its_own_originals_on_a_full_disk() {
 }
 
 #[test]
+fn unfinished_move_is_separated_wherever_the_delivery_is_killed() {
+    let (old, new) = ("d/.swarmignore", "e/.swarmignore");
+    let apply = |run: &TestRun| {
+        let mut result = run
+            .result(0)
+            .link(new, old)
+            .directory("e")
+            .remove("d")
+            .remove(old);
+        result.entries[0].0.modified = run.manifest.entries[&run.path(old)].modified;
+        run.apply(&[&result])
+    };
+    let half_moved = |points| {
+        let run = TestRun::new().sent(old, "x").named("d");
+        assert!(!run_until_point(points, || apply(&run)));
+        fs::write(run.local("d/newer"), "1").unwrap();
+        run.local(new).exists().then_some(run)
+    };
+    let first_points = (0..100).find(|it| half_moved(*it).is_some()).unwrap();
+    for points in 0.. {
+        let run = half_moved(first_points).unwrap();
+        let has_finished = run_until_point(points, || apply(&run));
+
+        let problems = apply(&run).concat();
+        assert!(
+            !problems.contains("deleted while"),
+            "point {points}: {problems}"
+        );
+        assert_eq!(
+            run.files(),
+            ["d/.swarmignore=x", "d/newer=1", "e/.swarmignore=x"]
+        );
+        assert_eq!(
+            run.local(new).metadata().unwrap().nlink(),
+            1,
+            "point {points}"
+        );
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
