@@ -2,6 +2,7 @@
 
 import os
 import re
+import struct
 
 import pytest
 
@@ -73,6 +74,45 @@ class TestUndo:
 
         machine.succeed(f"swarm undo {job}")
         assert machine.files() == {"a": "1"}
+
+    @pytest.mark.parametrize(
+        "line", ["rm -r d", "mv d e", "sed -i.bak 1d d/a; rm d/a.bak"]
+    )
+    def test_directories_and_copies_get_their_acls_back(self, machine, line):
+        machine.write({"d/a": "1\n2\n"})
+        # The owner, the user, the group, the mask and others, as in `linux/posix_acl_xattr.h`.
+        entries = [
+            (1, 7, -1),
+            (2, 7, os.getuid()),
+            (4, 0, -1),
+            (16, 7, -1),
+            (32, 0, -1),
+        ]
+        acl = struct.pack("<I", 2) + b"".join(
+            struct.pack("<HHi", *it) for it in entries
+        )
+        attributes = [
+            ("d", "user.tag", b"red"),
+            ("d", "system.posix_acl_access", acl),
+            ("d", "system.posix_acl_default", acl),
+            ("d/a", "system.posix_acl_access", acl),
+        ]
+        for path, name, value in attributes:
+            os.setxattr(machine.path(path), name, value)
+
+        machine.succeed(f"swarm run --once {line}; swarm undo")
+        for path, name, value in attributes:
+            assert os.getxattr(machine.path(path), name) == value
+
+    def test_directory_that_returns_to_another_owner_is_reported(self, machine):
+        if os.geteuid() != 0:
+            skip_missing("a directory of another user", "needs root")
+        machine.succeed("mkdir -m 777 d; echo 1 > d/a")
+        os.chown(machine.path("d"), 4321, 4321)
+
+        run = machine.run("swarm run rm -r ::: d && swarm undo")
+        assert_failed(run, "`d` is back, but no longer belongs")
+        assert machine.read("d/a") == "1\n"
 
     def test_other_mode_of_a_recreated_directory_is_reported(self, machine):
         machine.succeed(

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use super::apply::{interruption_point, with_suffix};
+use super::attributes::{FileAttributes, FileOwner};
 
 /// Maximum number of cached directory descriptors, well below macOS's default limit of 256.
 const OPEN_DIRECTORIES_MAX: usize = 64;
@@ -71,6 +72,8 @@ pub(super) struct FileStatus {
     pub(super) links: u64,
     /// The disk usage, which for a sparse file is less than `len`.
     pub(super) disk_bytes: u64,
+    /// `None` in older logs.
+    pub(super) owner: Option<FileOwner>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,7 +169,7 @@ impl FileTree {
         let mut file = self.create(path)?;
         let mut copy = || {
             io::copy(source, &mut file)?;
-            super::attributes::copy_attributes(source, &file)?;
+            FileAttributes::read(source)?.apply(&file)?;
             self.set_mode(path, status.mode | 0o400)?;
             self.set_modified(path, status.modified)
         };
@@ -386,6 +389,10 @@ impl FileStatus {
             mode: mode & 0o7777,
             links: stat.st_nlink as _,
             disk_bytes: (stat.st_blocks as u64).saturating_mul(512),
+            owner: Some(FileOwner {
+                uid: stat.st_uid,
+                gid: stat.st_gid,
+            }),
         }
     }
 

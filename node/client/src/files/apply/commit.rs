@@ -28,6 +28,7 @@ use super::overwrite::OverwriteStep;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
+use crate::files::attributes::FileAttributes;
 use crate::files::trash::KeepError;
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
@@ -836,10 +837,15 @@ impl ChangeApplier {
                 return Ok(problem);
             }
         }
+        let directory = self.tree.open(path, OFlags::DIRECTORY);
+        let attributes = directory.and_then(|it| FileAttributes::read(&it)).ok();
         self.log(
             context,
             path,
-            RecordedChange::RemovedDirectory { mode: status.mode },
+            RecordedChange::RemovedDirectory {
+                mode: status.mode,
+                attributes,
+            },
         )?;
         Ok(self
             .tree

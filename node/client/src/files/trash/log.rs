@@ -14,6 +14,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use crate::files::apply::interruption_point;
+use crate::files::attributes::FileAttributes;
 use crate::files::frame;
 use crate::files::tree::FileStatus;
 
@@ -103,6 +104,8 @@ pub(in crate::files) enum RecordedChange {
     CreatedDirectory,
     RemovedDirectory {
         mode: u32,
+        /// `None` if the directory was not readable.
+        attributes: Option<FileAttributes>,
     },
     /// A whole directory was renamed to the path.
     MovedDirectory {

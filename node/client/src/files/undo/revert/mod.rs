@@ -29,6 +29,7 @@ use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use super::{UndoAction, UndoReport};
 use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
+use crate::files::attributes::{FileAttributes, FileOwner};
 use crate::files::compound::database_of_journal;
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{
@@ -491,8 +492,8 @@ impl<'a> RunReverter<'a> {
                 None => Err(SkipReason::Missing),
             },
             RecordedChange::CreatedDirectory => self.remove_directory(change, current),
-            RecordedChange::RemovedDirectory { mode } => {
-                self.create_directory(change, current, *mode)
+            RecordedChange::RemovedDirectory { mode, attributes } => {
+                self.create_directory(change, current, *mode, attributes.as_ref())
             }
             RecordedChange::MovedDirectory {
                 from,
@@ -682,7 +683,13 @@ impl<'a> RunReverter<'a> {
             self.warn_about_edited_original(path, kept);
         }
         if !self.simulate(path, Some(old.status)) {
+            let is_copy = self
+                .status(&source)?
+                .is_some_and(|it| it.inode != old.status.inode);
             self.rename_back(&source, path, &old.status)?;
+            if let Some(owner) = old.status.owner.filter(|_| is_copy) {
+                self.report_other_owner(path, owner)?;
+            }
             if old.status.links > 1 {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }
@@ -828,6 +835,7 @@ impl<'a> RunReverter<'a> {
         change: &PendingChange<'_>,
         current: Option<FileStatus>,
         mode: u32,
+        attributes: Option<&FileAttributes>,
     ) -> StepResult {
         let path = change.path;
         match current {
@@ -853,7 +861,35 @@ impl<'a> RunReverter<'a> {
                 .set_state(change.entry.offset, RecordState::Started)?;
             self.tree.create_directory(path, 0o700)?;
         }
+        if let Some(attributes) = attributes {
+            // A failure must not keep the directory's files from coming back.
+            let directory = self
+                .tree
+                .set_mode(path, 0o700)
+                .and_then(|()| self.tree.open(path, OFlags::DIRECTORY));
+            if let Err(error) = directory.and_then(|it| attributes.apply(&it)) {
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!(
+                    "`{path}` is back without its ACL or extended attributes: {error}"
+                ));
+            }
+            self.report_other_owner(path, attributes.owner)?;
+        }
         Ok(self.tree.set_mode(path, mode)?)
+    }
+
+    /// Only root can give a copy or a new directory to another user, or to any group.
+    fn report_other_owner(&mut self, path: &WorkspacePath, former: FileOwner) -> io::Result<()> {
+        if self
+            .status(path)?
+            .is_some_and(|it| it.owner != Some(former))
+        {
+            let (path, FileOwner { uid, gid }) = (path.display_from(&self.base), former);
+            self.report.skipped.push(format!(
+                "`{path}` is back, but no longer belongs to user {uid} and group {gid}"
+            ));
+        }
+        Ok(())
     }
 
     fn move_directory(
