@@ -1715,6 +1715,27 @@ fn unfinished_move_is_separated_wherever_the_delivery_is_killed() {
 }
 
 #[test]
+fn withdrawn_move_of_an_ignore_file_gets_no_warning() {
+    let (old, new) = ("d/.swarmignore", "e/.swarmignore");
+    for is_withdrawn in [false, true] {
+        let run = TestRun::new().sent(old, "x").named("d");
+        if is_withdrawn {
+            fs::write(run.local("d/newer"), "1").unwrap();
+        }
+        let result = run
+            .result(0)
+            .link(new, old)
+            .directory("e")
+            .remove("d")
+            .remove(old);
+
+        let mut applier = run.open();
+        applier.apply(vec![result.changes()]);
+        assert_eq!(applier.take_warnings().is_empty(), is_withdrawn);
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -71,6 +71,7 @@ impl ChangeApplier {
             layout: &self.layout,
             result,
         };
+        let earlier_warnings = self.warnings.len();
         let accepted = validator.validate().and_then(|changes| {
             let approved_links = self.check_policy(&manifest, result, &changes)?;
             Ok((changes, approved_links))
@@ -84,6 +85,7 @@ impl ChangeApplier {
                 return Ok(plan);
             }
         };
+        let policy_warnings = earlier_warnings..self.warnings.len();
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
         self.make_room(&changes);
         self.keep_files_on_demand(&changes, result.subdirectory.as_deref());
@@ -141,6 +143,7 @@ impl ChangeApplier {
                 .summary
                 .notable_files
                 .truncate(notable_count);
+            planner.applier.warnings.drain(policy_warnings);
             planner.applier.discard(&planner.temporary_files);
             // Open descriptors would keep the discarded files' disk space in use.
             planner.applier.syncs.close_deleted();
