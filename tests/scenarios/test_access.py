@@ -920,6 +920,18 @@ class TestSharedFiles:
         line = f"git update-index -q --refresh; git {test}"
         assert machine.succeed(f"swarm run --once '{line}'").stdout == ""
 
+    def test_only_sparse_outputs_have_holes(self, machine):
+        sparse = (
+            "truncate -s 1M {}.sparse; echo x >> {}.sparse; truncate -s 2M {}.sparse"
+        )
+        line = f"{sparse}; head -c 2M /dev/zero > {{}}.dense"
+        machine.succeed(f"swarm run '{line}' ::: remote; {line.replace('{}', 'local')}")
+
+        for kind in ("sparse", "dense"):
+            remote = machine.path(f"remote.{kind}")
+            assert remote.read_bytes() == machine.path(f"local.{kind}").read_bytes()
+            assert (remote.stat().st_blocks < 100) == (kind == "sparse")
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

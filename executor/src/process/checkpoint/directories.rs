@@ -124,6 +124,7 @@ fn changes_since(
             _ if file_type.is_file() => FileChangeKind::Write {
                 len: status.len,
                 keeps_inode: false,
+                is_sparse: status.is_sparse,
             },
             _ => continue,
         };

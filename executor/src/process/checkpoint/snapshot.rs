@@ -126,7 +126,9 @@ impl SnapshotReader {
         let path = &change.path;
         root.invalidate_cache();
         match &change.kind {
-            FileChangeKind::Write { len, keeps_inode } => {
+            FileChangeKind::Write {
+                len, keeps_inode, ..
+            } => {
                 let is_file = root.status(path)?.is_some_and(|it| it.file_type.is_file());
                 let file = if *keeps_inode && is_file {
                     root.open_for_writing(path, ExistingFileWrite::Truncate)?

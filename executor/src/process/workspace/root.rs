@@ -47,6 +47,7 @@ pub(in crate::process) struct EntryStatus {
     pub(in crate::process) file_type: fs::FileType,
     pub(in crate::process) inode: u64,
     pub(in crate::process) len: u64,
+    pub(in crate::process) is_sparse: bool,
     pub(in crate::process) mode: u32,
     pub(in crate::process) modified: FileTime,
 }
@@ -278,6 +279,7 @@ impl From<&Metadata> for EntryStatus {
             file_type: metadata.file_type(),
             inode: metadata.ino(),
             len: metadata.len(),
+            is_sparse: metadata.is_file() && metadata.blocks() < metadata.len() / 512,
             mode: metadata.mode() & PERMISSION_BITS,
             modified: FileTime {
                 seconds: metadata.mtime(),

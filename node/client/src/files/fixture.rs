@@ -249,6 +249,7 @@ impl TestResult<'_> {
             FileChangeKind::Write {
                 len,
                 keeps_inode: false,
+                is_sparse: false,
             },
             text,
         )
@@ -256,7 +257,15 @@ impl TestResult<'_> {
 
     pub(super) fn overwrite(self, name: &str, text: &str) -> Self {
         let (len, keeps_inode) = (text.len() as u64, true);
-        self.change(name, FileChangeKind::Write { len, keeps_inode }, text)
+        self.change(
+            name,
+            FileChangeKind::Write {
+                len,
+                keeps_inode,
+                is_sparse: false,
+            },
+            text,
+        )
     }
 
     pub(super) fn append(self, name: &str, text: &str) -> Self {

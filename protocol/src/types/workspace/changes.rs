@@ -89,6 +89,9 @@ pub enum FileChangeKind {
         /// `sed -i` does. Only then do other hard links and open descriptors see the new content.
         #[serde(default, skip_serializing_if = "is_default")]
         keeps_inode: bool,
+        /// Whether the file takes less space than its size. The archive has zeros for its holes.
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_sparse: bool,
     },
     /// The regular file that the task was sent, which was not empty, followed by `len` more bytes.
     Append { len: u64 },

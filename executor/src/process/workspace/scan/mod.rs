@@ -354,6 +354,7 @@ impl<'a> WorkspaceScanner<'a> {
             len: now.len,
             // The number of a deleted inode is often reused, so it does not tell.
             keeps_inode: kind == ModificationKind::Updated,
+            is_sparse: now.is_sparse,
         });
         let Some(original) = self.original_file(now.inode) else {
             return Ok(write);

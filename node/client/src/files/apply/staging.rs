@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek as _, Write};
 use std::time::SystemTime;
 
 use swarm_protocol::Hash;
@@ -21,6 +21,8 @@ use crate::files::tree::COPY_BUFFER_BYTES;
 
 /// Ends the name of a temporary hard link, which may become the only name of a user's file.
 const LINK_SUFFIX: &str = ".link";
+/// The size of the smallest hole on common file systems.
+const HOLE_BYTES_MIN: usize = 4096;
 
 pub(super) struct StagingArea {
     /// Starts the names of this run's temporary files.
@@ -75,11 +77,13 @@ impl StagingArea {
         path.map_err(ApplyError::at(directory))
     }
 
-    /// Copies all of `content` to `file`, and returns its length and hash.
+    /// Copies all of `content` to `file`, and returns its length and hash. If it `is_sparse`, blocks
+    /// of zeros become holes.
     pub(super) fn copy(
         &mut self,
         content: &mut dyn Read,
         file: &mut File,
+        is_sparse: bool,
     ) -> Result<(u64, Hash), CopyError> {
         let mut hasher = blake3::Hasher::new();
         loop {
@@ -89,8 +93,15 @@ impl StagingArea {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(CopyError::Read(error)),
             };
+            let written = match is_sparse {
+                true => write_with_holes(file, hasher.count(), chunk),
+                false => file.write_all(chunk),
+            };
+            written.map_err(CopyError::Write)?;
             hasher.update(chunk);
-            file.write_all(chunk).map_err(CopyError::Write)?;
+        }
+        if is_sparse {
+            file.set_len(hasher.count()).map_err(CopyError::Write)?;
         }
         let hash = Hash::from_bytes(*hasher.finalize().as_bytes());
         Ok((hasher.count(), hash))
@@ -146,4 +157,17 @@ impl ChangeApplier {
             let _ = self.remove_temporary_file(path);
         }
     }
+}
+
+/// Writes `chunk` to a new file, whose position is `offset`, but skips the blocks that have only zeros.
+fn write_with_holes(file: &mut File, offset: u64, chunk: &[u8]) -> io::Result<()> {
+    let unaligned_len = (offset.next_multiple_of(HOLE_BYTES_MIN as u64) - offset) as usize;
+    let (unaligned, aligned) = chunk.split_at(unaligned_len.min(chunk.len()));
+    for block in std::iter::once(unaligned).chain(aligned.chunks(HOLE_BYTES_MIN)) {
+        match [0; HOLE_BYTES_MIN].starts_with(block) {
+            true => file.seek_relative(block.len() as i64)?,
+            false => file.write_all(block)?,
+        }
+    }
+    Ok(())
 }

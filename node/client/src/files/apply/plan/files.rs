@@ -70,7 +70,14 @@ impl TaskPlanner<'_> {
         let modified = self.local_time(change.change.modified);
         let overwrites = self.should_overwrite(change.change, &place);
         let staged_mode = if overwrites { mode | 0o400 } else { mode };
-        let staged = self.stage(&place, content, staged_mode, modified)?;
+        let is_sparse = matches!(
+            change.change.kind,
+            FileChangeKind::Write {
+                is_sparse: true,
+                ..
+            }
+        );
+        let staged = self.stage_content(&place, content, is_sparse, staged_mode, modified)?;
         if place
             .status
             .is_some_and(|it| it.kind == LocalFileKind::Regular && it.len == staged.len)
@@ -626,11 +633,22 @@ impl TaskPlanner<'_> {
         mode: u32,
         modified: FileTime,
     ) -> Result<StagedFile, ApplyError> {
+        self.stage_content(place, content, false, mode, modified)
+    }
+
+    fn stage_content(
+        &mut self,
+        place: &FilePlace,
+        content: &mut dyn Read,
+        is_sparse: bool,
+        mode: u32,
+        modified: FileTime,
+    ) -> Result<StagedFile, ApplyError> {
         let at = ApplyError::at(&place.path);
         let path = self.reserve(place, StagedKind::Content)?;
         let applier = &mut *self.applier;
         let mut file = applier.tree.create(&path).map_err(&at)?;
-        let (len, hash) = match applier.staging.copy(content, &mut file) {
+        let (len, hash) = match applier.staging.copy(content, &mut file, is_sparse) {
             Ok(copied) => copied,
             Err(CopyError::Read(error)) => return Err(ApplyError::ReadArchive(error)),
             Err(CopyError::Write(error)) => return Err(at(error)),

@@ -207,6 +207,10 @@ impl ChangeApplier {
         // What is appended exists twice for a moment.
         let needed = |it: &AcceptedChange<'_>| match it.change.kind {
             FileChangeKind::Append { len } => len.saturating_mul(2),
+            // It may need nothing, and a failed write can be repeated.
+            FileChangeKind::Write {
+                is_sparse: true, ..
+            } => 0,
             _ => it.change.content_len(),
         };
         let Some(largest) = changes()
