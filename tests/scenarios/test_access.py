@@ -932,6 +932,16 @@ class TestSharedFiles:
             assert remote.read_bytes() == machine.path(f"local.{kind}").read_bytes()
             assert (remote.stat().st_blocks < 100) == (kind == "sparse")
 
+    @pytest.mark.parametrize("refresh", ["", "git update-index -q --refresh;"])
+    def test_stale_git_index_is_reported_under_any_program(self, machine, refresh):
+        machine.write(
+            {"a": "1", "check.awk": f'BEGIN {{ system("{refresh} git diff-files") }}'}
+        )
+        machine.succeed("git init -q; git add a")
+
+        run = machine.succeed("swarm run --with git --once awk -f check.awk")
+        assert ("for changed" in run.stderr) == bool(run.stdout) == (not refresh)
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -245,8 +245,10 @@ impl SyscallObserver {
         if let Some(lookup) = &lookup
             && matches!(lookup.state, LookupState::Found { .. })
         {
-            self.recorder
-                .record_unsent_metadata(&lookup.path, operation.unsent_metadata(call)?);
+            self.recorder.record_unsent_metadata(
+                &lookup.path,
+                operation.unsent_metadata(call, &lookup.path)?,
+            );
         }
         // The kernel opens the interpreter of a script by itself.
         if matches!(operation, PathOperation::Execute)
@@ -390,8 +392,13 @@ impl SyscallObserver {
 }
 
 impl PathOperation {
-    fn unsent_metadata(self, call: &StoppedCall) -> io::Result<UnsentMetadata> {
+    fn unsent_metadata(
+        self,
+        call: &StoppedCall,
+        path: &WorkspacePath,
+    ) -> io::Result<UnsentMetadata> {
         match self {
+            Self::Use(AccessKinds::READ) => Ok(unsent_metadata::of_read(call, path)),
             Self::Inspect(StatusBuffer::Statx(_)) => Ok(unsent_metadata::of_statx(call)),
             Self::Attribute(operation) => unsent_metadata::of_attribute_call(call, operation),
             _ => Ok(UnsentMetadata::empty()),
@@ -460,9 +467,13 @@ impl StoppedCall {
     /// With `-p` or `--parents`, an existing directory is no error.
     fn is_from_strict_mkdir(&self) -> bool {
         let is_parents_option = |word: &[u8]| word.starts_with(b"-") && word.contains(&b'p');
-        self.is_from(&["mkdir"])
-            && fs::read(format!("/proc/{}/cmdline", self.thread))
-                .is_ok_and(|words| !words.split(|byte| *byte == 0).any(is_parents_option))
+        self.is_from(&["mkdir"]) && !self.has_argument(is_parents_option)
+    }
+
+    /// Whether a word on the command line of the process `is_wanted`.
+    pub(super) fn has_argument(&self, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
+        let words = fs::read(format!("/proc/{}/cmdline", self.thread));
+        words.is_ok_and(|it| it.split(|byte| *byte == 0).any(is_wanted))
     }
 
     /// Examines the `struct flock` of an `fcntl`. For a 32-bit program, in which the position of

@@ -5,7 +5,7 @@
 use std::io;
 
 use rustix::fs::StatxFlags;
-use swarm_protocol::workspace::UnsentMetadata;
+use swarm_protocol::workspace::{UnsentMetadata, WorkspacePath};
 
 use super::observer::StoppedCall;
 use super::syscalls::AttributeOperation;
@@ -30,6 +30,18 @@ pub(super) fn of_statx(call: &StoppedCall) -> UnsentMetadata {
         && call.is_from(&SELECTIVE_PROGRAMS);
     match is_selective {
         true => used,
+        false => UnsentMetadata::empty(),
+    }
+}
+
+/// What reading the file at `path` uses. Most git commands refresh the index before they rely on it.
+pub(super) fn of_read(call: &StoppedCall, path: &WorkspacePath) -> UnsentMetadata {
+    let trusts_index = path.file_name() == Some(b"index")
+        && call.is_from(&["git"])
+        && call.has_argument(|it| it == b"diff-index" || it == b"diff-files")
+        && !call.has_argument(|it| it == b"--cached");
+    match trusts_index {
+        true => UnsentMetadata::INDEXED_STATUS,
         false => UnsentMetadata::empty(),
     }
 }

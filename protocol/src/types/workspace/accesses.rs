@@ -126,6 +126,8 @@ bitflags::bitflags! {
         const NEW_ATTRIBUTE = 1 << 5;
         /// It has written the file, and given it another name.
         const NEW_HARD_LINK = 1 << 6;
+        /// It has compared the inodes and change times in this git index with those of its files.
+        const INDEXED_STATUS = 1 << 7;
     }
 }
 

@@ -23,6 +23,7 @@ enum UnsentState {
     Processes,
     TemporaryFile,
     Times,
+    GitIndex,
     Owner,
     LinkCount,
     Identity,
@@ -77,9 +78,10 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     }
     let mut differences = find_differences(manifest, report).into_iter();
     differences.find_map(|(state, path)| match state {
-        UnsentState::Processes | UnsentState::TemporaryFile | UnsentState::Times => {
-            removed.first().copied()
-        }
+        UnsentState::Processes
+        | UnsentState::TemporaryFile
+        | UnsentState::Times
+        | UnsentState::GitIndex => removed.first().copied(),
         UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
             removed.get(path).copied()
         }
@@ -130,6 +132,9 @@ fn find_differences<'a>(
         let Ok(file) = as_std_path(path).symlink_metadata() else {
             continue;
         };
+        if used.contains(UnsentMetadata::INDEXED_STATUS) {
+            add(UnsentState::GitIndex);
+        }
         if used.contains(UnsentMetadata::TIMES) {
             add(UnsentState::Times);
         }
@@ -179,6 +184,9 @@ impl UnsentState {
             ),
             Self::Times => format!(
                 "a task read the access, change or creation time of files such as `{path}`, but only the modification time is sent"
+            ),
+            Self::GitIndex => format!(
+                "git took a task's copies of the files in `{path}` for changed; have the task run `git update-index -q --refresh` first"
             ),
             Self::Owner => format!(
                 "a task saw your user and group on files such as `{path}`, because owners are not sent"
