@@ -942,6 +942,14 @@ class TestSharedFiles:
         run = machine.succeed("swarm run --with git --once awk -f check.awk")
         assert ("for changed" in run.stderr) == bool(run.stdout) == (not refresh)
 
+    def test_use_of_the_host_name_is_reported(self, machine):
+        machine.write({"keep-own": script('[ "$1" = "$(hostname).log" ] || rm "$1"')})
+        assert "SWARM_NODE_NAME" in machine.succeed("swarm run --once hostname").stderr
+
+        run = machine.run("touch $(hostname).log; swarm run ./keep-own ::: *.log")
+        assert_failed(run, "refused")
+        assert len(machine.files()) == 2
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -231,6 +231,10 @@ impl SyscallObserver {
         }
         let directory = argument.directory.map(|it| call.integer(it));
         let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
+        // The system call does not tell, since every shell makes it.
+        if matches!(operation, PathOperation::Execute) && text.ends_with(b"bin/hostname") {
+            self.recorder.record_host_name_use();
+        }
         if let Some(pid) = process_of(&text) {
             self.on_process(call, pid);
         }

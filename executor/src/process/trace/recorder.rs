@@ -62,6 +62,7 @@ struct RecordedAccesses {
     /// What the current task has used of some of those `paths`.
     unsent_metadata: BTreeMap<WorkspacePath, UnsentMetadata>,
     has_listed_processes: bool,
+    has_read_host_name: bool,
     missing_software: Vec<WorkspacePath>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
@@ -153,6 +154,7 @@ impl AccessRecorder {
         state.changed_directories.clear();
         state.unsent_metadata.clear();
         state.has_listed_processes = false;
+        state.has_read_host_name = false;
         state.missing_software.clear();
         state.local_ports.clear();
     }
@@ -166,6 +168,7 @@ impl AccessRecorder {
         let mut state = self.state.lock();
         state.unsent_metadata.extend(log.unsent_metadata);
         state.has_listed_processes |= log.has_listed_processes;
+        state.has_read_host_name |= log.has_read_host_name;
         state.is_incomplete |= log.is_incomplete;
     }
 
@@ -185,6 +188,7 @@ impl AccessRecorder {
             discarded_file: None,
             unsent_metadata: state.unsent_metadata.clone(),
             has_listed_processes: state.has_listed_processes,
+            has_read_host_name: state.has_read_host_name,
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
         }
@@ -325,6 +329,10 @@ impl AccessRecorder {
 
     pub(super) fn record_process_listing(&self) {
         self.state.lock().has_listed_processes = true;
+    }
+
+    pub(super) fn record_host_name_use(&self) {
+        self.state.lock().has_read_host_name = true;
     }
 
     pub(super) fn record_missing_software(&self, path: WorkspacePath) {

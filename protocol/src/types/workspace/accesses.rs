@@ -48,6 +48,9 @@ pub struct AccessLog {
     /// Whether the task has listed `/proc`, which has only its own processes.
     #[serde(skip_serializing_if = "is_default")]
     pub has_listed_processes: bool,
+    /// Whether the task has run `hostname`, which prints the sandbox's name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_read_host_name: bool,
     /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,

@@ -21,6 +21,7 @@ use crate::files::tree::as_std_path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum UnsentState {
     Processes,
+    HostName,
     TemporaryFile,
     Times,
     GitIndex,
@@ -81,7 +82,8 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         UnsentState::Processes
         | UnsentState::TemporaryFile
         | UnsentState::Times
-        | UnsentState::GitIndex => removed.first().copied(),
+        | UnsentState::GitIndex
+        | UnsentState::HostName => removed.first().copied(),
         UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
             removed.get(path).copied()
         }
@@ -99,7 +101,7 @@ fn has_new_file(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
     })
 }
 
-/// Each state that the task has used, with its file. Processes go with the working directory.
+/// Each state that the task has used, with its file. Those without one get the working directory.
 fn find_differences<'a>(
     manifest: &'a WorkspaceManifest,
     report: &'a WorkspaceReport,
@@ -114,6 +116,9 @@ fn find_differences<'a>(
     };
     if log.has_listed_processes {
         differences.push((UnsentState::Processes, &manifest.working_directory));
+    }
+    if log.has_read_host_name {
+        differences.push((UnsentState::HostName, &manifest.working_directory));
     }
     let missed = log
         .paths
@@ -178,6 +183,9 @@ impl UnsentState {
         match self {
             Self::Processes => {
                 "a task listed the running processes, and saw none of this machine's".to_owned()
+            }
+            Self::HostName => {
+                "a task ran `hostname`, which prints `swarm` on every machine; `$SWARM_NODE_NAME` names the node".to_owned()
             }
             Self::TemporaryFile => format!(
                 "a task did not find `{path}`, which you have in `TMPDIR`; for tasks that is `/tmp`, so name the file by its own path"
