@@ -998,3 +998,27 @@ def test_filter_of_the_main_block_can_redact_arguments(tmp_path: Path) -> None:
             list(swarm.map(work, [0]))
     """
     assert run_script(script, tmp_path).stdout == "***\n0.5%\n"
+
+
+@pytest.mark.parametrize("initializer, kept", [("None", "abc"), ("configure", "bc")])
+def test_files_are_not_removed_by_settings_that_differ(
+    tmp_path: Path, initializer: str, kept: str
+) -> None:
+    (tmp_path / "settings.py").write_text("KEEP = ''")
+    for name in "abc":
+        (tmp_path / name).touch()
+    script = f"""
+        import multiprocessing, os, settings
+        def configure(): settings.KEEP = "bc"
+        def tidy(name): name in settings.KEEP or os.remove(name)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            configure()
+            with swarm.Pool(1, {initializer}) as pool:
+                for name in "abc":
+                    try: pool.apply(tidy, [name])
+                    except swarm.WorkspaceError as error: print(error)
+    """
+    errors = run_script(script, tmp_path).stdout
+    assert sorted(it.name for it in tmp_path.glob("?")) == list(kept)
+    assert errors.count("`settings.KEEP`") == (3 if initializer == "None" else 0)

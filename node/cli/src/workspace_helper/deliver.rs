@@ -31,6 +31,8 @@ pub(super) struct DeliverRequest {
     changes: InlineOrBlobOutput,
     holders: Vec<String>,
     is_success: bool,
+    /// See [`TaskResultChanges::differing_variable`].
+    differing_variable: Option<String>,
     /// Set if another process submitted the job: this process's working directory, which receives
     /// the files.
     attached_in: Option<ByteString>,
@@ -119,6 +121,7 @@ impl<'a> ChangeDeliverer<'a> {
                 archive: &request.changes,
                 holders: &request.holders,
                 is_success: request.is_success,
+                differing_variable: request.differing_variable.as_deref(),
             },
         );
         self.jobs.push_front(job);

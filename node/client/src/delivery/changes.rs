@@ -36,7 +36,7 @@ use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
     ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, UnsentStateMonitor,
-    is_append, is_appended, unexpected_file_warning,
+    is_append, is_appended, removals_without_replacement, unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -83,6 +83,8 @@ pub struct TaskResultChanges<'a> {
     pub archive: &'a InlineOrBlobOutput,
     pub holders: &'a [String],
     pub is_success: bool,
+    /// A variable of the calling program for which the task's worker had another value.
+    pub differing_variable: Option<&'a str>,
 }
 
 /// A way in which the files after a task differ from those after a local run.
@@ -251,6 +253,7 @@ impl TaskChangeWriter {
             self.open_archive(changes)?,
             changes.is_success,
             false,
+            changes.differing_variable,
         )
     }
 
@@ -344,6 +347,7 @@ impl TaskChangeWriter {
         mut archive: TaskResultReader,
         is_success: bool,
         is_reused: bool,
+        differing_variable: Option<&str>,
     ) -> Result<Vec<DeliveryProblem>, ApiError> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
             library_error(ErrorCode::Failed, error, None)
@@ -368,6 +372,19 @@ impl TaskChangeWriter {
             let misses = self.check(&task, &report)?;
             if !misses.is_empty() {
                 return Ok(misses);
+            }
+            if let Some(name) = differing_variable
+                && let Some(path) = removals_without_replacement(&task, &report).first()
+            {
+                let path = path.display_from(&manifest.working_directory);
+                return Ok(vec![DeliveryProblem {
+                    kind: DeliveryProblemKind::NotApplied,
+                    message: format!(
+                        "`{path}` was kept, because the call removed it without seeing your program's value of `{name}`"
+                    ),
+                    path: Some(path),
+                    remedy: None,
+                }]);
             }
         }
         if let Some(warning) = discard_warning(&report, &manifest.working_directory)
@@ -502,9 +519,9 @@ impl TaskConsumer for ChangeDownloader {
         };
         let name = task_name(stage_at(job, task.id.stage)?, task.id.index);
         let is_success = task.state == TaskEndState::Done;
-        for problem in self
-            .writer
-            .apply_archive(task.id, archive, is_success, task.entry.reused)?
+        for problem in
+            self.writer
+                .apply_archive(task.id, archive, is_success, task.entry.reused, None)?
         {
             self.problem_count += 1;
             let error = Notice::new(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import math
 import pickle
@@ -137,7 +138,7 @@ class RemoteJob:
         fork_join_tasks: How many of its first tasks run calls that the node scheduled.
         script_path: The script that its workers import, if that is known.
         workers: Learns which workers have run its tasks.
-        inherits_streams: Whether local workers would print to a replaced `sys.stdout` too.
+        would_fork: Whether a local pool would fork its workers.
     """
 
     connection: _node.Connection
@@ -155,7 +156,7 @@ class RemoteJob:
     fork_join_tasks: int = 0
     script_path: str | None = None
     workers: WorkerPool | None = None
-    inherits_streams: bool = True
+    would_fork: bool = True
 
     def __post_init__(self) -> None:
         self._outputs: dict[int, TaskOutput] = {}
@@ -273,7 +274,12 @@ class RemoteJob:
             self.later_modules.update(missed)
             output.discard()
             return TaskResult(has_missed_files=True)
-        delivery = self._deliver_files(index, record)
+        events = [*itertools.chain(*distinct_events), *report.other_events]
+        differences = [
+            it.name for it in events if isinstance(it, _wire.StateDifference)
+        ]
+        differing = min(differences, default=None) if self.would_fork else None
+        delivery = self._deliver_files(index, record, differing)
         problem: Error | None = delivery.error
         # The results of these calls go to their parents, which cannot judge them.
         if not problem and (missed_by_children := missed_modules(report.other_events)):
@@ -287,8 +293,7 @@ class RemoteJob:
             self.workers.observe(report.workers, record.get("producer"))
         if truncation := record.get("truncation"):
             print_message(f"warning: {truncation}")
-        events = (event for outcome in report.outcomes for event in outcome.events)
-        report_differences([*events, *report.other_events])
+        report_differences(events)
         # Some of the files have arrived, so the calls cannot be repeated to find the culprit.
         results = [
             CallResult(
@@ -306,10 +311,15 @@ class RemoteJob:
         return TaskResult(results, problem=problem)
 
     def _deliver_files(
-        self, index: int, record: TaskRecord
+        self, index: int, record: TaskRecord, differing_variable: str | None = None
     ) -> _workspace.DeliveryResult:
         delivery = _workspace.deliver(
-            self.connection, self.full_id, index, record, self.attached_in
+            self.connection,
+            self.full_id,
+            index,
+            record,
+            self.attached_in,
+            differing_variable,
         )
         if delivery.error:  # the user may fetch the files again
             self.receipt = None
@@ -354,9 +364,7 @@ class RemoteJob:
                     self._cancel_if_unschedulable()
 
     def _new_output(self, index: int) -> TaskOutput:
-        return TaskOutput(
-            self.client, self.id, index, inherits_streams=self.inherits_streams
-        )
+        return TaskOutput(self.client, self.id, index, inherits_streams=self.would_fork)
 
     def _follow_long_tasks(
         self, remaining: set[int], running_before: set[int]

@@ -199,7 +199,7 @@ class JobSubmitter:
             self.connection, job_id, full_id, len(batches), modules, placement
         )
         job.later_modules = self.modules
-        job.inherits_streams = self.would_fork
+        job.would_fork = self.would_fork
         job.is_attached = self.is_attached
         job.script_path = self._script.wire.path if self._script else None
         # Reused results are from the workers of other processes.

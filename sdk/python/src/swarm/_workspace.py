@@ -184,6 +184,7 @@ def deliver(
     task_index: int,
     record: Mapping[str, Any],
     attached_in: str | None,
+    differing_variable: str | None,
 ) -> DeliveryResult:
     """Apply the changes of a finished task, unless that has been done before.
 
@@ -193,6 +194,7 @@ def deliver(
         task_index: The task's index in that job.
         record: The API's description of the task.
         attached_in: If another process submitted the job, where its files go.
+        differing_variable: One of which a forked worker would have had another value.
     """
     if "changes" not in record:
         return DeliveryResult()
@@ -202,6 +204,7 @@ def deliver(
         "changes": record["changes"],
         "holders": record["holders"],
         "is_success": record["state"] == "done",
+        "differing_variable": differing_variable,
         "attached_in": attached_in and encode(attached_in),
     }
 

@@ -66,12 +66,8 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     task: &WorkspaceTask,
     report: &'a WorkspaceReport,
 ) -> Option<&'a WorkspacePath> {
-    let removals = report
-        .changes
-        .iter()
-        .filter(|it| it.kind == FileChangeKind::Remove);
-    let removed = BTreeSet::from_iter(removals.map(|it| &it.path));
-    if removed.is_empty() || has_new_file(task, report) {
+    let removed = removals_without_replacement(task, report);
+    if removed.is_empty() {
         return None;
     }
     if manifest.tests_unsent_metadata {
@@ -90,6 +86,21 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         // Any walk of a directory inspects its files.
         UnsentState::Identity | UnsentState::NewAttribute | UnsentState::NewHardLink => None,
     })
+}
+
+/// The paths that a task has removed, unless it may have converted them.
+pub(crate) fn removals_without_replacement<'a>(
+    task: &WorkspaceTask,
+    report: &'a WorkspaceReport,
+) -> BTreeSet<&'a WorkspacePath> {
+    if has_new_file(task, report) {
+        return BTreeSet::new();
+    }
+    let removals = report
+        .changes
+        .iter()
+        .filter(|it| it.kind == FileChangeKind::Remove);
+    removals.map(|it| &it.path).collect()
 }
 
 /// Whether a task has written or moved a file, other than by appending to it.

@@ -189,6 +189,8 @@ class CallRunner:
         self.import_failure: _wire.CallOutcome | None = None
         self.files_of_import: list[OpenFile] = []
         self.own_files: list[str] = []
+        self.differences: set[str] = set()
+        self.repeated_differences: list[str] = []
         self.initializer_outcome: _wire.CallOutcome | None = None
         self.pid = os.getpid()
 
@@ -216,6 +218,7 @@ class CallRunner:
         if settings.startup != self.startup_payload:
             self.startup_payload = settings.startup
             startup = task.read_startup()
+            self.differences.clear()
             self.modules.expect(startup.module_digests, startup.lazy_digests)
             self.forked_modules = set(
                 startup.module_digests if startup.would_fork else ()
@@ -275,6 +278,8 @@ class CallRunner:
             paths = map(os.path.relpath, created)
             self.own_files = [it for it in paths if not it.startswith("../")]
         self.files_of_import = []
+        # The caller judges the removals of each task by them.
+        self.repeated_differences = sorted(self.differences)
         threads = set(threading.enumerate())
         seconds = 0.0
         is_stale = False
@@ -395,11 +400,12 @@ class CallRunner:
         script = self.loader.script
         files = [f"open({name!r})" for name in self.own_files]
         self.own_files = []
-        return (
-            files
-            + self.modules.take_differences()
-            + (script.take_differences() if script else [])
+        new = self.modules.take_differences() + (
+            script.take_differences() if script else []
         )
+        self.differences.update(new)
+        repeated, self.repeated_differences = self.repeated_differences, []
+        return files + new + repeated
 
 
 class ArgumentFormatter(reprlib.Repr):
