@@ -1022,3 +1022,25 @@ def test_files_are_not_removed_by_settings_that_differ(
     errors = run_script(script, tmp_path).stdout
     assert sorted(it.name for it in tmp_path.glob("?")) == list(kept)
     assert errors.count("`settings.KEEP`") == (3 if initializer == "None" else 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_calls_do_not_print_into_the_callers_memory(
+    tmp_path: Path, method: str
+) -> None:
+    script = f"""
+        import contextlib, io, multiprocessing
+        def say(text): print(text, flush=True)
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("{method}")
+            with POOL(1) as early, contextlib.redirect_stdout(io.StringIO()) as buffer:
+                with POOL(1) as late:
+                    early.apply(say, ["early"]), late.apply(say, ["late"])
+            print([buffer.getvalue()])
+    """
+    local, remote = (
+        run_script(script.replace("POOL", f"{module}.Pool"), tmp_path).stdout
+        for module in ("multiprocessing", "swarm")
+    )
+    assert remote == local

@@ -14,7 +14,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, TextIO
 
 from . import _node, _progress, _wire
@@ -90,11 +90,13 @@ class TaskOutput:
         index: int,
         *,
         inherits_streams: bool = True,
+        discarded_streams: Collection[str] = (),
     ) -> None:
         self._client = client
         self._job_id = job_id
         self._index = index
         self._inherits_streams = inherits_streams
+        self._discarded_streams = discarded_streams
         self._lock = threading.RLock()
         self._is_followed = False
         self._is_closed = False
@@ -184,7 +186,9 @@ class TaskOutput:
 
     def _begin_attempt(self, node: str | None) -> None:
         self._node = node
-        reader = self._reader = StandardErrorReader(self._inherits_streams)
+        reader = self._reader = StandardErrorReader(
+            self._inherits_streams, self._discarded_streams
+        )
         self._stdout = LineStream(lambda content: reader.write("stdout", content))
         self._stderr = LineStream(reader.read)
 
@@ -192,7 +196,10 @@ class TaskOutput:
 class StandardErrorReader:
     """Separates the text in a task's standard error from its warnings and log records."""
 
-    def __init__(self, inherits_streams: bool = True) -> None:
+    def __init__(
+        self, inherits_streams: bool = True, discarded_streams: Collection[str] = ()
+    ) -> None:
+        self._discarded_streams = discarded_streams
         self._inherits_streams = inherits_streams
         self._has_reached_tracebacks = False
         self._stream_records: set[bytes] = set()
@@ -205,16 +212,20 @@ class StandardErrorReader:
 
     def write(self, name: str, content: bytes) -> None:
         """Write to `stdout` or `stderr`, bypassing a wrapper that the worker has too, or would lack."""
+        if name in self._discarded_streams:
+            return
         records = self._stream_records
         is_wrapped = bool(records) and _wire.wrapped_stream_record(name) in records
-        if not is_wrapped and (
-            self._inherits_streams or not is_opened_file(getattr(sys, name))
-        ):
-            write_output(getattr(sys, name), content)
+        stream = getattr(sys, name)
+        is_private = is_in_memory(stream) or (
+            is_opened_file(stream) and not self._inherits_streams
+        )
+        if not is_wrapped and not is_private:
+            write_output(stream, content)
             return
         with _progress.suspended(), contextlib.suppress(OSError, ValueError):
             with contextlib.suppress(AttributeError, ValueError):
-                getattr(sys, name).flush()
+                stream.flush()
             with open(1 if name == "stdout" else 2, "wb", closefd=False) as file:
                 file.write(content)
 
@@ -231,6 +242,16 @@ class StandardErrorReader:
                 self.note_wrapped_streams(part)
             elif part:
                 self.write("stderr", part)
+
+
+def streams_in_memory() -> tuple[str, ...]:
+    """Return the names of the streams whose output would stay in a forked worker's memory."""
+    return tuple(it for it in ("stdout", "stderr") if is_in_memory(getattr(sys, it)))
+
+
+def is_in_memory(stream: object) -> bool:
+    # A subclass may pass its text on.
+    return type(stream) is io.StringIO
 
 
 def is_opened_file(stream: object) -> bool:

@@ -42,6 +42,7 @@ from ._errors import Error, SerializationError, print_message
 from ._future import Future
 from ._node import Connection
 from ._options import JobOptions, as_strings, option_of_key
+from ._output import streams_in_memory
 from ._pickle import Pickled
 from ._remote import RemoteJob
 from ._worker_pool import POOL_LABEL, WorkerPool, worker_numbers
@@ -115,6 +116,7 @@ class JobSubmitter:
         is_single = self.options.max_workers == 1 and not self.calls_per_process_max
         self.workers = WorkerPool(is_single=is_single and self.has_own_workers)
         self._script = self.options.main_script()
+        self._streams_in_memory = streams_in_memory()
         self._startup: tuple[Hashable, Pickled] | None = None
         self._models: set[str] = set(as_strings(self.options.models))
         self._module_digests: dict[str, _module_state.ModuleDigests] = {}
@@ -200,6 +202,7 @@ class JobSubmitter:
         )
         job.later_modules = self.modules
         job.would_fork = self.would_fork
+        job.discarded_streams = self._streams_in_memory if self.would_fork else ()
         job.is_attached = self.is_attached
         job.script_path = self._script.wire.path if self._script else None
         # Reused results are from the workers of other processes.
