@@ -997,7 +997,9 @@ def test_filter_of_the_main_block_can_redact_arguments(tmp_path: Path) -> None:
             logging.getLogger("app").addFilter(redact)
             list(swarm.map(work, [0]))
     """
-    assert run_script(script, tmp_path).stdout == "***\n0.5%\n"
+    run = run_script(script, tmp_path)
+    assert run.stdout == "***\n0.5%\n"
+    assert "without its `args`" in run.stderr
 
 
 @pytest.mark.parametrize("initializer, kept", [("None", "abc"), ("configure", "bc")])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import linecache
 import logging
@@ -31,6 +32,7 @@ from ._errors import (
     print_message,
 )
 from ._installation import current_installation
+from ._log_fields import restore_arguments
 from ._logged_exceptions import quotable_name, rebuild_logged_exception
 from ._receipts import Receipt
 
@@ -307,6 +309,7 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         filename = quotable_name(event.filename)
         warnings.showwarning(message, category, filename, event.line)  # type: ignore[arg-type]
         return
+    has_arguments = restore_arguments(event.fields)
     record = logging.makeLogRecord(event.fields)
     if event.exception:
         error = rebuild_logged_exception(event.exception)
@@ -316,6 +319,8 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
     logger = logging.getLogger(record.name)
     if record.levelno <= logger.manager.disable or record.levelno < own_level(logger):
         return
+    if not has_arguments and has_filter(without_filters(logger, event.applied_filters)):
+        warn_about_lost_arguments()
     if logger is logging.root and not logger.handlers:
         # Like the handler that `logging.info` would have installed in a local worker.
         handler = logging.StreamHandler()
@@ -330,6 +335,24 @@ def replay_live_event(event: _wire.LiveEvent) -> None:
         for added in handlers:
             if record.levelno >= added.level:
                 added.handle(record)
+
+
+def has_filter(logger: logging.Logger) -> bool:
+    """Return whether a logger, or a handler of it or its ancestors, has a filter."""
+    lineage = [logger]
+    while parent := lineage[-1].parent:
+        lineage.append(parent)
+    handlers = [handler for it in lineage for handler in it.handlers]
+    return bool(logger.filters) or any(it.filters for it in handlers)
+
+
+@functools.cache
+def warn_about_lost_arguments() -> None:
+    print_message(
+        "warning: your log filters get a call's record without its `args`, which exceed "
+        "4 KiB or cannot be sent\n"
+        "hint: to redact them, add the filter to the logger in an `initializer`"
+    )
 
 
 def added_handlers(

@@ -18,7 +18,7 @@ import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from ._log_fields import decode_field, restore_arguments
+from ._log_fields import decode_field
 
 # Identifies this format in a job's labels, for `swarm.job`.
 FORMAT_VERSION = "5"
@@ -538,7 +538,6 @@ def decode_live_event(line: bytes) -> LiveEvent | None:
             event.fields.update(
                 {name: decode_field(it) for name, it in event.fields.items()}
             )
-            restore_arguments(event.fields)
         return event
     except Exception:
         return None
