@@ -20,6 +20,8 @@ SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
 SAMPLE_ITEMS_MAX = 32
 # The functions and methods whose results have the order of their first argument.
 ORDERING_FUNCTIONS = ("enumerate", "fromkeys", "iter", "join", "list", "tuple", "zip")
+# After these, pyplot draws on an empty figure.
+FIGURE_FUNCTIONS = frozenset({"clf", "figure", "subplot_mosaic", "subplots"})
 
 
 class ForkSnapshot:
@@ -29,6 +31,8 @@ class ForkSnapshot:
         self._namespace = namespace
         self._summaries = {name: summarize(it) for name, it in list(namespace.items())}
         self._checked_code: set[types.CodeType] = set()
+        self._pyplot = sys.modules.get("matplotlib.pyplot")
+        self._has_open_figure = bool(self._pyplot and self._pyplot.get_fignums())
 
     def check_variable(self, name: str) -> None:
         """Warn once if a variable that a call uses has changed."""
@@ -42,10 +46,26 @@ class ForkSnapshot:
             )
 
     def check_function(self, code: types.CodeType) -> None:
-        """Warn once if a function that a call uses iterates over a global set of strings."""
-        if code in self._checked_code or has_fixed_seed():
+        """Warn once if a function that a call uses relies on other state of the parent."""
+        if code in self._checked_code:
             return
         self._checked_code.add(code)
+        if self._has_open_figure:
+            self._check_figure(code)
+        if not has_fixed_seed():
+            self._check_sets(code)
+
+    def _check_figure(self, code: types.CodeType) -> None:
+        draws = any(self._namespace.get(it) is self._pyplot for it in code.co_names)
+        if draws and FIGURE_FUNCTIONS.isdisjoint(code.co_names):
+            self._has_open_figure = False
+            print_message(
+                f"warning: workers are not forked, so `{code.co_name}` does not draw on "
+                "the figure that your program has open\n"
+                "hint: create the figure in the function, or in an `initializer`"
+            )
+
+    def _check_sets(self, code: types.CodeType) -> None:
         for name in sorted(set(iterated_globals(code))):
             if is_set_of_strings(self._namespace.get(name)):
                 print_message(
