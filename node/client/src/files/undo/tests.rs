@@ -1736,6 +1736,33 @@ fn withdrawn_move_of_an_ignore_file_gets_no_warning() {
 }
 
 #[test]
+fn ignore_file_of_an_unfinished_move_stays_with_the_files_that_stay() {
+    for points in 0.. {
+        let run = TestRun::new()
+            .sent("d/.swarmignore", "a")
+            .placeholder("d/a", "1")
+            .named("d");
+        let mut result = run.result(0).directory("e").remove("d");
+        for (old, new) in [("d/.swarmignore", "e/.swarmignore"), ("d/a", "e/a")] {
+            result = result.remove(old).link(new, old);
+            result.entries.last_mut().unwrap().0.modified =
+                run.manifest.entries[&run.path(old)].modified;
+        }
+        assert!(!run_until_point(points, || run.apply(&[&result])));
+        if !run.local("e/a").exists() {
+            continue;
+        }
+        fs::write(run.local("d/newer"), "1").unwrap();
+        assert_ne!(run.apply(&[&result]), NO_PROBLEMS);
+        fs::write(run.local("d/a"), "2").unwrap();
+
+        undo_latest(&run);
+        assert_eq!(run.files()[3..], ["e/.swarmignore=a", "e/a=1"]);
+        break;
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -1529,8 +1529,22 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
             UndoRecord::Directory { .. } => {}
         }
     }
+    // An unfinished move ends by replacing its link to an ignore file by a copy. That takes the link's
+    // turn, when it is known which of the excluded files stay.
+    let mut first_placements = HashMap::new();
+    for change in changes.iter().rev().filter(|it| creates_ignore_file(it)) {
+        first_placements.insert((change.task, change.path), change.entry.offset);
+    }
+    changes.sort_by_key(|change| match creates_ignore_file(change) {
+        true => first_placements[&(change.task, change.path)],
+        false => change.entry.offset,
+    });
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
+}
+
+fn creates_ignore_file(change: &PendingChange<'_>) -> bool {
+    is_ignore_file(change.path) && matches!(change.change, RecordedChange::Placed { old: None, .. })
 }
 
 /// Copying a large file to the trash leaves time for another program to write to it.
