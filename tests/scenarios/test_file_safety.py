@@ -114,6 +114,19 @@ class TestUndo:
         assert_failed(run, "`d` is back, but no longer belongs")
         assert machine.read("d/a") == "1\n"
 
+    @pytest.mark.parametrize(
+        "line", ["mv d e", "chmod -R u+w d; rm -r d", "chmod u+w d/raw; mv d/raw/a d"]
+    )
+    def test_files_leave_a_read_only_directory_as_they_do_locally(self, machine, line):
+        machine.write({"d/raw/a": "1", "d/b": "2"})
+        listing = "find . -printf '%p %m %n\\n' | sort"
+        before = machine.succeed(f"chmod 500 d/raw; {listing}").stdout
+
+        remote = machine.succeed(f"swarm run --once '{line}' && {listing}").stdout
+        machine.succeed("swarm undo --dry-run && swarm undo")
+        assert machine.succeed(listing).stdout == before
+        assert machine.succeed(f"{line}; {listing}; chmod -R u+w .").stdout == remote
+
     def test_other_mode_of_a_recreated_directory_is_reported(self, machine):
         machine.succeed(
             "mkdir -m 700 d; touch d/a; swarm run rm -r ::: d; mkdir -m 755 d"
@@ -172,10 +185,9 @@ class TestUndo:
     @pytest.mark.parametrize("original", ["b", "d/e"])
     def test_conflict_copy_is_no_link_to_a_moved_original(self, machine, original):
         machine.write({original: "1", "d/a/a": "2"})
-        line = f"chmod u+w d/a; mv {original} t; rm -r d; mv t d"
-        assert_failed(
-            machine.run(f"chmod a-w d/a; swarm run --once '{line}'"), "conflict"
-        )
+        line = f"mv {original} t; rm -r d; mv t d"
+        machine.succeed(f"swarm run --detach --once '{line}'; chmod a-w d/a")
+        assert_failed(machine.run("swarm attach @last"), "conflict")
 
         machine.run("echo other > d.swarm-conflict-1; swarm undo")
         assert machine.read(original) == "1"
@@ -183,9 +195,10 @@ class TestUndo:
     def test_trash_that_prevents_a_removal_is_named(self, machine):
         machine.write({"/srv/d/a": "1"})
         lock = "trap 'chmod u+w /srv' EXIT; cd /srv; chmod a-w ."
+        machine.succeed("cd /srv; swarm run --detach --once rm -r d")
 
         assert_failed(
-            machine.run(f"{lock}; swarm run --once 'chmod u+w .; rm -r d'"),
+            machine.run(f"{lock}; swarm attach @last"),
             "holds swarm's trash",
         )
 
@@ -1554,9 +1567,8 @@ class TestLaterRuns:
     def test_failed_move_leaves_no_second_name_of_an_ignore_file(self, machine):
         machine.write({"d/.swarmignore": "secret\n", "d/z/secret": "1"})
 
-        assert_failed(
-            machine.run("chmod 555 d/z; swarm run mv {} e ::: d"), "cannot remove"
-        )
+        machine.succeed("swarm run --detach mv {} e ::: d; chmod 555 d/z")
+        assert_failed(machine.run("swarm attach @last"), "cannot remove")
         machine.succeed("chmod u+w ?/z; echo other > e/.swarmignore")
         assert machine.read("d/.swarmignore") == "secret\n"
 

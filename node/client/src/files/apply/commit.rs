@@ -97,6 +97,8 @@ pub(super) enum PreparationStep {
     },
     /// Removes a file in whose place the task created a directory.
     Evict(RemovalStep),
+    /// Gives the user write permission on a directory from which entries are taken.
+    MakeWritable(MetadataStep),
     /// Renames a cache directory with everything in it.
     MoveCache {
         from: WorkspacePath,
@@ -225,6 +227,7 @@ impl TaskPlan {
         let prepared = self.preparations.iter().map(|step| match step {
             PreparationStep::CreateDirectory { path, .. }
             | PreparationStep::MoveCache { path, .. }
+            | PreparationStep::MakeWritable(MetadataStep { path, .. })
             | PreparationStep::Evict(RemovalStep { path, .. }) => path,
         });
         let placements = self.placements.iter().chain(&self.late_placements);
@@ -528,6 +531,10 @@ impl ChangeApplier {
                         self.report(context.key, from, ProblemKind::NotMoved(error.to_string()))?;
                     }
                 }
+            }
+            PreparationStep::MakeWritable(step) => {
+                undo.is_irreversible = true;
+                self.set_metadata(context, step)?;
             }
             PreparationStep::Evict(removal) => {
                 let path = &removal.path;

@@ -311,7 +311,7 @@ impl TaskPlanner<'_> {
 
     /// Whether a file that the task has moved may have to stay where it was too.
     fn may_keep_former_name(
-        &self,
+        &mut self,
         source: &WorkspacePath,
         original: &OriginalFile,
         place: &FilePlace,
@@ -325,15 +325,16 @@ impl TaskPlanner<'_> {
             .changes
             .binary_search_by(|it| it.path.cmp(source))
             .is_ok();
-        let is_read_only = |directory: WorkspacePath| {
+        let is_read_only = local.parent().is_some_and(|directory| {
             rustix::fs::access(as_std_path(&directory), Access::WRITE_OK).is_err()
-        };
+                && self.outdated_read_only_status(&directory).is_none()
+        });
         // Rules are removed last, and only if all other removals succeed.
         let may_keep_rules = || {
             (is_ignore_file(local) || self.applier.policy_context.is_behind_ignore_file(local))
                 && local.file_name() != place.path.file_name()
         };
-        is_moved && (may_keep_rules() || local.parent().is_some_and(is_read_only))
+        is_moved && (may_keep_rules() || is_read_only)
     }
 
     /// Whether a change cannot go to its path, or to the directory around that.

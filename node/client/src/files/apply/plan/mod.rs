@@ -22,7 +22,7 @@ use swarm_protocol::workspace::{
 use swarm_workspace::selector::{is_ignore_file, is_reserved_name};
 
 use self::directories::DirectoryPlace;
-use super::commit::{MetadataStep, ObsoleteFile, RemovalStep, TaskPlan};
+use super::commit::{MetadataStep, ObsoleteFile, PreparationStep, RemovalStep, TaskPlan};
 use super::journal::ResultKey;
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::validate::{AcceptedChange, ReportValidator};
@@ -290,6 +290,7 @@ impl TaskPlanner<'_> {
             let problem = self.applier.layout.problem(&path, ProblemKind::StaleRead);
             self.plan.problems.push(problem);
         }
+        self.plan_write_permissions();
         self.order_placements();
         // An ignore file goes just before its directory, in case an excluded file cannot be removed.
         self.plan.removals.sort_by_cached_key(|step| {
@@ -311,6 +312,44 @@ impl TaskPlanner<'_> {
             });
         }
         Ok(())
+    }
+
+    /// Renaming a directory needs no permission on those inside it, but a delivery moves each file.
+    fn plan_write_permissions(&mut self) {
+        let directories =
+            BTreeSet::from_iter(self.plan.removals.iter().filter_map(|it| it.path.parent()));
+        let mut steps = Vec::new();
+        for path in directories {
+            let Some(status) = self.outdated_read_only_status(&path) else {
+                continue;
+            };
+            let set_mode = |mode| MetadataStep {
+                path: path.clone(),
+                inode: Some(status.inode),
+                mode: Some(mode),
+                modified: None,
+            };
+            steps.push(PreparationStep::MakeWritable(set_mode(status.mode | 0o200)));
+            // In case it stays. A step with the task's own mode runs after this one.
+            self.plan.metadata.push(set_mode(status.mode));
+        }
+        self.plan.preparations.splice(..0, steps);
+    }
+
+    /// The status of the user's directory at `path` if it is as read-only as it was submitted, and the
+    /// task has removed it or made it writable.
+    fn outdated_read_only_status(&mut self, path: &WorkspacePath) -> Option<FileStatus> {
+        let submitted = self
+            .manifest
+            .entry(self.result.task, path)
+            .filter(|it| it.mode & 0o700 == 0o500)?;
+        let changes = &self.result.report.changes;
+        let change = &changes[changes.binary_search_by(|it| it.path.cmp(path)).ok()?];
+        let stays_read_only = change.kind == FileChangeKind::Metadata && change.mode & 0o200 == 0;
+        let status = self.applier.tree.status(path).ok()??;
+        let is_owned = status.owner?.uid == rustix::process::geteuid().as_raw();
+        let is_unchanged = status.is_directory() && status.mode == submitted.mode;
+        (self.is_in_place() && is_owned && is_unchanged && !stays_read_only).then_some(status)
     }
 
     /// A directory that is to be removed, but has gained an entry. Moving the others would split it.

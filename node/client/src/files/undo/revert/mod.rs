@@ -853,7 +853,7 @@ impl<'a> RunReverter<'a> {
         if self.is_dry_run() {
             // Any directory will do as a stand-in.
             let stand_in = self.tree.status(&WorkspacePath::root())?;
-            self.simulate(path, stand_in);
+            self.simulate(path, stand_in.map(|it| FileStatus { mode, ..it }));
             return Ok(());
         }
         if current.is_none() {
