@@ -2569,6 +2569,18 @@ class TestLaterRuns:
         run = machine.succeed(f"{setup}; swarm run --once ./s")
         assert "has replaced `v`" in run.stderr
 
+    @pytest.mark.parametrize(
+        "setup",
+        ["ln -s ../pub q/cur; ln -s sub d/cur", "ln -s d/sub hop; ln -s ../hop q/cur"],
+    )
+    def test_moved_link_does_not_evade_a_pattern(self, machine, setup):
+        machine.write(
+            {"d/.swarmignore": "*.csv\n", "s": "#!/bin/sh\nmv -T q/cur d/cur\n"}
+        )
+
+        run = machine.run(f"mkdir d/sub pub q; {setup}; swarm run --once ./s")
+        assert_failed(run, "would not apply to its target")
+
     def test_excluded_file_is_not_shipped_as_software(self, machine):
         machine.write(
             {

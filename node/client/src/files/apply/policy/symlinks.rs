@@ -44,11 +44,11 @@ impl ResultPolicy<'_> {
         }
         if self.is_users_own_link(path, target, destination.as_ref()) {
             // An earlier task may have created it at another path.
-            let was_link = self
-                .local_status(path)
-                .is_some_and(|it| it.kind == LocalFileKind::Symlink);
-            let moved_to = destination.filter(|it| !was_link && self.is_in_project(it));
+            let is_there = self.tree.read_link(path).is_ok_and(|it| it == target);
+            let moved_to = destination.filter(|it| !is_there && self.is_in_project(it));
             return moved_to.map_or(Ok(()), |it| {
+                let next = first_hop(path, target).ok_or(Refusal::AmbiguousLink)?;
+                self.check_link_in_pattern(path, &next)?;
                 self.check_link_in_pattern(path, &it)?;
                 // It may complete a link that another task has left dangling.
                 self.check_linked_directory(&it)
