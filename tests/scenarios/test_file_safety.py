@@ -2581,6 +2581,15 @@ class TestLaterRuns:
         run = machine.run(f"mkdir d/sub pub q; {setup}; swarm run --once ./s")
         assert_failed(run, "would not apply to its target")
 
+    @pytest.mark.parametrize("change", ["rm d/link", "rm -r d; touch d"])
+    def test_touched_link_gets_no_conflict_copy(self, machine, change):
+        machine.write({"../diary": "private", "s": "#!/bin/sh\ntouch -h d/link\n"})
+        machine.succeed("mkdir d; ln -s ~/diary d/link")
+        job = machine.succeed("swarm run --detach --once ./s").stdout.strip()
+
+        assert_failed(machine.run(f"{change}; swarm attach {job}"), "conflict")
+        assert machine.succeed("find . -type l").stdout == ""
+
     def test_excluded_file_is_not_shipped_as_software(self, machine):
         machine.write(
             {

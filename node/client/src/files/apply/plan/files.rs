@@ -217,6 +217,23 @@ impl TaskPlanner<'_> {
         target: &ByteBuf,
     ) -> Result<(), ApplyError> {
         let place = self.place(&change.target)?;
+        // The policy has accepted one of the user's own links only at its path.
+        let is_only_touched = matches!(change.baseline.map(|it| &it.kind), Some(EntryKind::Symlink(it)) if it == target);
+        if is_only_touched
+            && self.is_in_conflict(change, &place)?
+            && !self
+                .applier
+                .tree
+                .read_link(&change.target)
+                .is_ok_and(|it| it == **target)
+        {
+            self.report_conflict(
+                &change.target,
+                ConflictCause::ChangedLocally,
+                ConflictResolution::MetadataNotSet,
+            );
+            return Ok(());
+        }
         let path = self.reserve(&place, StagedKind::Content)?;
         let modified = self.local_time(change.change.modified);
         let tree = &mut self.applier.tree;
