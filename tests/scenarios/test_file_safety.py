@@ -2590,6 +2590,14 @@ class TestLaterRuns:
         assert_failed(machine.run(f"{change}; swarm attach {job}"), "conflict")
         assert machine.succeed("find . -type l").stdout == ""
 
+    def test_link_of_a_task_does_not_lead_to_a_later_link_of_the_user(self, machine):
+        machine.write({"../diary": "private", "s": "#!/bin/sh\nln -s d out\n"})
+        machine.succeed("mkdir d; swarm run --once ./s && ln -s ~/diary d/link")
+
+        run = machine.run("swarm run cat ::: out/*")
+        assert run.exit_code != 0 and "/diary`, which" in run.stderr, str(run)
+        assert machine.succeed("swarm run cat ::: d/*").stdout == "private"
+
     def test_excluded_file_is_not_shipped_as_software(self, machine):
         machine.write(
             {

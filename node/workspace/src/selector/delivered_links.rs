@@ -124,8 +124,24 @@ impl DivertedLinkFinder {
             (is_public_system_path(destination) && self.is_delivered(link))
                 || self.is_diverted(link, destination)
                 || (!is_behind_a_link && self.is_left_for(link, target))
+                || (self.has_exit_behind(destination, links, target) && self.is_delivered(link))
         })?;
         Some(link)
+    }
+
+    /// Whether the way to `target` leaves the project by one of the user's `links` in `directory`. That
+    /// may have led nowhere, or not existed, when a link to the directory was approved.
+    fn has_exit_behind(
+        &mut self,
+        directory: &WorkspacePath,
+        links: &[(WorkspacePath, WorkspacePath)],
+        target: &WorkspacePath,
+    ) -> bool {
+        directory.starts_with(&self.working_directory)
+            && !target.starts_with(&self.working_directory)
+            && links
+                .iter()
+                .any(|(link, _)| link.starts_with(directory) && !self.is_delivered(link))
     }
 
     /// Whether a task has created a link with the text of this one.
