@@ -2598,6 +2598,31 @@ class TestLaterRuns:
         assert run.exit_code != 0 and "/diary`, which" in run.stderr, str(run)
         assert machine.succeed("swarm run cat ::: d/*").stdout == "private"
 
+    @pytest.mark.parametrize(
+        "setup, changes",
+        [
+            ("ln -s plain .token", ["rm .token"]),
+            (":", ["ln plain .conf/token"]),
+            (
+                "mv plain other",
+                [
+                    "ln -s other plain",
+                    "ln -s ../plain .conf/token",
+                    "rm plain; echo > plain",
+                ],
+            ),
+        ],
+    )
+    def test_alias_of_a_hidden_name_stays_on_demand(self, machine, setup, changes):
+        machine.write({"plain": "1", "control": "1"})
+        machine.succeed(f"mkdir .conf; {setup}")
+        for change in changes:
+            machine.write({"s": f"#!/bin/sh\n{change}\n"})
+            machine.succeed("swarm run --once ./s")
+
+        sent = machine.succeed("swarm run --dry-run true ::: 1").stderr
+        assert "control" in sent and "plain" not in sent
+
     def test_excluded_file_is_not_shipped_as_software(self, machine):
         machine.write(
             {

@@ -9,11 +9,11 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    DIRECTORY_MARKERS, FileSelector, is_reserved_name, is_version_control_name,
+    DIRECTORY_MARKERS, FileSelector, SYMLINKS_MAX, is_reserved_name, is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -99,24 +99,26 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that one file is about to have all of these names.
     pub(super) fn before_hard_links(&mut self, names: &[&WorkspacePath]) {
-        if names.len() > 1
-            && names
-                .iter()
-                .any(|it| self.selector.is_private_entry(it, false))
-        {
+        let is_private = |name: &&WorkspacePath| {
+            name.ancestors()
+                .take_while(|it| !names.iter().all(|other| other.starts_with(it)))
+                .any(|it| self.selector.is_private_entry(&it, it != **name))
+        };
+        if names.iter().any(is_private) {
             names.iter().for_each(|it| self.keep(it));
         }
     }
 
     /// Like [`Self::before_alias`], for the text of a symbolic link, whose target need not exist yet.
     pub(super) fn before_symlink(&mut self, link: &WorkspacePath, text: &[u8]) {
-        let mut target = as_std_path(link).with_file_name("");
-        for component in Path::new(OsStr::from_bytes(text)).components() {
-            match component {
-                Component::CurDir => {}
-                Component::ParentDir => drop(target.pop()),
-                name => target.push(name),
-            }
+        let mut target = resolve_lexically(as_std_path(link), Path::new(OsStr::from_bytes(text)));
+        // A later task may replace any link on the way by a file.
+        for _ in 0..SYMLINKS_MAX {
+            let (Ok(path), Ok(text)) = (to_workspace_path(&target), target.read_link()) else {
+                break;
+            };
+            self.before_alias(link, &path);
+            target = resolve_lexically(&target, &text);
         }
         if let Ok(target) = to_workspace_path(&target.canonicalize().unwrap_or(target)) {
             self.before_alias(link, &target);
@@ -136,6 +138,10 @@ impl<'a> OnDemandKeeper<'a> {
             self.keep_ignored_entries(&directory);
         }
         let local = as_std_path(path);
+        if let Ok(text) = local.read_link() {
+            // A private link keeps its target on demand only while it exists.
+            self.before_symlink(path, text.as_os_str().as_bytes());
+        }
         if DIRECTORY_MARKERS.iter().any(|it| local.ends_with(it))
             && local.exists()
             && let Some(directory) = path.parent()
@@ -189,4 +195,17 @@ impl<'a> OnDemandKeeper<'a> {
             }
         }
     }
+}
+
+/// Where a `link` with this `text` leads if no other is on the way.
+fn resolve_lexically(link: &Path, text: &Path) -> PathBuf {
+    let mut target = link.with_file_name("");
+    for component in text.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir => drop(target.pop()),
+            name => target.push(name),
+        }
+    }
+    target
 }
