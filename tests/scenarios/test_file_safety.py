@@ -127,6 +127,13 @@ class TestUndo:
         assert machine.succeed(listing).stdout == before
         assert machine.succeed(f"{line}; {listing}; chmod -R u+w .").stdout == remote
 
+    @pytest.mark.parametrize("line", ["--no-trash rm -r d", "mv d e; rm -r e/*"])
+    def test_new_cache_is_not_taken_for_a_lost_one(self, machine, line):
+        machine.write({"d/__pycache__/a": "1"})
+        machine.succeed(f"swarm run --once {line}; mkdir -p d/__pycache__")
+
+        assert_failed(machine.run("swarm undo"), "__pycache__")
+
     def test_other_mode_of_a_recreated_directory_is_reported(self, machine):
         machine.succeed(
             "mkdir -m 700 d; touch d/a; swarm run rm -r ::: d; mkdir -m 755 d"

@@ -901,7 +901,7 @@ impl<'a> RunReverter<'a> {
         stamps: Option<Hash>,
         is_excluded: bool,
     ) -> StepResult {
-        if self.status(from)?.is_some_and(|it| it.inode == inode) {
+        if self.status(from)?.is_some_and(|it| it.inode == inode) && hash_stamps(from) == stamps {
             return Ok(());
         }
         if current.is_none_or(|it| it.inode != inode) {
@@ -1565,7 +1565,9 @@ fn has_hash(file: File, expected: &Hash) -> io::Result<bool> {
 /// Whether `current` is the original, or the copy that an undo has put in its place.
 fn is_original(current: &FileStatus, old: &Original) -> bool {
     if old.status.is_directory() {
-        return current.is_directory() && current.inode == old.status.inode;
+        // The number of a deleted inode is often reused.
+        return current.is_directory()
+            && (current.inode, current.modified) == (old.status.inode, old.status.modified);
     }
     current.is_unchanged_since(&old.status)
         || old
