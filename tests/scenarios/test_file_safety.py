@@ -134,6 +134,17 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo"), "__pycache__")
 
+    def test_original_survives_a_write_through_an_open_file(self, machine):
+        machine.write({"a": "1\n2\n"})
+        edit = "printf x >&7; touch -d @1 /dev/fd/7"
+        machine.succeed(f"touch -d @1 a; exec 7<>a; swarm run sed -i 1d ::: a; {edit}")
+
+        run = machine.run("swarm undo")
+        assert_failed(run, "through an open file")
+        original = run.stderr.split("the original is `")[1].split("`")[0]
+        assert machine.succeed(f"cat a {original}").stdout == "x\n2\n1\n2\n"
+        assert original in machine.succeed("swarm undo").stderr
+
     def test_other_mode_of_a_recreated_directory_is_reported(self, machine):
         machine.succeed(
             "mkdir -m 700 d; touch d/a; swarm run rm -r ::: d; mkdir -m 755 d"

@@ -13,7 +13,7 @@ use swarm_workspace::selector::{FileSelector, is_ignore_file};
 use super::commit::{ObsoleteFile, PlacementStep, PreparationStep, RemovalStep, TaskPlan};
 use super::journal::{JournalRecord, ResultKey};
 use super::version::{ClaimedEffect, FileVersion};
-use super::{ApplyError, ChangeApplier};
+use super::{ApplyError, ChangeApplier, is_open_for_writing};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
 use crate::files::trash::{
     KeepError, TrashPurpose, hash_excluded_entries, hash_stamps, spare_copy_path,
@@ -310,7 +310,7 @@ impl ChangeApplier {
             .ok()
     }
 
-    /// Copies an original that can still be edited through another hard link. The link is kept too,
+    /// Copies an original that can still be edited through another hard link or a descriptor. The link is kept too,
     /// so that an undo can join the names again.
     fn copy_if_linked(
         &mut self,
@@ -319,7 +319,10 @@ impl ChangeApplier {
         status: &FileStatus,
         kept: &WorkspacePath,
     ) {
-        if status.kind != LocalFileKind::Regular || status.links == 1 {
+        // Removing a file that is being written is a conflict, so only a replaced one can have a writer.
+        let is_shared = status.links > 1
+            || (context.rewritten.contains(path) && is_open_for_writing(&mut self.tree, path));
+        if status.kind != LocalFileKind::Regular || !is_shared {
             return;
         }
         // An interrupted step has got past the copy, and may have made the only other link.

@@ -669,7 +669,7 @@ impl<'a> RunReverter<'a> {
         let is_edited_cache = old.status.is_directory()
             && old.content.is_some()
             && hash_stamps(source) != old.content;
-        let source = match old.fate {
+        let mut source = match old.fate {
             OriginalFate::Kept(_) => self.intact_version(source, &old.status)?.filter(|_| !is_edited_cache).unwrap_or_else(|| {
                 let path = path.display_from(&self.base);
                 self.report.skipped.push(format!("`{path}` is back, but has been edited since the job, through an open file or another hard link"));
@@ -680,7 +680,14 @@ impl<'a> RunReverter<'a> {
         if let OriginalFate::Kept(kept) = &old.fate
             && *kept != source
         {
-            self.warn_about_edited_original(path, kept);
+            if old.status.links > 1 {
+                self.warn_about_edited_original(path, kept);
+            } else {
+                // The program may still be writing, and no other name leads to its data.
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!("`{path}` is back, but has been edited since the job through an open file; the original is `{source}`"));
+                source = kept.clone();
+            }
         }
         if !self.simulate(path, Some(old.status)) {
             let is_copy = self
@@ -711,6 +718,18 @@ impl<'a> RunReverter<'a> {
     /// before it could.
     fn repeat_warnings_about_edits(&mut self) {
         for entry in self.entries {
+            if let UndoRecord::Change { path, change, .. } = &entry.record
+                && entry.state == RecordState::Undone
+                && let Some(old) = change.original().filter(|it| it.status.links == 1)
+                && let OriginalFate::Kept(kept) = &old.fate
+                && let Ok(copy) = spare_copy_path(kept)
+                && matches!(self.differs_from_spare_copy(path, old), Ok(true))
+            {
+                let path = path.display_from(&self.base);
+                self.report.warnings.push(format!(
+                    "`{path}` has been edited since the job; the original is `{copy}`"
+                ));
+            }
             if let UndoRecord::Change { path, change, .. } = &entry.record
                 && let Some(old) = change.original().filter(|it| it.status.links > 1)
                 && let OriginalFate::Kept(kept) = &old.fate
