@@ -1012,7 +1012,9 @@ def test_files_are_not_removed_by_settings_that_differ(
     script = f"""
         import multiprocessing, os, settings
         def configure(): settings.KEEP = "bc"
-        def tidy(name): name in settings.KEEP or os.remove(name)
+        def tidy(name):
+            if name == "c": open("report", "w").close()
+            name in settings.KEEP or os.remove(name)
         if __name__ == "__main__":
             multiprocessing.set_start_method("fork")
             configure()

@@ -950,6 +950,12 @@ class TestSharedFiles:
         assert_failed(run, "refused")
         assert len(machine.files()) == 2
 
+    def test_unrelated_output_does_not_excuse_a_removal_by_unsent_state(self, machine):
+        machine.write({"d/a": "1", "tidy": script('ls -tc d/* > report; "$1" d/a')})
+
+        assert_failed(machine.run("swarm run ./tidy ::: rm"), "refused")
+        machine.succeed("swarm run --with gzip ./tidy ::: gzip")
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

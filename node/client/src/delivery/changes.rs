@@ -36,7 +36,7 @@ use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
     ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, UnsentStateMonitor,
-    is_append, is_appended, removals_without_replacement, unexpected_file_warning,
+    is_append, is_appended, removed_paths, unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -374,7 +374,7 @@ impl TaskChangeWriter {
                 return Ok(misses);
             }
             if let Some(name) = differing_variable
-                && let Some(path) = removals_without_replacement(&task, &report).first()
+                && let Some(path) = removed_paths(&report).first()
             {
                 let path = path.display_from(&manifest.working_directory);
                 return Ok(vec![DeliveryProblem {

@@ -68,7 +68,7 @@ use self::policy::PolicyContext;
 pub(super) use self::policy::has_ignore_rules;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
-pub(crate) use self::unsent_state::{UnsentStateMonitor, removals_without_replacement};
+pub(crate) use self::unsent_state::{UnsentStateMonitor, removed_paths};
 use self::variables::WithheldVariableMonitor;
 use self::version::FileVersion;
 use super::compound::database_companions;

@@ -1,7 +1,7 @@
 //! Finds what a task has asked its sandbox, and this machine would have answered differently.
 //!
-//! That gets a warning, since the answer may not have mattered. But a task that then only removes
-//! files has probably chosen them by it, and is refused.
+//! That gets a warning, since the answer may not have mattered. But a task that then removes
+//! files, without converting them, has probably chosen them by it, and is refused.
 //!
 //! Source: decision 0211.
 
@@ -66,7 +66,17 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     task: &WorkspaceTask,
     report: &'a WorkspaceReport,
 ) -> Option<&'a WorkspacePath> {
-    let removed = removals_without_replacement(task, report);
+    let mut removed = removed_paths(report);
+    let may_convert = has_new_file(task, report);
+    if may_convert {
+        let log = report.accesses.as_ref()?;
+        removed.retain(|it| {
+            !log.kinds(it).contains(AccessKinds::READ)
+                && as_std_path(it)
+                    .symlink_metadata()
+                    .is_ok_and(|it| it.is_file())
+        });
+    }
     if removed.is_empty() {
         return None;
     }
@@ -75,6 +85,8 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     }
     let mut differences = find_differences(manifest, report).into_iter();
     differences.find_map(|(state, path)| match state {
+        // Such a task most likely logs the name.
+        UnsentState::HostName if may_convert => None,
         UnsentState::Processes
         | UnsentState::TemporaryFile
         | UnsentState::Times
@@ -88,19 +100,21 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     })
 }
 
-/// The paths that a task has removed, unless it may have converted them.
-pub(crate) fn removals_without_replacement<'a>(
-    task: &WorkspaceTask,
-    report: &'a WorkspaceReport,
-) -> BTreeSet<&'a WorkspacePath> {
-    if has_new_file(task, report) {
-        return BTreeSet::new();
-    }
+/// The paths that a task has removed, except for the files that it has moved and their directories.
+pub(crate) fn removed_paths(report: &WorkspaceReport) -> BTreeSet<&WorkspacePath> {
     let removals = report
         .changes
         .iter()
         .filter(|it| it.kind == FileChangeKind::Remove);
-    removals.map(|it| &it.path).collect()
+    let mut removed = BTreeSet::from_iter(removals.map(|it| &it.path));
+    for change in &report.changes {
+        if let FileChangeKind::Link { source } = &change.kind {
+            for path in source.ancestors() {
+                removed.remove(&path);
+            }
+        }
+    }
+    removed
 }
 
 /// Whether a task has written or moved a file, other than by appending to it.
