@@ -956,6 +956,17 @@ class TestSharedFiles:
         assert_failed(machine.run("swarm run ./tidy ::: rm"), "refused")
         machine.succeed("swarm run --with gzip ./tidy ::: gzip")
 
+    def test_file_stays_if_its_archive_is_discarded_beside_another_output(
+        self, machine
+    ):
+        archive = "mkdir ~/.attic; wc $1 > $1.size; gzip < $1 > ~/.attic/$1.gz; rm $1"
+        machine.write({"notes.txt": "1", "archive": script(archive)})
+
+        assert_failed(
+            machine.run("swarm run ./archive ::: notes.txt"), ".attic/notes.txt.gz"
+        )
+        assert machine.read("notes.txt") == "1"
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -128,7 +128,7 @@ pub enum WorkspaceViolation {
         path: WorkspacePath,
         destination: WorkspacePath,
     },
-    /// The task read and removed the file at `path`, and apart from appends has written only to scratch space.
+    /// The task read and removed the file at `path`, and may have kept its content only in scratch space.
     ConvertedToScratch {
         path: WorkspacePath,
         destination: WorkspacePath,
@@ -217,7 +217,7 @@ impl WorkspaceViolation {
                 show(destination)
             ),
             Self::ConvertedToScratch { path, destination } => format!(
-                "removed `{}` and wrote only `{}`, where files are temporary and not delivered",
+                "removed `{}` and wrote `{}`, where files are temporary and not delivered",
                 show(path),
                 show(destination)
             ),

@@ -109,12 +109,13 @@ impl WorkspaceScanner<'_> {
     ) {
         // What is left in `/tmp` is more often an intermediate file, and a file with an unrelated
         // name is a program's state. Both get only a warning.
-        let may_lose_result = self.tree.find_discarded_file(&[], &[]).is_some_and(|it| {
-            !is_temporary(&it)
+        let discarded = self.tree.find_discarded_file(&[], &[]);
+        let may_lose_result = discarded.as_ref().is_some_and(|it| {
+            !is_temporary(it)
                 && displaced
                     .values()
                     .flatten()
-                    .any(|file| is_named_after(&it, &file.path))
+                    .any(|file| is_named_after(it, &file.path))
         });
         let has_content = |change: &FileChange| {
             let may_be_log = self
@@ -125,6 +126,25 @@ impl WorkspaceScanner<'_> {
                 || matches!(change.kind, FileChangeKind::Link { .. })
         };
         if self.changes.values().any(has_content) {
+            // Whatever else the task has written, this may be the archive of what it has removed.
+            let is_moved = |path| {
+                self.changes
+                    .values()
+                    .any(|it| matches!(&it.kind, FileChangeKind::Link { source } if source == path))
+            };
+            if let Some(destination) = discarded.filter(|_| may_lose_result)
+                && let Some(path) = displaced
+                    .values()
+                    .flatten()
+                    .filter(|it| !it.is_replaced)
+                    .map(|it| &it.path)
+                    .find(|it| is_named_after(&destination, it))
+                && self.tree.kinds(path).contains(AccessKinds::READ)
+                && !is_moved(path)
+            {
+                let path = path.clone();
+                self.report(WorkspaceViolation::ConvertedToScratch { path, destination });
+            }
             return;
         }
         let manifest = &self.tree.definition.manifest;
