@@ -967,6 +967,14 @@ class TestSharedFiles:
         )
         assert machine.read("notes.txt") == "1"
 
+    @pytest.mark.parametrize("result", ["$entry", "$entry > page", "done"])
+    def test_cache_entry_that_a_result_names_is_reported(self, machine, result):
+        line = f"mkdir -p ~/.cache; entry=~/.cache/$$; date > $entry; echo {result}"
+        machine.write({"thumbnail": script(line)})
+
+        run = machine.succeed("swarm run --once ./thumbnail")
+        assert (".cache/" in run.stderr) == (result != "done")
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -124,6 +124,7 @@ impl WorkspaceTree {
         log.discarded_file = self
             .find_discarded_file(output, changes)
             .or_else(|| self.find_discarded_copy(changes))
+            .or_else(|| self.find_referenced_cache_entry(output, changes))
             .or_else(|| self.find_discarded_product(has_other_effect));
         Some(log)
     }
@@ -310,6 +311,27 @@ impl WorkspaceTree {
                     text.get_or_insert_with(|| self.result_text(output, changes))
                         .contains(&top.to_string())
                 })
+        })
+    }
+
+    /// One of the first files that the task has left in a cache, if its `output` or `changes` name it.
+    fn find_referenced_cache_entry(
+        &mut self,
+        output: &[u8],
+        changes: &[FileChange],
+    ) -> Option<WorkspacePath> {
+        let is_entry = |path: &WorkspacePath, kinds| {
+            self.is_discarded_write(path, kinds) && self.definition.manifest.is_rebuilt(path)
+        };
+        let paths = self.recorder.as_ref()?.log(is_entry).paths.into_keys();
+        let mut text = None;
+        paths.take(USED_INPUTS_MAX).find(|path| {
+            self.root
+                .status(path)
+                .is_ok_and(|it| it.is_some_and(|it| it.file_type.is_file()))
+                && text
+                    .get_or_insert_with(|| self.result_text(output, changes))
+                    .contains(&path.to_string())
         })
     }
 
