@@ -975,6 +975,13 @@ class TestSharedFiles:
         run = machine.succeed("swarm run --once ./thumbnail")
         assert (".cache/" in run.stderr) == (result != "done")
 
+    @pytest.mark.parametrize("test", ["grep -qs sh /etc/$1", "[ -f /etc/$1 ]"])
+    def test_system_setting_that_a_script_misses_is_reported(self, machine, test):
+        machine.write({"audit": script(f"{test} || echo invalid")})
+
+        assert "etc/shells`" in machine.succeed("swarm run ./audit ::: shells").stderr
+        assert machine.succeed("swarm run ./audit ::: absent").stderr == ""
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

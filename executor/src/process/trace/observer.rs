@@ -32,6 +32,15 @@ const SOCKET_ADDRESS_BYTES_MAX: u64 = 110;
 const LISTEN_STATE: &str = "0A";
 /// Programs that list a directory only when a script tells them to.
 const LISTING_PROGRAMS: [&str; 6] = ["bash", "busybox", "dash", "find", "ls", "zsh"];
+/// The prefixes of the files in `/etc` that a shell and its C library read by themselves.
+const SHELL_SETTINGS: [&str; 6] = [
+    "gai.conf",
+    "host.conf",
+    "ld.so.",
+    "local",
+    "nsswitch.conf",
+    "resolv.conf",
+];
 
 /// A system call of a stopped thread.
 pub(super) struct StoppedCall {
@@ -333,7 +342,7 @@ impl SyscallObserver {
         if let Some(missing) = self.software_paths.get(&key) {
             missing
                 .iter()
-                .for_each(|it| recorder.record_missing_software(it.clone()));
+                .for_each(|it| record_missing(recorder, call, it));
             return Ok(None);
         }
         let root = match &mut self.root {
@@ -384,7 +393,7 @@ impl SyscallObserver {
                 let missing = (!is_found).then_some(lookup.path);
                 missing
                     .iter()
-                    .for_each(|it| recorder.record_missing_software(it.clone()));
+                    .for_each(|it| record_missing(recorder, call, it));
                 if is_constant && self.software_paths.len() < KNOWN_SOFTWARE_PATHS_MAX {
                     self.software_paths.insert(key, missing);
                 }
@@ -550,6 +559,20 @@ impl StoppedCall {
             Ok(_) => Err(io::Error::from_raw_os_error(libc::EFAULT)),
             Err(_) => Err(io::Error::last_os_error()),
         }
+    }
+}
+
+/// Libraries look for many files in `/etc`, and do without them. Those that a script names matter.
+fn record_missing(recorder: &AccessRecorder, call: &StoppedCall, path: &WorkspacePath) {
+    recorder.record_missing_software(path.clone());
+    let text = path.as_bytes();
+    if let Some(relative) = text.strip_prefix(b"/etc/")
+        && !SHELL_SETTINGS
+            .iter()
+            .any(|it| relative.starts_with(it.as_bytes()))
+        && (call.has_argument(|it| it == text) || call.is_from(&["bash", "dash"]))
+    {
+        recorder.record_missing_setting(path.clone());
     }
 }
 

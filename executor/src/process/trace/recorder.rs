@@ -63,6 +63,7 @@ struct RecordedAccesses {
     unsent_metadata: BTreeMap<WorkspacePath, UnsentMetadata>,
     has_listed_processes: bool,
     has_read_host_name: bool,
+    missing_settings: BTreeSet<WorkspacePath>,
     missing_software: Vec<WorkspacePath>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
@@ -155,6 +156,7 @@ impl AccessRecorder {
         state.unsent_metadata.clear();
         state.has_listed_processes = false;
         state.has_read_host_name = false;
+        state.missing_settings.clear();
         state.missing_software.clear();
         state.local_ports.clear();
     }
@@ -169,6 +171,7 @@ impl AccessRecorder {
         state.unsent_metadata.extend(log.unsent_metadata);
         state.has_listed_processes |= log.has_listed_processes;
         state.has_read_host_name |= log.has_read_host_name;
+        state.missing_settings.extend(log.missing_settings);
         state.is_incomplete |= log.is_incomplete;
     }
 
@@ -189,6 +192,7 @@ impl AccessRecorder {
             unsent_metadata: state.unsent_metadata.clone(),
             has_listed_processes: state.has_listed_processes,
             has_read_host_name: state.has_read_host_name,
+            missing_settings: state.missing_settings.clone(),
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
         }
@@ -333,6 +337,13 @@ impl AccessRecorder {
 
     pub(super) fn record_host_name_use(&self) {
         self.state.lock().has_read_host_name = true;
+    }
+
+    pub(super) fn record_missing_setting(&self, path: WorkspacePath) {
+        let missing = &mut self.state.lock().missing_settings;
+        if missing.len() < MISSING_SOFTWARE_MAX {
+            missing.insert(path);
+        }
     }
 
     pub(super) fn record_missing_software(&self, path: WorkspacePath) {

@@ -51,6 +51,9 @@ pub struct AccessLog {
     /// Whether the task has run `hostname`, which prints the sandbox's name.
     #[serde(skip_serializing_if = "is_default")]
     pub has_read_host_name: bool,
+    /// The first files in `/etc` that a shell, or a program that got them as arguments, did not find.
+    #[serde(skip_serializing_if = "is_default")]
+    pub missing_settings: BTreeSet<WorkspacePath>,
     /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,

@@ -22,6 +22,7 @@ use crate::files::tree::as_std_path;
 enum UnsentState {
     Processes,
     HostName,
+    SystemSetting,
     TemporaryFile,
     Times,
     GitIndex,
@@ -91,6 +92,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::TemporaryFile
         | UnsentState::Times
         | UnsentState::GitIndex
+        | UnsentState::SystemSetting
         | UnsentState::HostName => removed.first().copied(),
         UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
             removed.get(path).copied()
@@ -145,6 +147,11 @@ fn find_differences<'a>(
     if log.has_read_host_name {
         differences.push((UnsentState::HostName, &manifest.working_directory));
     }
+    let settings = log
+        .missing_settings
+        .iter()
+        .filter(|it| as_std_path(it).is_file());
+    differences.extend(settings.map(|path| (UnsentState::SystemSetting, path)));
     let missed = log
         .paths
         .iter()
@@ -212,6 +219,9 @@ impl UnsentState {
             Self::HostName => {
                 "a task ran `hostname`, which prints `swarm` on every machine; `$SWARM_NODE_NAME` names the node".to_owned()
             }
+            Self::SystemSetting => format!(
+                "a task did not find `{path}`, because most of `/etc` is not sent; copy it into the working directory"
+            ),
             Self::TemporaryFile => format!(
                 "a task did not find `{path}`, which you have in `TMPDIR`; for tasks that is `/tmp`, so name the file by its own path"
             ),
