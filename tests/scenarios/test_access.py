@@ -982,6 +982,16 @@ class TestSharedFiles:
         assert "etc/shells`" in machine.succeed("swarm run ./audit ::: shells").stderr
         assert machine.succeed("swarm run ./audit ::: absent").stderr == ""
 
+    @pytest.mark.parametrize(
+        "name, code", [("lib.js", ".ctimeMs"), ("lib.jq", "env.API_TOKEN")]
+    )
+    def test_imported_code_is_checked_like_a_script(self, machine, name, code):
+        machine.write({name: code, "main": script("cat lib.*")})
+
+        assert (
+            f"`{name}`" in machine.succeed("API_TOKEN=x swarm run --once ./main").stderr
+        )
+
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):
         machine.write({"a/result": "same", "b/result": "same", "all/old": ""})
 

@@ -253,8 +253,8 @@ impl WorkspacePlanner<'_> {
     }
 }
 
-/// The first of the [`METADATA_TESTS`] in a script, without its context.
-fn find_metadata_test(text: &[u8]) -> Option<&'static str> {
+/// The first expression in a script that may read file metadata which is not sent, such as `st_ctime`.
+pub fn find_metadata_test(text: &[u8]) -> Option<&'static str> {
     let text = String::from_utf8_lossy(text);
     // Code that sets a time or an owner only passes the others on.
     let mut lines = text

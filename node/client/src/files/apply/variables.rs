@@ -1,4 +1,4 @@
-//! Looks for withheld variables in the source files that commands have read, such as imported modules.
+//! Looks for withheld variables and unsent metadata in the source files that commands have read, such as imported modules.
 //!
 //! See also: `swarm_workspace::capture` checks the files that a command names, before it is submitted.
 
@@ -7,12 +7,14 @@ use std::io::Read as _;
 
 use rustix::fs::OFlags;
 use swarm_protocol::workspace::{AccessKinds, WorkspacePath, WorkspaceReport, WorkspaceTask};
+use swarm_workspace::capture::{CaptureError, find_metadata_test};
 
 use super::ChangeApplier;
 use crate::files::tree::as_std_path;
 
-const SOURCE_EXTENSIONS: [&str; 13] = [
-    "R", "cjs", "jl", "js", "lua", "mjs", "mk", "php", "pl", "pm", "py", "rb", "ts",
+const SOURCE_EXTENSIONS: [&str; 22] = [
+    "R", "awk", "bash", "cjs", "cmake", "groovy", "jl", "jq", "js", "lua", "mjs", "mk", "php",
+    "pl", "pm", "py", "r", "rb", "sh", "tcl", "ts", "zsh",
 ];
 /// Libraries mention the usual credentials whether or not a program needs them.
 const LIBRARY_DIRECTORIES: [&[u8]; 3] = [b"node_modules", b"site-packages", b"vendor"];
@@ -26,10 +28,10 @@ pub(super) struct WithheldVariableMonitor {
 }
 
 impl ChangeApplier {
-    /// Warns once about each withheld variable that the code of a task mentions.
+    /// Warns once about each withheld variable and each test of unsent metadata that the code of a task mentions.
     pub fn check_variables(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
         let (manifest, monitor) = (&self.manifest, &mut self.variables);
-        if manifest.withheld_variables.is_empty() || !self.layout.is_in_place() {
+        if !self.layout.is_in_place() {
             return;
         }
         let is_unnamed = |path: &WorkspacePath| {
@@ -46,6 +48,14 @@ impl ChangeApplier {
             let mut text = Vec::new();
             let file = self.tree.open(path, OFlags::RDONLY);
             let _may_be_gone = file.and_then(|it| it.take(SOURCE_BYTES_MAX).read_to_end(&mut text));
+            if !manifest.tests_unsent_metadata
+                && let Some(test) = find_metadata_test(&text)
+                && monitor.reported_names.insert(test.to_owned())
+            {
+                let error = CaptureError::UnpreservedMetadata(test.to_owned());
+                self.warnings
+                    .push(format!("in `{}`, {error}", self.layout.display(path)));
+            }
             let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
             for name in words.flat_map(str::from_utf8) {
                 if manifest.withheld_variables.contains(name)
