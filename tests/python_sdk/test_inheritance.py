@@ -1048,3 +1048,29 @@ def test_calls_do_not_print_into_the_callers_memory(
         for module in ("multiprocessing", "swarm")
     )
     assert remote == local
+
+
+@pytest.mark.full
+def test_settings_of_any_shape_are_compared(tmp_path: Path) -> None:
+    (tmp_path / "model.py").write_text(
+        "import math as backend, os\n"
+        "_policy, _divisors = {}, {}\n"
+        "class Units:\n"
+        "    _instance = None\n"
+        "    def __init__(self): self.factor = 1\n"
+        "def work(x, skipped=frozenset([os.getpid()]), fixed=[1]):\n"
+        "    Units._instance = Units._instance or Units()\n"
+        "    _policy.setdefault('keep', ['jpg']), _divisors.setdefault(x, [1, x])\n"
+    )
+    script = """
+        import cmath, model, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            model.work(2), model.work(3)
+            model._policy["keep"].append("raw")
+            model.Units._instance.factor = 25.4
+            model.backend = cmath
+            list(swarm.map(model.work, [2]))
+    """
+    reported = re.findall(r"`model\.(\w+)", run_script(script, tmp_path).stderr)
+    assert reported == ["Units", "_policy", "backend", "work"]

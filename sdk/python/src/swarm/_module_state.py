@@ -65,6 +65,7 @@ PRINTABLE_TYPES = (
     uuid.UUID,
 )
 SETTING_TYPES = (bool, float, int, str, pathlib.PosixPath, *PRINTABLE_TYPES)
+COLLECTION_TYPES = (bytes, frozenset, list, set, tuple)
 CACHED_FUNCTION_TYPE: type = type(functools.cache(abs))
 # A larger cache holds results rather than settings.
 CACHED_RESULTS_MAX = 8
@@ -127,6 +128,9 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
                     state.update(plain_defaults(f"{name}.{inner_name}", inner))
                 elif inner_name in PYDANTIC_FIELD_TABLES and type(inner) is dict:
                     state.update(plain_field_defaults(name, inner))
+        elif with_variables and kind is types.ModuleType:
+            # It may be bound to another module. The plain name is for the library's callbacks.
+            state[f"{name}{NAME_END}module"] = vars(value).get("__name__")
         elif kind is CACHED_FUNCTION_TYPE:
             for arguments in cached_arguments(value):
                 # The arguments may be secrets that no call needs.
@@ -139,12 +143,7 @@ def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[st
             and kind not in SETTING_TYPES
         ):
             state[name] = value
-            state.update(
-                plain_items(
-                    name,
-                    attributes_of(value) if is_own_record(value, namespace) else value,
-                )
-            )
+            state.update(nested_items(name, value, namespace))
     return state
 
 
@@ -152,26 +151,48 @@ def is_own_record(value: Any, namespace: Mapping[str, Any]) -> bool:
     return type(value).__module__ in (namespace["__name__"], *RECORD_MODULES)
 
 
-def plain_items(name: str, table: Any, count_max: int = OBJECTS_MAX) -> dict[str, Any]:
-    """Return the settings in small, nested dictionaries. Unlike the keys, they are equal even in a cache."""
+def nested_items(
+    name: str, table: Any, namespace: Mapping[str, Any], count_max: int = OBJECTS_MAX
+) -> dict[str, Any]:
+    """Return the values in small, nested dictionaries and records.
+
+    Unlike the keys, they are equal even in a cache.
+    """
+    if is_own_record(table, namespace):
+        table = attributes_of(table)
     if not issubclass(type(table), dict) or dict.__len__(table) > min(
         count_max, SAMPLE_LENGTH
     ):
         return {}
-    settings = {}
+    values = {}
     items = [it for it in list(dict.items(table)) if is_setting(it[0])]
+    share = count_max // (len(items) + 1)
     for key, value in items:
         description = f"{name}{NAME_END}{digest(key, ()).hex()}"
-        if is_setting(value):
-            settings[description] = value
+        if is_plain_data(value):
+            values[description] = value
         else:
-            settings |= plain_items(description, value, count_max // (len(items) + 1))
-    return settings
+            values |= nested_items(description, value, namespace, share)
+    return values
 
 
 def plain_defaults(name: str, function: types.FunctionType) -> dict[str, Any]:
     defaults = default_values(function).items()
-    return {f"{name}({key}=)": it for key, it in defaults if is_setting(it)}
+    return {
+        f"{name}({key}=)": it
+        for key, it in defaults
+        if is_plain_data(it) or type(it) is dict
+    }
+
+
+def is_plain_data(value: Any) -> bool:
+    """Return whether a value is compared as a whole, since it is neither a cache nor unset."""
+    kind = type(value)
+    return (
+        kind in SETTING_TYPES
+        or kind in COLLECTION_TYPES
+        or issubclass(kind, (enum.Enum, re.Pattern))
+    )
 
 
 def is_setting(value: Any) -> bool:
@@ -220,7 +241,9 @@ def digest_lazy_state(
     state = lazy_state(vars(module), with_variables=not is_script)
     digests = dict(digest_library_callbacks(module, packages))
     if not is_script:
-        state.update(private_attributes(module, packages))
+        for name, value in private_attributes(module, packages):
+            state[name] = value
+            state.update(nested_items(name, value, vars(module)))
         state.update(subclass_registries(module))
         for name, value in public_data(vars(module)):
             if is_library_object(value, packages):
