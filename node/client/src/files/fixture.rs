@@ -206,7 +206,7 @@ impl TestRun {
         let entries = walkdir::WalkDir::new(&self.root).into_iter().flatten();
         let kept = entries.filter(|entry| {
             let parent = entry.path().parent().unwrap();
-            let sections = ["sent", "unsent", "undone"];
+            let sections = ["moving", "sent", "unsent", "undone"];
             entry.file_type().is_file() && sections.iter().any(|it| parent.ends_with(it))
         });
         let describe = |entry: walkdir::DirEntry| {

@@ -318,7 +318,8 @@ impl RunTrash {
             })?;
         }
         let directory = run_directory.join(match purpose {
-            TrashPurpose::UnsentOriginal | TrashPurpose::MovedOriginal => UNSENT_DIRECTORY,
+            TrashPurpose::UnsentOriginal => UNSENT_DIRECTORY,
+            TrashPurpose::MovedOriginal => roots::MOVING_DIRECTORY,
             TrashPurpose::SentOriginal => SENT_DIRECTORY,
             TrashPurpose::Undo => UNDONE_DIRECTORY,
         });

@@ -7,6 +7,7 @@
 //!
 //! Invariant: only directories with a [trash name](is_trash_name) are ever deleted.
 
+use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -29,6 +30,9 @@ pub(super) const SENT_DIRECTORY: &str = "sent";
 pub(super) const UNSENT_DIRECTORY: &str = "unsent";
 /// The subdirectory for what an undo has taken away, which running the job again would bring back.
 pub(super) const UNDONE_DIRECTORY: &str = "undone";
+/// The subdirectory for the temporary links to files that are being moved, which may be their only
+/// names. It is neither counted nor evicted.
+pub(super) const MOVING_DIRECTORY: &str = "moving";
 /// An empty file whose time is that of the run's last change.
 const LAST_USE_NAME: &str = "last-use";
 /// The directory of the main root with the links to the others.
@@ -90,13 +94,33 @@ pub fn measure(main_root: &Path) -> Vec<TrashUsage> {
 ///
 /// # Errors
 ///
-/// Returns the first error, after it has tried all runs.
+/// Returns the first error, after it has tried all runs. It is one if a run is kept because it has the
+/// only name of a file that was being moved.
 pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Vec<TrashUsage>> {
     let mut removed = Vec::new();
-    let mut result = Ok(());
-    for directory in all_roots(main_root) {
-        let mut runs = list_runs(&directory);
+    let expired_runs = |root: &PathBuf| {
+        let mut runs = list_runs(root);
         runs.retain(|run| run.last_use.elapsed().unwrap_or_default() >= age);
+        runs
+    };
+    let roots = all_roots(main_root);
+    let interrupted = Vec::from_iter(
+        roots
+            .iter()
+            .flat_map(expired_runs)
+            .filter(RunDirectory::has_stranded_file),
+    );
+    let mut result = interrupted.first().map_or(Ok(()), |run| {
+        let directory = run.path.join(MOVING_DIRECTORY);
+        Err(io::Error::other(format!("`{}` has files that an interrupted command was moving; repeat `swarm undo`, or move them away", directory.display())))
+    });
+    for directory in roots {
+        let mut runs = expired_runs(&directory);
+        runs.retain(|run| {
+            interrupted
+                .iter()
+                .all(|it| it.path.file_name() != run.path.file_name())
+        });
         if runs.is_empty() {
             continue;
         }
@@ -192,6 +216,20 @@ pub(super) fn disk_usage(path: &Path) -> u64 {
 }
 
 impl RunDirectory {
+    /// Whether a file has no names but those in [`MOVING_DIRECTORY`].
+    fn has_stranded_file(&self) -> bool {
+        let entries = fs::read_dir(self.path.join(MOVING_DIRECTORY))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut name_counts = HashMap::<u64, u64>::new();
+        entries.flat_map(|it| it.metadata()).any(|file| {
+            let count = name_counts.entry(file.ino()).or_default();
+            *count += 1;
+            *count >= file.nlink()
+        })
+    }
+
     /// The disk usage of the run's files, without its log.
     fn size(&self) -> u64 {
         let sizes = TrashSection::IN_EVICTION_ORDER.map(|it| self.section_size(it));

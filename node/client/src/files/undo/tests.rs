@@ -1763,6 +1763,35 @@ fn ignore_file_of_an_unfinished_move_stays_with_the_files_that_stay() {
 }
 
 #[test]
+fn files_of_an_interrupted_undo_survive_eviction_and_pruning() {
+    for points in 0.. {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let run = run
+            .placeholder("a", &"1".repeat(200 << 10))
+            .placeholder("b", &"2".repeat(201 << 10));
+        run.apply(&[&run.result(0).link("a", "b").link("b", "a")]);
+        let has_finished = run_until_point(points, || undo_latest(&run));
+
+        assert_eq!(
+            trash::budget::enforce_limits(&run.trash(), "other"),
+            [],
+            "point {points}"
+        );
+        if trash::empty(&run.trash(), Duration::ZERO, false).is_err() {
+            assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        }
+        let lengths = ["a", "b"].map(|it| run.local(it).metadata().unwrap().len() >> 10);
+        assert_eq!(BTreeSet::from(lengths), [200, 201].into(), "point {points}");
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
