@@ -32,8 +32,10 @@ use crate::files::attributes::FileAttributes;
 use crate::files::trash::KeepError;
 use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
+use crate::files::trash::roots::check_has_no_mount;
 use crate::files::tree::{
-    COPY_BUFFER_BYTES, ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, contains_at,
+    COPY_BUFFER_BYTES, ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path,
+    contains_at,
 };
 
 pub(super) const SETGID: u32 = 0o2000;
@@ -870,6 +872,9 @@ impl ChangeApplier {
         path: &WorkspacePath,
         status: FileStatus,
     ) -> Result<Option<ProblemKind>, ApplyError> {
+        if let Err(error) = check_has_no_mount(as_std_path(path)) {
+            return Ok(Some(ProblemKind::NotRemoved(error.to_string())));
+        }
         // Nobody has looked at the contents, which an earlier task may have moved there.
         let cache = ObsoleteFile {
             status,

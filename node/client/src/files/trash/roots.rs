@@ -411,10 +411,33 @@ fn check_root(root: &Path) -> io::Result<()> {
     }
 }
 
+/// Fails if a directory below `path` is a mount point, whose files are not the trash's to delete.
+pub(in crate::files) fn check_has_no_mount(path: &Path) -> io::Result<()> {
+    let entries = walkdir::WalkDir::new(path)
+        .follow_root_links(false)
+        .min_depth(1)
+        .into_iter()
+        .flatten();
+    let mut directories = entries.filter(|it| it.file_type().is_dir());
+    match directories.find(|it| is_mount_point(it.path())) {
+        Some(mount) => Err(io::Error::other(format!(
+            "`{}` is a mount point",
+            mount.path().display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+pub(in crate::files) fn is_mount_point(directory: &Path) -> bool {
+    let mounts = [directory, directory.parent().unwrap_or(directory)].map(MountId::of);
+    matches!(mounts, [Ok(inner), Ok(outer)] if inner != outer)
+}
+
 /// Like [`fs::remove_dir_all`], but also for caches with read-only directories, such as Go's.
 fn remove_tree(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
 
+    check_has_no_mount(path)?;
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -426,6 +449,7 @@ fn remove_tree(path: &Path) -> io::Result<()> {
             {
                 fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o700))?;
             }
+            check_has_no_mount(path)?;
             fs::remove_dir_all(path)
         }
         result => result,

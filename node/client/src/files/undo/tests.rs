@@ -1792,6 +1792,23 @@ fn files_of_an_interrupted_undo_survive_eviction_and_pruning() {
 }
 
 #[test]
+fn cache_with_a_mount_point_is_not_removed() {
+    for keeps_originals in [true, false] {
+        let mut run = TestRun::new().sent("d/a", "1");
+        run.keeps_originals = keeps_originals;
+        fs::create_dir_all(run.local("d/__pycache__/data")).unwrap();
+        let Some(_mount) = SmallFileSystem::mount(run.local("d/__pycache__/data")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        fs::write(run.local("d/__pycache__/data/b"), "2").unwrap();
+
+        let problems = run.apply(&[&run.result(0).remove("d").remove("d/a")]);
+        assert!(problems.concat().contains("mount point"), "{problems:?}");
+        assert_eq!(run.files(), ["d/__pycache__/data/b=2"]);
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
