@@ -34,6 +34,8 @@ pub(in crate::files) enum UndoRecord {
         names: Hash,
         #[serde(default)]
         inode: Option<u64>,
+        #[serde(default)]
+        is_mount_point: bool,
     },
     /// A change that may or may not have been made.
     Change {

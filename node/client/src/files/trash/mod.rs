@@ -236,6 +236,7 @@ impl RunTrash {
                 modified: status.modified,
                 names,
                 inode: Some(status.inode),
+                is_mount_point: roots::is_mount_point(as_std_path(path)),
             })?;
         }
         self.logged_directories.insert(path.clone());

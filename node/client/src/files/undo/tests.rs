@@ -1809,6 +1809,19 @@ fn cache_with_a_mount_point_is_not_removed() {
 }
 
 #[test]
+fn changes_on_an_unmounted_disk_stay_pending() {
+    let run = TestRun::new();
+    let Some(mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    run.apply(&[&run.result(0).write("a", "1")]);
+    drop(mount);
+
+    assert!(undo_latest(&run).skipped[0].contains("not mounted"));
+    assert!(!undo_latest(&run).was_undone);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -36,7 +36,7 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
-use crate::files::trash::roots::DiskSpace;
+use crate::files::trash::roots::{DiskSpace, is_mount_point};
 use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare_copy_path};
 use crate::files::tree::{
     ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path, contains_at,
@@ -72,8 +72,9 @@ pub(super) struct RunReverter<'a> {
     blocked_paths: HashSet<&'a WorkspacePath>,
     /// The directories whose ignore files could not be restored.
     unguarded_directories: Vec<WorkspacePath>,
-    /// The former and current directories of the moved repositories that have changed since.
-    kept_work_trees: Vec<WorkspacePath>,
+    /// The former and current directories of the moved repositories that have changed since, and
+    /// the mount points of absent disks.
+    skipped_directories: Vec<WorkspacePath>,
     /// The moved files that could not go back, and therefore keep their new names.
     pinned_inodes: HashSet<FileIdentity>,
     /// The log offsets of the changes whose moved files are no longer under their new names.
@@ -198,7 +199,7 @@ impl<'a> RunReverter<'a> {
             trashed_links: None,
             blocked_paths: HashSet::new(),
             unguarded_directories: Vec::new(),
-            kept_work_trees: Vec::new(),
+            skipped_directories: Vec::new(),
             pinned_inodes: HashSet::new(),
             lost_moves: HashSet::new(),
             report: UndoReport::default(),
@@ -209,6 +210,7 @@ impl<'a> RunReverter<'a> {
     pub(super) fn run(mut self) -> io::Result<UndoReport> {
         self.repeat_warnings_about_edits();
         let mut changes = pending_changes(self.entries, self.delivered_at);
+        self.skip_unmounted_disks(&changes);
         self.dependents = DependentFileFinder::new(&changes, &self.index);
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
         for change in &changes {
@@ -271,6 +273,24 @@ impl<'a> RunReverter<'a> {
                 directories.map(|it| it.display().to_string()).collect();
         }
         Ok(self.report)
+    }
+
+    /// An empty mount point would look as if the run's files had been removed.
+    fn skip_unmounted_disks(&mut self, changes: &[PendingChange<'_>]) {
+        for entry in self.entries {
+            if let UndoRecord::Directory { path, inode, is_mount_point: true, .. } = &entry.record
+                && !is_mount_point(as_std_path(path))
+                // Outside a container, the same directory is no mount point.
+                && self.status(path).is_ok_and(|it| it.is_some_and(|it| Some(it.inode) != *inode))
+                && changes.iter().any(|it| it.path.starts_with(path))
+                && !self.skipped_directories.contains(path)
+            {
+                self.skipped_directories.push(path.clone());
+                self.report.skipped.push(format!(
+                    "cannot undo the changes in `{path}` while it is not mounted"
+                ));
+            }
+        }
     }
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
@@ -443,12 +463,12 @@ impl<'a> RunReverter<'a> {
         {
             return Err(SkipReason::DatabaseChanged(database));
         }
-        let is_in_kept_work_tree = self
-            .kept_work_trees
+        let is_in_skipped_directory = self
+            .skipped_directories
             .iter()
             .any(|it| change.path.starts_with(it));
         if self.blocked_paths.contains(change.path)
-            || is_in_kept_work_tree
+            || is_in_skipped_directory
             || (is_task_incomplete && !only_restores)
         {
             return Err(SkipReason::Consequence);

@@ -80,7 +80,7 @@ impl<'a> RunReverter<'a> {
         {
             let [former, current] = [&old, &new].map(|it| it.display_from(&self.base));
             self.report.skipped.push(format!("did not move `{current}` back to `{former}`, because of later changes to the repository"));
-            self.kept_work_trees.extend([old, new]);
+            self.skipped_directories.extend([old, new]);
         }
     }
 
