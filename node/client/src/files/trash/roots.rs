@@ -369,10 +369,6 @@ fn create_root_in(parent: &Path, main_root: &Path) -> io::Result<PathBuf> {
             let _needs_disk_space =
                 File::create(&saved_time).and_then(|it| it.set_modified(modified));
             create_private(&root)?;
-            check_root(&root)?;
-            // In a container, the mount is often a repository.
-            let ignore_file = File::create_new(root.join(GIT_IGNORE_NAME));
-            let _needs_disk_space = ignore_file.and_then(|mut it| it.write_all(b"*\n"));
             true
         }
         (Ok(created), Ok(saved)) if modified <= created => {
@@ -387,6 +383,12 @@ fn create_root_in(parent: &Path, main_root: &Path) -> io::Result<PathBuf> {
     let _usually_absent = fs::remove_file(saved_time);
     check_root(&root)?;
     rustix::fs::access(&root, rustix::fs::Access::WRITE_OK)?;
+    // In a container, the mount is often a repository. The disk may have been full the last time.
+    let ignore_file = root.join(GIT_IGNORE_NAME);
+    if !ignore_file.symlink_metadata().is_ok_and(|it| it.len() > 0) {
+        let _needs_disk_space =
+            open_without_following(&ignore_file, OVERWRITE).and_then(|mut it| it.write_all(b"*\n"));
+    }
     Ok(root)
 }
 

@@ -1822,6 +1822,22 @@ fn changes_on_an_unmounted_disk_stay_pending() {
 }
 
 #[test]
+fn trash_that_was_created_on_a_full_disk_is_ignored_by_git_later() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.sent("a", "1").placeholder("b", "2");
+    fill_disk(&run, 0);
+    run.apply(&[&run.result(0).remove("a")]);
+    fs::remove_file(run.local("filler")).unwrap();
+    run.apply(&[&run.result(1).remove("b")]);
+
+    let root = &trash::measure(&run.trash())[1].directory;
+    assert_eq!(fs::read(root.join(".gitignore")).unwrap(), b"*\n");
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
