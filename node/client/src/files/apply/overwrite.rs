@@ -25,6 +25,7 @@ use super::{ApplyError, ChangeApplier, interruption_point};
 use crate::files::attributes::has_extended_attributes;
 use crate::files::trash::KeepError;
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
+use crate::files::trash::roots::DiskSpace;
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
 
 /// Copies a temporary file into the file at its path.
@@ -146,6 +147,14 @@ impl ChangeApplier {
             return Ok(Some(ConflictCause::ChangedLocally));
         }
         if is_original {
+            // Half a file may be worse than the old one, as with the patterns of an ignore file.
+            let growth = staged
+                .metadata()?
+                .len()
+                .saturating_sub(status.disk_bytes.max(status.len));
+            if DiskSpace::of(as_std_path(path))?.available < growth {
+                return Err(rustix::io::Errno::NOSPC.into());
+            }
             file.set_len(0)?;
             interruption_point();
         } else {

@@ -1838,6 +1838,20 @@ fn trash_that_was_created_on_a_full_disk_is_ignored_by_git_later() {
 }
 
 #[test]
+fn file_is_not_truncated_unless_its_new_content_fits() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.sent("a", "1");
+    fs::hard_link(run.local("a"), run.local("b")).unwrap();
+    let result = run.result(0).overwrite("a", &"2".repeat(600 << 10));
+
+    assert!(run.open().apply(vec![result.changes()])[0].is_err());
+    assert_eq!(fs::read(run.local("a")).unwrap(), b"1");
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
