@@ -2654,6 +2654,13 @@ class TestLaterRuns:
         run = machine.succeed("swarm run --with /srv/t --once ./s")
         assert run.stdout == "public\n" and "`/srv/t/a`" in run.stderr
 
+    def test_run_inside_the_trash_does_not_send_it(self, machine):
+        machine.write({".swarm-trash-0/run/salaries": "1", "other/run/salaries": "1"})
+
+        for directory in (".swarm-trash-0", "other"):
+            run = machine.succeed(f"cd {directory}/run; swarm run --dry-run true ::: 1")
+            assert ("salaries (1B)" in run.stderr) == (directory == "other")
+
     def test_trash_is_not_shipped_as_software(self, machine):
         machine.write({"/srv/t/.swarm-trash-0/a": "private\n", "/srv/t/b": "public\n"})
         machine.write({"s": "#!/bin/sh\ngrep -rh p /sr${x}v/t\n"})

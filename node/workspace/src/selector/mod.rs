@@ -508,7 +508,7 @@ impl FileSelector {
         Ok(
             if is_credential(path) || (is_directory && has_other_jobs(path)) {
                 Some(WithheldFileReason::Credential)
-            } else if path.file_name().is_some_and(is_reserved_name) {
+            } else if path.components().any(is_reserved_name) {
                 Some(WithheldFileReason::Trash)
             } else if is_hidden(path) && path.parent() == self.home {
                 Some(WithheldFileReason::HiddenInHome)
