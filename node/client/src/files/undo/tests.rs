@@ -1852,6 +1852,20 @@ fn file_is_not_truncated_unless_its_new_content_fits() {
 }
 
 #[test]
+fn time_that_the_file_system_has_rounded_is_undone() {
+    let run = TestRun::new().sent("a", "1");
+    let before = snapshot(&run);
+    run.apply(&[&run.result(0).change("a", FileChangeKind::Metadata, "")]);
+    let file = File::open(run.local("a")).unwrap();
+    let seconds = file.metadata().unwrap().mtime().unsigned_abs();
+    file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
+        .unwrap();
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

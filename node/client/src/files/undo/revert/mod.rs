@@ -1286,7 +1286,8 @@ impl<'a> RunReverter<'a> {
         // A directory's time follows its entries, and is restored at the end.
         let has_known_content = old.is_directory()
             || current.len == old.len
-                && [Some(old.modified), modified].contains(&Some(current.modified));
+                && (current.modified == old.modified
+                    || modified.is_some_and(|it| is_stored_as(it, current.modified)));
         let has_known_mode =
             mode.is_none_or(|mode| current.mode == mode || current.mode == old.mode);
         if current.kind != old.kind || !has_known_content || !has_known_mode {
@@ -1619,4 +1620,17 @@ fn is_original(current: &FileStatus, old: &Original) -> bool {
 fn has_same_stamp(current: &FileStatus, expected: &FileStatus) -> bool {
     (current.kind, current.len, current.modified)
         == (expected.kind, expected.len, expected.modified)
+}
+
+/// Some file systems round times down: FAT to two seconds, and others to a power of ten.
+fn is_stored_as(requested: FileTime, stored: FileTime) -> bool {
+    let round = |unit: u32| FileTime {
+        nanoseconds: requested.nanoseconds / unit * unit,
+        ..requested
+    };
+    let even = FileTime {
+        seconds: requested.seconds & !1,
+        nanoseconds: 0,
+    };
+    stored == even || (0..=9).any(|exponent| stored == round(10_u32.pow(exponent)))
 }
