@@ -135,6 +135,10 @@ pub(super) enum Refusal {
     TildeAsName,
     #[error("it is a renamed cache directory, whose contents were not sent")]
     RenamedCache,
+    #[error(
+        "this file system takes it for another name that the task has changed, such as one in another case"
+    )]
+    AmbiguousName,
 }
 
 impl ApplyProblem {
@@ -199,6 +203,9 @@ impl ApplyProblem {
             }
             ProblemKind::Refused(Refusal::RemovalByUnsentState) => {
                 "select the files on this machine, and pass them as items"
+            }
+            ProblemKind::Refused(Refusal::AmbiguousName) => {
+                "rename the file without swarm, or use names that differ in more than case"
             }
             ProblemKind::Refused(Refusal::RenamedCache) => "pass that cache to `--include`",
             ProblemKind::Refused(Refusal::TildeAsName) => {

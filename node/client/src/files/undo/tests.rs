@@ -19,6 +19,7 @@ use crate::files::trash::{self, roots};
 use crate::files::tree::{COPY_BUFFER_BYTES, FileTree};
 
 const NO_MOUNTS: &str = "mounting a tmpfs is not permitted";
+const NO_EXFAT: &str = "exFAT needs root, FUSE, exfatprogs and exfat-fuse";
 
 #[test]
 fn every_kind_of_change_is_reversed() {
@@ -1863,6 +1864,24 @@ fn time_that_the_file_system_has_rounded_is_undone() {
 
     assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
     assert_eq!(snapshot(&run), before);
+}
+
+#[test]
+fn file_survives_a_rename_to_another_case() {
+    for (old, new) in [("a.JPG", "a.jpg"), ("Ä", "ä"), ("Pics/a", "pics/a")] {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_EXFAT);
+        };
+        let run = run.sent(old, "1");
+        let mut result = run.result(0).link(new, old).remove(old);
+        if old.contains('/') {
+            result = result.directory("pics").remove("Pics");
+        }
+
+        assert!(run.apply(&[&result])[0].contains("another case"));
+        assert_eq!(run.files(), [format!("{old}=1")]);
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! See also: `exposure` follows withheld files to their new names, and `symlinks` checks new links.
 
 mod exposure;
+mod spellings;
 mod symlinks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -124,6 +125,11 @@ impl ChangeApplier {
             return Err(self
                 .layout
                 .problem(path, ProblemKind::Refused(Refusal::RemovalByUnsentState)));
+        }
+        if let Some(path) = spellings::find_ambiguous_name(&mut self.tree, accepted) {
+            return Err(self
+                .layout
+                .problem(path, ProblemKind::Refused(Refusal::AmbiguousName)));
         }
         let changes = || result.report.changes.iter();
         let mut new_name_counts = BTreeMap::new();
