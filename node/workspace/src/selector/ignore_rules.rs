@@ -63,6 +63,7 @@ pub(super) struct IgnoreRules {
 /// The patterns of one ignore file, or of the `exclude` option.
 struct PatternList {
     lines: Vec<String>,
+    ignores_case: bool,
     combined: Gitignore,
     /// A matcher for each line.
     separate: OnceLock<Vec<Gitignore>>,
@@ -71,11 +72,14 @@ struct PatternList {
 impl PatternList {
     fn new(anchor: &WorkspacePath, lines: Vec<String>) -> Result<Self, ignore::Error> {
         let mut builder = GitignoreBuilder::new(local_path(anchor));
+        let ignores_case = !lines.is_empty() && ignores_case(anchor);
+        builder.case_insensitive(ignores_case)?;
         for line in &lines {
             builder.add_line(None, line)?;
         }
         Ok(Self {
             lines,
+            ignores_case,
             combined: builder.build()?,
             separate: OnceLock::new(),
         })
@@ -102,6 +106,7 @@ impl PatternList {
         let separate = self.separate.get_or_init(|| {
             let build = |line: &String| {
                 GitignoreBuilder::new(self.combined.path())
+                    .case_insensitive(self.ignores_case)?
                     .add_line(None, line)?
                     .build()
             };
@@ -264,13 +269,17 @@ impl IgnoreRules {
 /// Whether a file or directory with this name usually holds credentials. That includes a conflict
 /// copy whose name may have been truncated, since its original is unknown.
 pub fn is_credential(path: &WorkspacePath) -> bool {
-    let name = path.file_name().unwrap_or_default();
+    // On some file systems, any spelling opens the file.
+    let name = path.file_name().unwrap_or_default().to_ascii_lowercase();
+    let whole = path.as_bytes().to_ascii_lowercase();
     let has_suffix = |suffix: &&str| name.ends_with(suffix.as_bytes());
-    CREDENTIAL_NAMES.split(' ').any(|it| it.as_bytes() == name)
+    CREDENTIAL_NAMES
+        .split(' ')
+        .any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
         || CREDENTIAL_SUFFIXES.iter().any(has_suffix)
         || CREDENTIAL_PATH_SUFFIXES
             .iter()
-            .any(|it| path.as_bytes().ends_with(it.as_bytes()))
+            .any(|it| whole.ends_with(it.as_bytes()))
         || name.starts_with(b".env.")
         || original_of_copy(path)
             .is_some_and(|it| name.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
@@ -293,6 +302,27 @@ pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     };
     let len = (1..name.len()).find(starts_suffix)?;
     path.parent()?.join(&name[..len]).ok()
+}
+
+/// Whether an entry of a directory can be reached in a case in which it is not listed.
+fn ignores_case(directory: &WorkspacePath) -> bool {
+    let directory = local_path(directory);
+    let names = || {
+        directory
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|it| it.file_name())
+    };
+    let respelled = names().find_map(|name| {
+        [name.to_ascii_uppercase(), name.to_ascii_lowercase()]
+            .into_iter()
+            .find(|it| *it != name)
+    });
+    respelled.is_some_and(|other| {
+        directory.join(&other).symlink_metadata().is_ok() && names().all(|it| it != other)
+    })
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
@@ -341,6 +371,9 @@ mod tests {
             ".env",
             ".env.production",
             "prod.env",
+            ".ENV",
+            "key.PEM",
+            ".Renviron",
             "id_rsa",
             "server.pem",
             ".ssh",

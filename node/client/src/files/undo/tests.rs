@@ -1885,6 +1885,22 @@ fn file_survives_a_rename_to_another_case() {
 }
 
 #[test]
+fn patterns_ignore_case_where_the_file_system_does() {
+    let run = TestRun::new();
+    let is_excluded = || {
+        fs::write(run.local(".swarmignore"), "private/").unwrap();
+        let mut selector = swarm_workspace::selector::FileSelector::without_project();
+        selector.is_excluded(&run.path("Private/a"), false).unwrap()
+    };
+    assert!(!is_excluded());
+    fs::remove_file(run.local(".swarmignore")).unwrap();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    assert!(is_excluded());
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
