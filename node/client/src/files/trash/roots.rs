@@ -8,7 +8,7 @@
 //! Invariant: only directories with a [trash name](is_trash_name) are ever deleted.
 
 use std::collections::HashMap;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -19,6 +19,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::geteuid;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, is_trash_name};
+
+use super::log::LOG_NAME;
 
 /// How long a run's files are kept after its last change.
 pub(super) const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -108,7 +110,7 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
         roots
             .iter()
             .flat_map(expired_runs)
-            .filter(RunDirectory::has_stranded_file),
+            .filter(|run| run.has_stranded_file(&roots)),
     );
     let mut result = interrupted.first().map_or(Ok(()), |run| {
         let directory = run.path.join(MOVING_DIRECTORY);
@@ -126,7 +128,7 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
         }
         let bytes = runs.iter().map(RunDirectory::size).sum();
         for run in runs.iter().filter(|_| !is_dry_run) {
-            result = result.and(remove_tree(&run.path));
+            result = result.and(run.remove_unless_locked(main_root));
         }
         if !is_dry_run && directory != main_root && remove_root_if_empty(&directory).is_ok() {
             let _dangling_links_are_harmless = fs::remove_file(link_to(main_root, &directory));
@@ -216,17 +218,45 @@ pub(super) fn disk_usage(path: &Path) -> u64 {
 }
 
 impl RunDirectory {
-    /// Whether a file has no names but those in [`MOVING_DIRECTORY`].
-    fn has_stranded_file(&self) -> bool {
+    /// Whether a file in [`MOVING_DIRECTORY`] has no name outside the `roots`.
+    fn has_stranded_file(&self, roots: &[PathBuf]) -> bool {
         let entries = fs::read_dir(self.path.join(MOVING_DIRECTORY))
             .into_iter()
             .flatten()
             .flatten();
-        let mut name_counts = HashMap::<u64, u64>::new();
-        entries.flat_map(|it| it.metadata()).any(|file| {
-            let count = name_counts.entry(file.ino()).or_default();
-            *count += 1;
-            *count >= file.nlink()
+        let files = entries.flat_map(|it| it.metadata());
+        let mut other_names =
+            HashMap::<_, _>::from_iter(files.map(|it| ((it.dev(), it.ino()), it.nlink())));
+        let mut trashed = roots
+            .iter()
+            .flat_map(walkdir::WalkDir::new)
+            .flatten()
+            .flat_map(|it| it.metadata());
+        !other_names.is_empty()
+            && trashed.any(|file| {
+                other_names
+                    .get_mut(&(file.dev(), file.ino()))
+                    .is_some_and(|count| {
+                        *count = count.saturating_sub(1);
+                        *count == 0
+                    })
+            })
+    }
+
+    /// An undo holds the lock of the log, and may strand a file at any moment.
+    fn remove_unless_locked(&self, main_root: &Path) -> io::Result<()> {
+        let name = self.path.file_name().unwrap_or_default();
+        let log = open_without_following(&main_root.join(name).join(LOG_NAME), OFlags::RDWR);
+        if matches!(
+            log.as_ref().map(File::try_lock),
+            Ok(Err(TryLockError::WouldBlock))
+        ) {
+            return Err(io::Error::other("another process is undoing a run"));
+        }
+        // NFS cannot remove a directory while one of its files is open.
+        remove_tree(&self.path).or_else(|_| {
+            drop(log);
+            remove_tree(&self.path)
         })
     }
 

@@ -1901,6 +1901,31 @@ fn patterns_ignore_case_where_the_file_system_does() {
 }
 
 #[test]
+fn run_that_is_being_undone_is_not_pruned() {
+    let run = TestRun::new().placeholder("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    let log = File::open(roots::list_runs(&run.trash())[0].path.join(LOG_NAME)).unwrap();
+    log.lock().unwrap();
+
+    assert!(trash::empty(&run.trash(), Duration::ZERO, false).is_err());
+    assert_eq!(run.trashed_files(), ["a=1"]);
+}
+
+#[test]
+fn other_name_in_the_trash_does_not_stand_in_for_a_moving_file() {
+    let run = TestRun::new().placeholder("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    let directory = roots::list_runs(&run.trash()).remove(0).path;
+    let kept = directory.join("unsent").read_dir().unwrap().next().unwrap();
+    fs::create_dir(directory.join("moving")).unwrap();
+    fs::hard_link(kept.unwrap().path(), directory.join("moving/a")).unwrap();
+
+    assert!(trash::empty(&run.trash(), Duration::ZERO, false).is_err());
+    fs::hard_link(directory.join("moving/a"), run.local("a")).unwrap();
+    trash::empty(&run.trash(), Duration::ZERO, false).unwrap();
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
