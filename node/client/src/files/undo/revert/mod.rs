@@ -39,7 +39,8 @@ use crate::files::trash::log::{
 use crate::files::trash::roots::{DiskSpace, is_mount_point};
 use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare_copy_path};
 use crate::files::tree::{
-    ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path, contains_at,
+    ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, PendingSyncs, as_std_path,
+    contains_at,
 };
 
 /// Where bytes go that do not fit on their own disk, the most durable first.
@@ -266,6 +267,11 @@ impl<'a> RunReverter<'a> {
             }
             self.remove_temporary_links();
             self.restore_directories();
+            if let Err(error) = self.sync_directories() {
+                self.report
+                    .warnings
+                    .push(format!("the undo may not survive a power failure: {error}"));
+            }
             self.log.file.sync_data()?;
             // An earlier undo may have been killed before it could name them.
             let directories = self.trash.undone_directories();
@@ -1310,6 +1316,19 @@ impl<'a> RunReverter<'a> {
             self.note(path, UndoAction::Restored);
         }
         Ok(())
+    }
+
+    /// They may be on another disk than the log, which says that their changes are undone.
+    fn sync_directories(&mut self) -> io::Result<()> {
+        let mut syncs = PendingSyncs::default();
+        for entry in self.entries {
+            if let UndoRecord::Directory { path, .. } = &entry.record
+                && let Ok(directory) = self.tree.open(path, OFlags::DIRECTORY)
+            {
+                syncs.add(directory)?;
+            }
+        }
+        syncs.sync()
     }
 
     /// Gives each directory that has its former entries again its former time.
