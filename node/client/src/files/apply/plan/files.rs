@@ -617,11 +617,22 @@ impl TaskPlanner<'_> {
         let may_change_source = self.manifest.write_scope(task, source) == WriteScope::Result
             && self.is_in_place()
             && self.result.subdirectory.is_none();
-        let (OriginalFile::Local(local, _), true) = (original, may_change_source) else {
+        let (OriginalFile::Local(local, status), true) = (original, may_change_source) else {
             return Ok(None);
         };
         let path = self.reserve(place, StagedKind::HardLink)?;
         let linked = self.applier.tree.hard_link(local, &path);
+        // A move is recognized by its inode, but sshfs gives each link another number.
+        if linked.is_ok()
+            && !self.applier.has_inode(&path, status.inode)
+            && self.applier.has_inode(local, status.inode)
+        {
+            self.applier
+                .tree
+                .remove_file(&path)
+                .map_err(ApplyError::at(&place.path))?;
+            return Ok(None);
+        }
         Ok(linked.ok().map(|()| path))
     }
 

@@ -797,7 +797,14 @@ impl<'a> RunReverter<'a> {
         let OriginalFate::Kept(kept) = &old.fate else {
             return Ok(false);
         };
-        let copy = spare_copy_path(kept)?;
+        let mut copy = spare_copy_path(kept)?;
+        // After a remount, the task's file may have got the original's inode number.
+        if old.status.kind == LocalFileKind::Regular
+            && !self.tree.has_stable_inodes(path)
+            && self.status(&copy)?.is_none()
+        {
+            copy = kept.clone();
+        }
         let is_complete = self
             .status(&copy)?
             .is_some_and(|it| has_same_stamp(&it, &old.status));
