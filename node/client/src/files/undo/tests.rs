@@ -1926,6 +1926,21 @@ fn other_name_in_the_trash_does_not_stand_in_for_a_moving_file() {
 }
 
 #[test]
+fn distinct_files_are_changed_together_where_case_is_ignored() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let run = run.sent("A", "1").sent("ä", "2");
+
+    assert_eq!(
+        run.apply(&[&run.result(0).write("A", "3").remove("ä")]),
+        NO_PROBLEMS
+    );
+    assert_eq!(run.files(), ["A=3"]);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
