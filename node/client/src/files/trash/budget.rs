@@ -14,6 +14,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// What the trash holds on one file system, from the view of the current run.
 #[derive(Debug)]
 pub(super) struct TrashBudget {
+    main_root: PathBuf,
     /// Never empty.
     roots: Vec<PathBuf>,
     own_name: String,
@@ -43,7 +44,7 @@ pub(in crate::files) fn enforce_limits(main_root: &Path, current_run: &str) -> V
     let _ = roots::empty(main_root, roots::TRASH_RETENTION, false);
     let mut evicted = Vec::new();
     for roots in roots_by_device(main_root).into_values() {
-        let mut budget = TrashBudget::measure(roots, current_run);
+        let mut budget = TrashBudget::measure(main_root, roots, current_run);
         budget.evict_excess();
         evicted.append(&mut budget.evicted);
     }
@@ -64,13 +65,14 @@ pub(super) fn roots_by_device(main_root: &Path) -> BTreeMap<u64, Vec<PathBuf>> {
 
 impl TrashBudget {
     /// Measures one or more `roots` of a file system.
-    pub(super) fn measure(roots: Vec<PathBuf>, own_name: &str) -> Self {
+    pub(super) fn measure(main_root: &Path, roots: Vec<PathBuf>, own_name: &str) -> Self {
         let is_own = |it: &EvictionCandidate| {
             it.section == TrashSection::Originals && it.directories[0].path.ends_with(own_name)
         };
         let (own, others): (VecDeque<_>, VecDeque<_>) =
             eviction_candidates(&roots).into_iter().partition(is_own);
         Self {
+            main_root: main_root.to_owned(),
             roots,
             own_name: own_name.to_owned(),
             own_bytes: own.iter().map(|it| it.bytes).sum(),
@@ -121,7 +123,7 @@ impl TrashBudget {
             return false;
         }
         while missing_bytes() > 0 && self.evict_oldest() {}
-        if missing_bytes() == 0 {
+        if missing_bytes() == 0 || missing_bytes() > sent_bytes {
             return false;
         }
         for directory in &own {
@@ -141,10 +143,14 @@ impl TrashBudget {
         {}
     }
 
-    /// Returns whether there was anything to evict.
+    /// Returns whether there was another candidate.
     fn evict_oldest(&mut self) -> bool {
         let Some(candidate) = self.others.pop_front() else {
             return false;
+        };
+        // An undo has checked that the originals exist, and is taking away what was made from them.
+        let Ok(_lock) = candidate.directories[0].lock(&self.main_root) else {
+            return true;
         };
         for directory in &candidate.directories {
             directory.evict(candidate.section.subdirectories());

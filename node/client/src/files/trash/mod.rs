@@ -383,7 +383,7 @@ impl RunTrash {
             self.budgets
                 .entry(mount.device())
                 .and_modify(|budget| budget.set_roots(on_device.clone()))
-                .or_insert_with(|| TrashBudget::measure(on_device, &self.name));
+                .or_insert_with(|| TrashBudget::measure(&self.main_root, on_device, &self.name));
             self.open_roots.push(OpenRoot {
                 mount,
                 path,

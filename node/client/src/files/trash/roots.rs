@@ -243,8 +243,8 @@ impl RunDirectory {
             })
     }
 
-    /// An undo holds the lock of the log, and may strand a file at any moment.
-    fn remove_unless_locked(&self, main_root: &Path) -> io::Result<()> {
+    /// Keeps an undo of the run from starting until the returned log is closed. Fails if one is under way.
+    pub(super) fn lock(&self, main_root: &Path) -> io::Result<Option<File>> {
         let name = self.path.file_name().unwrap_or_default();
         let log = open_without_following(&main_root.join(name).join(LOG_NAME), OFlags::RDWR);
         if matches!(
@@ -253,6 +253,12 @@ impl RunDirectory {
         ) {
             return Err(io::Error::other("another process is undoing a run"));
         }
+        Ok(log.ok())
+    }
+
+    /// An undo may strand a file at any moment.
+    fn remove_unless_locked(&self, main_root: &Path) -> io::Result<()> {
+        let log = self.lock(main_root)?;
         // NFS cannot remove a directory while one of its files is open.
         remove_tree(&self.path).or_else(|_| {
             drop(log);

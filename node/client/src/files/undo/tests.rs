@@ -1941,6 +1941,26 @@ fn distinct_files_are_changed_together_where_case_is_ignored() {
 }
 
 #[test]
+fn run_that_is_being_undone_is_not_evicted() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let mut run = run.placeholder("a", "1");
+    run.apply(&[&run.result(0).remove("a")]);
+    let log = File::open(roots::list_runs(&run.trash())[0].path.join(LOG_NAME)).unwrap();
+    log.lock().unwrap();
+    fill_disk(&run, 0);
+    run.number += 1;
+
+    run.open();
+    assert_eq!(run.trashed_files(), ["a=1"]);
+    log.unlock().unwrap();
+    run.open();
+    assert!(run.trashed_files().is_empty());
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
