@@ -58,6 +58,10 @@ pub(super) enum JournalRecord {
     Finished(ResultKey),
     /// The text of this directory's ignore file before the run first changed it.
     FormerRules(WorkspacePath, String),
+    /// A warning about files that the trash has not kept.
+    LossWarning(String),
+    /// The warnings so far were passed on to the user.
+    WarningsShown,
 }
 
 /// The latest successful result of a task that has been applied.
@@ -81,6 +85,7 @@ pub(super) struct Journal {
     claims: BTreeMap<WorkspacePath, PathClaim>,
     staging_directories: BTreeSet<WorkspacePath>,
     former_rules: BTreeMap<WorkspacePath, String>,
+    unshown_warnings: Vec<String>,
 }
 
 impl ResultKey {
@@ -127,6 +132,7 @@ impl Journal {
             claims: BTreeMap::new(),
             staging_directories: BTreeSet::new(),
             former_rules: BTreeMap::new(),
+            unshown_warnings: Vec::new(),
         };
         journal.replay(root).map_err(to_error)?;
         journal.record(JournalRecord::Opened(root.cloned()))?;
@@ -227,6 +233,10 @@ impl Journal {
         &self.former_rules
     }
 
+    pub(super) fn unshown_warnings(&self) -> &[String] {
+        &self.unshown_warnings
+    }
+
     fn replay(&mut self, root: Option<&WorkspacePath>) -> io::Result<()> {
         let mut reader = BufReader::new(self.file.try_clone()?);
         let magic = read_up_to(&mut reader, MAGIC.len() as u64)?;
@@ -255,6 +265,8 @@ impl Journal {
             JournalRecord::FormerRules(directory, text) => {
                 drop(self.former_rules.insert(directory, text))
             }
+            JournalRecord::LossWarning(text) => self.unshown_warnings.push(text),
+            JournalRecord::WarningsShown => self.unshown_warnings.clear(),
             JournalRecord::Swept => self.staging_directories.clear(),
             JournalRecord::Planned(plan) => {
                 let (key, problems) = (plan.key.clone(), plan.problems.clone());

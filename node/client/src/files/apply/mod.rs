@@ -60,7 +60,7 @@ pub use self::error::ApplyError;
 use self::inputs::InputMonitor;
 pub(crate) use self::inputs::unexpected_file_warning;
 pub(super) use self::journal::mark_undone;
-use self::journal::{Journal, ResultKey};
+use self::journal::{Journal, JournalRecord, ResultKey};
 use self::layout::DestinationLayout;
 pub(super) use self::layout::with_suffix;
 pub(super) use self::overwrite::{has_only_appenders, is_open_for_writing};
@@ -246,7 +246,7 @@ impl ChangeApplier {
             inputs: InputMonitor::default(),
             variables: WithheldVariableMonitor::default(),
             coordination: CoordinationMonitor::default(),
-            warnings: Vec::new(),
+            warnings: journal.unshown_warnings().to_vec(),
             has_reported_uncopied_cache: false,
             has_reported_header: false,
             journal,
@@ -384,7 +384,18 @@ impl ChangeApplier {
 
     /// Returns the messages for the user since the last call. They do not make the run fail.
     pub fn take_warnings(&mut self) -> Vec<String> {
+        if !self.journal.unshown_warnings().is_empty() {
+            let _repeated_at_worst = self.journal.record(JournalRecord::WarningsShown);
+        }
         std::mem::take(&mut self.warnings)
+    }
+
+    /// Adds a warning that the next delivery of the run shows if this one is killed first.
+    fn warn_about_loss(&mut self, text: String) {
+        let _needs_disk_space = self
+            .journal
+            .record(JournalRecord::LossWarning(text.clone()));
+        self.warnings.push(text);
     }
 
     /// Warns once if a task removes a cache after what may be a backup that lacks its files.
@@ -418,18 +429,22 @@ impl ChangeApplier {
             (count > 0).then(|| pluralize(count as u64, "earlier run"))
         };
         if let Some(runs) = runs_without(TrashSection::Undone) {
-            self.warnings.push(format!(
+            self.warn_about_loss(format!(
                 "the trash is full, so the undone results of {runs} were deleted"
             ));
         }
         if let Some(runs) = runs_without(TrashSection::Originals) {
-            self.warnings.push(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
+            self.warn_about_loss(format!("the trash is full, so the originals of {runs} were deleted; `swarm undo` cannot restore them"));
         }
     }
 
-    fn end_batch(&mut self) {
+    fn warn_about_new_evictions(&mut self) {
         let evicted = self.trash.lock().take_evicted();
         self.warn_about_evictions(&evicted);
+    }
+
+    fn end_batch(&mut self) {
+        self.warn_about_new_evictions();
         if let Err(error) = self.trash.lock().end_batch() {
             self.warnings.push(format!(
                 "the undo log may not survive a power failure: {error}"

@@ -141,6 +141,8 @@ impl ChangeApplier {
         path: &WorkspacePath,
         change: RecordedChange,
     ) -> Result<(), ApplyError> {
+        // Other runs may have given way to the change's original.
+        self.warn_about_new_evictions();
         let mut trash = self.trash.lock();
         let logged = trash.log_change(&mut self.tree, context.id, path, change);
         logged.map_err(ApplyError::UndoLog)
@@ -515,8 +517,7 @@ impl ChangeApplier {
 
     pub(super) fn warn_not_undoable(&mut self, cause: String) {
         if !std::mem::replace(&mut self.summary.has_lost_originals, true) {
-            self.warnings
-                .push(format!("{cause}; `swarm undo` cannot restore them"));
+            self.warn_about_loss(format!("{cause}; `swarm undo` cannot restore them"));
         }
     }
 }

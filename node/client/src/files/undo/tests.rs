@@ -1961,6 +1961,26 @@ fn run_that_is_being_undone_is_not_evicted() {
 }
 
 #[test]
+fn warning_about_a_lost_original_survives_a_kill_at_any_point() {
+    for points in 0.. {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let run = run.sent("a", &"1".repeat(200 << 10));
+        let result = run.result(0).remove("a");
+        let has_finished = run_until_point(points, || run.apply(&[&result]));
+        run.apply(&[&result]);
+
+        assert!(run.open().take_warnings()[0].contains("are not kept"));
+        assert_eq!(run.open().take_warnings(), NO_PROBLEMS);
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

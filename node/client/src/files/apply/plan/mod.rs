@@ -230,6 +230,7 @@ impl ChangeApplier {
                 "the disk is full, so the originals so far were deleted from the trash".to_owned(),
             );
         }
+        self.warn_about_new_evictions();
     }
 }
 
