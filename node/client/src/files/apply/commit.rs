@@ -527,10 +527,21 @@ impl ChangeApplier {
                     )?;
                     let moved = self.tree.rename(from, path);
                     self.tree.forget_directories();
-                    if let Err(error) = moved
-                        && self.manifest.caches.contains(from)
-                    {
-                        self.report(context.key, from, ProblemKind::NotMoved(error.to_string()))?;
+                    match moved {
+                        Ok(()) => {}
+                        Err(error) if self.manifest.caches.contains(from) => {
+                            self.report(
+                                context.key,
+                                from,
+                                ProblemKind::NotMoved(error.to_string()),
+                            )?;
+                        }
+                        Err(error) => {
+                            let from = self.layout.display(from);
+                            self.warnings.push(format!(
+                                "the cache `{from}` was not moved with its directory: {error}"
+                            ));
+                        }
                     }
                 }
             }

@@ -1981,6 +1981,31 @@ fn warning_about_a_lost_original_survives_a_kill_at_any_point() {
 }
 
 #[test]
+fn cache_that_cannot_follow_its_directory_is_reported() {
+    let mut run = TestRun::new();
+    run.add_directories(&run.path("disk"));
+    run.add_directories(&run.path("d/__pycache__"));
+    let Some(_mount) = SmallFileSystem::mount(run.local("disk")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let source = run.path("d/__pycache__");
+    let result = run
+        .result(0)
+        .remove("d")
+        .remove("d/__pycache__")
+        .directory("disk/e");
+    let result = result.change(
+        "disk/e/__pycache__",
+        FileChangeKind::MovedCache { source },
+        "",
+    );
+    let mut applier = run.open();
+
+    applier.apply(vec![result.changes()]);
+    assert!(applier.take_warnings()[0].contains("`d/__pycache__` was not moved"));
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
