@@ -150,7 +150,7 @@ fn find_differences<'a>(
     let settings = log
         .missing_settings
         .iter()
-        .filter(|it| as_std_path(it).is_file());
+        .filter(|it| as_std_path(it).starts_with("/etc") && as_std_path(it).is_file());
     differences.extend(settings.map(|path| (UnsentState::SystemSetting, path)));
     let missed = log
         .paths
