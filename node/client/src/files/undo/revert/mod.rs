@@ -3,48 +3,43 @@
 //! A record may describe a change that was never made, or that an interrupted undo has half
 //! reversed. So each step looks at the file, and does what is still missing.
 //!
-//! See also: `moves` handles renamed files, `exclusions` protects excluded ones, and `dependents`
-//! databases and repositories.
+//! See also: `moves`, `in_place` and `directories` reverse those kinds of change. `exclusions`
+//! protects excluded files, and `dependents` databases and repositories. `skipped` has the messages.
 
 mod dependents;
+mod directories;
 mod exclusions;
+mod in_place;
 mod index;
 mod moves;
+mod skipped;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 
 use rustix::fs::OFlags;
-use swarm_api::display::format_bytes;
 use swarm_protocol::Hash;
-use swarm_protocol::workspace::{FileTime, TRASH_NAME_PREFIX, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, IGNORE_FILE_NAME, is_ignore_file};
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
 use self::dependents::DependentFileFinder;
-use self::exclusions::{change_time, run_directory};
+use self::exclusions::run_directory;
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
+use self::skipped::{SkipReason, StepResult};
 use super::{UndoAction, UndoReport};
-use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
-use crate::files::attributes::{FileAttributes, FileOwner};
+use crate::files::apply::is_open_for_writing;
+use crate::files::attributes::FileOwner;
 use crate::files::compound::database_of_journal;
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
-use crate::files::trash::roots::{DiskSpace, is_mount_point};
-use crate::files::trash::{RunTrash, TrashPurpose, hash_names, hash_stamps, spare_copy_path};
-use crate::files::tree::{
-    ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, PendingSyncs, as_std_path,
-    contains_at,
-};
-
-/// Where bytes go that do not fit on their own disk, the most durable first.
-const OVERFLOW_DIRECTORIES: [&str; 3] = ["/var/tmp", "/tmp", "/dev/shm"];
+use crate::files::trash::{RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
+use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -118,47 +113,6 @@ struct DeliverySpan {
     started_at: FileTime,
     /// Where the records of the next one begin in the log.
     end_offset: u64,
-}
-
-/// Why a change is not reversed.
-enum SkipReason {
-    Changed,
-    /// Another file has taken the original's place.
-    Occupied,
-    /// The file was moved, and has been edited, linked, replaced or removed under its new name.
-    MovedAndChanged,
-    /// The user has moved or removed the file or its directory.
-    Missing,
-    /// It may have been made from a file that is no longer there.
-    MayBeLastCopy,
-    NotEmpty,
-    OpenForWriting,
-    /// It is a database or its journal, and the other one, which has this path, is newer than the run.
-    DatabaseChanged(WorkspacePath),
-    /// It is in this repository, whose newer files may refer to it.
-    RepositoryChanged(WorkspacePath),
-    /// It is an ignore file that the user has come to rely on.
-    ExcludesNewerFile,
-    /// The ignore file of a directory around it could not be restored.
-    MissingIgnoreFile,
-    /// The original is or was excluded, and would not be at its former path.
-    NoLongerExcluded,
-    /// The original is withheld, and would be written into a file with a name that is not.
-    LinkedToSentFile,
-    /// Another message has the reason.
-    Consequence,
-    Failed(io::Error),
-}
-
-type StepResult<T = ()> = Result<T, SkipReason>;
-
-impl From<io::Error> for SkipReason {
-    fn from(error: io::Error) -> Self {
-        match ConcurrentChangeError::is_in(&error) {
-            true => Self::Changed,
-            false => Self::Failed(error),
-        }
-    }
 }
 
 impl<'a> RunReverter<'a> {
@@ -279,24 +233,6 @@ impl<'a> RunReverter<'a> {
                 directories.map(|it| it.display().to_string()).collect();
         }
         Ok(self.report)
-    }
-
-    /// An empty mount point would look as if the run's files had been removed.
-    fn skip_unmounted_disks(&mut self, changes: &[PendingChange<'_>]) {
-        for entry in self.entries {
-            if let UndoRecord::Directory { path, inode, is_mount_point: true, .. } = &entry.record
-                && !is_mount_point(as_std_path(path))
-                // Outside a container, the same directory is no mount point.
-                && self.status(path).is_ok_and(|it| it.is_some_and(|it| Some(it.inode) != *inode))
-                && changes.iter().any(|it| it.path.starts_with(path))
-                && !self.skipped_directories.contains(path)
-            {
-                self.skipped_directories.push(path.clone());
-                self.report.skipped.push(format!(
-                    "cannot undo the changes in `{path}` while it is not mounted"
-                ));
-            }
-        }
     }
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
@@ -855,81 +791,6 @@ impl<'a> RunReverter<'a> {
             .if_unchanged(path, status, |tree| tree.replace(path, &kept))
     }
 
-    fn remove_directory(
-        &mut self,
-        change: &PendingChange<'_>,
-        current: Option<FileStatus>,
-    ) -> StepResult {
-        if !current.is_some_and(|it| it.is_directory()) {
-            return Ok(());
-        }
-        let path = change.path;
-        self.discard_temporary_files(path)?;
-        let mut is_empty = true;
-        for name in self.tree.list(path)? {
-            let child = path.join(&name).map_err(io::Error::other)?;
-            if self.blocked_paths.contains(&child) {
-                return Err(SkipReason::Consequence);
-            }
-            is_empty &= self.status(&child)?.is_none();
-        }
-        if !is_empty {
-            return Err(SkipReason::NotEmpty);
-        }
-        if !self.simulate(path, None) {
-            self.tree.remove_directory(path)?;
-        }
-        Ok(())
-    }
-
-    fn create_directory(
-        &mut self,
-        change: &PendingChange<'_>,
-        current: Option<FileStatus>,
-        mode: u32,
-        attributes: Option<&FileAttributes>,
-    ) -> StepResult {
-        let path = change.path;
-        match current {
-            Some(current) if !current.is_directory() => return Err(SkipReason::Occupied),
-            // The user has created it again, or it was never removed.
-            Some(current) if change.entry.state == RecordState::Pending => {
-                if current.mode != mode && !self.is_simulated(path) {
-                    let path = path.display_from(&self.base);
-                    self.report.warnings.push(format!("the directory `{path}` keeps its later mode {:o}; before the job it had {mode:o}", current.mode));
-                }
-                return Ok(());
-            }
-            _ => {}
-        }
-        if self.is_dry_run() {
-            // Any directory will do as a stand-in.
-            let stand_in = self.tree.status(&WorkspacePath::root())?;
-            self.simulate(path, stand_in.map(|it| FileStatus { mode, ..it }));
-            return Ok(());
-        }
-        if current.is_none() {
-            self.log
-                .set_state(change.entry.offset, RecordState::Started)?;
-            self.tree.create_directory(path, 0o700)?;
-        }
-        if let Some(attributes) = attributes {
-            // A failure must not keep the directory's files from coming back.
-            let directory = self
-                .tree
-                .set_mode(path, 0o700)
-                .and_then(|()| self.tree.open(path, OFlags::DIRECTORY));
-            if let Err(error) = directory.and_then(|it| attributes.apply(&it)) {
-                let path = path.display_from(&self.base);
-                self.report.skipped.push(format!(
-                    "`{path}` is back without its ACL or extended attributes: {error}"
-                ));
-            }
-            self.report_other_owner(path, attributes.owner)?;
-        }
-        Ok(self.tree.set_mode(path, mode)?)
-    }
-
     /// Only root can give a copy or a new directory to another user, or to any group.
     fn report_other_owner(&mut self, path: &WorkspacePath, former: FileOwner) -> io::Result<()> {
         if self
@@ -942,221 +803,6 @@ impl<'a> RunReverter<'a> {
             ));
         }
         Ok(())
-    }
-
-    fn move_directory(
-        &mut self,
-        path: &WorkspacePath,
-        current: Option<FileStatus>,
-        from: &WorkspacePath,
-        inode: u64,
-        stamps: Option<Hash>,
-        is_excluded: bool,
-    ) -> StepResult {
-        if self.status(from)?.is_some_and(|it| it.inode == inode) && hash_stamps(from) == stamps {
-            return Ok(());
-        }
-        if current.is_none_or(|it| it.inode != inode) {
-            return Err(current.map_or(SkipReason::Missing, |_| SkipReason::Changed));
-        }
-        if self
-            .unguarded_directories
-            .iter()
-            .any(|it| from.starts_with(it))
-        {
-            return Err(SkipReason::MissingIgnoreFile);
-        }
-        // A newer file could enter the project, and a newer link could lead elsewhere.
-        if stamps.is_none() || hash_stamps(path) != stamps {
-            return Err(SkipReason::Changed);
-        }
-        // If the run itself has moved these files out of sight, undoing that is no surprise.
-        let is_intended = is_excluded || self.selector.is_within_credential(path);
-        if !is_intended && self.tree_loses_exclusion(path, from)? {
-            return Err(SkipReason::NoLongerExcluded);
-        }
-        self.note(from, UndoAction::Restored);
-        if !self.simulate(path, None) {
-            self.tree.rename(path, from)?;
-            self.tree.forget_directories();
-        }
-        Ok(())
-    }
-
-    fn revert_append(
-        &mut self,
-        change: &PendingChange<'_>,
-        current: Option<FileStatus>,
-        old: &FileStatus,
-        staged: &WorkspacePath,
-    ) -> StepResult {
-        let path = change.path;
-        let Some(current) = current.filter(|it| !it.is_unchanged_since(old)) else {
-            return Ok(());
-        };
-        let is_truncated = change.entry.state == RecordState::Started && current.len == old.len;
-        let is_from_run = match change.written {
-            Some(written) => self.is_as_delivered(change, &current, written)?,
-            None => {
-                current.len > old.len && self.continues_with(path, &current, old.len, staged)?
-            }
-        };
-        if current.kind != LocalFileKind::Regular
-            || !(is_truncated || is_from_run)
-            || self.has_new_link(change, &current)
-        {
-            return Err(SkipReason::Changed);
-        }
-        if self.unrestored_tasks.contains(&change.task) {
-            return Err(SkipReason::MayBeLastCopy);
-        }
-        self.check_has_no_writer(change)?;
-        self.report_detached_links(change, &current);
-        if !self.simulate(path, Some(*old)) {
-            let file = self.tree.open_for_overwrite(path, &current)?;
-            self.keep_content(change, &current, old.len)?;
-            self.log
-                .set_state(change.entry.offset, RecordState::Started)?;
-            truncate_if_unchanged(&file, &current, old.len)?;
-            // Writing to a file clears its setuid and setgid bits.
-            if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
-                self.tree.set_mode(path, old.mode)?;
-            }
-            self.tree.set_modified(path, old.modified)?;
-        }
-        self.note(path, UndoAction::Restored);
-        Ok(())
-    }
-
-    fn revert_overwrite(
-        &mut self,
-        change: &PendingChange<'_>,
-        current: Option<FileStatus>,
-        old: &Original,
-        staged: &WorkspacePath,
-    ) -> StepResult {
-        let path = change.path;
-        if let Some(current) = current.filter(|it| it.is_unchanged_since(&old.status))
-            && self.has_original_content(change, &current, old)?
-        {
-            // The delivery makes a read-only file writable for a moment.
-            if current.mode == old.status.mode | 0o200
-                && change.written.is_none()
-                && !self.is_dry_run()
-            {
-                self.tree.set_mode(path, old.status.mode)?;
-            }
-            return Ok(());
-        }
-        let kept = self.find_original(change, old)?;
-        let Some(current) = current else {
-            if change.written.is_some_and(|it| it.links > 1) {
-                let path = path.display_from(&self.base);
-                self.report.skipped.push(format!("`{path}` was removed after the job, so any other hard links to it keep the job's content"));
-            }
-            return self.restore(&kept, path, old);
-        };
-        let is_half_restored = change.entry.state == RecordState::Started
-            && self.continues_with(path, &current, 0, &kept)?;
-        let is_from_run = match change.written {
-            Some(written) => self.is_as_delivered(change, &current, written)?,
-            None => self.continues_with(path, &current, 0, staged)?,
-        };
-        if !(is_half_restored || is_from_run) || self.has_new_link(change, &current) {
-            return Err(SkipReason::Changed);
-        }
-        self.check_has_no_writer(change)?;
-        self.report_detached_links(change, &current);
-        // Renaming one of its links, perhaps into the project, renews the change time.
-        let is_outside = !path.starts_with(&self.run_directory)
-            && change_time(&as_std_path(path).symlink_metadata()?) > self.delivered_at;
-        let was_withheld =
-            is_outside || old.was_excluded || self.selector.is_within_credential(path);
-        if was_withheld && current.links > 1 && !is_half_restored && self.has_sent_name(path) {
-            return Err(SkipReason::LinkedToSentFile);
-        }
-        if !self.simulate(path, Some(old.status)) {
-            let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
-            let mut file = self.tree.open_for_overwrite(path, &current)?;
-            // Running out of space after the truncation would leave neither version.
-            let growth = old.status.len.saturating_sub(current.disk_bytes);
-            let spare_bytes = DiskSpace::of(as_std_path(path))?
-                .available
-                .checked_sub(growth);
-            let spare_bytes = spare_bytes.ok_or(io::Error::from(io::ErrorKind::StorageFull))?;
-            if !is_half_restored {
-                match current.len.max(current.disk_bytes) <= spare_bytes {
-                    true => self.keep_content(change, &current, 0)?,
-                    false => self.keep_content_elsewhere(path, &current, 0)?,
-                }
-            }
-            self.log
-                .set_state(change.entry.offset, RecordState::Started)?;
-            truncate_if_unchanged(&file, &current, 0)?;
-            interruption_point();
-            io::copy(&mut original, &mut file)?;
-            file.sync_data()?;
-            let has_later_mode = change.written.is_some_and(|written| {
-                // An interrupted undo may have made it writable, and cleared its setuid and setgid bits.
-                let own_bits = if change.entry.state == RecordState::Started {
-                    0o6200
-                } else {
-                    0o200 & current.mode
-                };
-                (written.mode ^ current.mode) & !own_bits != 0
-            });
-            let mode = if has_later_mode {
-                current.mode
-            } else {
-                old.status.mode
-            };
-            self.tree.set_mode(path, mode)?;
-            self.tree.set_modified(path, old.status.modified)?;
-            // Otherwise a later delivery of the same result would mistake the copy for its own.
-            self.log
-                .set_state(change.entry.offset, RecordState::Undone)?;
-            self.tree.remove_file(&kept)?;
-        }
-        self.note(path, UndoAction::Restored);
-        Ok(())
-    }
-
-    /// A program that has a file open may have cached its content, as a database does, and would mix
-    /// that into the original. One that appends to a log does not. An interrupted step is finished anyway.
-    fn check_has_no_writer(&mut self, change: &PendingChange<'_>) -> StepResult {
-        match change.entry.state == RecordState::Pending
-            && is_open_for_writing(&mut self.tree, change.path)
-            && !has_only_appenders(change.path)
-        {
-            true => Err(SkipReason::OpenForWriting),
-            false => Ok(()),
-        }
-    }
-
-    /// Reports the other names of a file that the user has replaced by a copy. Their paths are unknown.
-    fn report_detached_links(&mut self, change: &PendingChange<'_>, current: &FileStatus) {
-        let is_detached = change
-            .written
-            .is_some_and(|it| it.links > 1 && it.inode != current.inode);
-        if is_detached && self.tree.has_stable_inodes(change.path) {
-            let path = change.path.display_from(&self.base);
-            self.report.skipped.push(format!("`{path}` was replaced after the job, so its former hard links keep the job's content"));
-        }
-    }
-
-    /// Whether the user has since linked a file to another name, whose content an undo would change too.
-    fn has_new_link(&mut self, change: &PendingChange<'_>, current: &FileStatus) -> bool {
-        let Some(written) = change
-            .written
-            .filter(|it| current.links > it.links && !self.is_dry_run())
-        else {
-            return false;
-        };
-        let identity = self.index.identity(change.path, current);
-        let own_links = self.moved_files.iter().filter(|((_, _, moved), link)| {
-            *moved == identity && self.tree.status(link).is_ok_and(|it| it.is_some())
-        });
-        current.links > written.links + own_links.count() as u64
     }
 
     /// Whether a file is as a change has left it. Its size and time do not tell, because tag editors
@@ -1188,21 +834,6 @@ impl<'a> RunReverter<'a> {
         has_hash(file, &expected)
     }
 
-    /// A task may have kept the size and the time of a file that it has overwritten.
-    fn has_original_content(
-        &mut self,
-        change: &PendingChange<'_>,
-        current: &FileStatus,
-        old: &Original,
-    ) -> io::Result<bool> {
-        match &old.fate {
-            OriginalFate::Kept(kept) if self.status(kept)?.is_some() => {
-                self.continues_with(change.path, current, 0, kept)
-            }
-            _ => Ok(change.written.is_none()),
-        }
-    }
-
     /// Whether all of the file after `offset` is the start of the file at `source`.
     fn continues_with(
         &mut self,
@@ -1218,71 +849,6 @@ impl<'a> RunReverter<'a> {
         }
         let source = self.tree.open(source, OFlags::RDONLY)?;
         contains_at(&self.tree.open(path, OFlags::RDONLY)?, offset, &source, len)
-    }
-
-    /// Copies to the trash what a task wrote after `offset`.
-    fn keep_content(
-        &mut self,
-        change: &PendingChange<'_>,
-        status: &FileStatus,
-        offset: u64,
-    ) -> io::Result<()> {
-        if status.len <= offset {
-            return Ok(());
-        }
-        let kept = self
-            .trash
-            .allot(change.task, change.path, status, TrashPurpose::Undo);
-        let kept = kept.map_err(io::Error::other)?;
-        let mut file: File = self.tree.open(change.path, OFlags::RDONLY)?;
-        file.seek(SeekFrom::Start(offset))?;
-        match self.tree.copy_to(&mut file, &kept, status) {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-                ) =>
-            {
-                self.keep_content_elsewhere(change.path, status, offset)
-            }
-            copied => copied,
-        }
-    }
-
-    /// Like [`Self::keep_content`], for a full disk. The user may have removed the task's inputs, so the
-    /// bytes are never given up.
-    fn keep_content_elsewhere(
-        &mut self,
-        path: &WorkspacePath,
-        status: &FileStatus,
-        offset: u64,
-    ) -> io::Result<()> {
-        let mut file = self.tree.open(path, OFlags::RDONLY)?;
-        let (device, len) = (file.metadata()?.dev(), status.len.saturating_sub(offset));
-        let has_room = |directory: &&Path| {
-            directory.metadata().is_ok_and(|it| it.dev() != device)
-                && DiskSpace::of(directory).is_ok_and(|it| it.available / 2 >= len)
-        };
-        let directories = OVERFLOW_DIRECTORIES.map(Path::new).into_iter();
-        let mut copy = directories
-            .filter(has_room)
-            .find_map(|it| tempfile::NamedTempFile::with_prefix_in(TRASH_NAME_PREFIX, it).ok())
-            .ok_or_else(|| {
-                io::Error::other(format!(
-                    "no disk has room for the {} that the job wrote to it",
-                    format_bytes(len)
-                ))
-            })?;
-        file.seek(SeekFrom::Start(offset))?;
-        io::copy(&mut file, copy.as_file_mut())?;
-        copy.as_file().sync_data()?;
-        let (_, location) = copy.keep()?;
-        self.report.warnings.push(format!(
-            "the disk is full, so what the job wrote to `{}` is in the temporary file `{}`",
-            path.display_from(&self.base),
-            location.display()
-        ));
-        Ok(())
     }
 
     fn revert_metadata(
@@ -1323,160 +889,6 @@ impl<'a> RunReverter<'a> {
             self.note(path, UndoAction::Restored);
         }
         Ok(())
-    }
-
-    /// They may be on another disk than the log, which says that their changes are undone.
-    fn sync_directories(&mut self) -> io::Result<()> {
-        let mut syncs = PendingSyncs::default();
-        for entry in self.entries {
-            if let UndoRecord::Directory { path, .. } = &entry.record
-                && let Ok(directory) = self.tree.open(path, OFlags::DIRECTORY)
-            {
-                syncs.add(directory)?;
-            }
-        }
-        syncs.sync()
-    }
-
-    /// Gives each directory that has its former entries again its former time.
-    fn restore_directories(&mut self) {
-        for entry in self.entries.iter().rev() {
-            let UndoRecord::Directory {
-                path,
-                modified,
-                names,
-                ..
-            } = &entry.record
-            else {
-                continue;
-            };
-            // The directory may be gone, or belong to another user.
-            let _ = self.discard_temporary_files(path);
-            if hash_names(&mut self.tree, path).is_ok_and(|it| it == *names) {
-                let _ = self.tree.set_modified(path, *modified);
-            }
-        }
-    }
-
-    /// Removes what an interrupted delivery has left in a directory.
-    fn discard_temporary_files(&mut self, directory: &WorkspacePath) -> io::Result<()> {
-        for name in self.tree.list(directory)? {
-            let prefix = str::from_utf8(&name)
-                .ok()
-                .and_then(|name| name.get(..=name.rfind('-')?));
-            if prefix.is_some_and(|it| self.index.staging_prefixes.contains(it))
-                && let Ok(path) = directory.join(&name)
-                && let Some(status) = self.status(&path)?
-            {
-                self.discard(TaskResultId(0), &path, &status)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
-        self.blocked_paths.insert(change.path);
-        let old = change.change.original();
-        if matches!(change.change, RecordedChange::Removed(_)) {
-            self.unrestored_tasks.insert(change.task);
-        }
-        if is_ignore_file(change.path) && old.is_some() {
-            self.unguarded_directories.extend(change.path.parent());
-        }
-        if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
-            self.pinned_inodes
-                .insert(self.index.identity(change.path, &old.status));
-        }
-        let original = match old {
-            Some(Original {
-                fate: OriginalFate::Kept(kept),
-                status,
-                ..
-            }) if self.status(kept).is_ok_and(|it| it.is_some()) => {
-                let intact = self.intact_version(kept, status).ok().flatten();
-                if intact.as_ref().is_some_and(|it| it != kept) {
-                    self.warn_about_edited_original(change.path, kept);
-                }
-                format!("; the original is `{}`", intact.as_ref().unwrap_or(kept))
-            }
-            Some(old) if let Some(copy) = self.copy_of_moved_file(old) => {
-                format!("; the original is `{copy}`")
-            }
-            _ => String::new(),
-        };
-        let path = change.path.display_from(&self.base);
-        let reason = match reason {
-            SkipReason::Consequence if self.lost_moves.contains(&change.entry.offset) => {
-                SkipReason::MovedAndChanged
-            }
-            reason => reason,
-        };
-        let message = match reason {
-            SkipReason::Consequence if original.is_empty() => return,
-            SkipReason::Consequence => format!("did not restore `{path}`{original}"),
-            SkipReason::Changed => {
-                format!("kept `{path}`, which changed after the job{original}")
-            }
-            SkipReason::Occupied => {
-                format!("kept `{path}`, which was created after the job{original}")
-            }
-            SkipReason::MovedAndChanged => {
-                format!(
-                    "cannot restore `{path}`, which was moved, and then changed, linked or removed under its new name"
-                )
-            }
-            SkipReason::Missing => {
-                format!(
-                    "cannot undo the change to `{path}`, because it or its directory is no longer there{original}"
-                )
-            }
-            SkipReason::MayBeLastCopy => {
-                format!("kept `{path}`, which may be all that is left of another file{original}")
-            }
-            SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
-            SkipReason::OpenForWriting => {
-                format!("kept `{path}`, which a program has open for writing{original}")
-            }
-            SkipReason::DatabaseChanged(companion) => {
-                let companion = companion.display_from(&self.base);
-                format!(
-                    "did not undo the change to `{path}`, because `{companion}` has changed, and a database needs both{original}"
-                )
-            }
-            SkipReason::RepositoryChanged(_) if !original.is_empty() => {
-                format!("did not restore `{path}`, because its repository has changed{original}")
-            }
-            SkipReason::RepositoryChanged(repository) => {
-                let repository = repository.display_from(&self.base);
-                let message = format!(
-                    "kept the job's changes to the repository `{repository}`, on which later ones may depend"
-                );
-                if self.report.skipped.contains(&message) {
-                    return;
-                }
-                message
-            }
-            SkipReason::ExcludesNewerFile => {
-                format!("kept `{path}`, which excludes newer files{original}")
-            }
-            SkipReason::MissingIgnoreFile => {
-                format!(
-                    "cannot restore `{path}` without the ignore file of its directory{original}"
-                )
-            }
-            SkipReason::NoLongerExcluded => {
-                format!(
-                    "did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}"
-                )
-            }
-            SkipReason::LinkedToSentFile => {
-                format!(
-                    "did not restore `{path}`, because later jobs would send it through another hard link{original}"
-                )
-            }
-            SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
-        };
-        self.report.skipped.push(message);
     }
 
     fn note(&mut self, path: &WorkspacePath, action: UndoAction) {
@@ -1611,15 +1023,6 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
 
 fn creates_ignore_file(change: &PendingChange<'_>) -> bool {
     is_ignore_file(change.path) && matches!(change.change, RecordedChange::Placed { old: None, .. })
-}
-
-/// Copying a large file to the trash leaves time for another program to write to it.
-fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepResult {
-    let stat = rustix::fs::fstat(file).map_err(io::Error::from)?;
-    if !FileStatus::from_stat(&stat).is_unchanged_since(examined) {
-        return Err(SkipReason::Changed);
-    }
-    Ok(file.set_len(len)?)
 }
 
 /// Whether the rest of a file has the `expected` hash.

@@ -1,0 +1,198 @@
+//! Removes, creates and moves directories, and gives them their former times at the end.
+
+use std::io;
+
+use rustix::fs::OFlags;
+use swarm_protocol::Hash;
+use swarm_protocol::workspace::WorkspacePath;
+
+use super::{PendingChange, RunReverter, SkipReason, StepResult};
+use crate::files::attributes::FileAttributes;
+use crate::files::trash::log::{RecordState, TaskResultId, UndoRecord};
+use crate::files::trash::roots::is_mount_point;
+use crate::files::trash::{hash_names, hash_stamps};
+use crate::files::tree::{FileStatus, PendingSyncs, as_std_path};
+use crate::files::undo::UndoAction;
+
+impl RunReverter<'_> {
+    /// An empty mount point would look as if the run's files had been removed.
+    pub(super) fn skip_unmounted_disks(&mut self, changes: &[PendingChange<'_>]) {
+        for entry in self.entries {
+            if let UndoRecord::Directory { path, inode, is_mount_point: true, .. } = &entry.record
+                && !is_mount_point(as_std_path(path))
+                // Outside a container, the same directory is no mount point.
+                && self.status(path).is_ok_and(|it| it.is_some_and(|it| Some(it.inode) != *inode))
+                && changes.iter().any(|it| it.path.starts_with(path))
+                && !self.skipped_directories.contains(path)
+            {
+                self.skipped_directories.push(path.clone());
+                self.report.skipped.push(format!(
+                    "cannot undo the changes in `{path}` while it is not mounted"
+                ));
+            }
+        }
+    }
+
+    pub(super) fn remove_directory(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+    ) -> StepResult {
+        if !current.is_some_and(|it| it.is_directory()) {
+            return Ok(());
+        }
+        let path = change.path;
+        self.discard_temporary_files(path)?;
+        let mut is_empty = true;
+        for name in self.tree.list(path)? {
+            let child = path.join(&name).map_err(io::Error::other)?;
+            if self.blocked_paths.contains(&child) {
+                return Err(SkipReason::Consequence);
+            }
+            is_empty &= self.status(&child)?.is_none();
+        }
+        if !is_empty {
+            return Err(SkipReason::NotEmpty);
+        }
+        if !self.simulate(path, None) {
+            self.tree.remove_directory(path)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn create_directory(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        mode: u32,
+        attributes: Option<&FileAttributes>,
+    ) -> StepResult {
+        let path = change.path;
+        match current {
+            Some(current) if !current.is_directory() => return Err(SkipReason::Occupied),
+            // The user has created it again, or it was never removed.
+            Some(current) if change.entry.state == RecordState::Pending => {
+                if current.mode != mode && !self.is_simulated(path) {
+                    let path = path.display_from(&self.base);
+                    self.report.warnings.push(format!("the directory `{path}` keeps its later mode {:o}; before the job it had {mode:o}", current.mode));
+                }
+                return Ok(());
+            }
+            _ => {}
+        }
+        if self.is_dry_run() {
+            // Any directory will do as a stand-in.
+            let stand_in = self.tree.status(&WorkspacePath::root())?;
+            self.simulate(path, stand_in.map(|it| FileStatus { mode, ..it }));
+            return Ok(());
+        }
+        if current.is_none() {
+            self.log
+                .set_state(change.entry.offset, RecordState::Started)?;
+            self.tree.create_directory(path, 0o700)?;
+        }
+        if let Some(attributes) = attributes {
+            // A failure must not keep the directory's files from coming back.
+            let directory = self
+                .tree
+                .set_mode(path, 0o700)
+                .and_then(|()| self.tree.open(path, OFlags::DIRECTORY));
+            if let Err(error) = directory.and_then(|it| attributes.apply(&it)) {
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!(
+                    "`{path}` is back without its ACL or extended attributes: {error}"
+                ));
+            }
+            self.report_other_owner(path, attributes.owner)?;
+        }
+        Ok(self.tree.set_mode(path, mode)?)
+    }
+
+    pub(super) fn move_directory(
+        &mut self,
+        path: &WorkspacePath,
+        current: Option<FileStatus>,
+        from: &WorkspacePath,
+        inode: u64,
+        stamps: Option<Hash>,
+        is_excluded: bool,
+    ) -> StepResult {
+        if self.status(from)?.is_some_and(|it| it.inode == inode) && hash_stamps(from) == stamps {
+            return Ok(());
+        }
+        if current.is_none_or(|it| it.inode != inode) {
+            return Err(current.map_or(SkipReason::Missing, |_| SkipReason::Changed));
+        }
+        if self
+            .unguarded_directories
+            .iter()
+            .any(|it| from.starts_with(it))
+        {
+            return Err(SkipReason::MissingIgnoreFile);
+        }
+        // A newer file could enter the project, and a newer link could lead elsewhere.
+        if stamps.is_none() || hash_stamps(path) != stamps {
+            return Err(SkipReason::Changed);
+        }
+        // If the run itself has moved these files out of sight, undoing that is no surprise.
+        let is_intended = is_excluded || self.selector.is_within_credential(path);
+        if !is_intended && self.tree_loses_exclusion(path, from)? {
+            return Err(SkipReason::NoLongerExcluded);
+        }
+        self.note(from, UndoAction::Restored);
+        if !self.simulate(path, None) {
+            self.tree.rename(path, from)?;
+            self.tree.forget_directories();
+        }
+        Ok(())
+    }
+
+    /// They may be on another disk than the log, which says that their changes are undone.
+    pub(super) fn sync_directories(&mut self) -> io::Result<()> {
+        let mut syncs = PendingSyncs::default();
+        for entry in self.entries {
+            if let UndoRecord::Directory { path, .. } = &entry.record
+                && let Ok(directory) = self.tree.open(path, OFlags::DIRECTORY)
+            {
+                syncs.add(directory)?;
+            }
+        }
+        syncs.sync()
+    }
+
+    /// Gives each directory that has its former entries again its former time.
+    pub(super) fn restore_directories(&mut self) {
+        for entry in self.entries.iter().rev() {
+            let UndoRecord::Directory {
+                path,
+                modified,
+                names,
+                ..
+            } = &entry.record
+            else {
+                continue;
+            };
+            // The directory may be gone, or belong to another user.
+            let _ = self.discard_temporary_files(path);
+            if hash_names(&mut self.tree, path).is_ok_and(|it| it == *names) {
+                let _ = self.tree.set_modified(path, *modified);
+            }
+        }
+    }
+
+    /// Removes what an interrupted delivery has left in a directory.
+    fn discard_temporary_files(&mut self, directory: &WorkspacePath) -> io::Result<()> {
+        for name in self.tree.list(directory)? {
+            let prefix = str::from_utf8(&name)
+                .ok()
+                .and_then(|name| name.get(..=name.rfind('-')?));
+            if prefix.is_some_and(|it| self.index.staging_prefixes.contains(it))
+                && let Ok(path) = directory.join(&name)
+                && let Some(status) = self.status(&path)?
+            {
+                self.discard(TaskResultId(0), &path, &status)?;
+            }
+        }
+        Ok(())
+    }
+}

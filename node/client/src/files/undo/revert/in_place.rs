@@ -1,0 +1,291 @@
+//! Reverses appends and overwrites, which keep a file's inode.
+//!
+//! Invariant: the bytes that a task wrote are on some disk before they are cut off.
+
+use std::fs::File;
+use std::io::{self, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use rustix::fs::OFlags;
+use swarm_api::display::format_bytes;
+use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath};
+
+use super::exclusions::change_time;
+use super::{PendingChange, RunReverter, SkipReason, StepResult};
+use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
+use crate::files::trash::TrashPurpose;
+use crate::files::trash::log::{Original, OriginalFate, RecordState};
+use crate::files::trash::roots::DiskSpace;
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
+use crate::files::undo::UndoAction;
+
+/// Where bytes go that do not fit on their own disk, the most durable first.
+const OVERFLOW_DIRECTORIES: [&str; 3] = ["/var/tmp", "/tmp", "/dev/shm"];
+
+impl RunReverter<'_> {
+    pub(super) fn revert_append(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        old: &FileStatus,
+        staged: &WorkspacePath,
+    ) -> StepResult {
+        let path = change.path;
+        let Some(current) = current.filter(|it| !it.is_unchanged_since(old)) else {
+            return Ok(());
+        };
+        let is_truncated = change.entry.state == RecordState::Started && current.len == old.len;
+        let is_from_run = match change.written {
+            Some(written) => self.is_as_delivered(change, &current, written)?,
+            None => {
+                current.len > old.len && self.continues_with(path, &current, old.len, staged)?
+            }
+        };
+        if current.kind != LocalFileKind::Regular
+            || !(is_truncated || is_from_run)
+            || self.has_new_link(change, &current)
+        {
+            return Err(SkipReason::Changed);
+        }
+        if self.unrestored_tasks.contains(&change.task) {
+            return Err(SkipReason::MayBeLastCopy);
+        }
+        self.check_has_no_writer(change)?;
+        self.report_detached_links(change, &current);
+        if !self.simulate(path, Some(*old)) {
+            let file = self.tree.open_for_overwrite(path, &current)?;
+            self.keep_content(change, &current, old.len)?;
+            self.log
+                .set_state(change.entry.offset, RecordState::Started)?;
+            truncate_if_unchanged(&file, &current, old.len)?;
+            // Writing to a file clears its setuid and setgid bits.
+            if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
+                self.tree.set_mode(path, old.mode)?;
+            }
+            self.tree.set_modified(path, old.modified)?;
+        }
+        self.note(path, UndoAction::Restored);
+        Ok(())
+    }
+
+    pub(super) fn revert_overwrite(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: Option<FileStatus>,
+        old: &Original,
+        staged: &WorkspacePath,
+    ) -> StepResult {
+        let path = change.path;
+        if let Some(current) = current.filter(|it| it.is_unchanged_since(&old.status))
+            && self.has_original_content(change, &current, old)?
+        {
+            // The delivery makes a read-only file writable for a moment.
+            if current.mode == old.status.mode | 0o200
+                && change.written.is_none()
+                && !self.is_dry_run()
+            {
+                self.tree.set_mode(path, old.status.mode)?;
+            }
+            return Ok(());
+        }
+        let kept = self.find_original(change, old)?;
+        let Some(current) = current else {
+            if change.written.is_some_and(|it| it.links > 1) {
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!("`{path}` was removed after the job, so any other hard links to it keep the job's content"));
+            }
+            return self.restore(&kept, path, old);
+        };
+        let is_half_restored = change.entry.state == RecordState::Started
+            && self.continues_with(path, &current, 0, &kept)?;
+        let is_from_run = match change.written {
+            Some(written) => self.is_as_delivered(change, &current, written)?,
+            None => self.continues_with(path, &current, 0, staged)?,
+        };
+        if !(is_half_restored || is_from_run) || self.has_new_link(change, &current) {
+            return Err(SkipReason::Changed);
+        }
+        self.check_has_no_writer(change)?;
+        self.report_detached_links(change, &current);
+        // Renaming one of its links, perhaps into the project, renews the change time.
+        let is_outside = !path.starts_with(&self.run_directory)
+            && change_time(&as_std_path(path).symlink_metadata()?) > self.delivered_at;
+        let was_withheld =
+            is_outside || old.was_excluded || self.selector.is_within_credential(path);
+        if was_withheld && current.links > 1 && !is_half_restored && self.has_sent_name(path) {
+            return Err(SkipReason::LinkedToSentFile);
+        }
+        if !self.simulate(path, Some(old.status)) {
+            let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
+            let mut file = self.tree.open_for_overwrite(path, &current)?;
+            // Running out of space after the truncation would leave neither version.
+            let growth = old.status.len.saturating_sub(current.disk_bytes);
+            let spare_bytes = DiskSpace::of(as_std_path(path))?
+                .available
+                .checked_sub(growth);
+            let spare_bytes = spare_bytes.ok_or(io::Error::from(io::ErrorKind::StorageFull))?;
+            if !is_half_restored {
+                match current.len.max(current.disk_bytes) <= spare_bytes {
+                    true => self.keep_content(change, &current, 0)?,
+                    false => self.keep_content_elsewhere(path, &current, 0)?,
+                }
+            }
+            self.log
+                .set_state(change.entry.offset, RecordState::Started)?;
+            truncate_if_unchanged(&file, &current, 0)?;
+            interruption_point();
+            io::copy(&mut original, &mut file)?;
+            file.sync_data()?;
+            let has_later_mode = change.written.is_some_and(|written| {
+                // An interrupted undo may have made it writable, and cleared its setuid and setgid bits.
+                let own_bits = if change.entry.state == RecordState::Started {
+                    0o6200
+                } else {
+                    0o200 & current.mode
+                };
+                (written.mode ^ current.mode) & !own_bits != 0
+            });
+            let mode = if has_later_mode {
+                current.mode
+            } else {
+                old.status.mode
+            };
+            self.tree.set_mode(path, mode)?;
+            self.tree.set_modified(path, old.status.modified)?;
+            // Otherwise a later delivery of the same result would mistake the copy for its own.
+            self.log
+                .set_state(change.entry.offset, RecordState::Undone)?;
+            self.tree.remove_file(&kept)?;
+        }
+        self.note(path, UndoAction::Restored);
+        Ok(())
+    }
+
+    /// A program that has a file open may have cached its content, as a database does, and would mix
+    /// that into the original. One that appends to a log does not. An interrupted step is finished anyway.
+    fn check_has_no_writer(&mut self, change: &PendingChange<'_>) -> StepResult {
+        match change.entry.state == RecordState::Pending
+            && is_open_for_writing(&mut self.tree, change.path)
+            && !has_only_appenders(change.path)
+        {
+            true => Err(SkipReason::OpenForWriting),
+            false => Ok(()),
+        }
+    }
+
+    /// Reports the other names of a file that the user has replaced by a copy. Their paths are unknown.
+    fn report_detached_links(&mut self, change: &PendingChange<'_>, current: &FileStatus) {
+        let is_detached = change
+            .written
+            .is_some_and(|it| it.links > 1 && it.inode != current.inode);
+        if is_detached && self.tree.has_stable_inodes(change.path) {
+            let path = change.path.display_from(&self.base);
+            self.report.skipped.push(format!("`{path}` was replaced after the job, so its former hard links keep the job's content"));
+        }
+    }
+
+    /// Whether the user has since linked a file to another name, whose content an undo would change too.
+    fn has_new_link(&mut self, change: &PendingChange<'_>, current: &FileStatus) -> bool {
+        let Some(written) = change
+            .written
+            .filter(|it| current.links > it.links && !self.is_dry_run())
+        else {
+            return false;
+        };
+        let identity = self.index.identity(change.path, current);
+        let own_links = self.moved_files.iter().filter(|((_, _, moved), link)| {
+            *moved == identity && self.tree.status(link).is_ok_and(|it| it.is_some())
+        });
+        current.links > written.links + own_links.count() as u64
+    }
+
+    /// A task may have kept the size and the time of a file that it has overwritten.
+    fn has_original_content(
+        &mut self,
+        change: &PendingChange<'_>,
+        current: &FileStatus,
+        old: &Original,
+    ) -> io::Result<bool> {
+        match &old.fate {
+            OriginalFate::Kept(kept) if self.status(kept)?.is_some() => {
+                self.continues_with(change.path, current, 0, kept)
+            }
+            _ => Ok(change.written.is_none()),
+        }
+    }
+
+    /// Copies to the trash what a task wrote after `offset`.
+    fn keep_content(
+        &mut self,
+        change: &PendingChange<'_>,
+        status: &FileStatus,
+        offset: u64,
+    ) -> io::Result<()> {
+        if status.len <= offset {
+            return Ok(());
+        }
+        let kept = self
+            .trash
+            .allot(change.task, change.path, status, TrashPurpose::Undo);
+        let kept = kept.map_err(io::Error::other)?;
+        let mut file: File = self.tree.open(change.path, OFlags::RDONLY)?;
+        file.seek(SeekFrom::Start(offset))?;
+        match self.tree.copy_to(&mut file, &kept, status) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+                ) =>
+            {
+                self.keep_content_elsewhere(change.path, status, offset)
+            }
+            copied => copied,
+        }
+    }
+
+    /// Like [`Self::keep_content`], for a full disk. The user may have removed the task's inputs, so the
+    /// bytes are never given up.
+    fn keep_content_elsewhere(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        offset: u64,
+    ) -> io::Result<()> {
+        let mut file = self.tree.open(path, OFlags::RDONLY)?;
+        let (device, len) = (file.metadata()?.dev(), status.len.saturating_sub(offset));
+        let has_room = |directory: &&Path| {
+            directory.metadata().is_ok_and(|it| it.dev() != device)
+                && DiskSpace::of(directory).is_ok_and(|it| it.available / 2 >= len)
+        };
+        let directories = OVERFLOW_DIRECTORIES.map(Path::new).into_iter();
+        let mut copy = directories
+            .filter(has_room)
+            .find_map(|it| tempfile::NamedTempFile::with_prefix_in(TRASH_NAME_PREFIX, it).ok())
+            .ok_or_else(|| {
+                io::Error::other(format!(
+                    "no disk has room for the {} that the job wrote to it",
+                    format_bytes(len)
+                ))
+            })?;
+        file.seek(SeekFrom::Start(offset))?;
+        io::copy(&mut file, copy.as_file_mut())?;
+        copy.as_file().sync_data()?;
+        let (_, location) = copy.keep()?;
+        self.report.warnings.push(format!(
+            "the disk is full, so what the job wrote to `{}` is in the temporary file `{}`",
+            path.display_from(&self.base),
+            location.display()
+        ));
+        Ok(())
+    }
+}
+
+/// Copying a large file to the trash leaves time for another program to write to it.
+fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepResult {
+    let stat = rustix::fs::fstat(file).map_err(io::Error::from)?;
+    if !FileStatus::from_stat(&stat).is_unchanged_since(examined) {
+        return Err(SkipReason::Changed);
+    }
+    Ok(file.set_len(len)?)
+}

@@ -1,0 +1,158 @@
+//! The changes that are not reversed: why, what they hold back, and what the user is told.
+
+use std::io;
+
+use swarm_protocol::workspace::WorkspacePath;
+use swarm_workspace::selector::{IGNORE_FILE_NAME, is_ignore_file};
+
+use super::{PendingChange, RunReverter};
+use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
+use crate::files::tree::ConcurrentChangeError;
+
+/// Why a change is not reversed.
+pub(super) enum SkipReason {
+    Changed,
+    /// Another file has taken the original's place.
+    Occupied,
+    /// The file was moved, and has been edited, linked, replaced or removed under its new name.
+    MovedAndChanged,
+    /// The user has moved or removed the file or its directory.
+    Missing,
+    /// It may have been made from a file that is no longer there.
+    MayBeLastCopy,
+    NotEmpty,
+    OpenForWriting,
+    /// It is a database or its journal, and the other one, which has this path, is newer than the run.
+    DatabaseChanged(WorkspacePath),
+    /// It is in this repository, whose newer files may refer to it.
+    RepositoryChanged(WorkspacePath),
+    /// It is an ignore file that the user has come to rely on.
+    ExcludesNewerFile,
+    /// The ignore file of a directory around it could not be restored.
+    MissingIgnoreFile,
+    /// The original is or was excluded, and would not be at its former path.
+    NoLongerExcluded,
+    /// The original is withheld, and would be written into a file with a name that is not.
+    LinkedToSentFile,
+    /// Another message has the reason.
+    Consequence,
+    Failed(io::Error),
+}
+
+pub(super) type StepResult<T = ()> = Result<T, SkipReason>;
+
+impl From<io::Error> for SkipReason {
+    fn from(error: io::Error) -> Self {
+        match ConcurrentChangeError::is_in(&error) {
+            true => Self::Changed,
+            false => Self::Failed(error),
+        }
+    }
+}
+
+impl<'a> RunReverter<'a> {
+    pub(super) fn skip(&mut self, change: &PendingChange<'a>, reason: SkipReason) {
+        self.blocked_paths.insert(change.path);
+        let old = change.change.original();
+        if matches!(change.change, RecordedChange::Removed(_)) {
+            self.unrestored_tasks.insert(change.task);
+        }
+        if is_ignore_file(change.path) && old.is_some() {
+            self.unguarded_directories.extend(change.path.parent());
+        }
+        if let Some(old) = old.filter(|old| matches!(old.fate, OriginalFate::Moved(_))) {
+            self.pinned_inodes
+                .insert(self.index.identity(change.path, &old.status));
+        }
+        let original = match old {
+            Some(Original {
+                fate: OriginalFate::Kept(kept),
+                status,
+                ..
+            }) if self.status(kept).is_ok_and(|it| it.is_some()) => {
+                let intact = self.intact_version(kept, status).ok().flatten();
+                if intact.as_ref().is_some_and(|it| it != kept) {
+                    self.warn_about_edited_original(change.path, kept);
+                }
+                format!("; the original is `{}`", intact.as_ref().unwrap_or(kept))
+            }
+            Some(old) if let Some(copy) = self.copy_of_moved_file(old) => {
+                format!("; the original is `{copy}`")
+            }
+            _ => String::new(),
+        };
+        let path = change.path.display_from(&self.base);
+        let reason = match reason {
+            SkipReason::Consequence if self.lost_moves.contains(&change.entry.offset) => {
+                SkipReason::MovedAndChanged
+            }
+            reason => reason,
+        };
+        let message = match reason {
+            SkipReason::Consequence if original.is_empty() => return,
+            SkipReason::Consequence => format!("did not restore `{path}`{original}"),
+            SkipReason::Changed => {
+                format!("kept `{path}`, which changed after the job{original}")
+            }
+            SkipReason::Occupied => {
+                format!("kept `{path}`, which was created after the job{original}")
+            }
+            SkipReason::MovedAndChanged => {
+                format!(
+                    "cannot restore `{path}`, which was moved, and then changed, linked or removed under its new name"
+                )
+            }
+            SkipReason::Missing => {
+                format!(
+                    "cannot undo the change to `{path}`, because it or its directory is no longer there{original}"
+                )
+            }
+            SkipReason::MayBeLastCopy => {
+                format!("kept `{path}`, which may be all that is left of another file{original}")
+            }
+            SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
+            SkipReason::OpenForWriting => {
+                format!("kept `{path}`, which a program has open for writing{original}")
+            }
+            SkipReason::DatabaseChanged(companion) => {
+                let companion = companion.display_from(&self.base);
+                format!(
+                    "did not undo the change to `{path}`, because `{companion}` has changed, and a database needs both{original}"
+                )
+            }
+            SkipReason::RepositoryChanged(_) if !original.is_empty() => {
+                format!("did not restore `{path}`, because its repository has changed{original}")
+            }
+            SkipReason::RepositoryChanged(repository) => {
+                let repository = repository.display_from(&self.base);
+                let message = format!(
+                    "kept the job's changes to the repository `{repository}`, on which later ones may depend"
+                );
+                if self.report.skipped.contains(&message) {
+                    return;
+                }
+                message
+            }
+            SkipReason::ExcludesNewerFile => {
+                format!("kept `{path}`, which excludes newer files{original}")
+            }
+            SkipReason::MissingIgnoreFile => {
+                format!(
+                    "cannot restore `{path}` without the ignore file of its directory{original}"
+                )
+            }
+            SkipReason::NoLongerExcluded => {
+                format!(
+                    "did not restore `{path}`, because `{IGNORE_FILE_NAME}` would not exclude it at its former path{original}"
+                )
+            }
+            SkipReason::LinkedToSentFile => {
+                format!(
+                    "did not restore `{path}`, because later jobs would send it through another hard link{original}"
+                )
+            }
+            SkipReason::Failed(error) => format!("cannot restore `{path}`: {error}{original}"),
+        };
+        self.report.skipped.push(message);
+    }
+}
