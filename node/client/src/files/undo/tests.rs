@@ -2006,6 +2006,20 @@ fn cache_that_cannot_follow_its_directory_is_reported() {
 }
 
 #[test]
+fn repeated_undo_names_the_bytes_that_left_a_full_disk() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let run = run.sent("log", "1");
+    run.apply(&[&run.result(0).append("log", "2")]);
+    fill_disk(&run, 0);
+    undo_latest(&run);
+
+    assert_eq!(take_overflow(&undo_latest(&run)), "2");
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

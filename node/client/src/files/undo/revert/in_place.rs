@@ -2,20 +2,23 @@
 //!
 //! Invariant: the bytes that a task wrote are on some disk before they are cut off.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::fs::OFlags;
+use rustix::process::geteuid;
 use swarm_api::display::format_bytes;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath};
+use swarm_protocol::{Hash, codec};
 
 use super::exclusions::change_time;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
 use crate::files::trash::TrashPurpose;
-use crate::files::trash::log::{Original, OriginalFate, RecordState};
+use crate::files::trash::log::{Original, OriginalFate, RecordState, RecordedChange, UndoRecord};
 use crate::files::trash::roots::DiskSpace;
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use crate::files::undo::UndoAction;
@@ -260,8 +263,12 @@ impl RunReverter<'_> {
         };
         let directories = OVERFLOW_DIRECTORIES.map(Path::new).into_iter();
         let mut copy = directories
+            // The file is found again by its name.
+            .filter(|it| it.read_dir().is_ok())
             .filter(has_room)
-            .find_map(|it| tempfile::NamedTempFile::with_prefix_in(TRASH_NAME_PREFIX, it).ok())
+            .find_map(|it| {
+                tempfile::NamedTempFile::with_prefix_in(self.overflow_prefix(path), it).ok()
+            })
             .ok_or_else(|| {
                 io::Error::other(format!(
                     "no disk has room for the {} that the job wrote to it",
@@ -271,13 +278,47 @@ impl RunReverter<'_> {
         file.seek(SeekFrom::Start(offset))?;
         io::copy(&mut file, copy.as_file_mut())?;
         copy.as_file().sync_data()?;
-        let (_, location) = copy.keep()?;
-        self.report.warnings.push(format!(
-            "the disk is full, so what the job wrote to `{}` is in the temporary file `{}`",
-            path.display_from(&self.base),
-            location.display()
-        ));
+        copy.keep()?;
         Ok(())
+    }
+
+    /// Names the files from [`Self::keep_content_elsewhere`], including those of an undo that was killed.
+    pub(super) fn report_overflow_files(&mut self) {
+        let mut paths = HashMap::new();
+        for entry in self.entries {
+            if let UndoRecord::Change { path, change, .. } = &entry.record
+                && matches!(
+                    **change,
+                    RecordedChange::Appended { .. } | RecordedChange::Overwritten { .. }
+                )
+            {
+                paths.insert(self.overflow_prefix(path), path);
+            }
+        }
+        if paths.is_empty() {
+            return;
+        }
+        let listings = OVERFLOW_DIRECTORIES.iter().flat_map(std::fs::read_dir);
+        for file in listings.flatten().flatten() {
+            let name = file.file_name();
+            let prefix = name.to_str().and_then(|it| it.get(..=it.rfind('-')?));
+            if let Some(path) = prefix.and_then(|it| paths.get(it))
+                && file
+                    .metadata()
+                    .is_ok_and(|it| it.uid() == geteuid().as_raw())
+            {
+                self.report.warnings.push(format!(
+                    "the disk was full, so what the job wrote to `{}` is in the temporary file `{}`",
+                    path.display_from(&self.base),
+                    file.path().display()
+                ));
+            }
+        }
+    }
+
+    fn overflow_prefix(&self, path: &WorkspacePath) -> String {
+        let unique = Hash::of(&codec::encode(&(self.log.path.as_os_str(), path))).to_hex();
+        format!("{TRASH_NAME_PREFIX}{}-", &unique[..16])
     }
 }
 

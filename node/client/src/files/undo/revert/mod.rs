@@ -228,6 +228,7 @@ impl<'a> RunReverter<'a> {
             }
             self.log.file.sync_data()?;
             // An earlier undo may have been killed before it could name them.
+            self.report_overflow_files();
             let directories = self.trash.undone_directories();
             self.report.trash_directories =
                 directories.map(|it| it.display().to_string()).collect();
