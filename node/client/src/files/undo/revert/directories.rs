@@ -104,6 +104,9 @@ impl RunReverter<'_> {
                 ));
             }
             self.report_other_owner(path, attributes.owner)?;
+        } else {
+            let path = path.display_from(&self.base);
+            self.report.warnings.push(format!("`{path}` was not readable, so it is back without any ACL or extended attributes that it had"));
         }
         Ok(self.tree.set_mode(path, mode)?)
     }

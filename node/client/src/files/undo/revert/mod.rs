@@ -233,6 +233,9 @@ impl<'a> RunReverter<'a> {
             self.report.trash_directories =
                 directories.map(|it| it.display().to_string()).collect();
         }
+        // A resumed delivery logs its interrupted step again.
+        let mut distinct = HashSet::new();
+        self.report.skipped.retain(|it| distinct.insert(it.clone()));
         Ok(self.report)
     }
 
@@ -335,6 +338,8 @@ impl<'a> RunReverter<'a> {
             }
         }
         self.note_excluded_copies(changes);
+        let has_written =
+            !new_paths.is_empty() || changes.iter().any(|it| it.change.writes_content());
         let mut is_incomplete = false;
         for change in changes {
             let Some(old) = change.change.original() else {
@@ -374,8 +379,12 @@ impl<'a> RunReverter<'a> {
                 is_incomplete = true;
                 self.incomplete_delivery.get_or_insert(change.delivery);
                 let path = change.path.display_from(&self.base);
+                let consequence = match has_written {
+                    true => ", so what its task wrote was kept",
+                    false => "",
+                };
                 self.report.skipped.push(format!(
-                    "cannot restore `{path}`, which is not in the trash, so what its task wrote was kept"
+                    "cannot restore `{path}`, which is not in the trash{consequence}"
                 ));
             }
         }
