@@ -122,12 +122,15 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run each suite on one worker, so that its swarm starts and fills its caches once.
 
-    A suite is a subdirectory or a top-level file. Shell lines run on all workers, because
-    they are many and their swarm is cheap.
+    A suite is a subdirectory or a top-level file. Shell lines and the scenarios on the common
+    swarm run on all workers, because they are many and their swarm is cheap.
     """
     for item in items:
         suite = item.path.relative_to(pathlib.Path(__file__).parent).parts[0]
-        if suite != "shell" and not item.get_closest_marker("xdist_group"):
+        is_spread = suite == "shell" or (
+            suite == "scenarios" and not hasattr(getattr(item, "cls", None), "nodes")
+        )
+        if not is_spread and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(suite.removesuffix(".py")))
         if item.get_closest_marker("trial"):
             item.add_marker(pytest.mark.timeout(0))
