@@ -373,6 +373,13 @@ impl SmallFileSystem {
         output.status.success().then(|| Self(path))
     }
 
+    /// Mounts a directory over itself through FUSE, which caches the attributes of each name.
+    pub(super) fn mount_bindfs(path: PathBuf) -> Option<Self> {
+        let mut mount = Command::new("bindfs");
+        mount.args([&path, &path]);
+        mount.output().ok()?.status.success().then(|| Self(path))
+    }
+
     /// Mounts one that ignores case, and has neither hard links nor stable inode numbers.
     pub(super) fn mount_exfat(path: PathBuf) -> Option<Self> {
         let image = path.with_extension("img");

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt};
 use std::path::Path;
@@ -96,11 +96,16 @@ pub(super) struct PendingSyncs {
 impl FileTree {
     /// Returns `None` if nothing is at `path`, or if an ancestor is not a directory.
     pub(super) fn status(&mut self, path: &WorkspacePath) -> io::Result<Option<FileStatus>> {
-        let stat = self
-            .resolve(path)
-            .and_then(|(parent, name)| fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW));
-        match stat {
-            Ok(stat) => Ok(Some(FileStatus::from_stat(&stat))),
+        let status = self.resolve(path).and_then(|(parent, name)| {
+            let stat = fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            let mut status = FileStatus::from_stat(&stat);
+            if status.links > 1 && !status.is_directory() {
+                status.links = uncached_link_count(parent, name).unwrap_or(status.links);
+            }
+            Ok(status)
+        });
+        match status {
+            Ok(status) => Ok(Some(status)),
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -441,6 +446,26 @@ impl PendingSyncs {
         }
         Ok(())
     }
+}
+
+/// FUSE and network file systems cache the count for each name, so that `stat` still includes a
+/// link that has just been removed. `None` if the system cannot bypass that cache.
+#[cfg(target_os = "linux")]
+pub(super) fn uncached_link_count(
+    directory: impl AsFd,
+    name: impl rustix::path::Arg,
+) -> Option<u64> {
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_FORCE_SYNC;
+    let status = fs::statx(directory, name, flags, fs::StatxFlags::NLINK).ok()?;
+    Some(status.stx_nlink.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn uncached_link_count(
+    _directory: impl AsFd,
+    _name: impl rustix::path::Arg,
+) -> Option<u64> {
+    None
 }
 
 pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {

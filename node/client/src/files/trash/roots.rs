@@ -21,6 +21,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, is_trash_name};
 
 use super::log::LOG_NAME;
+use crate::files::tree::uncached_link_count;
 
 /// How long a run's files are kept after its last change.
 pub(super) const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -112,10 +113,9 @@ pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Ve
             .flat_map(expired_runs)
             .filter(|run| run.has_stranded_file(&roots)),
     );
-    let mut result = interrupted.first().map_or(Ok(()), |run| {
-        let directory = run.path.join(MOVING_DIRECTORY);
-        Err(io::Error::other(format!("`{}` has files that an interrupted command was moving; repeat `swarm undo`, or move them away", directory.display())))
-    });
+    let mut result = interrupted
+        .first()
+        .map_or(Ok(()), |run| Err(run.stranded_file_error()));
     for directory in roots {
         let mut runs = expired_runs(&directory);
         runs.retain(|run| {
@@ -224,9 +224,12 @@ impl RunDirectory {
             .into_iter()
             .flatten()
             .flatten();
-        let files = entries.flat_map(|it| it.metadata());
-        let mut other_names =
-            HashMap::<_, _>::from_iter(files.map(|it| ((it.dev(), it.ino()), it.nlink())));
+        let count_links = |entry: fs::DirEntry| {
+            let file = entry.metadata().ok()?;
+            let count = uncached_link_count(rustix::fs::CWD, entry.path()).unwrap_or(file.nlink());
+            Some(((file.dev(), file.ino()), count))
+        };
+        let mut other_names = HashMap::<_, _>::from_iter(entries.filter_map(count_links));
         let mut trashed = roots
             .iter()
             .flat_map(walkdir::WalkDir::new)
@@ -241,6 +244,14 @@ impl RunDirectory {
                         *count == 0
                     })
             })
+    }
+
+    fn stranded_file_error(&self) -> io::Error {
+        let directory = self.path.join(MOVING_DIRECTORY);
+        io::Error::other(format!(
+            "`{}` has files that an interrupted command was moving; repeat `swarm undo`, or move them away",
+            directory.display()
+        ))
     }
 
     /// Keeps an undo of the run from starting until the returned log is closed. Fails if one is under way.
@@ -259,6 +270,17 @@ impl RunDirectory {
     /// An undo may strand a file at any moment.
     fn remove_unless_locked(&self, main_root: &Path) -> io::Result<()> {
         let log = self.lock(main_root)?;
+        let roots = all_roots(main_root);
+        let name = self.path.file_name().unwrap_or_default();
+        for root in &roots {
+            let run = Self {
+                path: root.join(name),
+                last_use: self.last_use,
+            };
+            if run.has_stranded_file(&roots) {
+                return Err(run.stranded_file_error());
+            }
+        }
         // NFS cannot remove a directory while one of its files is open.
         remove_tree(&self.path).or_else(|_| {
             drop(log);

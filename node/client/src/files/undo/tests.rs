@@ -2020,6 +2020,20 @@ fn repeated_undo_names_the_bytes_that_left_a_full_disk() {
 }
 
 #[test]
+fn last_link_is_kept_although_its_count_is_cached() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_bindfs(run.local("")) else {
+        return swarm_test_support::skip_unsupported("it needs root, FUSE and bindfs");
+    };
+    let run = run.placeholder("a", "1");
+    run.apply(&[&run.result(0).link("x", "a").link("y", "a")]);
+    fs::remove_file(run.local("a")).unwrap();
+
+    undo_latest(&run);
+    assert_eq!(run.files(), ["x=1"]);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

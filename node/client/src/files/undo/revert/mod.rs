@@ -790,10 +790,18 @@ impl<'a> RunReverter<'a> {
         if self.simulate(path, None) {
             return Ok(());
         }
-        if self.count_names(path, status) > 1 {
-            return self
-                .tree
-                .if_unchanged(path, status, |tree| tree.remove_file(path));
+        if status.links > 1 {
+            // The undo of another run may be about to remove the other name.
+            let lock = File::open(self.trash.main_root())?;
+            let _some_file_systems_lack_locks = lock.lock();
+            if self
+                .status(path)?
+                .is_some_and(|it| self.count_names(path, &it) > 1)
+            {
+                return self
+                    .tree
+                    .if_unchanged(path, status, |tree| tree.remove_file(path));
+            }
         }
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
