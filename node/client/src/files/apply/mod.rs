@@ -66,6 +66,7 @@ pub(super) use self::layout::with_suffix;
 pub(super) use self::overwrite::{has_only_appenders, is_open_for_writing};
 use self::policy::PolicyContext;
 pub(super) use self::policy::has_ignore_rules;
+use self::policy::spellings::SpellingChecker;
 pub use self::problem::ApplyProblem;
 use self::staging::StagingArea;
 pub(crate) use self::unsent_state::{UnsentStateMonitor, removed_paths};
@@ -165,6 +166,7 @@ pub struct ChangeApplier {
     variables: WithheldVariableMonitor,
     coordination: CoordinationMonitor,
     policy_context: PolicyContext,
+    spellings: SpellingChecker,
     delivered_links: DeliveredLinks,
     /// Knows the ignore files as they were when the batch first needed them.
     selector: FileSelector,
@@ -243,6 +245,7 @@ impl ChangeApplier {
             trash: Arc::clone(&options.trash),
             delivery,
             former_selector: None,
+            spellings: SpellingChecker::default(),
             inputs: InputMonitor::default(),
             variables: WithheldVariableMonitor::default(),
             coordination: CoordinationMonitor::default(),

@@ -135,9 +135,7 @@ pub(super) enum Refusal {
     TildeAsName,
     #[error("it is a renamed cache directory, whose contents were not sent")]
     RenamedCache,
-    #[error(
-        "this file system takes it for another name that the task has changed, such as one in another case"
-    )]
+    #[error("this file system takes it for another name, such as one in another case")]
     AmbiguousName,
 }
 
@@ -205,7 +203,7 @@ impl ApplyProblem {
                 "select the files on this machine, and pass them as items"
             }
             ProblemKind::Refused(Refusal::AmbiguousName) => {
-                "rename the file without swarm, or use names that differ in more than case"
+                "spell the name as `ls` shows it; to change only its case, rename it without swarm"
             }
             ProblemKind::Refused(Refusal::RenamedCache) => "pass that cache to `--include`",
             ProblemKind::Refused(Refusal::TildeAsName) => {

@@ -2034,6 +2034,23 @@ fn last_link_is_kept_although_its_count_is_cached() {
 }
 
 #[test]
+fn file_survives_a_move_to_its_own_directory_in_another_case() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let mut run = run.sent("pics/a", "1");
+    run.add_directories(&run.path("Pics"));
+    let moved = run.result(0).link("Pics/a", "pics/a").remove("pics/a");
+    let copied = run.result(1).write("pics/A", "1");
+
+    for result in [moved, copied] {
+        assert!(run.apply(&[&result])[0].contains("another case"));
+    }
+    assert_eq!(run.files(), ["pics/a=1"]);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -5,7 +5,7 @@
 //! See also: `exposure` follows withheld files to their new names, and `symlinks` checks new links.
 
 mod exposure;
-mod spellings;
+pub(super) mod spellings;
 mod symlinks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,10 +126,13 @@ impl ChangeApplier {
                 .layout
                 .problem(path, ProblemKind::Refused(Refusal::RemovalByUnsentState)));
         }
-        if let Some(path) = spellings::find_ambiguous_name(&mut self.tree, accepted) {
+        if let Some(path) =
+            self.spellings
+                .find_ambiguous_name(&mut self.tree, &self.delivery.directory, accepted)
+        {
             return Err(self
                 .layout
-                .problem(path, ProblemKind::Refused(Refusal::AmbiguousName)));
+                .problem(&path, ProblemKind::Refused(Refusal::AmbiguousName)));
         }
         let changes = || result.report.changes.iter();
         let mut new_name_counts = BTreeMap::new();

@@ -11,32 +11,53 @@ use swarm_protocol::workspace::WorkspacePath;
 use crate::files::apply::validate::AcceptedChange;
 use crate::files::tree::FileTree;
 
-/// A changed path that exists, but is not known to be listed under that name, and may therefore be
-/// another spelling of an entry that is changed too.
-pub(super) fn find_ambiguous_name<'a>(
-    tree: &mut FileTree,
-    changes: &'a [Option<AcceptedChange<'_>>],
-) -> Option<&'a WorkspacePath> {
-    let mut possible_aliases = BTreeMap::<_, Vec<_>>::new();
-    for AcceptedChange { target, .. } in changes.iter().flatten() {
-        if let (Some(directory), Ok(Some(status))) = (target.parent(), tree.status(target)) {
-            let inode = tree.has_stable_inodes(target).then_some(status.inode);
-            possible_aliases
-                .entry((directory, inode))
-                .or_default()
-                .push(target);
-        }
+/// Checks that results reach existing entries only by their listed names.
+#[derive(Default)]
+pub(in crate::files::apply) struct SpellingChecker {
+    /// The names in each directory, which is listed again when one is missing.
+    listings: BTreeMap<WorkspacePath, BTreeSet<Vec<u8>>>,
+}
+
+impl SpellingChecker {
+    /// A changed path, or a directory around one, that exists but is not known to be listed under that
+    /// name. This or another task may change the same entry under its own name.
+    pub(super) fn find_ambiguous_name(
+        &mut self,
+        tree: &mut FileTree,
+        destination: &WorkspacePath,
+        changes: &[Option<AcceptedChange<'_>>],
+    ) -> Option<WorkspacePath> {
+        let targets = || changes.iter().flatten().map(|it| &it.target);
+        // The user may have entered the directory by another spelling, which alone does no harm.
+        let is_only_way = |path: &WorkspacePath| {
+            destination.starts_with(path) && targets().all(|it| it.starts_with(path))
+        };
+        let paths = BTreeSet::from_iter(targets().flat_map(WorkspacePath::ancestors));
+        paths
+            .into_iter()
+            .find(|it| !is_only_way(it) && self.is_unlisted(tree, it))
     }
-    possible_aliases.retain(|_, paths| paths.len() > 1);
-    let mut listings = BTreeMap::new();
-    possible_aliases
-        .into_iter()
-        .find_map(|((directory, _), paths)| {
-            let names = listings
-                .entry(directory)
-                .or_insert_with_key(|it| BTreeSet::from_iter(tree.list(it).unwrap_or_default()));
-            paths
-                .into_iter()
-                .find(|it| !names.contains(it.file_name().unwrap_or_default()))
-        })
+
+    fn is_unlisted(&mut self, tree: &mut FileTree, path: &WorkspacePath) -> bool {
+        let Some((directory, name)) = path.parent().zip(path.file_name()) else {
+            return false;
+        };
+        let mut exists = |path: &WorkspacePath| matches!(tree.status(path), Ok(Some(_)));
+        if !exists(path) {
+            return false;
+        }
+        let other_cases = [name.to_ascii_uppercase(), name.to_ascii_lowercase()];
+        let other_case = other_cases.iter().find(|it| *it != name);
+        let may_be_alias = !name.is_ascii()
+            || other_case.is_some_and(|it| directory.join(it).is_ok_and(|it| exists(&it)))
+            || !tree.has_stable_inodes(path);
+        if !may_be_alias {
+            return false;
+        }
+        let names = self.listings.entry(directory.clone()).or_default();
+        if !names.contains(name) {
+            *names = BTreeSet::from_iter(tree.list(&directory).unwrap_or_default());
+        }
+        !names.contains(name)
+    }
 }
