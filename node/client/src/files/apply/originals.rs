@@ -465,6 +465,14 @@ impl ChangeApplier {
                     {
                         return Err(KeepError::Remove(error));
                     }
+                    // One mount may span several disks, as with mergerfs.
+                    Err(error)
+                        if error.kind() == io::ErrorKind::CrossesDevices
+                            && original.status.kind == LocalFileKind::Regular =>
+                    {
+                        self.copy_across_disks(path, &original.status, kept)
+                            .or_else(|error| self.give_up(path, file, error.into()))?;
+                    }
                     Err(error) => self.give_up(path, file, error.into())?,
                 }
             }
@@ -476,6 +484,19 @@ impl ChangeApplier {
                 .if_unchanged(path, &original.status, |tree| tree.remove_file(path))
                 .map_err(KeepError::Remove),
         }
+    }
+
+    /// Makes a durable copy, which is at `kept` only once it is complete.
+    fn copy_across_disks(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        kept: &WorkspacePath,
+    ) -> io::Result<()> {
+        let copy = spare_copy_path(kept)?;
+        let mut source = self.tree.open(path, OFlags::RDONLY)?;
+        self.tree.copy_to(&mut source, &copy, status)?;
+        self.tree.replace(&copy, kept)
     }
 
     /// Puts an original into the trash before another file is renamed over it. A hard link leaves no

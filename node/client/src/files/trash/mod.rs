@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A change is logged before it is made, so a killed process leaves none that is unknown.
 //! - An original is kept by a rename or a hard link on its own mount. Only one that is overwritten
-//!   in place, has other hard links, or lives on as a backup, is copied.
+//!   in place, has other hard links, lives on as a backup, or is on another disk of a pool, is copied.
 //! - Older runs give way to newer ones, and all give way to the user's need for disk space.
 //!
 //! See also: `roots` has the directories, `budget` their limit, and `files::undo` reads the log.
