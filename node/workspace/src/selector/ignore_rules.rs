@@ -2,6 +2,7 @@
 //! names that usually hold credentials.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::OnceLock;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -64,6 +65,11 @@ pub(super) struct IgnoreRules {
 struct PatternList {
     lines: Vec<String>,
     ignores_case: bool,
+    /// The same patterns for the directories that ignore case. `None` if they exceed the size limit of
+    /// a regular expression.
+    case_insensitive: OnceLock<Option<Box<Self>>>,
+    /// The results of [`ignores_case`].
+    probed_directories: HashMap<WorkspacePath, bool>,
     combined: Gitignore,
     /// A matcher for each line.
     separate: OnceLock<Vec<Gitignore>>,
@@ -71,8 +77,11 @@ struct PatternList {
 
 impl PatternList {
     fn new(anchor: &WorkspacePath, lines: Vec<String>) -> Result<Self, ignore::Error> {
-        let mut builder = GitignoreBuilder::new(local_path(anchor));
-        let ignores_case = !lines.is_empty() && ignores_case(anchor);
+        Self::build(local_path(anchor), lines, false)
+    }
+
+    fn build(anchor: &Path, lines: Vec<String>, ignores_case: bool) -> Result<Self, ignore::Error> {
+        let mut builder = GitignoreBuilder::new(anchor);
         builder.case_insensitive(ignores_case)?;
         for line in &lines {
             builder.add_line(None, line)?;
@@ -80,6 +89,8 @@ impl PatternList {
         Ok(Self {
             lines,
             ignores_case,
+            case_insensitive: OnceLock::new(),
+            probed_directories: HashMap::new(),
             combined: builder.build()?,
             separate: OnceLock::new(),
         })
@@ -87,6 +98,38 @@ impl PatternList {
 
     /// Whether the last pattern that matches `path`, but not the directory that is `named`, excludes it.
     fn verdict(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+        named: Option<&WorkspacePath>,
+    ) -> Option<bool> {
+        let exact = self.own_verdict(path, is_directory, named);
+        if exact == Some(true) || self.lines.is_empty() {
+            return exact;
+        }
+        // The patterns may come from another file system than the path.
+        let probe = |it| {
+            *self
+                .probed_directories
+                .entry(it)
+                .or_insert_with_key(ignores_case)
+        };
+        if !path.ancestors().skip(1).any(probe) {
+            return exact;
+        }
+        let build = || {
+            Self::build(self.combined.path(), self.lines.clone(), true)
+                .ok()
+                .map(Box::new)
+        };
+        let folded = self.case_insensitive.get_or_init(build).as_ref();
+        match folded.is_none_or(|it| it.own_verdict(path, is_directory, named) == Some(true)) {
+            true => Some(true),
+            false => exact,
+        }
+    }
+
+    fn own_verdict(
         &self,
         path: &WorkspacePath,
         is_directory: bool,
@@ -178,14 +221,14 @@ impl IgnoreRules {
                 return Ok(directories);
             }
         }
-        let verdict = |patterns: &PatternList, anchor: &WorkspacePath| {
+        let verdict = |patterns: &mut PatternList, anchor: &WorkspacePath| {
             patterns.verdict(
                 path,
                 is_directory,
                 named.filter(|it| !anchor.starts_with(it)),
             )
         };
-        if let Some(is_ignored) = verdict(&self.excludes, &self.working_directory) {
+        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory) {
             return Ok(Vec::from_iter(
                 is_ignored.then(|| self.working_directory.clone()),
             ));
@@ -197,7 +240,7 @@ impl IgnoreRules {
                     .inspect_err(|_| self.has_met_invalid_file = true)?;
                 self.files.insert(directory.clone(), patterns);
             }
-            let patterns = self.files[&directory].as_ref();
+            let patterns = self.files.get_mut(&directory).and_then(Option::as_mut);
             if patterns.and_then(|it| verdict(it, &directory)) == Some(true) {
                 directories.push(directory);
             }
@@ -247,6 +290,8 @@ impl IgnoreRules {
             .iter()
             .filter(|_| *directory == self.working_directory);
         let mut builder = GitignoreBuilder::new(local_path(directory));
+        // On some file systems, any spelling leads through a link.
+        builder.case_insensitive(true)?;
         for prefix in text
             .trim_start_matches('\u{feff}')
             .lines()
@@ -290,7 +335,8 @@ pub(super) fn is_credential_parent(path: &WorkspacePath) -> bool {
     let mut parts = CREDENTIAL_PATH_SUFFIXES
         .iter()
         .filter_map(|it| it.rsplit_once('/'));
-    parts.any(|(directory, _)| path.as_bytes().ends_with(directory.as_bytes()))
+    let whole = path.as_bytes().to_ascii_lowercase();
+    parts.any(|(directory, _)| whole.ends_with(directory.as_bytes()))
 }
 
 /// The path whose conflict has left a copy at `path`. The copy is as private as that.
@@ -359,6 +405,19 @@ mod tests {
             let path = WorkspacePath::new(directory.path().to_str().unwrap()).unwrap();
             assert!(read_ignore_file(&path).is_err());
         }
+    }
+
+    #[test]
+    fn directories_in_patterns_and_credentials_match_in_any_case() {
+        let path = |text: &str| WorkspacePath::new(text).unwrap();
+        let mut rules = IgnoreRules::new(&path("/project"), &["conf/secret".to_owned()]).unwrap();
+
+        assert!(
+            rules
+                .is_directory_in_pattern(&path("/project/CONF"), PatternSense::Exclusion)
+                .unwrap()
+        );
+        assert!(is_credential_parent(&path("/project/GH")));
     }
 
     #[test]

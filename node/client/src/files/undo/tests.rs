@@ -2051,6 +2051,24 @@ fn file_survives_a_move_to_its_own_directory_in_another_case() {
 }
 
 #[test]
+fn outer_patterns_ignore_case_on_a_mount_that_does() {
+    let run = TestRun::new();
+    fs::write(run.root.join(".swarmignore"), "pay.csv").unwrap();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let run = run.sent("Pay.csv", "1").sent("../Pay.csv", "2");
+    let mut selector = swarm_workspace::selector::FileSelector::without_project();
+
+    assert!(selector.is_excluded(&run.path("Pay.csv"), false).unwrap());
+    assert!(
+        !selector
+            .is_excluded(&run.path("../Pay.csv"), false)
+            .unwrap()
+    );
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
