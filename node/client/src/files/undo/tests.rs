@@ -2069,6 +2069,27 @@ fn outer_patterns_ignore_case_on_a_mount_that_does() {
 }
 
 #[test]
+fn file_that_may_be_a_hidden_link_to_the_ignore_file_is_protected() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let run = run.sent(".swarmignore", "a\n").sent("rules", "a\n");
+    let time = run.local("rules").metadata().unwrap().modified().unwrap();
+    let times = fs::FileTimes::new().set_accessed(time).set_modified(time);
+    File::open(run.local(".swarmignore"))
+        .unwrap()
+        .set_times(times)
+        .unwrap();
+
+    assert_eq!(
+        run.apply(&[&run.result(0).append("rules", "!a\n")]).len(),
+        1
+    );
+    assert_eq!(run.files(), [".swarmignore=a\n", "rules=a\n"]);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

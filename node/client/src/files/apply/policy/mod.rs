@@ -100,7 +100,8 @@ impl PolicyContext {
 
     /// Whether a local path is an ignore file under any name, or a link on the way to one.
     pub(super) fn is_behind_ignore_file(&self, path: &WorkspacePath) -> bool {
-        if self.ignore_file_paths.contains(as_std_path(path)) {
+        if self.ignore_file_paths.contains(as_std_path(path)) || may_be_linked_to_ignore_file(path)
+        {
             return true;
         }
         let path = as_std_path(path);
@@ -108,6 +109,25 @@ impl PolicyContext {
         // The manifest lacks the entries of single tasks, and links that are newer than the job.
         path.symlink_metadata().is_ok_and(is_known) || has_ignore_rules(path)
     }
+}
+
+/// Whether a file equals an ignore file around it, on a file system that may hide hard links, as sshfs does.
+fn may_be_linked_to_ignore_file(path: &WorkspacePath) -> bool {
+    let local = as_std_path(path);
+    let Some(file) = local.symlink_metadata().ok().filter(|it| it.is_file()) else {
+        return false;
+    };
+    let stamp = |it: &std::fs::Metadata| (it.dev(), it.len(), it.mtime(), it.is_file());
+    let mut ignore_files = local
+        .ancestors()
+        .skip(1)
+        .map(|it| it.join(IGNORE_FILE_NAME));
+    ignore_files.any(|rules| {
+        rules != local
+            && rules.metadata().is_ok_and(|it| stamp(&it) == stamp(&file))
+            && !FileTree::default().has_stable_inodes(path)
+            && std::fs::read(rules).ok() == std::fs::read(local).ok()
+    })
 }
 
 impl ChangeApplier {
