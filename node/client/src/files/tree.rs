@@ -100,7 +100,7 @@ impl FileTree {
             let stat = fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
             let mut status = FileStatus::from_stat(&stat);
             if status.links > 1 && !status.is_directory() {
-                status.links = uncached_link_count(parent, name).unwrap_or(status.links);
+                status.links = current_link_count(parent, name).unwrap_or(status.links);
             }
             Ok(status)
         });
@@ -109,6 +109,12 @@ impl FileTree {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// The number of a file's hard links, if it is certain enough to delete one of them.
+    pub(super) fn link_count(&mut self, path: &WorkspacePath) -> Option<u64> {
+        let (parent, name) = self.resolve(path).ok()?;
+        current_link_count(parent, name)
     }
 
     /// Opens an existing file or directory. Does not block on a FIFO.
@@ -451,21 +457,17 @@ impl PendingSyncs {
 /// FUSE and network file systems cache the count for each name, so that `stat` still includes a
 /// link that has just been removed. `None` if the system cannot bypass that cache.
 #[cfg(target_os = "linux")]
-pub(super) fn uncached_link_count(
-    directory: impl AsFd,
-    name: impl rustix::path::Arg,
-) -> Option<u64> {
+fn current_link_count(directory: impl AsFd, name: &[u8]) -> Option<u64> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_FORCE_SYNC;
     let status = fs::statx(directory, name, flags, fs::StatxFlags::NLINK).ok()?;
     Some(status.stx_nlink.into())
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn uncached_link_count(
-    _directory: impl AsFd,
-    _name: impl rustix::path::Arg,
-) -> Option<u64> {
-    None
+fn current_link_count(directory: impl AsFd, name: &[u8]) -> Option<u64> {
+    let stat = fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+    let is_local = fs::fstatfs(&directory).ok()?.f_flags & libc::MNT_LOCAL as u32 != 0;
+    is_local.then_some(stat.st_nlink.into())
 }
 
 pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {

@@ -21,7 +21,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::{TRASH_NAME_PREFIX, is_trash_name};
 
 use super::log::LOG_NAME;
-use crate::files::tree::uncached_link_count;
+use crate::files::tree::{FileTree, to_workspace_path};
 
 /// How long a run's files are kept after its last change.
 pub(super) const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -218,18 +218,24 @@ pub(super) fn disk_usage(path: &Path) -> u64 {
 }
 
 impl RunDirectory {
-    /// Whether a file in [`MOVING_DIRECTORY`] has no name outside the `roots`.
+    /// Whether a file in [`MOVING_DIRECTORY`] may have no name outside the `roots`.
     fn has_stranded_file(&self, roots: &[PathBuf]) -> bool {
-        let entries = fs::read_dir(self.path.join(MOVING_DIRECTORY))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let count_links = |entry: fs::DirEntry| {
-            let file = entry.metadata().ok()?;
-            let count = uncached_link_count(rustix::fs::CWD, entry.path()).unwrap_or(file.nlink());
-            Some(((file.dev(), file.ino()), count))
+        let directory = self.path.join(MOVING_DIRECTORY).canonicalize();
+        let entries = match directory.and_then(fs::read_dir) {
+            Ok(entries) => entries,
+            Err(error) => return error.kind() != io::ErrorKind::NotFound,
         };
-        let mut other_names = HashMap::<_, _>::from_iter(entries.filter_map(count_links));
+        let mut tree = FileTree::default();
+        let count_links = |entry: io::Result<fs::DirEntry>| {
+            let entry = entry.ok()?;
+            let file = entry.metadata().ok()?;
+            let count = tree.link_count(&to_workspace_path(&entry.path()).ok()?)?;
+            (count > 1).then_some(((file.dev(), file.ino()), count))
+        };
+        let Some(mut other_names) = entries.map(count_links).collect::<Option<HashMap<_, _>>>()
+        else {
+            return true;
+        };
         let mut trashed = roots
             .iter()
             .flat_map(walkdir::WalkDir::new)

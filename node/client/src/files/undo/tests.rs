@@ -2090,6 +2090,18 @@ fn file_that_may_be_a_hidden_link_to_the_ignore_file_is_protected() {
 }
 
 #[test]
+fn hard_link_goes_to_the_trash_while_another_undo_holds_the_lock() {
+    let run = TestRun::new().placeholder("a", "1");
+    run.apply(&[&run.result(0).link("x", "a").link("y", "a")]);
+    let lock = File::open(run.trash()).unwrap();
+    lock.lock().unwrap();
+
+    assert_eq!(undo_latest(&run).warnings.len(), 1);
+    assert_eq!(run.files(), ["a=1"]);
+    assert_eq!(run.local("a").metadata().unwrap().nlink(), 3);
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

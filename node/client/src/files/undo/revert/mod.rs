@@ -15,9 +15,11 @@ mod moves;
 mod skipped;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 use swarm_protocol::Hash;
@@ -40,6 +42,10 @@ use crate::files::trash::log::{
 };
 use crate::files::trash::{RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
 use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
+
+/// How long an undo waits for another one to delete a hard link.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -92,6 +98,8 @@ pub(super) struct RunReverter<'a> {
     trashed_links: Option<HashMap<(u64, u64), u64>>,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<FileIdentity>,
+    /// See [`Self::lock_hard_links`].
+    has_failed_to_lock: bool,
     report: UndoReport,
 }
 
@@ -157,6 +165,7 @@ impl<'a> RunReverter<'a> {
             skipped_directories: Vec::new(),
             pinned_inodes: HashSet::new(),
             lost_moves: HashSet::new(),
+            has_failed_to_lock: false,
             report: UndoReport::default(),
         }
     }
@@ -773,14 +782,15 @@ impl<'a> RunReverter<'a> {
             && !self.is_dry_run()
             && self
                 .status(kept)?
-                .is_some_and(|it| it.inode == old.status.inode && it.links > 1)
+                .is_some_and(|it| it.inode == old.status.inode)
+            && self.tree.link_count(kept).is_some_and(|it| it > 1)
         {
             self.tree.remove_file(kept)?;
         }
         Ok(())
     }
 
-    /// Moves a file to the trash, unless it has another name.
+    /// Moves a file to the trash, unless it is certain to have another name.
     fn discard(
         &mut self,
         task: TaskResultId,
@@ -790,23 +800,35 @@ impl<'a> RunReverter<'a> {
         if self.simulate(path, None) {
             return Ok(());
         }
-        if status.links > 1 {
-            // The undo of another run may be about to remove the other name.
-            let lock = File::open(self.trash.main_root())?;
-            let _some_file_systems_lack_locks = lock.lock();
-            if self
-                .status(path)?
-                .is_some_and(|it| self.count_names(path, &it) > 1)
-            {
-                return self
-                    .tree
-                    .if_unchanged(path, status, |tree| tree.remove_file(path));
-            }
+        // The undo of another run may be about to remove the other name.
+        if (status.links > 1 || !self.tree.has_stable_inodes(path))
+            && let Some(_lock) = self.lock_hard_links()
+            && let Some(links) = self.tree.link_count(path)
+            && self.count_names(path, &FileStatus { links, ..*status }) > 1
+        {
+            return self
+                .tree
+                .if_unchanged(path, status, |tree| tree.remove_file(path));
         }
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
         self.tree
             .if_unchanged(path, status, |tree| tree.replace(path, &kept))
+    }
+
+    /// Keeps other undos from deleting hard links until the returned file is closed. After one
+    /// failure, which gets a warning, it does not try again.
+    fn lock_hard_links(&mut self) -> Option<File> {
+        if self.has_failed_to_lock {
+            return None;
+        }
+        let locked = lock_with_timeout(self.trash.main_root()).inspect_err(|error| {
+            self.has_failed_to_lock = true;
+            self.report.warnings.push(format!(
+                "files may keep a hard link in the trash, which cannot be locked: {error}"
+            ));
+        });
+        locked.ok()
     }
 
     /// Only root can give a copy or a new directory to another user, or to any group.
@@ -1037,6 +1059,22 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
     });
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
+}
+
+fn lock_with_timeout(directory: &Path) -> io::Result<File> {
+    let file = File::open(directory)?;
+    let started = Instant::now();
+    while started.elapsed() < LOCK_TIMEOUT {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_POLL_INTERVAL),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+    }
+    Err(io::Error::other(format!(
+        "another process has held it for {} s",
+        LOCK_TIMEOUT.as_secs()
+    )))
 }
 
 fn creates_ignore_file(change: &PendingChange<'_>) -> bool {
