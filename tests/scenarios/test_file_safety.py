@@ -343,7 +343,7 @@ class TestUndo:
         machine.succeed(write.format("a") + "; ln .swarmignore ../rules")
         machine.succeed(f"swarm run --once '{write.format('b')}'; echo private > b")
 
-        assert_failed(machine.run("swarm undo"), "excludes newer files")
+        assert_failed(machine.run("swarm undo"), "excludes files that may be newer")
 
     def test_pattern_stays_if_it_has_replaced_an_outer_one(self, machine):
         machine.write({".swarmignore": "d/secret\n", "d/secret": "private\n"})
@@ -389,7 +389,9 @@ class TestUndo:
         machine.succeed(f"swarm run --once 'echo d {write} .swarmignore'")
         machine.write({"d/secret": "private\n"})
 
-        assert_failed(machine.run("swarm undo"), "which excludes newer files")
+        assert_failed(
+            machine.run("swarm undo"), "which excludes files that may be newer"
+        )
         assert "no longer apply" in machine.succeed("rm d/secret; swarm undo").stderr
         assert machine.files() == files
 
@@ -403,7 +405,9 @@ class TestUndo:
     def test_linked_or_postdated_pattern_stays_too(self, machine, line):
         machine.succeed(f"swarm run --once '{line}'; touch secret")
 
-        assert_failed(machine.run("swarm undo"), "which excludes newer files")
+        assert_failed(
+            machine.run("swarm undo"), "which excludes files that may be newer"
+        )
         assert machine.read(".swarmignore") == "secret\n"
         machine.succeed("rm secret; swarm undo")
         assert machine.files() == {}
@@ -2399,7 +2403,7 @@ class TestLaterRuns:
         machine.write({"step": step})
         machine.succeed("swarm run --once sh step; echo 1 > secret")
 
-        assert_failed(machine.run("swarm undo"), "excludes newer files")
+        assert_failed(machine.run("swarm undo"), "excludes files that may be newer")
         assert machine.path(".swarmignore").read_text() == "secret\n"
 
     @pytest.mark.parametrize(

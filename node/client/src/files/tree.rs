@@ -27,8 +27,8 @@ const OPEN_DIRECTORIES_MAX: usize = 64;
 const SEPARATE_SYNCS_MAX: usize = 16;
 /// Size of the buffer through which content is streamed.
 pub(super) const COPY_BUFFER_BYTES: usize = 64 << 10;
-/// The `statfs(2)` types of the file systems that may invent inode numbers.
-const UNSTABLE_INODE_FILE_SYSTEMS: [u32; 6] = [
+/// The `statfs(2)` types of the file systems that may invent inode numbers and change times.
+const EMULATED_FILE_SYSTEMS: [u32; 6] = [
     0x0000_4d44, // FAT
     0x2011_bab0, // exFAT
     0x6573_5546, // FUSE
@@ -320,7 +320,7 @@ impl FileTree {
             .resolve(path)
             .and_then(|(parent, _)| fs::fstatfs(parent));
         cfg!(target_os = "linux")
-            && statistics.is_ok_and(|it| !UNSTABLE_INODE_FILE_SYSTEMS.contains(&(it.f_type as u32)))
+            && statistics.is_ok_and(|it| !EMULATED_FILE_SYSTEMS.contains(&(it.f_type as u32)))
     }
 
     /// Closes the cached descriptors, which is necessary after a directory was renamed.
@@ -468,6 +468,13 @@ fn current_link_count(directory: impl AsFd, name: &[u8]) -> Option<u64> {
     let stat = fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
     let is_local = fs::fstatfs(&directory).ok()?.f_flags & libc::MNT_LOCAL as u32 != 0;
     is_local.then_some(stat.st_nlink.into())
+}
+
+/// Whether the directory that contains `path` is known to be on one of [`EMULATED_FILE_SYSTEMS`].
+pub(super) fn is_on_emulated_file_system(path: &WorkspacePath) -> bool {
+    let directory = path.parent().unwrap_or_else(WorkspacePath::root);
+    fs::statfs(as_std_path(&directory))
+        .is_ok_and(|it| EMULATED_FILE_SYSTEMS.contains(&(it.f_type as u32)))
 }
 
 pub(super) fn as_std_path(path: &WorkspacePath) -> &Path {

@@ -2102,6 +2102,26 @@ fn hard_link_goes_to_the_trash_while_another_undo_holds_the_lock() {
 }
 
 #[test]
+fn pattern_stays_for_an_old_file_that_arrives_without_a_change_time() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    run.apply(&[&run.result(0).write(".swarmignore", "pay")]);
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(400_000_000);
+    let times = fs::FileTimes::new().set_accessed(time).set_modified(time);
+    File::create(run.local("pay"))
+        .unwrap()
+        .set_times(times)
+        .unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    fs::remove_file(run.local("pay")).unwrap();
+    undo_latest(&run);
+    assert!(run.files().is_empty());
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -198,9 +198,7 @@ impl<'a> DependentFileFinder<'a> {
             times @ [_, ..] => !times.contains(&status.modified),
             // Undoing that job has renewed the change time.
             [] if index.logged_times.contains_key(path) => status.modified > delivery.started_at,
-            [] => local
-                .symlink_metadata()
-                .is_ok_and(|it| is_newer(status.modified, change_time(&it))),
+            [] => change_time(path).is_ok_and(|it| is_newer(status.modified, it)),
         }
     }
 }

@@ -16,7 +16,9 @@ use walkdir::{DirEntry, WalkDir};
 use super::{PendingChange, RunReverter, SkipReason, StepResult, has_hash};
 use crate::files::trash::log::{LogEntry, Original, OriginalFate, RecordedChange, UndoRecord};
 use crate::files::trash::{hash_excluded_entries, hash_ignore_file, hash_stamps};
-use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
+use crate::files::tree::{
+    FileStatus, LocalFileKind, as_std_path, is_on_emulated_file_system, to_workspace_path,
+};
 
 impl RunReverter<'_> {
     /// The directories whose ignore file is the file at `path`, or links to or through it.
@@ -85,7 +87,7 @@ impl RunReverter<'_> {
     ) -> StepResult {
         let ignore_file = change.path;
         // A task may have dated it in the future, but cannot set its change time.
-        let changed_at = change_time(&as_std_path(ignore_file).symlink_metadata()?);
+        let changed_at = change_time(ignore_file)?;
         let written_at = status.modified.min(self.delivered_at).min(changed_at);
         let has_edited_rules = rustix::fs::stat(as_std_path(ignore_file))
             .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at);
@@ -323,7 +325,7 @@ impl RunReverter<'_> {
             || path.file_name().is_some_and(is_reserved_name)
     }
 
-    /// Whether a file has been written or put into `directory` since `time`, alone or with a directory.
+    /// Whether a file may have been written or put into `directory` since `time`, alone or with a directory.
     fn has_arrived_since(
         &self,
         path: &WorkspacePath,
@@ -341,8 +343,8 @@ impl RunReverter<'_> {
         path.ancestors()
             .take_while(|it| it != directory)
             .filter(|it| it == path || !is_changed_by_run(it))
-            .flat_map(|it| as_std_path(&it).symlink_metadata())
-            .any(|it| change_time(&it) >= time)
+            .flat_map(|it| change_time(&it))
+            .any(|it| it >= time)
     }
 
     /// Whether a dry run has pretended to change an ignore file that applies to `path`.
@@ -353,11 +355,20 @@ impl RunReverter<'_> {
     }
 }
 
-pub(super) fn change_time(metadata: &std::fs::Metadata) -> FileTime {
-    FileTime {
-        seconds: metadata.ctime(),
-        nanoseconds: metadata.ctime_nsec().try_into().unwrap_or_default(),
-    }
+/// The latest time at which a file may have been written or renamed. FAT and SFTP have no change
+/// time, and report the modification time instead.
+pub(super) fn change_time(path: &WorkspacePath) -> io::Result<FileTime> {
+    let metadata = as_std_path(path).symlink_metadata()?;
+    Ok(match is_on_emulated_file_system(path) {
+        true => FileTime {
+            seconds: i64::MAX,
+            nanoseconds: 0,
+        },
+        false => FileTime {
+            seconds: metadata.ctime(),
+            nanoseconds: metadata.ctime_nsec().try_into().unwrap_or_default(),
+        },
+    })
 }
 
 /// The innermost directory that contains those of all jobs of a run.

@@ -134,7 +134,7 @@ impl<'a> RunReverter<'a> {
                 message
             }
             SkipReason::ExcludesNewerFile => {
-                format!("kept `{path}`, which excludes newer files{original}")
+                format!("kept `{path}`, which excludes files that may be newer{original}")
             }
             SkipReason::MissingIgnoreFile => {
                 format!(
