@@ -3,6 +3,7 @@
 //! These rules only decide what is sent before a task asks for it, so a file that cannot be read
 //! ignores everything, and a line that cannot be parsed nothing.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use etcetera::BaseStrategy as _;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
 use swarm_protocol::workspace::WorkspacePath;
 
+use super::case_folding::{CaseProbe, build_folded, fold_path};
 use super::{identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
@@ -36,11 +38,19 @@ static GLOBAL_FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
 pub(super) struct GitIgnoreRules {
     project: WorkspacePath,
     /// The patterns of each directory that has been examined.
-    patterns: HashMap<WorkspacePath, Gitignore>,
+    patterns: HashMap<(WorkspacePath, Spelling), Gitignore>,
     /// The result of [`linked_identities`] for each directory that has been examined.
     linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
     /// The user's `core.excludesFile`.
-    global: Option<Gitignore>,
+    global: HashMap<Spelling, Gitignore>,
+    case_probe: CaseProbe,
+}
+
+/// How paths and patterns are compared. git too ignores case where the file system does.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Spelling {
+    Exact,
+    Folded,
 }
 
 impl GitIgnoreRules {
@@ -49,7 +59,8 @@ impl GitIgnoreRules {
             project: project.clone(),
             patterns: HashMap::new(),
             linked_files: HashMap::new(),
-            global: None,
+            global: HashMap::new(),
+            case_probe: CaseProbe::default(),
         }
     }
 
@@ -57,7 +68,8 @@ impl GitIgnoreRules {
     /// directory around it or the project.
     pub(super) fn directories_ruled_by(&mut self, file: &WorkspacePath) -> Vec<WorkspacePath> {
         let local = local_path(file);
-        let name = PATTERN_FILES.iter().find(|it| local.ends_with(it));
+        let lowercase = PathBuf::from(fold_path(local).as_os_str().to_ascii_lowercase());
+        let name = PATTERN_FILES.iter().find(|it| lowercase.ends_with(it));
         let mut directories =
             Vec::from_iter(name.and_then(|it| file.ancestors().nth(it.split('/').count())));
         if GLOBAL_FILES.iter().any(|it| it == local) {
@@ -81,23 +93,58 @@ impl GitIgnoreRules {
 
     /// Whether a pattern matches the path itself. Callers track ignored ancestors.
     pub(super) fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
+        self.matches(path, is_directory, Spelling::Exact)
+            || (self.case_probe.ignores_case(local_path(path))
+                && self.matches(path, is_directory, Spelling::Folded))
+    }
+
+    fn matches(&mut self, path: &WorkspacePath, is_directory: bool, spelling: Spelling) -> bool {
+        let spelled = spelling.of(path);
         let verdict = |patterns: &Gitignore| {
-            let matched = patterns.matched(local_path(path), is_directory);
+            let matched = patterns.matched(&spelled, is_directory);
             (!matched.is_none()).then(|| matched.is_ignore())
         };
         for directory in path.ancestors().skip(1) {
-            let patterns = self.patterns.entry(directory);
-            let patterns = patterns.or_insert_with_key(|it| read_patterns(it, &self.project));
+            let patterns = self.patterns.entry((directory, spelling));
+            let patterns =
+                patterns.or_insert_with_key(|(it, _)| read_patterns(it, &self.project, spelling));
             if let Some(is_ignored) = verdict(patterns) {
                 return is_ignored;
             }
         }
         let read_global = || {
-            GitignoreBuilder::new(local_path(&self.project))
-                .build_global()
-                .0
+            spelling.compile(
+                &self.project,
+                &read_lines(gitconfig_excludes_path().as_slice()),
+            )
         };
-        verdict(self.global.get_or_insert_with(read_global)) == Some(true)
+        verdict(self.global.entry(spelling).or_insert_with(read_global)) == Some(true)
+    }
+}
+
+impl Spelling {
+    fn of(self, path: &WorkspacePath) -> Cow<'_, Path> {
+        match self {
+            Self::Exact => local_path(path).into(),
+            Self::Folded => fold_path(local_path(path)).into(),
+        }
+    }
+
+    fn compile(self, anchor: &WorkspacePath, lines: &[String]) -> Gitignore {
+        let compile = |lines: &[String]| match self {
+            Self::Exact => {
+                let mut builder = GitignoreBuilder::new(local_path(anchor));
+                for line in lines {
+                    let _other_lines_apply = builder.add_line(None, line);
+                }
+                builder.build()
+            }
+            Self::Folded => build_folded(local_path(anchor), lines),
+        };
+        // Patterns that exceed the size limit of a regular expression may match anything.
+        compile(lines)
+            .or_else(|_| compile(&["*".to_owned()]))
+            .unwrap_or_else(|_| Gitignore::empty())
     }
 }
 
@@ -116,42 +163,48 @@ fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
 }
 
 /// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.
-fn read_patterns(directory: &WorkspacePath, project: &WorkspacePath) -> Gitignore {
+fn read_patterns(
+    directory: &WorkspacePath,
+    project: &WorkspacePath,
+    spelling: Spelling,
+) -> Gitignore {
     let files = PATTERN_FILES.map(|name| local_path(directory).join(name));
-    let contents = files
-        .iter()
-        .filter(|it| it.is_file())
-        .flat_map(std::fs::read);
-    let texts = Vec::from_iter(contents.map(|it| String::from_utf8_lossy(&it).into_owned()));
-    let mut lines = Vec::from_iter(
-        texts
-            .iter()
-            .flat_map(|it| it.trim_start_matches('\u{feff}').lines()),
-    );
-    let build = |lines: &[&str]| {
-        let mut builder = GitignoreBuilder::new(local_path(directory));
-        for line in lines {
-            let _other_lines_apply = builder.add_line(None, line);
-        }
-        builder.build().unwrap_or_else(|_| Gitignore::empty())
-    };
+    let mut lines = read_lines(&files);
+    let build = |lines: &[String]| spelling.compile(directory, lines);
     let is_own = directory.starts_with(project);
     if is_own && files.iter().any(|it| is_unreadable(it)) {
-        return build(&["*"]);
+        return build(&["*".to_owned()]);
     }
     let matches_project = |patterns: &Gitignore| {
         let mut around_project = project
             .ancestors()
             .take_while(|it| !directory.starts_with(it));
         project.starts_with(directory)
-            && around_project.any(|it| patterns.matched(local_path(&it), true).is_ignore())
+            && around_project.any(|it| patterns.matched(spelling.of(&it), true).is_ignore())
     };
     let patterns = build(&lines);
     if !matches_project(&patterns) {
         return patterns;
     }
-    lines.retain(|line| !matches_project(&build(&[line])));
+    lines.retain(|line| !matches_project(&build(std::slice::from_ref(line))));
     build(&lines)
+}
+
+fn read_lines(files: &[PathBuf]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for content in files
+        .iter()
+        .filter(|it| it.is_file())
+        .flat_map(std::fs::read)
+    {
+        let text = String::from_utf8_lossy(&content);
+        lines.extend(
+            text.trim_start_matches('\u{feff}')
+                .lines()
+                .map(str::to_owned),
+        );
+    }
+    lines
 }
 
 /// Whether a file is behind a link that leads to no regular file, or may not be read.

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
+use super::case_folding::{CaseProbe, build_folded, fold, fold_path};
 use super::local_path;
 use super::pattern_prefixes::directory_prefixes;
 
@@ -63,13 +64,18 @@ pub(super) struct IgnoreRules {
 
 /// The patterns of one ignore file, or of the `exclude` option.
 struct PatternList {
+    exact: PatternMatcher,
+    /// For the paths whose case is ignored. They may be on another file system than the patterns.
+    folded: Option<PatternMatcher>,
+    case_probe: CaseProbe,
+}
+
+/// Compiles lines that are anchored at a directory.
+type PatternCompiler = fn(&Path, &[String]) -> Result<Gitignore, ignore::Error>;
+
+struct PatternMatcher {
     lines: Vec<String>,
-    ignores_case: bool,
-    /// The same patterns for the directories that ignore case. `None` if they exceed the size limit of
-    /// a regular expression.
-    case_insensitive: OnceLock<Option<Box<Self>>>,
-    /// The results of [`ignores_case`].
-    probed_directories: HashMap<WorkspacePath, bool>,
+    compile: PatternCompiler,
     combined: Gitignore,
     /// A matcher for each line.
     separate: OnceLock<Vec<Gitignore>>,
@@ -77,22 +83,17 @@ struct PatternList {
 
 impl PatternList {
     fn new(anchor: &WorkspacePath, lines: Vec<String>) -> Result<Self, ignore::Error> {
-        Self::build(local_path(anchor), lines, false)
-    }
-
-    fn build(anchor: &Path, lines: Vec<String>, ignores_case: bool) -> Result<Self, ignore::Error> {
-        let mut builder = GitignoreBuilder::new(anchor);
-        builder.case_insensitive(ignores_case)?;
-        for line in &lines {
-            builder.add_line(None, line)?;
-        }
+        let compile: PatternCompiler = |anchor, lines| {
+            let mut builder = GitignoreBuilder::new(anchor);
+            for line in lines {
+                builder.add_line(None, line)?;
+            }
+            builder.build()
+        };
         Ok(Self {
-            lines,
-            ignores_case,
-            case_insensitive: OnceLock::new(),
-            probed_directories: HashMap::new(),
-            combined: builder.build()?,
-            separate: OnceLock::new(),
+            exact: PatternMatcher::new(local_path(anchor), lines, compile)?,
+            folded: None,
+            case_probe: CaseProbe::default(),
         })
     }
 
@@ -102,59 +103,66 @@ impl PatternList {
         path: &WorkspacePath,
         is_directory: bool,
         named: Option<&WorkspacePath>,
-    ) -> Option<bool> {
-        let exact = self.own_verdict(path, is_directory, named);
-        if exact == Some(true) || self.lines.is_empty() {
-            return exact;
+    ) -> Result<Option<bool>, IgnorePatternError> {
+        let (path, named) = (local_path(path), named.map(local_path));
+        let exact = self.exact.verdict(path, is_directory, named);
+        if exact == Some(true) || self.exact.lines.is_empty() || !self.case_probe.ignores_case(path)
+        {
+            return Ok(exact);
         }
-        // The patterns may come from another file system than the path.
-        let probe = |it| {
-            *self
-                .probed_directories
-                .entry(it)
-                .or_insert_with_key(ignores_case)
+        let folded = match &mut self.folded {
+            Some(folded) => folded,
+            none => none.insert(self.exact.to_folded()?),
         };
-        if !path.ancestors().skip(1).any(probe) {
-            return exact;
-        }
-        let build = || {
-            Self::build(self.combined.path(), self.lines.clone(), true)
-                .ok()
-                .map(Box::new)
-        };
-        let folded = self.case_insensitive.get_or_init(build).as_ref();
-        match folded.is_none_or(|it| it.own_verdict(path, is_directory, named) == Some(true)) {
-            true => Some(true),
-            false => exact,
-        }
+        let folded = folded.verdict(
+            &fold_path(path),
+            is_directory,
+            named.map(fold_path).as_deref(),
+        );
+        Ok(folded.filter(|is_excluded| *is_excluded).or(exact))
+    }
+}
+
+impl PatternMatcher {
+    fn new(
+        anchor: &Path,
+        lines: Vec<String>,
+        compile: PatternCompiler,
+    ) -> Result<Self, ignore::Error> {
+        Ok(Self {
+            combined: compile(anchor, &lines)?,
+            lines,
+            compile,
+            separate: OnceLock::new(),
+        })
     }
 
-    fn own_verdict(
-        &self,
-        path: &WorkspacePath,
-        is_directory: bool,
-        named: Option<&WorkspacePath>,
-    ) -> Option<bool> {
+    fn to_folded(&self) -> Result<Self, IgnorePatternError> {
+        let anchor = self.combined.path();
+        let folded = Self::new(anchor, self.lines.clone(), |anchor, lines| {
+            build_folded(anchor, lines)
+        });
+        folded.map_err(|source| IgnorePatternError {
+            origin: format!("`{}` where case is ignored", anchor.display()),
+            source: source.into(),
+        })
+    }
+
+    fn verdict(&self, path: &Path, is_directory: bool, named: Option<&Path>) -> Option<bool> {
         let judge = |patterns: &Gitignore| {
-            let matched = patterns.matched(local_path(path), is_directory);
+            let matched = patterns.matched(path, is_directory);
             (!matched.is_none()).then(|| matched.is_ignore())
         };
-        let matches_named = |patterns: &Gitignore| {
-            named.is_some_and(|it| !patterns.matched(local_path(it), true).is_none())
-        };
+        let matches_named =
+            |patterns: &Gitignore| named.is_some_and(|it| !patterns.matched(it, true).is_none());
         let verdict = judge(&self.combined)?;
         if !matches_named(&self.combined) {
             return Some(verdict);
         }
         let separate = self.separate.get_or_init(|| {
-            let build = |line: &String| {
-                GitignoreBuilder::new(self.combined.path())
-                    .case_insensitive(self.ignores_case)?
-                    .add_line(None, line)?
-                    .build()
-            };
+            let compile = |line| (self.compile)(self.combined.path(), line);
             // Each of them has been parsed before.
-            self.lines.iter().flat_map(build).collect()
+            self.lines.chunks(1).flat_map(compile).collect()
         });
         separate
             .iter()
@@ -228,7 +236,7 @@ impl IgnoreRules {
                 named.filter(|it| !anchor.starts_with(it)),
             )
         };
-        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory) {
+        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory)? {
             return Ok(Vec::from_iter(
                 is_ignored.then(|| self.working_directory.clone()),
             ));
@@ -241,7 +249,9 @@ impl IgnoreRules {
                 self.files.insert(directory.clone(), patterns);
             }
             let patterns = self.files.get_mut(&directory).and_then(Option::as_mut);
-            if patterns.and_then(|it| verdict(it, &directory)) == Some(true) {
+            if let Some(patterns) = patterns
+                && verdict(patterns, &directory)? == Some(true)
+            {
                 directories.push(directory);
             }
         }
@@ -265,7 +275,7 @@ impl IgnoreRules {
                 self.prefixes.insert(key.clone(), prefixes);
             }
             if self.prefixes[&key]
-                .matched(local_path(path), true)
+                .matched(fold_path(local_path(path)), true)
                 .is_ignore()
             {
                 return Ok(true);
@@ -286,13 +296,11 @@ impl IgnoreRules {
         };
         let excludes = self
             .excludes
+            .exact
             .lines
             .iter()
             .filter(|_| *directory == self.working_directory);
-        let mut builder = GitignoreBuilder::new(local_path(directory));
-        // On some file systems, any spelling leads through a link.
-        builder.case_insensitive(true)?;
-        for prefix in text
+        let prefixes = text
             .trim_start_matches('\u{feff}')
             .lines()
             .chain(excludes.map(String::as_str))
@@ -302,21 +310,17 @@ impl IgnoreRules {
             })
             .flat_map(directory_prefixes)
             // A name that is only a wildcard means no particular directory.
-            .filter(|it| !it.trim_end_matches('*').ends_with('/'))
-        {
-            // The slash may have been inside brackets.
-            let _is_no_pattern = builder.add_line(None, &prefix);
-        }
-        Ok(builder.build()?)
+            .filter(|it| !it.trim_end_matches('*').ends_with('/'));
+        // On some file systems, any spelling leads through a link.
+        Ok(build_folded(local_path(directory), prefixes)?)
     }
 }
 
 /// Whether a file or directory with this name usually holds credentials. That includes a conflict
 /// copy whose name may have been truncated, since its original is unknown.
 pub fn is_credential(path: &WorkspacePath) -> bool {
-    // On some file systems, any spelling opens the file.
-    let name = path.file_name().unwrap_or_default().to_ascii_lowercase();
-    let whole = path.as_bytes().to_ascii_lowercase();
+    let spelled = path.file_name().unwrap_or_default();
+    let (name, whole) = (to_lowercase(spelled), to_lowercase(path.as_bytes()));
     let has_suffix = |suffix: &&str| name.ends_with(suffix.as_bytes());
     CREDENTIAL_NAMES
         .split(' ')
@@ -327,7 +331,7 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
             .any(|it| whole.ends_with(it.as_bytes()))
         || name.starts_with(b".env.")
         || original_of_copy(path)
-            .is_some_and(|it| name.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
+            .is_some_and(|it| spelled.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
 }
 
 /// Whether a directory's name makes one of its entries a credential.
@@ -335,7 +339,7 @@ pub(super) fn is_credential_parent(path: &WorkspacePath) -> bool {
     let mut parts = CREDENTIAL_PATH_SUFFIXES
         .iter()
         .filter_map(|it| it.rsplit_once('/'));
-    let whole = path.as_bytes().to_ascii_lowercase();
+    let whole = to_lowercase(path.as_bytes());
     parts.any(|(directory, _)| whole.ends_with(directory.as_bytes()))
 }
 
@@ -350,25 +354,11 @@ pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     path.parent()?.join(&name[..len]).ok()
 }
 
-/// Whether an entry of a directory can be reached in a case in which it is not listed.
-fn ignores_case(directory: &WorkspacePath) -> bool {
-    let directory = local_path(directory);
-    let names = || {
-        directory
-            .read_dir()
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|it| it.file_name())
-    };
-    let respelled = names().find_map(|name| {
-        [name.to_ascii_uppercase(), name.to_ascii_lowercase()]
-            .into_iter()
-            .find(|it| *it != name)
-    });
-    respelled.is_some_and(|other| {
-        directory.join(&other).symlink_metadata().is_ok() && names().all(|it| it != other)
-    })
+/// On some file systems, any spelling opens a file.
+fn to_lowercase(bytes: &[u8]) -> Vec<u8> {
+    fold(&String::from_utf8_lossy(bytes))
+        .as_bytes()
+        .to_ascii_lowercase()
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
@@ -431,6 +421,7 @@ mod tests {
             ".env.production",
             "prod.env",
             ".ENV",
+            ".ſsh",
             "key.PEM",
             ".Renviron",
             "id_rsa",

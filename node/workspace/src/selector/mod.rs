@@ -11,6 +11,7 @@
 //! | behind a link that leaves the project | only if the link or its target is named |
 //! | behind a link that leaves a shared directory, another user's link, or a task's link that has been diverted | only if its target is named |
 
+mod case_folding;
 mod delivered_links;
 mod git_rules;
 mod ignore_rules;

@@ -2122,6 +2122,25 @@ fn pattern_stays_for_an_old_file_that_arrives_without_a_change_time() {
 }
 
 #[test]
+fn git_patterns_and_other_alphabets_ignore_case_where_the_file_system_does() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let run = run.sent(".swarmignore", "löhne").sent(".gitignore", "pay");
+    let directory = run.path("pay").parent().unwrap();
+    let mut selector = swarm_workspace::selector::FileSelector::for_ignore_files(&directory);
+
+    assert!(selector.is_excluded(&run.path("LÖHNE"), false).unwrap());
+    assert!(selector.is_ignored(&run.path("Pay"), false));
+    assert!(!selector.is_ignored(&run.path("Payload"), false));
+    assert_eq!(
+        selector.directories_with_git_rules_in(&run.path(".GITIGNORE")),
+        [directory]
+    );
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
