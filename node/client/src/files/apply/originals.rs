@@ -18,7 +18,13 @@ use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResul
 use crate::files::trash::{
     KeepError, TrashPurpose, hash_excluded_entries, hash_stamps, spare_copy_path,
 };
-use crate::files::tree::{ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path};
+use crate::files::tree::{
+    ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, PendingSyncs, as_std_path,
+    contains_at,
+};
+
+/// The number of the trash's directories around a kept file: the root, the run and the section.
+const TRASH_DEPTH: usize = 3;
 
 /// What the steps of one plan have in common.
 pub(super) struct PlanContext<'a> {
@@ -449,11 +455,11 @@ impl ChangeApplier {
     ) -> Result<(), KeepError> {
         if let OriginalFate::Kept(kept) = &original.fate {
             // An interrupted step may have linked it, and renaming one link to another does nothing.
-            let is_linked = self
-                .tree
-                .status(kept)?
-                .is_some_and(|it| it.inode == original.status.inode);
-            if !is_linked {
+            let is_kept = self.tree.status(kept)?.is_some_and(|it| {
+                it.inode == original.status.inode
+                    || self.has_equal_copy(path, &original.status, kept)
+            });
+            if !is_kept {
                 match self
                     .tree
                     .if_unchanged(path, &original.status, |tree| tree.rename(path, kept))
@@ -496,7 +502,32 @@ impl ChangeApplier {
         let copy = spare_copy_path(kept)?;
         let mut source = self.tree.open(path, OFlags::RDONLY)?;
         self.tree.copy_to(&mut source, &copy, status)?;
-        self.tree.replace(&copy, kept)
+        self.tree.replace(&copy, kept)?;
+        // The removal of the original goes to another disk, and must not get there first.
+        let mut syncs = PendingSyncs::default();
+        for directory in kept.ancestors().skip(1).take(TRASH_DEPTH) {
+            syncs.add(self.tree.open(&directory, OFlags::DIRECTORY)?)?;
+        }
+        syncs.sync()
+    }
+
+    /// Whether an interrupted step has copied the original to `kept`, or has linked it there on a file
+    /// system that gives each name its own inode number.
+    fn has_equal_copy(
+        &mut self,
+        path: &WorkspacePath,
+        status: &FileStatus,
+        kept: &WorkspacePath,
+    ) -> bool {
+        let mut compare = || {
+            let copy = self.tree.open(kept, OFlags::RDONLY)?;
+            let original = self.tree.open(path, OFlags::RDONLY)?;
+            io::Result::Ok(
+                copy.metadata()?.len() == status.len
+                    && contains_at(&copy, 0, &original, status.len)?,
+            )
+        };
+        status.kind == LocalFileKind::Regular && matches!(compare(), Ok(true))
     }
 
     /// Puts an original into the trash before another file is renamed over it. A hard link leaves no

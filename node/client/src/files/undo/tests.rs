@@ -2141,6 +2141,34 @@ fn git_patterns_and_other_alphabets_ignore_case_where_the_file_system_does() {
 }
 
 #[test]
+fn resumed_removal_accepts_only_an_equal_copy_in_the_trash() {
+    for (content, problem_count) in [("1", 0), ("2", 1)] {
+        for points in 0.. {
+            let run = TestRun::new().placeholder("a", "1");
+            let result = run.result(0).remove("a");
+            assert!(!run_until_point(points, || run.apply(&[&result])));
+            if run.local("a").exists() {
+                continue;
+            }
+            let directory = roots::list_runs(&run.trash())[0].path.join("unsent");
+            let kept = directory
+                .read_dir()
+                .unwrap()
+                .next()
+                .unwrap()
+                .unwrap()
+                .path();
+            fs::rename(&kept, run.local("a")).unwrap();
+            fs::write(&kept, content).unwrap();
+
+            assert_eq!(run.apply(&[&result]).len(), problem_count);
+            assert_eq!(run.files().len(), problem_count);
+            break;
+        }
+    }
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
