@@ -342,6 +342,7 @@ impl ChangeApplier {
     ) -> Vec<Result<AppliedChanges, ApplyError>> {
         // The user may have moved directories since the last call.
         self.tree.forget_directories();
+        self.spellings = SpellingChecker::default();
         self.selector = FileSelector::for_ignore_files(&self.delivery.directory);
         self.workspace_selector = FileSelector::for_ignore_files(&self.manifest.working_directory);
         self.trash.lock().begin_batch(&self.delivery);
