@@ -276,17 +276,19 @@ impl FileTree {
 
     pub(super) fn set_modified(&mut self, path: &WorkspacePath, time: FileTime) -> io::Result<()> {
         let (parent, name) = self.resolve_for_change(path)?;
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
+        // With `UTIME_OMIT`, some FUSE file systems report success and set neither time.
+        let current = fs::statat(&parent, name, flags)?;
         let times = Timestamps {
             last_access: Timespec {
-                tv_sec: 0,
-                tv_nsec: fs::UTIME_OMIT,
+                tv_sec: current.st_atime as _,
+                tv_nsec: current.st_atime_nsec as _,
             },
             last_modification: Timespec {
                 tv_sec: time.seconds,
                 tv_nsec: time.nanoseconds.into(),
             },
         };
-        let flags = AtFlags::SYMLINK_NOFOLLOW;
         Ok(fs::utimensat(parent, name, &times, flags)?)
     }
 

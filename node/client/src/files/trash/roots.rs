@@ -193,7 +193,12 @@ pub(super) fn begin_use(run_directory: &Path) -> io::Result<()> {
         let _usually_absent = fs::remove_file(run_directory.join(section.size_file_name()));
     }
     let marker = open_without_following(&run_directory.join(LAST_USE_NAME), OVERWRITE)?;
-    marker.set_modified(SystemTime::now())
+    marker.set_times(both_times(SystemTime::now()))
+}
+
+/// Some FUSE file systems ignore a request for only the modification time.
+fn both_times(time: SystemTime) -> fs::FileTimes {
+    fs::FileTimes::new().set_accessed(time).set_modified(time)
 }
 
 /// A root may have come with a cloned repository, and have links to the user's files.
@@ -442,7 +447,7 @@ fn create_root_in(parent: &Path, main_root: &Path) -> io::Result<PathBuf> {
         (Ok(_), _) => false,
     };
     if must_restore_time {
-        let _needs_ownership = File::open(parent).and_then(|it| it.set_modified(modified));
+        let _needs_ownership = File::open(parent).and_then(|it| it.set_times(both_times(modified)));
     }
     let _usually_absent = fs::remove_file(saved_time);
     check_root(&root)?;

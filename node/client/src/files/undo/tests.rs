@@ -2169,6 +2169,28 @@ fn resumed_removal_accepts_only_an_equal_copy_in_the_trash() {
 }
 
 #[test]
+fn time_is_restored_where_it_cannot_be_set_alone() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let run = run.sent("log", "1");
+    let time = SystemTime::UNIX_EPOCH + Duration::from_secs(400_000_000);
+    let times = fs::FileTimes::new().set_accessed(time).set_modified(time);
+    File::open(run.local("log"))
+        .unwrap()
+        .set_times(times)
+        .unwrap();
+    assert_eq!(run.apply(&[&run.result(0).append("log", "2")]), NO_PROBLEMS);
+
+    undo_latest(&run);
+    assert_eq!(
+        run.local("log").metadata().unwrap().modified().unwrap(),
+        time
+    );
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);
