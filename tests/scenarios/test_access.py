@@ -628,6 +628,8 @@ class TestStateOfTheMachine:
             "ls --time=use -t d/* | tail -n +2 | xargs rm",
             "grep -qs '^sleep' /proc/*/cmdline || rm d/a",
             "ls -l d/a | grep -q '^[^ ]* 1 ' && rm d/a",
+            "[ d/a -ef other ] || rm d/a",
+            '[ "$(realpath d/a)" -ef other ] || rm -r d',
         ],
     )
     def test_removal_by_what_only_this_machine_knows_is_refused(self, machine, prune):

@@ -84,6 +84,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     if manifest.tests_unsent_metadata {
         return removed.first().copied();
     }
+    let removed_link = find_removed_hard_link(report, &removed);
     let mut differences = find_differences(manifest, report).into_iter();
     differences.find_map(|(state, path)| match state {
         // Such a task most likely logs the name.
@@ -97,9 +98,30 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
             removed.get(path).copied()
         }
-        // Any walk of a directory inspects its files.
-        UnsentState::Identity | UnsentState::NewAttribute | UnsentState::NewHardLink => None,
+        UnsentState::Identity => removed_link,
+        UnsentState::NewAttribute | UnsentState::NewHardLink => None,
     })
+}
+
+/// A file that is `removed`, after the task has seen a hard link to it as a separate file, and has kept that.
+fn find_removed_hard_link<'a>(
+    report: &'a WorkspaceReport,
+    removed: &BTreeSet<&WorkspacePath>,
+) -> Option<&'a WorkspacePath> {
+    let identity = |path| {
+        as_std_path(path)
+            .symlink_metadata()
+            .ok()
+            .map(|it| (it.dev(), it.ino()))
+    };
+    let uses = report.accesses.as_ref()?.unsent_metadata.iter();
+    let inspected = uses
+        .filter(|(_, used)| used.contains(UnsentMetadata::IDENTITY))
+        .map(|(path, _)| path);
+    let (gone, kept): (Vec<_>, Vec<_>) = inspected.partition(|it| removed.contains(it));
+    let kept = BTreeSet::from_iter(kept.into_iter().filter_map(identity));
+    gone.into_iter()
+        .find(|it| identity(it).is_some_and(|it| kept.contains(&it)))
 }
 
 /// The paths that a task has removed, except for the files that it has moved and their directories.
