@@ -428,6 +428,20 @@ class TestMissesElsewhere:
 
         assert_failed(machine.run("swarm run --once ./probe.sh"), f"`{HOME}/.xrc`")
 
+    @pytest.mark.parametrize("name", [".netrc", ".aws/config"])
+    def test_task_that_goes_on_without_a_credential_gets_a_warning(self, machine, name):
+        machine.write(
+            {"login": script('cat ~/"$(cat name)" 2>&- || true'), "name": name}
+        )
+        assert machine.succeed("swarm run --once ./login").stderr == ""
+        machine.write({f"../{name}": SECRET})
+
+        run = machine.succeed("swarm run --once ./login")
+        assert "went on without" in run.stderr and run.stdout == ""
+        for option in ["--without", "--include"]:
+            run = machine.succeed(f"swarm run {option} ~/{name} --once ./login")
+            assert "went on without" not in run.stderr
+
     def test_caches_credentials_and_own_files_are_no_misses(self, machine):
         probe = """
             cat ~/.net'rc' ~/.cache/tool/index 2>/dev/null

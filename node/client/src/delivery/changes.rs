@@ -399,7 +399,7 @@ impl TaskChangeWriter {
             self.client.frontend.warn(sanitize(&warning));
         }
         if self.checker.is_some() {
-            let warnings = UNSENT_STATE_MONITOR.lock().check(&manifest, &report);
+            let warnings = UNSENT_STATE_MONITOR.lock().check(&manifest, &task, &report);
             for warning in warnings {
                 self.client.frontend.warn(sanitize(&warning));
             }

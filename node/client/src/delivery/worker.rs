@@ -534,7 +534,8 @@ impl DeliveryWorker {
         let job = Arc::clone(&self.job);
         for task in batch.iter() {
             let Some(report) = &task.report else { continue };
-            self.applier.check_unsent_state(report);
+            self.applier
+                .check_unsent_state(job.task(task.position), report);
             self.applier
                 .check_variables(job.task(task.position), report);
             if report.changes.is_empty() {

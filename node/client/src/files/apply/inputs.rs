@@ -92,9 +92,9 @@ impl ChangeApplier {
     }
 
     /// Warns about a task's use of what only this machine has. Its changes must not have been applied.
-    pub fn check_unsent_state(&mut self, report: &WorkspaceReport) {
+    pub fn check_unsent_state(&mut self, task: &WorkspaceTask, report: &WorkspaceReport) {
         if self.layout.is_in_place() {
-            let warnings = self.inputs.unsent_state.check(&self.manifest, report);
+            let warnings = self.inputs.unsent_state.check(&self.manifest, task, report);
             self.warnings.extend(warnings);
         }
     }

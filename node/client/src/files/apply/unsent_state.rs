@@ -12,6 +12,7 @@ use swarm_protocol::workspace::{
     AccessKinds, FileChangeKind, UnsentMetadata, WorkspaceManifest, WorkspacePath, WorkspaceReport,
     WorkspaceTask,
 };
+use swarm_workspace::selector::is_credential;
 
 use super::is_appended;
 use crate::files::attributes::has_extended_attributes;
@@ -22,6 +23,7 @@ use crate::files::tree::as_std_path;
 enum UnsentState {
     Processes,
     HostName,
+    Credential,
     SystemSetting,
     TemporaryFile,
     Times,
@@ -51,10 +53,13 @@ impl UnsentStateMonitor {
     pub(crate) fn check(
         &mut self,
         manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
         report: &WorkspaceReport,
     ) -> Vec<String> {
+        let credential = find_missed_credential(manifest, task, report);
         find_differences(manifest, report)
             .into_iter()
+            .chain(credential.map(|path| (UnsentState::Credential, path)))
             .filter(|(state, _)| self.reported.insert(*state))
             .map(|(state, path)| state.warning(&path.display_from(&manifest.working_directory)))
             .collect()
@@ -99,6 +104,8 @@ pub(super) fn find_removal_by_unsent_state<'a>(
             removed.get(path).copied()
         }
         UnsentState::Identity => removed_link,
+        // Many programs look for one, whatever they are asked to do.
+        UnsentState::Credential => None,
         UnsentState::NewAttribute | UnsentState::NewHardLink => None,
     })
 }
@@ -216,6 +223,32 @@ fn find_differences<'a>(
     differences
 }
 
+/// One of the user's credentials that a successful task has looked for in vain. After a failure, a hint names it.
+fn find_missed_credential<'a>(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    report: &'a WorkspaceReport,
+) -> Option<&'a WorkspacePath> {
+    let is_success =
+        report.violations.is_empty() && report.commands.iter().all(|it| it.status.is_success());
+    let log = report.accesses.as_ref().filter(|_| is_success)?;
+    let home = as_std_path(manifest.home.as_ref()?);
+    let observed = log
+        .paths
+        .iter()
+        .filter(|(_, kinds)| kinds.intersects(AccessKinds::OBSERVED));
+    observed.map(|(path, _)| path).find(|path| {
+        let local = as_std_path(path);
+        local
+            .strip_prefix(home)
+            .is_ok_and(|it| it.as_os_str().as_encoded_bytes().starts_with(b"."))
+            && manifest.entry(task, path).is_none()
+            && path.ancestors().any(|it| is_credential(&it))
+            && !path.ancestors().any(|it| manifest.without.contains(&it))
+            && local.is_file()
+    })
+}
+
 /// Whether a task has looked in vain in `/tmp` for a file that the user has in another `TMPDIR`.
 fn is_in_exported_directory(
     manifest: &WorkspaceManifest,
@@ -241,6 +274,9 @@ impl UnsentState {
             Self::HostName => {
                 "a task ran `hostname`, which prints `swarm` on every machine; `$SWARM_NODE_NAME` names the node".to_owned()
             }
+            Self::Credential => format!(
+                "a task went on without `{path}`, which may hold credentials; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
+            ),
             Self::SystemSetting => format!(
                 "a task did not find `{path}`, because most of `/etc` is not sent; copy it into the working directory"
             ),
