@@ -224,6 +224,25 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(
+    "call, is_reported",
+    [("gethostname()", True), ("node()", True), ("machine()", False)],
+)
+def test_use_of_the_host_name_gets_a_warning(
+    tmp_path: Path, call: str, is_reported: bool
+) -> None:
+    imports = "from platform import machine, node; from socket import gethostname"
+    (tmp_path / "origin.py").write_text(f"{imports}\ndef work(_): return {call}")
+    script = """
+        import origin
+        if __name__ == "__main__":
+            print(*swarm.map(origin.work, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert stderr.count("warning") == stderr.count("host name") == is_reported
+
+
+@pytest.mark.full
 def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
     script = """
         def work(x): return x * work.scale + sum(work.offsets)

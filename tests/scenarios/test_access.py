@@ -657,6 +657,9 @@ class TestStateOfTheMachine:
         "body, warning",
         [
             ("[ a -ef link ] || echo copy", "two separate files"),
+            ("uname -s -rn", "SWARM_NODE_NAME"),
+            ("echo ${HOSTNAME%%.*}", "SWARM_NODE_NAME"),
+            ("uname -s --machine", ""),
             ("ls -l a", "link count"),
             ("ls -lu copy", "only the modification time"),
             ("echo /proc/[0-9]*", "running processes"),

@@ -24,6 +24,10 @@ use crate::process::shared_memory::is_library_segment_name;
 
 /// Memory is read in aligned blocks of this size, so that none crosses into an unmapped page.
 const BLOCK_BYTES: u64 = 256;
+/// The Python worker also looks it up, to report that a call has asked for the name.
+const HOST_NAME_FILE: &[u8] = b"/proc/sys/kernel/hostname";
+/// The number of fields that `uname` can print.
+const UNAME_OPTIONS_MAX: u64 = 8;
 /// Maximum number of paths that are remembered as leading only through read-only software.
 const KNOWN_SOFTWARE_PATHS_MAX: usize = 10_000;
 /// The size of `sockaddr_un`, which is the largest address of interest.
@@ -241,7 +245,10 @@ impl SyscallObserver {
         let directory = argument.directory.map(|it| call.integer(it));
         let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
         // The system call does not tell, since every shell makes it.
-        if matches!(operation, PathOperation::Execute) && text.ends_with(b"bin/hostname") {
+        if text == HOST_NAME_FILE
+            || (matches!(operation, PathOperation::Execute)
+                && call.prints_host_name(&text, call.arguments[argument.path + 1]))
+        {
             self.recorder.record_host_name_use();
         }
         if let Some(pid) = process_of(&text) {
@@ -475,6 +482,29 @@ impl StoppedCall {
     pub(super) fn is_from(&self, programs: &[&str]) -> bool {
         let executable = fs::read_link(format!("/proc/{}/exe", self.thread));
         executable.is_ok_and(|path| programs.iter().any(|it| path.ends_with(it)))
+    }
+
+    /// Examines a `program` that is about to start, with its argument vector at the address `argv`.
+    fn prints_host_name(&self, program: &[u8], argv: u64) -> bool {
+        let argument = |index: u64| {
+            let mut pointer = [0; size_of::<usize>()];
+            self.read_memory(
+                argv.wrapping_add(index * pointer.len() as u64),
+                &mut pointer,
+            )
+            .ok()?;
+            self.read_string(usize::from_ne_bytes(pointer) as u64).ok()
+        };
+        // With `-a`, launchers usually look for the architecture.
+        let selects_name = |option: Vec<u8>| match option.strip_prefix(b"--") {
+            Some(long) => long.starts_with(b"n"),
+            None => option.contains(&b'n'),
+        };
+        program.ends_with(b"bin/hostname")
+            || (program.ends_with(b"bin/uname")
+                && (1..=UNAME_OPTIONS_MAX)
+                    .map_while(argument)
+                    .any(selects_name))
     }
 
     /// With `-p` or `--parents`, an existing directory is no error.

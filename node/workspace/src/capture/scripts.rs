@@ -165,7 +165,16 @@ impl WorkspacePlanner<'_> {
         {
             self.check_unparsed_code(user, code);
         }
-        self.warn_about_computed_names(user, &String::from_utf8_lossy(code));
+        let code = String::from_utf8_lossy(code);
+        self.warn_about_computed_names(user, &code);
+        // bash sets it whether or not it is used, so the tracer cannot tell.
+        if ["$HOSTNAME", "${HOSTNAME"]
+            .iter()
+            .any(|it| code.contains(it))
+            && !code.contains("HOSTNAME=")
+        {
+            self.warnings.insert(format!("{user} uses `$HOSTNAME`, which is `swarm` on every machine; `$SWARM_NODE_NAME` names the node"));
+        }
     }
 
     /// Warns about the credentials whose names shell code may put together from their first or last word.

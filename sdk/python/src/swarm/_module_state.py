@@ -329,6 +329,7 @@ def public_data(attributes: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in list(attributes.items()):
         kind = type(value)
         is_definition = kind is types.FunctionType and value.__code__.co_name == name
+        is_definition |= kind is types.BuiltinFunctionType and value.__name__ == name
         is_public = type(name) is str and not name.startswith("_")
         if is_public and not (is_definition or issubclass(kind, types.ModuleType)):
             yield name, value

@@ -272,7 +272,7 @@ impl UnsentState {
                 "a task listed the running processes, and saw none of this machine's".to_owned()
             }
             Self::HostName => {
-                "a task ran `hostname`, which prints `swarm` on every machine; `$SWARM_NODE_NAME` names the node".to_owned()
+                "a task read the host name, which is `swarm` on every machine; `$SWARM_NODE_NAME` names the node".to_owned()
             }
             Self::Credential => format!(
                 "a task went on without `{path}`, which may hold credentials; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"

@@ -37,6 +37,7 @@ from .files import (
     has_busy_thread,
     open_result_files,
 )
+from .host_name import report_host_name_uses
 from .identity import become_worker, refuse_breakpoint
 from .import_effects import (
     OpenFile,
@@ -172,6 +173,7 @@ class CallRunner:
         self, connection: Connection, worker_number: int, closed_files: Set[str]
     ) -> None:
         become_worker(worker_number)
+        report_host_name_uses()
         if os.environ.get("PYTHONBREAKPOINT") != "0":
             sys.breakpointhook = refuse_breakpoint
         self.connection = connection
