@@ -51,6 +51,8 @@ pub(in crate::files) enum UndoRecord {
         path: WorkspacePath,
         status: FileStatus,
     },
+    /// The time of the last record of a batch. Later jobs and undos advance the log's own time.
+    BatchEnd(FileTime),
 }
 
 /// One job of a run, and its destination.

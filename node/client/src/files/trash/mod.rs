@@ -214,8 +214,15 @@ impl RunTrash {
 
     /// Makes the records of the batch durable.
     pub(super) fn end_batch(&mut self) -> io::Result<()> {
-        match (&self.log, std::mem::take(&mut self.has_unsynced_records)) {
-            (Some(log), true) => log.file.sync_data(),
+        match (
+            &mut self.log,
+            std::mem::take(&mut self.has_unsynced_records),
+        ) {
+            (Some(log), true) => {
+                let time = FileStatus::from_stat(&rustix::fs::fstat(&log.file)?).modified;
+                let appended = log.append(&UndoRecord::BatchEnd(time));
+                log.file.sync_data().and(appended)
+            }
             _ => Ok(()),
         }
     }

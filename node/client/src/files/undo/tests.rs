@@ -2191,6 +2191,23 @@ fn time_is_restored_where_it_cannot_be_set_alone() {
 }
 
 #[test]
+fn later_write_to_the_log_does_not_hide_an_edit_of_the_rules() {
+    let run = TestRun::new().sent("rules", "a");
+    assert_eq!(
+        run.apply(&[&run.result(0).symlink(".swarmignore", "rules")]),
+        NO_PROBLEMS
+    );
+    let log = roots::list_runs(&run.trash())[0].path.join(LOG_NAME);
+    for (path, seconds) in [(run.local("rules"), 10), (log, 20)] {
+        let time = SystemTime::now() + Duration::from_secs(seconds);
+        File::open(path).unwrap().set_modified(time).unwrap();
+    }
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert!(run.local(".swarmignore").exists());
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

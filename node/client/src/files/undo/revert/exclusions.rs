@@ -88,9 +88,9 @@ impl RunReverter<'_> {
         let ignore_file = change.path;
         // A task may have dated it in the future, but cannot set its change time.
         let changed_at = change_time(ignore_file)?;
-        let written_at = status.modified.min(self.delivered_at).min(changed_at);
+        let written_at = status.modified.min(change.delivered_at).min(changed_at);
         let has_edited_rules = rustix::fs::stat(as_std_path(ignore_file))
-            .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at);
+            .is_ok_and(|it| FileStatus::from_stat(&it).modified > change.delivered_at);
         if status.kind == LocalFileKind::Symlink && has_edited_rules {
             return Err(SkipReason::Changed);
         }
@@ -105,7 +105,7 @@ impl RunReverter<'_> {
         let has_newer_rules = |other: WorkspacePath| {
             other != *directory
                 && rustix::fs::stat(as_std_path(&other).join(IGNORE_FILE_NAME))
-                    .is_ok_and(|it| FileStatus::from_stat(&it).modified > self.delivered_at)
+                    .is_ok_and(|it| FileStatus::from_stat(&it).modified > change.delivered_at)
         };
         let with_changed_rules = self.directories_with_changed_rules(change);
         let mut selector = FileSelector::without_project();

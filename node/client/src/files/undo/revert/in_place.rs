@@ -113,7 +113,7 @@ impl RunReverter<'_> {
         self.report_detached_links(change, &current);
         // Renaming one of its links, perhaps into the project, renews the change time.
         let is_outside =
-            !path.starts_with(&self.run_directory) && change_time(path)? > self.delivered_at;
+            !path.starts_with(&self.run_directory) && change_time(path)? > change.delivered_at;
         let was_withheld =
             is_outside || old.was_excluded || self.selector.is_within_credential(path);
         if was_withheld && current.links > 1 && !is_half_restored && self.has_sent_name(path) {

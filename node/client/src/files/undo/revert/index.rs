@@ -74,6 +74,7 @@ impl<'a> UndoLogIndex<'a> {
                     .entry(path)
                     .or_default()
                     .push(status.modified),
+                UndoRecord::BatchEnd(_) => {}
                 UndoRecord::Change { path, change, .. } => {
                     index.devices.insert(path, tree.device_around(path));
                     index.note_delivery(path);

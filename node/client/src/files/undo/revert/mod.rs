@@ -52,8 +52,6 @@ pub(super) struct RunReverter<'a> {
     entries: &'a [LogEntry],
     index: UndoLogIndex<'a>,
     dependents: DependentFileFinder<'a>,
-    /// When the log was last written to.
-    delivered_at: FileTime,
     trash: RunTrash,
     tree: FileTree,
     /// The directory to which messages are relative.
@@ -113,6 +111,8 @@ struct PendingChange<'a> {
     /// The file after an append or an overwrite, if that was completed.
     written: Option<&'a FileStatus>,
     delivery: DeliverySpan,
+    /// When its batch ended.
+    delivered_at: FileTime,
 }
 
 /// The delivery that has made a change.
@@ -137,10 +137,6 @@ impl<'a> RunReverter<'a> {
         Self {
             index,
             dependents: DependentFileFinder::default(),
-            delivered_at: rustix::fs::fstat(&log.file).map_or_else(
-                |_| FileTime::default(),
-                |it| FileStatus::from_stat(&it).modified,
-            ),
             selector: FileSelector::for_ignore_files(&run_directory),
             run_directory,
             returned_inodes: undone_moves.iter().map(|(_, inode)| *inode).collect(),
@@ -173,7 +169,8 @@ impl<'a> RunReverter<'a> {
     /// Fails only if the log cannot be written.
     pub(super) fn run(mut self) -> io::Result<UndoReport> {
         self.repeat_warnings_about_edits();
-        let mut changes = pending_changes(self.entries, self.delivered_at);
+        let log_time = FileStatus::from_stat(&rustix::fs::fstat(&self.log.file)?).modified;
+        let mut changes = pending_changes(self.entries, log_time);
         self.skip_unmounted_disks(&changes);
         self.dependents = DependentFileFinder::new(&changes, &self.index);
         let mut by_task: HashMap<TaskResultId, Vec<PendingChange<'_>>> = HashMap::new();
@@ -1004,6 +1001,7 @@ impl RecordedChange {
 fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingChange<'_>> {
     let mut changes: Vec<PendingChange<'_>> = Vec::new();
     let mut latest_writes = HashMap::new();
+    let mut batch_start = 0;
     let mut span = DeliverySpan {
         started_at: delivered_at,
         end_offset: u64::MAX,
@@ -1030,6 +1028,7 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
                     change,
                     written: None,
                     delivery: span,
+                    delivered_at,
                 });
             }
             UndoRecord::Written { path, status } => {
@@ -1043,6 +1042,12 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
                     started_at: delivery.started_at.unwrap_or(delivered_at),
                     end_offset: next_deliveries.next().map_or(u64::MAX, |it| it.offset),
                 }
+            }
+            UndoRecord::BatchEnd(time) => {
+                for change in &mut changes[batch_start..] {
+                    change.delivered_at = *time;
+                }
+                batch_start = changes.len();
             }
             UndoRecord::Directory { .. } => {}
         }
