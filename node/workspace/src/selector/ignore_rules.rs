@@ -317,7 +317,7 @@ impl IgnoreRules {
 }
 
 /// Whether a file or directory with this name usually holds credentials. That includes a conflict
-/// copy whose name may have been truncated, since its original is unknown.
+/// copy whose name may have been truncated and a [deleted file](is_deleted_file_name), whose originals are unknown.
 pub fn is_credential(path: &WorkspacePath) -> bool {
     let spelled = path.file_name().unwrap_or_default();
     let (name, whole) = (to_lowercase(spelled), to_lowercase(path.as_bytes()));
@@ -330,8 +330,17 @@ pub fn is_credential(path: &WorkspacePath) -> bool {
             .iter()
             .any(|it| whole.ends_with(it.as_bytes()))
         || name.starts_with(b".env.")
+        || is_deleted_file_name(spelled)
         || original_of_copy(path)
             .is_some_and(|it| spelled.len() >= TRUNCATED_NAME_BYTES_MIN || is_credential(&it))
+}
+
+/// Whether FUSE or NFS keeps a deleted file under this name, until it is closed.
+pub fn is_deleted_file_name(name: &[u8]) -> bool {
+    let mut numbers = [&b".fuse_hidden"[..], b".nfs"]
+        .into_iter()
+        .filter_map(|it| name.strip_prefix(it));
+    numbers.any(|it| !it.is_empty() && it.iter().all(u8::is_ascii_hexdigit))
 }
 
 /// Whether a directory's name makes one of its entries a credential.
@@ -421,6 +430,8 @@ mod tests {
             ".env.production",
             "prod.env",
             ".ENV",
+            ".fuse_hidden0000000a00000001",
+            ".nfs00000000001c0b3a00000001",
             ".ſsh",
             "key.PEM",
             ".Renviron",
@@ -437,6 +448,7 @@ mod tests {
             "env.txt",
             "id_rsa.pub",
             "monkey",
+            ".nfsrc",
             "hosts.yml",
         ] {
             assert!(!is_credential_name(name), "{name}");

@@ -33,6 +33,7 @@ pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, Deliver
 use self::git_rules::GitIgnoreRules;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
+    is_deleted_file_name,
 };
 use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
 pub use self::on_demand::ON_DEMAND_DIRECTORY;

@@ -2208,6 +2208,21 @@ fn later_write_to_the_log_does_not_hide_an_edit_of_the_rules() {
 }
 
 #[test]
+fn deleted_file_that_is_still_open_does_not_count_as_another_name() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_bindfs(run.local("")) else {
+        return swarm_test_support::skip_unsupported("it needs root, FUSE and bindfs");
+    };
+    let run = run.placeholder("a", "1").placeholder("b", "2");
+    run.apply(&[&run.result(0).link("x", "a").link("y", "b")]);
+    let _reader = File::open(run.local("a")).unwrap();
+    fs::remove_file(run.local("a")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
+    assert!(run.local("x").exists() && !run.local("y").exists());
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

@@ -24,7 +24,9 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
-use swarm_workspace::selector::{FileSelector, is_ignore_file};
+use swarm_workspace::selector::{
+    FileSelector, is_deleted_file_name, is_ignore_file, is_reserved_name,
+};
 
 use self::dependents::DependentFileFinder;
 use self::exclusions::run_directory;
@@ -41,7 +43,10 @@ use crate::files::trash::log::{
     UndoRecord,
 };
 use crate::files::trash::{RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
-use crate::files::tree::{FileStatus, FileTree, LocalFileKind, as_std_path, contains_at};
+use crate::files::tree::{
+    FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, is_on_emulated_file_system,
+    to_workspace_path,
+};
 
 /// How long an undo waits for another one to delete a hard link.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,6 +101,8 @@ pub(super) struct RunReverter<'a> {
     trashed_links: Option<HashMap<(u64, u64), u64>>,
     /// The moved files that are back at their former paths.
     returned_inodes: HashSet<FileIdentity>,
+    /// See [`find_names_by_inode`]. Read when first needed.
+    names_by_inode: Option<HashMap<u64, Vec<WorkspacePath>>>,
     /// See [`Self::lock_hard_links`].
     has_failed_to_lock: bool,
     report: UndoReport,
@@ -161,6 +168,7 @@ impl<'a> RunReverter<'a> {
             skipped_directories: Vec::new(),
             pinned_inodes: HashSet::new(),
             lost_moves: HashSet::new(),
+            names_by_inode: None,
             has_failed_to_lock: false,
             report: UndoReport::default(),
         }
@@ -549,8 +557,10 @@ impl<'a> RunReverter<'a> {
             {
                 return Err(SkipReason::Changed);
             }
-            let is_last_link =
-                !is_moved && new.links > 1 && self.count_names(change.path, &current) == 1;
+            let is_last_link = !is_moved
+                && new.links > 1
+                && (self.count_names(change.path, &current) == 1
+                    || !self.has_lasting_name(change.task, change.path, &current));
             let may_be_converted = old.is_none() && self.unrestored_tasks.contains(&change.task);
             if is_last_link || (!is_moved && may_be_converted) {
                 return Err(SkipReason::MayBeLastCopy);
@@ -802,6 +812,7 @@ impl<'a> RunReverter<'a> {
             && let Some(_lock) = self.lock_hard_links()
             && let Some(links) = self.tree.link_count(path)
             && self.count_names(path, &FileStatus { links, ..*status }) > 1
+            && self.has_lasting_name(task, path, status)
         {
             return self
                 .tree
@@ -811,6 +822,34 @@ impl<'a> RunReverter<'a> {
         let kept = kept.map_err(io::Error::other)?;
         self.tree
             .if_unchanged(path, status, |tree| tree.replace(path, &kept))
+    }
+
+    /// Whether another hard link to a file is more than the name under which FUSE keeps a deleted file
+    /// while it is open.
+    fn has_lasting_name(
+        &mut self,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> bool {
+        let identity = self.index.identity(path, status);
+        if !is_on_emulated_file_system(path) || self.moved_inodes.contains(&(task, identity)) {
+            return true;
+        }
+        let by_inode = self
+            .names_by_inode
+            .get_or_insert_with(|| find_names_by_inode(&self.run_directory));
+        let mut names = by_inode.get(&status.inode).into_iter().flatten();
+        names.any(|name| {
+            name != path
+                && self
+                    .tree
+                    .status(name)
+                    .ok()
+                    .flatten()
+                    // Its cached time may be out of date.
+                    .is_some_and(|it| it.inode == status.inode)
+        })
     }
 
     /// Keeps other undos from deleting hard links until the returned file is closed. After one
@@ -1064,6 +1103,23 @@ fn pending_changes(entries: &[LogEntry], delivered_at: FileTime) -> Vec<PendingC
     });
     changes.retain(|change| change.entry.state != RecordState::Undone);
     changes
+}
+
+/// The user's entries below a directory.
+fn find_names_by_inode(directory: &WorkspacePath) -> HashMap<u64, Vec<WorkspacePath>> {
+    let entries = walkdir::WalkDir::new(as_std_path(directory))
+        .into_iter()
+        .filter_entry(|entry| {
+            let name = entry.file_name().as_encoded_bytes();
+            !is_reserved_name(name) && !is_deleted_file_name(name)
+        });
+    let mut names: HashMap<_, Vec<_>> = HashMap::new();
+    for entry in entries.flatten() {
+        if let (Ok(metadata), Ok(path)) = (entry.metadata(), to_workspace_path(entry.path())) {
+            names.entry(metadata.ino()).or_default().push(path);
+        }
+    }
+    names
 }
 
 fn lock_with_timeout(directory: &Path) -> io::Result<File> {
