@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use icu_normalizer::ComposingNormalizerBorrowed;
@@ -35,7 +35,7 @@ impl CaseProbe {
 
 /// Gives all spellings of a text one form, apart from the case of ASCII letters. Changing that could
 /// reverse a range in a pattern.
-pub(super) fn fold(text: &str) -> Cow<'_, str> {
+fn fold(text: &str) -> Cow<'_, str> {
     if text.is_ascii() {
         return text.into();
     }
@@ -50,6 +50,13 @@ pub(super) fn fold(text: &str) -> Cow<'_, str> {
         }
     }
     folded.into()
+}
+
+/// Gives all spellings of a name or a path one form.
+pub(super) fn to_lowercase(bytes: &[u8]) -> Vec<u8> {
+    fold(&String::from_utf8_lossy(bytes))
+        .as_bytes()
+        .to_ascii_lowercase()
 }
 
 /// Applies [`fold`] to a path.
@@ -71,8 +78,8 @@ pub(super) fn build_folded(
     builder.build()
 }
 
-/// Whether an entry can be reached in a case in which it is not listed. `None` if no name with a
-/// letter can be listed.
+/// Whether an entry can be reached in a case in which it is not listed. `None` if no name with an
+/// ASCII letter can be listed.
 fn probe_listing(directory: &Path) -> Option<bool> {
     let names = || {
         directory
@@ -82,23 +89,31 @@ fn probe_listing(directory: &Path) -> Option<bool> {
             .flatten()
             .map(|it| it.file_name())
     };
-    let other = names().find_map(|it| in_other_case(&it))?;
-    Some(directory.join(&other).symlink_metadata().is_ok() && names().all(|it| it != *other))
+    let other = names().find_map(|it| in_other_ascii_case(&it))?;
+    Some(directory.join(&other).symlink_metadata().is_ok() && names().all(|it| it != other))
 }
 
-/// Prefers to change ASCII letters, on which all file systems agree.
-fn in_other_case(name: &OsStr) -> Option<String> {
-    let name = name.to_str()?;
-    let conversions = [
-        str::to_ascii_uppercase,
-        str::to_ascii_lowercase,
-        str::to_uppercase,
-        str::to_lowercase,
-    ];
-    conversions
-        .iter()
-        .map(|convert| convert(name))
+/// All file systems that ignore case agree on these letters.
+fn in_other_ascii_case(name: &OsStr) -> Option<OsString> {
+    [name.to_ascii_uppercase(), name.to_ascii_lowercase()]
+        .into_iter()
         .find(|it| it != name)
+}
+
+/// Leaves letters such as `ß` alone, whose other case is longer.
+fn in_other_case(name: &OsStr) -> Option<OsString> {
+    in_other_ascii_case(name).or_else(|| {
+        let name = name.to_str()?;
+        name.chars().find_map(|letter| {
+            let mut cases = [
+                letter.to_uppercase().to_string(),
+                letter.to_lowercase().to_string(),
+            ]
+            .into_iter();
+            let other = cases.find(|it| it.chars().count() == 1 && !it.starts_with(letter))?;
+            Some(name.replace(letter, &other).into())
+        })
+    })
 }
 
 #[cfg(test)]

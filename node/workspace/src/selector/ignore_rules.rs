@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::case_folding::{CaseProbe, build_folded, fold, fold_path};
+use super::case_folding::{CaseProbe, build_folded, fold_path, to_lowercase};
 use super::local_path;
 use super::pattern_prefixes::directory_prefixes;
 
@@ -361,13 +361,6 @@ pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     };
     let len = (1..name.len()).find(starts_suffix)?;
     path.parent()?.join(&name[..len]).ok()
-}
-
-/// On some file systems, any spelling opens a file.
-fn to_lowercase(bytes: &[u8]) -> Vec<u8> {
-    fold(&String::from_utf8_lossy(bytes))
-        .as_bytes()
-        .to_ascii_lowercase()
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {

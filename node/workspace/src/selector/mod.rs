@@ -771,9 +771,10 @@ pub fn named_credential_warning(shown_path: &str) -> String {
     format!("`{shown_path}` may hold credentials, and is sent because it is named")
 }
 
-/// Whether a path has the name of a `.swarmignore` file.
+/// Whether a path has the name of a `.swarmignore` file, on any file system.
 pub fn is_ignore_file(path: &WorkspacePath) -> bool {
-    path.file_name() == Some(IGNORE_FILE_NAME.as_bytes())
+    path.file_name()
+        .is_some_and(|it| it.eq_ignore_ascii_case(IGNORE_FILE_NAME.as_bytes()))
 }
 
 /// Whether a name is that of a trash, or of a temporary file of a delivery.

@@ -1,6 +1,7 @@
 //! Remembers the paths that stay on demand although no rule says so any more (decision 0212).
 //!
-//! Each directory with such entries has one file in the state directory, with their names.
+//! Each directory with such entries has one file in the state directory, with their names. Case is
+//! ignored, since a file system may list a name in another one than it was created in.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -9,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
+use super::case_folding::to_lowercase;
 use crate::state::own_state_directories;
 
 /// The subdirectory of the state directory that has the records.
@@ -26,15 +28,15 @@ impl OnDemandRecords {
     pub(super) fn contains(&mut self, path: &WorkspacePath) -> bool {
         path.parent()
             .zip(path.file_name())
-            .is_some_and(|(directory, name)| self.names_in(directory).contains(name))
+            .is_some_and(|(directory, name)| self.names_in(directory).contains(&to_lowercase(name)))
     }
 
     pub(super) fn add(&mut self, state_directory: &Path, path: &WorkspacePath) -> io::Result<()> {
         let Some((directory, name)) = path.parent().zip(path.file_name()) else {
             return Ok(());
         };
-        let record = record_path(state_directory, &directory);
-        let is_known = !self.names_in(directory).insert(name.to_vec());
+        let record = record_path(state_directory, &to_lowercase(directory.as_bytes()));
+        let is_known = !self.names_in(directory).insert(to_lowercase(name));
         // A known name only postpones the record's expiry.
         if is_known && let Ok(file) = File::open(&record) {
             return file.set_modified(std::time::SystemTime::now());
@@ -52,19 +54,24 @@ impl OnDemandRecords {
                 .collect()
         });
         self.names.entry(directory).or_insert_with_key(|directory| {
+            // Earlier versions used the exact spelling.
+            let spellings = HashSet::from([
+                to_lowercase(directory.as_bytes()),
+                directory.as_bytes().to_vec(),
+            ]);
             let records = state_directories
                 .iter()
-                .map(|it| record_path(it, directory));
+                .flat_map(|state| spellings.iter().map(|it| record_path(state, it)));
             let content = Vec::from_iter(records.flat_map(fs::read)).concat();
             content
                 .split(|byte| *byte == b'/')
-                .map(<[u8]>::to_vec)
+                .map(to_lowercase)
                 .collect()
         })
     }
 }
 
-fn record_path(state_directory: &Path, directory: &WorkspacePath) -> PathBuf {
-    let name = blake3::hash(directory.as_bytes()).to_string();
+fn record_path(state_directory: &Path, directory: &[u8]) -> PathBuf {
+    let name = blake3::hash(directory).to_string();
     state_directory.join(ON_DEMAND_DIRECTORY).join(name)
 }

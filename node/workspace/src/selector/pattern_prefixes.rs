@@ -65,8 +65,9 @@ fn read_matchers(directory: &Path, file_name: &str) -> Vec<(PatternSense, Gitign
         return Vec::new();
     };
     let text = String::from_utf8_lossy(&content);
-    let compile = |prefix: String| {
+    let compile = |(prefix, ignores_case): (String, bool)| {
         GitignoreBuilder::new(directory)
+            .case_insensitive(ignores_case)?
             .add_line(None, &prefix)?
             .build()
     };
@@ -77,7 +78,10 @@ fn read_matchers(directory: &Path, file_name: &str) -> Vec<(PatternSense, Gitign
             Some(pattern) => (PatternSense::Negation, pattern),
             None => (PatternSense::Exclusion, line),
         };
-        let compiled = directory_prefixes(pattern).into_iter().flat_map(compile);
+        let compiled = directory_prefixes(pattern)
+            .into_iter()
+            .flat_map(|it| [(it.clone(), false), (it, true)])
+            .flat_map(compile);
         matchers.extend(compiled.map(|it| (sense, it)));
     }
     matchers

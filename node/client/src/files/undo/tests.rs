@@ -2127,7 +2127,10 @@ fn git_patterns_and_other_alphabets_ignore_case_where_the_file_system_does() {
     let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
         return swarm_test_support::skip_unsupported(NO_EXFAT);
     };
-    let run = run.sent(".swarmignore", "löhne").sent(".gitignore", "pay");
+    let run = run
+        .sent("+ß", "")
+        .sent(".swarmignore", "löhne")
+        .sent(".gitignore", "pay");
     let directory = run.path("pay").parent().unwrap();
     let mut selector = swarm_workspace::selector::FileSelector::for_ignore_files(&directory);
 
@@ -2220,6 +2223,18 @@ fn deleted_file_that_is_still_open_does_not_count_as_another_name() {
 
     assert_eq!(undo_latest(&run).skipped.len(), 1);
     assert!(run.local("x").exists() && !run.local("y").exists());
+}
+
+#[test]
+fn ignore_file_in_another_case_stays_for_a_newer_file() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    run.apply(&[&run.result(0).write(".SWARMIGNORE", "pay")]);
+    fs::write(run.local("pay"), "1").unwrap();
+
+    assert_eq!(undo_latest(&run).skipped.len(), 1);
 }
 
 #[test]
