@@ -198,7 +198,7 @@ impl<'a> OnDemandKeeper<'a> {
 }
 
 /// Where a `link` with this `text` leads if no other is on the way.
-fn resolve_lexically(link: &Path, text: &Path) -> PathBuf {
+pub(super) fn resolve_lexically(link: &Path, text: &Path) -> PathBuf {
     let mut target = link.with_file_name("");
     for component in text.components() {
         match component {

@@ -2238,6 +2238,17 @@ fn ignore_file_in_another_case_stays_for_a_newer_file() {
 }
 
 #[test]
+fn link_to_an_unlisted_spelling_is_refused() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount_exfat(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_EXFAT);
+    };
+    let run = run.placeholder("pay", "1");
+
+    assert!(run.apply(&[&run.result(0).symlink("link", "PAY")])[0].contains("another case"));
+}
+
+#[test]
 fn trash_expires_after_a_week() {
     let run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).remove("a")]);

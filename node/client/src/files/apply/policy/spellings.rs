@@ -5,11 +5,14 @@
 //! directory's listing tells.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 
-use swarm_protocol::workspace::WorkspacePath;
+use swarm_protocol::workspace::{FileChangeKind, WorkspacePath};
 
 use crate::files::apply::validate::AcceptedChange;
-use crate::files::tree::FileTree;
+use crate::files::on_demand::resolve_lexically;
+use crate::files::tree::{FileTree, as_std_path, to_workspace_path};
 
 /// Checks that results reach existing entries only by their listed names.
 #[derive(Default)]
@@ -19,7 +22,7 @@ pub(in crate::files::apply) struct SpellingChecker {
 }
 
 impl SpellingChecker {
-    /// A changed path, or a directory around one, that exists but is not known to be listed under that
+    /// A changed or linked path, or a directory around one, that exists but is not known to be listed under that
     /// name. This or another task may change the same entry under its own name.
     pub(super) fn find_ambiguous_name(
         &mut self,
@@ -32,7 +35,14 @@ impl SpellingChecker {
         let is_only_way = |path: &WorkspacePath| {
             destination.starts_with(path) && targets().all(|it| it.starts_with(path))
         };
-        let paths = BTreeSet::from_iter(targets().flat_map(WorkspacePath::ancestors));
+        let mut paths = BTreeSet::from_iter(targets().flat_map(WorkspacePath::ancestors));
+        for linked in changes.iter().flatten().filter_map(link_destination) {
+            paths.extend(
+                linked
+                    .ancestors()
+                    .take_while(|it| !destination.starts_with(it)),
+            );
+        }
         paths
             .into_iter()
             .find(|it| !is_only_way(it) && self.is_unlisted(tree, it))
@@ -60,4 +70,16 @@ impl SpellingChecker {
         }
         !names.contains(name)
     }
+}
+
+/// Where a new symbolic link leads. No rule for `.env` matches its short name `ENV~1`.
+fn link_destination(accepted: &AcceptedChange<'_>) -> Option<WorkspacePath> {
+    let FileChangeKind::Symlink { target } = &accepted.change.kind else {
+        return None;
+    };
+    let path = resolve_lexically(
+        as_std_path(&accepted.target),
+        OsStr::from_bytes(target).as_ref(),
+    );
+    to_workspace_path(&path.canonicalize().unwrap_or(path)).ok()
 }
