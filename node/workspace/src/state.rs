@@ -79,3 +79,12 @@ pub(crate) fn is_state_directory(directory: &Path) -> bool {
             && candidate.canonicalize().is_ok_and(|it| it == directory)
     })
 }
+
+/// Waits until a record in a subdirectory of the state directory is on disk, with its path.
+pub(crate) fn sync_record(record: &std::path::Path) -> std::io::Result<()> {
+    std::fs::File::open(record)?.sync_data()?;
+    for directory in record.ancestors().skip(1).take(2) {
+        let _some_file_systems_cannot = std::fs::File::open(directory)?.sync_all();
+    }
+    Ok(())
+}

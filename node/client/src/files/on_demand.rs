@@ -158,7 +158,8 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// The warning if something could not be recorded. A full disk must not prevent an undo.
     pub(super) fn finish(self) -> Option<String> {
-        self.error.map(|error| format!("later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"))
+        let synced = self.selector.sync_on_demand_records();
+        self.error.or(synced.err()).map(|error| format!("later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"))
     }
 
     fn keep_ignored_entries(&mut self, directory: &WorkspacePath) {

@@ -17,7 +17,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::{
     can_be_project, is_installed_program, is_public_system_path, links_on_the_way, local_path,
 };
-use crate::state::own_state_directories;
+use crate::state::{own_state_directories, sync_record};
 
 /// The subdirectory of the state directory that has the records.
 pub const DELIVERED_LINKS_DIRECTORY: &str = "links";
@@ -76,6 +76,9 @@ impl DeliveredLinks {
         file.write_all(lines.concat().as_bytes())?;
         // Known links also postpone the record's expiry.
         file.set_modified(std::time::SystemTime::now())?;
+        if !new.is_empty() {
+            sync_record(&self.path)?;
+        }
         self.hashes()?.extend(new);
         Ok(())
     }

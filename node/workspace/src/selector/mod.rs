@@ -261,6 +261,15 @@ impl FileSelector {
         self.on_demand.add(state_directory, path)
     }
 
+    /// Waits until the records of [`Self::keep_on_demand`] are on disk.
+    ///
+    /// # Errors
+    ///
+    /// If one of them cannot be synced.
+    pub fn sync_on_demand_records(&mut self) -> std::io::Result<()> {
+        self.on_demand.sync()
+    }
+
     /// Whether a directory of the project, or one around it, is hidden or git-ignored in its own right.
     pub(crate) fn is_within_ignored_directory(&mut self, directory: &WorkspacePath) -> bool {
         let ancestors = Vec::from_iter(self.own_ancestors(directory));

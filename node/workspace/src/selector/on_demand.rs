@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::to_lowercase;
-use crate::state::own_state_directories;
+use crate::state::{own_state_directories, sync_record};
 
 /// The subdirectory of the state directory that has the records.
 pub const ON_DEMAND_DIRECTORY: &str = "on-demand";
@@ -22,6 +22,7 @@ pub(super) struct OnDemandRecords {
     /// The state directories that have any. Found when first needed.
     state_directories: Option<Vec<PathBuf>>,
     names: HashMap<WorkspacePath, HashSet<Vec<u8>>>,
+    unsynced_records: HashSet<PathBuf>,
 }
 
 impl OnDemandRecords {
@@ -42,9 +43,16 @@ impl OnDemandRecords {
             return file.set_modified(std::time::SystemTime::now());
         }
         fs::create_dir_all(state_directory.join(ON_DEMAND_DIRECTORY))?;
-        let mut file = File::options().create(true).append(true).open(record)?;
+        let mut file = File::options().create(true).append(true).open(&record)?;
+        self.unsynced_records.insert(record);
         // The separator comes first, in case an earlier write was interrupted.
         file.write_all(&[b"/", name].concat())
+    }
+
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.unsynced_records
+            .drain()
+            .try_for_each(|it| sync_record(&it))
     }
 
     fn names_in(&mut self, directory: WorkspacePath) -> &mut HashSet<Vec<u8>> {

@@ -8,7 +8,7 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::attributes::FileAttributes;
-use crate::files::trash::log::{RecordState, TaskResultId, UndoRecord};
+use crate::files::trash::log::{RecordState, RecordedChange, TaskResultId, UndoRecord};
 use crate::files::trash::roots::is_mount_point;
 use crate::files::trash::{hash_names, hash_stamps};
 use crate::files::tree::{FileStatus, PendingSyncs, as_std_path};
@@ -151,13 +151,24 @@ impl RunReverter<'_> {
     }
 
     /// They may be on another disk than the log, which says that their changes are undone.
-    pub(super) fn sync_directories(&mut self) -> io::Result<()> {
+    pub(super) fn sync_changed_entries(&mut self) -> io::Result<()> {
         let mut syncs = PendingSyncs::default();
         for entry in self.entries {
             if let UndoRecord::Directory { path, .. } = &entry.record
                 && let Ok(directory) = self.tree.open(path, OFlags::DIRECTORY)
             {
                 syncs.add(directory)?;
+            }
+            if let UndoRecord::Change { path, change, .. } = &entry.record
+                && matches!(
+                    **change,
+                    RecordedChange::Metadata { .. }
+                        | RecordedChange::Appended { .. }
+                        | RecordedChange::Overwritten { .. }
+                )
+                && let Ok(file) = self.tree.open(path, OFlags::RDONLY)
+            {
+                syncs.add(file)?;
             }
         }
         syncs.sync()

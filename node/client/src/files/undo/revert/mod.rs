@@ -235,7 +235,7 @@ impl<'a> RunReverter<'a> {
             }
             self.remove_temporary_links();
             self.restore_directories();
-            if let Err(error) = self.sync_directories() {
+            if let Err(error) = self.sync_changed_entries() {
                 self.report
                     .warnings
                     .push(format!("the undo may not survive a power failure: {error}"));
