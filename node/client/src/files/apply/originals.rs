@@ -460,10 +460,10 @@ impl ChangeApplier {
                     || self.has_equal_copy(path, &original.status, kept)
             });
             if !is_kept {
-                match self
-                    .tree
-                    .if_unchanged(path, &original.status, |tree| tree.rename(path, kept))
-                {
+                let rename = |tree: &mut FileTree| {
+                    check_is_on_one_disk(path).and_then(|()| tree.rename(path, kept))
+                };
+                match self.tree.if_unchanged(path, &original.status, rename) {
                     Ok(()) => return Ok(()),
                     Err(error)
                         if error.kind() == io::ErrorKind::PermissionDenied
@@ -476,6 +476,12 @@ impl ChangeApplier {
                         if error.kind() == io::ErrorKind::CrossesDevices
                             && original.status.kind == LocalFileKind::Regular =>
                     {
+                        // A copy would lack what the program writes next.
+                        if is_open_for_writing(&mut self.tree, path) {
+                            return Err(KeepError::Remove(io::Error::other(
+                                "a program has it open for writing",
+                            )));
+                        }
                         self.copy_across_disks(path, &original.status, kept)
                             .or_else(|error| self.give_up(path, file, error.into()))?;
                     }
@@ -541,7 +547,9 @@ impl ChangeApplier {
         let OriginalFate::Kept(kept) = &original.fate else {
             return Ok(());
         };
-        let link = |tree: &mut FileTree| tree.hard_link(path, kept);
+        let link = |tree: &mut FileTree| {
+            check_is_on_one_disk(path).and_then(|()| tree.hard_link(path, kept))
+        };
         self.tree
             .if_unchanged(path, &original.status, link)
             .or_else(|_| self.remove_original(path, original, file))
@@ -571,5 +579,20 @@ impl ChangeApplier {
         if !std::mem::replace(&mut self.summary.has_lost_originals, true) {
             self.warn_about_loss(format!("{cause}; `swarm undo` cannot restore them"));
         }
+    }
+}
+
+/// Fails if several disks of a mergerfs pool have a file at `path`. Renaming or linking it succeeds
+/// even if only a hidden version arrives.
+fn check_is_on_one_disk(path: &WorkspacePath) -> io::Result<()> {
+    let mut paths = [0_u8; libc::PATH_MAX as usize];
+    let is_on_several =
+        match rustix::fs::lgetxattr(as_std_path(path), "user.mergerfs.allpaths", &mut paths[..]) {
+            Ok(len) => paths[..len].contains(&0),
+            Err(error) => error == rustix::io::Errno::RANGE,
+        };
+    match is_on_several {
+        true => Err(io::ErrorKind::CrossesDevices.into()),
+        false => Ok(()),
     }
 }

@@ -315,7 +315,9 @@ impl fmt::Display for ConflictCause {
             }
             Self::NotADirectory => "is not a directory here",
             Self::NotEmpty => "contains files that the task did not have",
-            Self::TrashFailed => "was not sent, and cannot be kept in the trash",
+            Self::TrashFailed => {
+                "cannot be kept in the trash, and may have content that was not sent"
+            }
             Self::NotWritable => "cannot be opened for writing",
             Self::ReceivesResults => "receives the results",
         })
