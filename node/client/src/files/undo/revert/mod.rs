@@ -759,6 +759,10 @@ impl<'a> RunReverter<'a> {
         let OriginalFate::Kept(kept) = &old.fate else {
             return Ok(false);
         };
+        if old.status.kind == LocalFileKind::Symlink && !self.is_simulated(path) {
+            let texts = [path, kept].map(|it| self.tree.read_link(it));
+            return Ok(matches!(texts, [Ok(current), Ok(original)] if current != original));
+        }
         let mut copy = spare_copy_path(kept)?;
         // After a remount, the task's file may have got the original's inode number.
         if old.status.kind == LocalFileKind::Regular
