@@ -360,6 +360,7 @@ impl<'a> RunReverter<'a> {
                 continue;
             };
             let identity = self.index.identity(change.path, &old.status);
+            let mut has_link_error = false;
             if let OriginalFate::Moved(staged) = &old.fate {
                 self.moved_inodes.insert((change.task, identity));
                 let new_paths = new_paths.get(&identity).into_iter().flatten();
@@ -368,6 +369,7 @@ impl<'a> RunReverter<'a> {
                 }
                 let linked = self.link_moved_file(change, old, new_paths.copied().chain([staged]));
                 if let Err(error) = linked {
+                    has_link_error = true;
                     is_incomplete = true;
                     let path = change.path.display_from(&self.base);
                     self.report
@@ -387,7 +389,9 @@ impl<'a> RunReverter<'a> {
             {
                 self.unrestored_tasks.insert(change.task);
                 self.pinned_inodes.insert(identity);
-                self.lost_moves.insert(change.entry.offset);
+                if !has_link_error {
+                    self.lost_moves.insert(change.entry.offset);
+                }
             }
             if !self.is_available(old) && !is_in_place {
                 is_incomplete = true;
