@@ -642,6 +642,8 @@ class TestStateOfTheMachine:
             "ls --time=use -t d/* | tail -n +2 | xargs rm",
             "grep -qs '^sleep' /proc/*/cmdline || rm d/a",
             "ls -l d/a | grep -q '^[^ ]* 1 ' && rm d/a",
+            "find d -type f $(echo -links) 1 -delete",
+            "find d -type f $(echo -cmin) -60 | xargs rm",
             "[ d/a -ef other ] || rm d/a",
             '[ "$(realpath d/a)" -ef other ] || rm -r d',
         ],

@@ -420,6 +420,7 @@ impl PathOperation {
         match self {
             Self::Use(AccessKinds::READ) => Ok(unsent_metadata::of_read(call, path)),
             Self::Inspect(StatusBuffer::Statx(_)) => Ok(unsent_metadata::of_statx(call)),
+            Self::Inspect(_) => Ok(unsent_metadata::of_find(call)),
             Self::Attribute(operation) => unsent_metadata::of_attribute_call(call, operation),
             _ => Ok(UnsentMetadata::empty()),
         }
@@ -515,8 +516,12 @@ impl StoppedCall {
 
     /// Whether a word on the command line of the process `is_wanted`.
     pub(super) fn has_argument(&self, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
-        let words = fs::read(format!("/proc/{}/cmdline", self.thread));
-        words.is_ok_and(|it| it.split(|byte| *byte == 0).any(is_wanted))
+        self.command_line().split(|byte| *byte == 0).any(is_wanted)
+    }
+
+    /// The words, each followed by NUL. Empty if the process is gone.
+    pub(super) fn command_line(&self) -> Vec<u8> {
+        fs::read(format!("/proc/{}/cmdline", self.thread)).unwrap_or_default()
     }
 
     /// Examines the `struct flock` of an `fcntl`. For a 32-bit program, in which the position of

@@ -34,6 +34,26 @@ pub(super) fn of_statx(call: &StoppedCall) -> UnsentMetadata {
     }
 }
 
+/// What `find` uses of a file that it inspects, however it was started.
+pub(super) fn of_find(call: &StoppedCall) -> UnsentMetadata {
+    if !call.is_from(&["find"]) {
+        return UnsentMetadata::empty();
+    }
+    let of_test = |word: &[u8]| match word {
+        b"-amin" | b"-anewer" | b"-atime" | b"-cmin" | b"-cnewer" | b"-ctime" | b"-newerat"
+        | b"-newerct" | b"-used" => UnsentMetadata::TIMES,
+        b"-gid" | b"-group" | b"-nogroup" | b"-nouser" | b"-uid" | b"-user" => {
+            UnsentMetadata::OWNER
+        }
+        b"-inum" | b"-links" | b"-samefile" => UnsentMetadata::LINK_COUNT,
+        _ => UnsentMetadata::empty(),
+    };
+    call.command_line()
+        .split(|byte| *byte == 0)
+        .map(of_test)
+        .collect()
+}
+
 /// What reading the file at `path` uses. Most git commands refresh the index before they rely on it.
 pub(super) fn of_read(call: &StoppedCall, path: &WorkspacePath) -> UnsentMetadata {
     let trusts_index = path.file_name() == Some(b"index")
