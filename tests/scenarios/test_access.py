@@ -977,14 +977,15 @@ class TestSharedFiles:
         assert_failed(machine.run("swarm run ./tidy ::: rm"), "refused")
         machine.succeed("swarm run --with gzip ./tidy ::: gzip")
 
+    @pytest.mark.parametrize("name", ["notes.txt.old", "january.gz"])
     def test_file_stays_if_its_archive_is_discarded_beside_another_output(
-        self, machine
+        self, machine, name
     ):
-        archive = "mkdir ~/.attic; wc $1 > $1.size; gzip < $1 > ~/.attic/$1.gz; rm $1"
+        archive = f"mkdir ~/.attic; wc $1 > $1.size; gzip < $1 > ~/.attic/$(echo {name}); rm $1"
         machine.write({"notes.txt": "1", "archive": script(archive)})
 
         assert_failed(
-            machine.run("swarm run ./archive ::: notes.txt"), ".attic/notes.txt.gz"
+            machine.run("swarm run ./archive ::: notes.txt"), f".attic/{name}"
         )
         assert machine.read("notes.txt") == "1"
 

@@ -16,6 +16,9 @@ use crate::process::workspace::root::EntryStatus;
 
 /// A shorter name may occur in a result by chance.
 const UNIQUE_NAME_BYTES_MIN: usize = 16;
+const ARCHIVE_SUFFIXES: [&str; 10] = [
+    ".7z", ".age", ".bz2", ".gpg", ".gz", ".tar", ".tgz", ".xz", ".zip", ".zst",
+];
 
 /// A file of the task that is no longer at its path.
 #[derive(Clone)]
@@ -115,7 +118,7 @@ impl WorkspaceScanner<'_> {
                 && displaced
                     .values()
                     .flatten()
-                    .any(|file| is_named_after(it, &file.path))
+                    .any(|file| may_contain(it, &file.path))
         });
         let has_content = |change: &FileChange| {
             let may_be_log = self
@@ -138,9 +141,11 @@ impl WorkspaceScanner<'_> {
                     .flatten()
                     .filter(|it| !it.is_replaced)
                     .map(|it| &it.path)
-                    .find(|it| is_named_after(&destination, it))
-                && self.tree.kinds(path).contains(AccessKinds::READ)
-                && !is_moved(path)
+                    .find(|it| {
+                        may_contain(&destination, it)
+                            && self.tree.kinds(it).contains(AccessKinds::READ)
+                            && !is_moved(*it)
+                    })
             {
                 let path = path.clone();
                 self.report(WorkspaceViolation::ConvertedToScratch { path, destination });
@@ -269,6 +274,14 @@ impl WorkspaceScanner<'_> {
         }
         Ok(false)
     }
+}
+
+/// Whether its name suggests that a new `file` has the content of `source`.
+fn may_contain(file: &WorkspacePath, source: &WorkspacePath) -> bool {
+    is_named_after(file, source)
+        || ARCHIVE_SUFFIXES
+            .iter()
+            .any(|it| file.as_bytes().ends_with(it.as_bytes()))
 }
 
 fn is_temporary(path: &WorkspacePath) -> bool {
