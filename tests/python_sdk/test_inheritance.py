@@ -202,13 +202,14 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
         import os, pathlib, shutil
         def latest(name): return max([name], key=os.path.getctime)
         def links(name): return os.stat(name).st_nlink
-        def inode(name): return os.stat(name).st_ino
+        def inode(name): return os.stat(name)[1]
         def owner(name): return pathlib.Path(name).owner()
         def tolerant(name):
             try: return os.stat(name).st_atime
             except Exception: return 0
         def copying(name):
             shutil.copy2(name, "copy")
+            assert os.stat(name)[6] == 0
             assert not pathlib.Path(name).samefile("copy") and not os.path.ismount(".")
             os.utime("copy", (os.stat(name).st_atime, 0))
             open("new", "w").close()

@@ -26,6 +26,19 @@ UNSENT_FIELDS = (
     "st_nlink",
     "st_uid",
 )
+# The fields of `os.stat_result` as a tuple.
+FIELDS_BY_INDEX = (
+    "st_mode",
+    "st_ino",
+    "st_dev",
+    "st_nlink",
+    "st_uid",
+    "st_gid",
+    "st_size",
+    "st_atime",
+    "st_mtime",
+    "st_ctime",
+)
 # These read a field on behalf of their caller.
 HELPER_PACKAGES = ("genericpath", "pathlib")
 # The kernel stamps files with a coarse clock.
@@ -42,6 +55,15 @@ class FileMetadataGuard:
         for name in UNSENT_FIELDS:
             setattr(os.stat_result, name, property(functools.partial(self._read, name)))
 
+        def read_item(status: Any, index: Any) -> Any:
+            value = tuple.__getitem__(status, index)
+            if type(index) is int and FIELDS_BY_INDEX[index] in UNSENT_FIELDS:
+                self._read(FIELDS_BY_INDEX[index], status, caller_depth=2)
+            return value
+
+        status_class: Any = os.stat_result
+        status_class.__getitem__ = read_item
+
     @contextlib.contextmanager
     def checking(self, *, has_real_files: bool) -> Iterator[None]:
         """Fail the block even if it catches the error, unless it may also see real files."""
@@ -54,8 +76,8 @@ class FileMetadataGuard:
         if self._error:
             raise self._error
 
-    def _read(self, name: str, status: os.stat_result) -> Any:
-        frame = sys._getframe(1)
+    def _read(self, name: str, status: os.stat_result, caller_depth: int = 1) -> Any:
+        frame = sys._getframe(caller_depth)
         # This also holds for copies, and the client warns about hard links.
         if frame.f_code.co_name == "samestat":
             return self._fields[name].__get__(status)
