@@ -244,6 +244,23 @@ def test_use_of_the_host_name_gets_a_warning(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("key", ["dry_run", "worker"])
+def test_initializer_exempts_only_the_keys_that_it_sets(
+    tmp_path: Path, key: str
+) -> None:
+    (tmp_path / "app.py").write_text("STATE = dict(dry_run=0, worker=0)")
+    script = f"""
+        import app
+        def start(): app.STATE["worker"] = 2
+        def work(): return app.STATE
+        if __name__ == "__main__":
+            app.STATE["{key}"] = 1
+            with swarm.Pool(1, start) as pool: pool.apply(work)
+    """
+    assert ("app.STATE" in run_script(script, tmp_path).stderr) == (key == "dry_run")
+
+
+@pytest.mark.full
 def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
     script = """
         def work(x): return x * work.scale + sum(work.offsets)

@@ -246,6 +246,8 @@ def digest_lazy_state(
             state.update(nested_items(name, value, vars(module)))
         state.update(subclass_registries(module))
         for name, value in public_data(vars(module)):
+            # An initializer may set some keys, and leave the others to be inherited.
+            state.update(nested_items(name, value, vars(module)))
             if is_library_object(value, packages):
                 digests[name] = digest_deeply(value)
     return digests | {name: digest(value, packages) for name, value in state.items()}

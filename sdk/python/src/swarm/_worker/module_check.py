@@ -78,12 +78,12 @@ class ModuleChecker:
 
     def take_differences(self) -> list[str]:
         """Return the differing attributes of the modules that have not been compared yet."""
-        differences = list(self._take_lazy_differences())
+        differences = set(self._take_lazy_differences())
         for name in self._unchecked & self._initial.keys():
             self._unchecked.remove(name)
             attributes = differing_names(self._expected[name], self._initial[name])
-            differences += [f"{name}.{it}" for it in attributes]
-        return sorted(set(differences) - self._initialized)
+            differences |= {f"{name}.{it}" for it in attributes} - self._initialized
+        return sorted(differences)
 
     def _take_lazy_differences(self) -> Iterator[str]:
         """Compare the state that a call may compute, once the first one has had its chance."""
@@ -94,6 +94,7 @@ class ModuleChecker:
             for key in expected.keys() & current.keys():
                 # A variable that calls or the initializer fill is a cache, or meant to differ.
                 is_filled_here = imported.get(key, current[key]) != current[key]
+                is_filled_here |= f"{name}.{key}" in self._initialized
                 # With an empty digest, the caller has nothing that a worker could lack.
                 if expected[key] not in (b"", current[key]) and not is_filled_here:
                     description = key.partition(NAME_END)[0]
