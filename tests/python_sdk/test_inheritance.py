@@ -261,6 +261,19 @@ def test_initializer_exempts_only_the_keys_that_it_sets(
 
 
 @pytest.mark.full
+def test_disabled_logger_is_inherited(tmp_path: Path) -> None:
+    script = """
+        import logging.config
+        log = logging.getLogger("detail")
+        def work(_): return log.disabled
+        if __name__ == "__main__":
+            logging.config.dictConfig(dict(version=1))
+            print(*swarm.map(work, [1]))
+    """
+    assert run_script(script, tmp_path).stdout == "True\n"
+
+
+@pytest.mark.full
 def test_attributes_of_functions_are_sent(tmp_path: Path) -> None:
     script = """
         def work(x): return x * work.scale + sum(work.offsets)

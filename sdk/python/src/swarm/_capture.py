@@ -412,6 +412,9 @@ def current_context() -> _wire.CallerContext:
         path=own_search_path(tuple(sys.path)),
         warning_filters=describe_filters(filters),
         log_levels=(("", logging.root.level), *levels),
+        disabled_loggers=tuple(
+            name for name, it in loggers if getattr(it, "disabled", False)
+        ),
         has_root_handler=bool(logging.root.handlers),
         handler_counts=tuple(
             (name, len(it.handlers))

@@ -182,6 +182,7 @@ class CallerContext(NamedTuple):
     has_root_handler: bool = False
     # The number of handlers of each logger that does not propagate.
     handler_counts: tuple[tuple[str, int], ...] = ()
+    disabled_loggers: tuple[str, ...] = ()
 
 
 class WireCall(NamedTuple):

@@ -77,6 +77,8 @@ class InheritedContext:
         self.finder.known_path = {*self.base_path, *context.path}
         if context.warning_filters != previous.warning_filters:
             self.replace_inherited_filters(context.warning_filters)
+        for name in {*previous.disabled_loggers, *context.disabled_loggers}:
+            logging.getLogger(name).disabled = name in context.disabled_loggers
         levels = {name: logging.NOTSET for name, _ in previous.log_levels}
         for name, level in (levels | dict(context.log_levels)).items():
             logging.getLogger(name).setLevel(level)
