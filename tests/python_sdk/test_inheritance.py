@@ -227,12 +227,17 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize(
     "call, is_reported",
-    [("gethostname()", True), ("node()", True), ("machine()", False)],
+    [
+        ("gethostname()", True),
+        ("node()", True),
+        ("uname().nodename", True),
+        ("machine()", False),
+    ],
 )
 def test_use_of_the_host_name_gets_a_warning(
     tmp_path: Path, call: str, is_reported: bool
 ) -> None:
-    imports = "from platform import machine, node; from socket import gethostname"
+    imports = "from platform import machine, node; from socket import gethostname; from os import uname"
     (tmp_path / "origin.py").write_text(f"{imports}\ndef work(_): return {call}")
     script = """
         import origin

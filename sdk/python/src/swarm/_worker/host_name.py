@@ -19,7 +19,7 @@ HOST_NAME_FILE = "/proc/sys/kernel/hostname"
 
 
 def report_host_name_uses() -> None:
-    """Watch `socket.gethostname` and `platform.node`, for as long as the process lives."""
+    """Watch the standard ways of asking, for as long as the process lives."""
     original_node, original_gethostname = platform.node, socket.gethostname
 
     # The comparison of modules ignores functions under their own names. An audit hook would slow
@@ -34,8 +34,20 @@ def report_host_name_uses() -> None:
         report_use(sys._getframe().f_back)
         return original_gethostname()
 
+    watch_field(os.uname_result, "nodename")
+    watch_field(platform.uname_result, "node")
     platform.node = node
     socket.gethostname = _socket.gethostname = gethostname
+
+
+def watch_field(record_class: type, name: str) -> None:
+    field = getattr(record_class, name)
+
+    def read(record: object) -> object:
+        report_use(sys._getframe().f_back)
+        return field.__get__(record)
+
+    setattr(record_class, name, property(read))
 
 
 def report_use(caller: types.FrameType | None) -> None:
