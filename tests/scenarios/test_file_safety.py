@@ -290,6 +290,15 @@ class TestUndo:
         assert machine.files("/srv") == {"b": "public\n"}
         assert "nothing to undo" in machine.run("swarm undo").stderr
 
+    @pytest.mark.full
+    def test_original_on_another_mount_lasts_as_long_as_its_run(self, machine):
+        machine.write({"/srv/a": "1", "b": "2"})
+        machine.succeed("swarm run --name first rm ::: /srv/a b")
+        machine.succeed("touch -d '8 days ago' /srv/.swarm-trash-*/*/last-use")
+
+        machine.succeed("swarm run touch ::: c && swarm undo first")
+        assert machine.read("/srv/a") == "1"
+
     def test_task_cannot_lock_the_trash_away(self, machine):
         machine.write({"a": "one\n", "state/note": ""})
         line = "XDG_STATE_HOME=$PWD/state swarm run ::: 'chmod 600 state' 'rm a'"

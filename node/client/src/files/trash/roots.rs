@@ -7,7 +7,7 @@
 //!
 //! Invariant: only directories with a [trash name](is_trash_name) are ever deleted.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -101,12 +101,25 @@ pub fn measure(main_root: &Path) -> Vec<TrashUsage> {
 /// only name of a file that was being moved.
 pub fn empty(main_root: &Path, age: Duration, is_dry_run: bool) -> io::Result<Vec<TrashUsage>> {
     let mut removed = Vec::new();
+    let roots = all_roots(main_root);
+    let is_old = |run: &RunDirectory| run.last_use.elapsed().unwrap_or_default() >= age;
+    // A run's originals on all mounts last as long as its latest change on any.
+    let recent_runs = roots.iter().flat_map(|it| list_runs(it));
+    let recent_names: HashSet<_> = recent_runs
+        .filter(|run| !is_old(run))
+        .filter_map(|run| run.path.file_name().map(ToOwned::to_owned))
+        .collect();
     let expired_runs = |root: &PathBuf| {
         let mut runs = list_runs(root);
-        runs.retain(|run| run.last_use.elapsed().unwrap_or_default() >= age);
+        runs.retain(|run| {
+            is_old(run)
+                && !run
+                    .path
+                    .file_name()
+                    .is_some_and(|it| recent_names.contains(it))
+        });
         runs
     };
-    let roots = all_roots(main_root);
     let interrupted = Vec::from_iter(
         roots
             .iter()
