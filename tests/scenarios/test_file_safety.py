@@ -40,6 +40,16 @@ class TestUndo:
         machine.succeed(f"swarm run --once {command} b a && rm a~ && swarm undo")
         assert (machine.read("a"), machine.read("b")) == ("old", "new")
 
+    @pytest.mark.parametrize("is_linked", [True, False])
+    def test_copy_in_place_of_a_hard_link_is_reported(self, machine, is_linked):
+        machine.write({"a": "old"})
+        machine.succeed("ln a b" if is_linked else "cp a b")
+        machine.succeed("swarm run sed -i.bak s/old/new/ ::: a && rm a.bak")
+
+        undo = machine.succeed("swarm undo")
+        assert machine.files() == {"a": "old", "b": "old"}
+        assert ("no longer a hard link" in undo.stderr) == is_linked
+
     def test_backup_that_was_edited_with_its_time_kept_is_not_the_original(
         self, machine
     ):

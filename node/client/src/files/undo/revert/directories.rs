@@ -188,8 +188,18 @@ impl RunReverter<'_> {
             };
             // The directory may be gone, or belong to another user.
             let _ = self.discard_temporary_files(path);
-            if hash_names(&mut self.tree, path).is_ok_and(|it| it == *names) {
-                let _ = self.tree.set_modified(path, *modified);
+            let has_other_time = self
+                .tree
+                .status(path)
+                .is_ok_and(|it| it.is_some_and(|it| it.modified != *modified));
+            if has_other_time
+                && hash_names(&mut self.tree, path).is_ok_and(|it| it == *names)
+                && let Err(error) = self.tree.set_modified(path, *modified)
+            {
+                let path = path.display_from(&self.base);
+                self.report.warnings.push(format!(
+                    "cannot restore the modification time of the directory `{path}`: {error}"
+                ));
             }
         }
     }

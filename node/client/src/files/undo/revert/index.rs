@@ -111,6 +111,12 @@ impl<'a> UndoLogIndex<'a> {
         }
     }
 
+    /// Whether the file that was at `path` had more hard links than the run has given or taken.
+    pub(super) fn had_other_names(&self, path: &WorkspacePath, status: &FileStatus) -> bool {
+        let names = self.paths_by_inode.get(&self.identity(path, status));
+        status.links > BTreeSet::from_iter(names.into_iter().flatten()).len() as u64
+    }
+
     /// Whether `path` was logged in a later job than the first one that changed `other`. A Python
     /// program may have put anything there in between, with any modification time.
     pub(super) fn is_logged_after(&self, path: &WorkspacePath, other: &WorkspacePath) -> bool {

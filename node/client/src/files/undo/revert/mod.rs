@@ -689,6 +689,13 @@ impl<'a> RunReverter<'a> {
             if let Some(owner) = old.status.owner.filter(|_| is_copy) {
                 self.report_other_owner(path, owner)?;
             }
+            let is_copy_of_moved_file = old.copy.as_ref().is_some_and(|(it, _)| *it == source);
+            if is_copy_of_moved_file && self.index.had_other_names(path, &old.status) {
+                let path = path.display_from(&self.base);
+                self.report.warnings.push(format!(
+                    "`{path}` is back as a copy, which is no longer a hard link to other files"
+                ));
+            }
             if old.status.links > 1 {
                 let _may_be_absent = self.tree.remove_file(&spare_copy_path(&source)?);
             }
