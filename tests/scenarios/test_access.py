@@ -40,6 +40,13 @@ class TestMissesInTheProject:
         states = re.findall(r"listed-twice\S* +(\w+)", listing.expandtabs())
         assert states == ["done", "continued"], listing
 
+    def test_needs_are_not_shared_with_a_command_that_starts_alike(self, machine):
+        machine.write({"read": "cat .to'ken'", ".token": "1", "a": "1"})
+        machine.succeed("swarm run 'set -e; sh read' ::: a")
+
+        assert ".token" in sent_files(machine, "'set -e; sh read' ::: b")
+        assert ".token" not in sent_files(machine, "'set -e; wc' ::: a")
+
     def test_placeholder_has_the_disk_usage_of_its_file(self, machine):
         body = "truncate -s 1M d/hole; du d/*; stat -c %b d/*; find d/a -printf %k; rm d/hole"
         machine.write({".gitignore": "d\n", "d/a": "x" * 70_000, "size": script(body)})
@@ -177,7 +184,7 @@ class TestMissesInTheProject:
 
         run = machine.succeed("swarm run git log --format=%s -- ::: a")
         assert (run.stdout, run.stderr) == ("one\n", "")
-        assert ".git/HEAD" in sent_files(machine, "git log ::: a")
+        assert ".git/HEAD" in sent_files(machine, "git log --format=%s -- ::: b")
         assert sent_files(machine, "wc ::: a") == {"a"}
 
         # An index that was refreshed on a node would not match the user's files.

@@ -222,7 +222,7 @@ impl<'a> CommandJobBuilder<'a> {
             output: self.args.parallel.output(),
             halt: self.halt_rule(),
             skips_trash: self.args.no_trash,
-            program: self.captured.commands.program_name(self.args),
+            needs_key: self.captured.commands.needs_key(self.args),
             in_place: self.proof.clone(),
             has_side_effects: self.args.network
                 || self.args.in_place

@@ -18,6 +18,7 @@ use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
 use swarm_client::{capture_error, library_error};
 use swarm_parallel::{ExpandContext, ExpandError, ExpandedCommand};
+use swarm_protocol::Hash;
 use swarm_workspace::capture::{
     CaptureProgress, CaptureRequest, CapturedEnvironment, CapturedWorkspace, CommandToCapture,
     EnvironmentRequest, SoftwareSource, capture, capture_in_place,
@@ -142,6 +143,19 @@ impl CommandList {
         line.split_whitespace().next().unwrap_or_default().into()
     }
 
+    /// Identifies the command without its items, or all commands if they are the items. A first word
+    /// such as `cd` or `python` says nothing about what they need.
+    pub(super) fn needs_key(&self, args: &RunArgs) -> String {
+        let words = args.words.iter().map(|it| it.as_encoded_bytes().to_vec());
+        let is_command = |word: &Vec<u8>| !word.starts_with(ITEMS_SEPARATOR.as_bytes());
+        let mut parts = Vec::from_iter(words.take_while(is_command));
+        if parts.is_empty() {
+            let lines = self.expanded.iter();
+            parts.extend(lines.map(|it| super::dry_run::render(it, 1)));
+        }
+        Hash::of(&parts.join(&b' ')).to_hex()
+    }
+
     /// The commands of each task.
     pub(super) fn tasks(&self) -> impl Iterator<Item = &[ExpandedCommand]> {
         let commands_per_task = if self.is_sequential() { usize::MAX } else { 1 };
@@ -188,7 +202,7 @@ impl CapturedCommands {
             .filter(|path| path.file_name().is_some() && working_directory.join(path).exists());
         let includes = Vec::from_iter(args.includes.iter().cloned().chain(state));
         let is_installed = |program: &Path| is_in_installation(program, &shell.user_shell);
-        let record = ProjectRecord::open(working_directory, &commands.program_name(args))?;
+        let record = ProjectRecord::open(working_directory, &commands.needs_key(args))?;
         let adjustments = record.adjustments(&resolve_without(working_directory, &args.without)?);
         let progress_bar = OnceCell::new();
         let captured = capture(CaptureRequest {

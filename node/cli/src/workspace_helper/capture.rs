@@ -43,8 +43,9 @@ pub(super) struct CaptureCallsRequest {
     include: Vec<ByteString>,
     exclude: Vec<String>,
     without: Vec<ByteString>,
-    /// The name of the job, under which the files that its calls have needed are remembered.
-    name: String,
+    /// The key under which the files that the calls have needed are remembered.
+    #[serde(alias = "name")]
+    needs_key: String,
     shared_directories: Vec<PathBuf>,
     #[serde(default)]
     reuse: bool,
@@ -208,7 +209,8 @@ impl CaptureCallsRequest {
         let without = Vec::from_iter(self.without.into_iter().map(|it| it.0.into()));
         let without = resolve_without(&working_directory, &without)?;
         Ok(CallerContext {
-            adjustments: ProjectRecord::open(&working_directory, &self.name)?.adjustments(&without),
+            adjustments: ProjectRecord::open(&working_directory, &self.needs_key)?
+                .adjustments(&without),
             working_directory,
             variables: variables.map(|(name, value)| (name.0, value.0)).collect(),
             umask: self.umask,

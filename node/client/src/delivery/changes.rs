@@ -30,7 +30,7 @@ use super::fetch::{below, fetch_decoded, fetch_workspace, invalid_workspace};
 use super::misses::{UNCHECKED_WARNING, describe_miss, remedy_for, submission_time};
 use super::originals::OriginalFileCache;
 use super::problems::{discard_warning, violation_remedy};
-use super::project_record::ProjectRecord;
+use super::project_record::{NEEDS_KEY_LABEL, ProjectRecord};
 use super::state::{LocalRunState, trash_directory};
 use crate::SwarmClient;
 use crate::error::library_error;
@@ -215,8 +215,9 @@ impl TaskChangeWriter {
         };
         let checker = match (&workspace, &options.destination) {
             (JobWorkspace::Calls(_, tasks), Destination::InPlace) => {
-                let record =
-                    ProjectRecord::of_workspace(&manifest.working_directory, &detail.item.name)?;
+                let label = detail.item.labels.get(NEEDS_KEY_LABEL);
+                let needs_key = label.unwrap_or(&detail.item.name);
+                let record = ProjectRecord::of_workspace(&manifest.working_directory, needs_key)?;
                 let checker =
                     MissChecker::new(&manifest, tasks, record.adjustments(&manifest.without));
                 let mut checker =

@@ -81,7 +81,7 @@ impl MissResolver {
             client: client.clone(),
             record: ProjectRecord::of_workspace(
                 &job.manifest.working_directory,
-                &job.plan.program,
+                &job.plan.needs_key,
             )?,
             without: &job.manifest.without | without,
             submitted_at,

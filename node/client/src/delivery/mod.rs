@@ -68,9 +68,9 @@ pub struct DeliveryPlan {
     pub stage_directories: Vec<String>,
     /// Whether removed and replaced files are deleted for good (`--no-trash`).
     pub skips_trash: bool,
-    /// The name under which the client remembers what the tasks have needed.
-    #[serde(default)]
-    pub program: String,
+    /// The key under which the client remembers what the tasks have needed.
+    #[serde(default, rename = "program")]
+    pub needs_key: String,
     /// Whether tasks may use the network or a shared directory.
     #[serde(default)]
     pub has_side_effects: bool,
@@ -215,7 +215,7 @@ impl WorkspaceJob {
                 labels: items.iter().map(label).collect(),
                 stage_directories: Vec::new(),
                 skips_trash: false,
-                program: "echo".to_owned(),
+                needs_key: "echo".to_owned(),
                 has_side_effects: false,
                 in_place: None,
                 first_run: None,

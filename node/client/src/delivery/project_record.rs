@@ -1,4 +1,4 @@
-//! What the client remembers about a project: the user's answers, and what each program has needed.
+//! What the client remembers about a project: the user's answers, and what each command has needed.
 //!
 //! Invariant: the record is in the user's state directory, which no result may change.
 
@@ -19,16 +19,18 @@ use super::state::{remove_expired_records, state_directory, state_error};
 
 /// The subdirectory of the state directory with one file for each project.
 const PROJECTS_DIRECTORY: &str = "projects";
-/// Maximum number of programs whose needs are remembered for a project. The oldest give way.
-const PROGRAMS_MAX: usize = 50;
+/// The label with which a job of calls tells the key of its function.
+pub(super) const NEEDS_KEY_LABEL: &str = "function-id";
+/// Maximum number of commands whose needs are remembered for a project. The oldest give way.
+const COMMANDS_MAX: usize = 50;
 
-/// The record of one working directory, as seen by the jobs that run one program or function.
+/// The record of one working directory, as seen by the jobs that run one command or function.
 ///
-/// Needs are kept by program, so that `wc` does not get the repository that `git` has needed.
+/// Needs are kept by command, so that `wc` does not get the repository that `git` has needed.
 #[derive(Clone, Debug)]
 pub struct ProjectRecord {
     path: PathBuf,
-    program: String,
+    needs_key: String,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -36,7 +38,8 @@ struct StoredProject {
     allowed: BTreeSet<WorkspacePath>,
     without: BTreeSet<WorkspacePath>,
     /// The most recent first.
-    programs: Vec<(String, BTreeMap<WorkspacePath, Addition>)>,
+    #[serde(rename = "programs")]
+    needs: Vec<(String, BTreeMap<WorkspacePath, Addition>)>,
 }
 
 impl ProjectRecord {
@@ -45,7 +48,7 @@ impl ProjectRecord {
     /// # Errors
     ///
     /// Fails if the user has no private directory for state.
-    pub fn open(working_directory: &Path, program: &str) -> Result<Self, ApiError> {
+    pub fn open(working_directory: &Path, needs_key: &str) -> Result<Self, ApiError> {
         let real = working_directory.canonicalize();
         let name = Hash::of(
             real.as_deref()
@@ -57,25 +60,25 @@ impl ProjectRecord {
             path: state_directory()?
                 .join(PROJECTS_DIRECTORY)
                 .join(name.to_hex()),
-            program: program.to_owned(),
+            needs_key: needs_key.to_owned(),
         })
     }
 
     pub(super) fn of_workspace(
         working_directory: &WorkspacePath,
-        program: &str,
+        needs_key: &str,
     ) -> Result<Self, ApiError> {
         Self::open(
             Path::new(OsStr::from_bytes(working_directory.as_bytes())),
-            program,
+            needs_key,
         )
     }
 
     /// The adjustments for a job whose tasks are also to do `without` some paths.
     pub fn adjustments(&self, without: &BTreeSet<WorkspacePath>) -> WorkspaceAdjustments {
         let stored = self.read();
-        let mut programs = stored.programs.into_iter();
-        let own = programs.find(|(program, _)| *program == self.program);
+        let mut needs = stored.needs.into_iter();
+        let own = needs.find(|(key, _)| *key == self.needs_key);
         WorkspaceAdjustments {
             additions: own.map(|(_, additions)| additions).unwrap_or_default(),
             allowed: stored.allowed,
@@ -92,13 +95,11 @@ impl ProjectRecord {
         let mut stored = self.read();
         stored.allowed.extend(adjustments.allowed.iter().cloned());
         stored.without.extend(without.iter().cloned());
+        stored.needs.retain(|(key, _)| *key != self.needs_key);
         stored
-            .programs
-            .retain(|(program, _)| *program != self.program);
-        stored
-            .programs
-            .insert(0, (self.program.clone(), adjustments.additions.clone()));
-        stored.programs.truncate(PROGRAMS_MAX);
+            .needs
+            .insert(0, (self.needs_key.clone(), adjustments.additions.clone()));
+        stored.needs.truncate(COMMANDS_MAX);
         let directory = self.path.parent().unwrap_or(&self.path);
         replace_file_durably(&self.path, &codec::encode(&stored), 0o600)
             .map_err(|error| state_error(directory, &error))?;

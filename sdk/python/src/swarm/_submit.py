@@ -58,6 +58,8 @@ WORKER_ENTRY_POINT = (
     "from swarm._worker import main; main()"
 )
 INHERITED_X_OPTIONS = {"dev", "int_max_str_digits", "utf8"}
+# The client remembers under this label which files the calls have needed.
+FUNCTION_LABEL = "function-id"
 JOB_NAME_LENGTH_MAX = 63
 # The API's limit on what one task prints.
 OUTPUT_LIMIT = "64MiB"
@@ -169,7 +171,9 @@ class JobSubmitter:
         self.connection.pool.upload(startup.blobs)
         task = self._task_definition(environment)
         name = self._job_name(calls[0].name)
-        workspace = self._capture_workspace(name, batches, environment)
+        needs_key = function_id(calls[0])
+        labels = {**(labels or {}), FUNCTION_LABEL: needs_key}
+        workspace = self._capture_workspace(needs_key, batches, environment)
         task["workspace"] = workspace.key
         if self.options.in_place:
             directory = _workspace.decode(calls[0].inherited.working_directory)
@@ -180,7 +184,7 @@ class JobSubmitter:
         if self.dynamic:
             task["inputs"] |= self._shared_inputs(encode(calls[:1]))
         files = self._store_calls(list(map(encode, batches)))
-        definition = self._job_definition(name, task, labels or {})
+        definition = self._job_definition(name, task, labels)
         if self.dynamic:
             allow_fork_and_join(definition, fork_join_tasks)
         if self.reuse:
@@ -279,7 +283,7 @@ class JobSubmitter:
 
     def _capture_workspace(
         self,
-        name: str,
+        needs_key: str,
         batches: Sequence[Batch],
         environment: _environment.Environment,
     ) -> _workspace.CapturedWorkspace:
@@ -304,7 +308,7 @@ class JobSubmitter:
             tasks,
             search_directories={entry for path in search_paths for entry in path},
             modules=sources,
-            name=name,
+            needs_key=needs_key,
             reuse=self.reuse,
             is_new_pool=self.is_new_pool,
         )
@@ -551,6 +555,14 @@ def worker_command(options: JobOptions) -> list[str]:
     if options.in_place:
         return _in_place.worker_command(sorted(flags))
     return [_environment.interpreter().name, *sorted(flags), "-c", WORKER_ENTRY_POINT]
+
+
+def function_id(call: CapturedCall) -> str:
+    """Return what tells a call's function from those of the same name in other programs."""
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    location = os.path.abspath(script) if isinstance(script, str) else None
+    identity = ascii((location, call.name, call.anonymous_code)).encode()
+    return hashlib.blake2b(identity, digest_size=8).hexdigest()
 
 
 def paths_of(calls: Sequence[CapturedCall]) -> set[_paths.CallPaths]:

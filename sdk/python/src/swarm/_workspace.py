@@ -112,7 +112,7 @@ def capture(
     search_directories: Collection[str],
     *,
     modules: Collection[str],
-    name: str,
+    needs_key: str,
     reuse: bool,
     is_new_pool: bool,
 ) -> CapturedWorkspace:
@@ -125,7 +125,7 @@ def capture(
         tasks: The strings of each task. There is at least one.
         search_directories: Where the calls look for modules.
         modules: The files and directories of the user's modules.
-        name: The job's name, under which the files that its calls have needed are remembered.
+        needs_key: The key under which the files that the calls have needed are remembered.
         reuse: Whether later jobs may reuse the results.
         is_new_pool: Whether workers must not remember files that have changed since.
 
@@ -152,7 +152,7 @@ def capture(
         "include": encode_all(map(expand_home, as_strings(options.include))),
         "exclude": as_strings(options.exclude),
         "without": encode_all(map(expand_home, as_strings(options.without))),
-        "name": name,
+        "needs_key": needs_key,
         "shared_directories": as_strings(options.folders),
         "reuse": reuse,
         "is_new_pool": is_new_pool,
