@@ -223,6 +223,22 @@ impl FileSelector {
             .any(|it| self.is_sent_on_demand(&it, true))
     }
 
+    /// Whether a directory, or one around it, [is sent on demand](Self::is_sent_on_demand).
+    pub(crate) fn is_within_on_demand_directory(&mut self, directory: &WorkspacePath) -> bool {
+        directory
+            .ancestors()
+            .any(|it| self.is_sent_on_demand(&it, true))
+    }
+
+    /// Whether an entry is sent on demand by its own name, whatever has been recorded.
+    pub(crate) fn is_hidden_or_git_ignored(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> bool {
+        is_hidden(path) || self.git_rules.is_ignored(path, is_directory)
+    }
+
     /// Whether git ignores an entry, or it is treated as if: a conflict copy, and what is
     /// [kept on demand](Self::keep_on_demand). Callers track such ancestors.
     pub fn is_ignored(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
@@ -276,7 +292,7 @@ impl FileSelector {
         self.is_in_project(directory)
             && ancestors
                 .iter()
-                .any(|it| is_hidden(it) || self.git_rules.is_ignored(it, true))
+                .any(|it| self.is_hidden_or_git_ignored(it, true))
     }
 
     /// Whether a file or a directory around it [is ignored](Self::is_ignored).

@@ -161,7 +161,7 @@ impl MissChecker {
             }
         }
         for directory in directories.iter().filter(|it| counts.get(*it) > Some(&1)) {
-            let addition = match self.selector.is_within_ignored_directory(directory) {
+            let addition = match self.selector.is_within_on_demand_directory(directory) {
                 true => Addition::IgnoredDirectory,
                 false => Addition::Content,
             };
