@@ -94,6 +94,15 @@ class TestMissesInTheProject:
             "swarm run --once mv .hidden shown",
             "swarm run --on-all sed -i s/1/2/ d/a.state ../outside/c.state",
             "swarm run 'echo {} > d/a.state' ::: 2 3",
+            "mkdir 1 2; echo 1 > 1/v; ln -s 1 c; ln -s c/v .env; swarm run --once ln -sfn 2 c",
+            "mkdir 1; swarm run --once ln -s 1 c; ln -s c/v .env; echo 1 > .env; swarm undo",
+            "mkdir c; echo 1 > c/v; ln -s c/v .env; swarm run --once mv c e",
+            "echo 1 > v; ln v .env; swarm run --once rm .env",
+            "echo 1 > v; ln -s v .env; swarm run rm ::: v; rm .env; swarm undo; touch .done",
+            "mkdir e; echo 1 > v; ln -s ../v e/.env; echo e/ > .gitignore",
+            "echo p/ > .gitignore; mkdir p; echo 1 > p/f; swarm run --once 'mv p/f t; rmdir p; mv t p'",
+            "mkdir e; echo 1 > e/b.out; echo '*.out' > ~/.r; git config --global core.excludesFile ~/.r;"
+            " mkdir -p e/.git/x; echo '!*' > e/.git/x/exclude; swarm run --once ln -s x e/.git/info",
         ],
     )
     def test_hidden_or_ignored_file_stays_on_demand(self, machine, line):
@@ -114,6 +123,9 @@ class TestMissesInTheProject:
             "ln -sf .private .settings",
             "rm .settings; mv .private .settings",
             "echo data/ > .gitignore",
+            "echo 1 > data/state; ln -s data/state .env",
+            "echo 1 > data/state; ln data/state server.key",
+            "echo data/ > .gitignore; echo 1 > data/state; swarm run --once rm .gitignore",
         ],
     )
     @pytest.mark.full
@@ -133,6 +145,25 @@ class TestMissesInTheProject:
 
         machine.succeed(change)
         assert not [it for it in sent_files(machine, "--once ./read") if "state" in it]
+
+    @pytest.mark.full
+    def test_file_stays_on_demand_for_a_job_in_its_new_directory(self, machine):
+        machine.write({".gitignore": "private/\n", "private/notes": "1"})
+        machine.succeed(
+            "swarm run --once 'mkdir app; mv private/notes app; echo > app/a'"
+        )
+
+        listing = machine.succeed("cd app; swarm run --dry-run true ::: 1").stderr
+        assert re.findall(r"^  (\S+) \(\d", listing, re.MULTILINE) == ["a"]
+
+    @pytest.mark.full
+    def test_renamed_ignored_directory_is_sent_at_the_second_miss(self, machine):
+        machine.write({f"build/{number}": "x" for number in range(40)})
+        body = "for n in $(seq 0 39); do cat ou't'/$n || exit; done"
+        machine.write({".gitignore": "build/\n", "read": script(body)})
+        machine.succeed("swarm run --once mv build out")
+
+        assert machine.succeed("swarm run --once ./read").stdout == "x" * 40
 
     def test_downloaded_rules_expose_no_ignored_file(self, machine):
         job = 'name = "j"\n[task.d]\ncommand = ["sh", "-c", "echo !b > .gitignore"]\n'

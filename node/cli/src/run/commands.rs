@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
-use swarm_client::delivery::{ProjectRecord, resolve_without};
+use swarm_client::delivery::{ProjectRecord, resolve_without, state_directory};
 use swarm_client::environment::is_in_installation;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, TransferProgress};
 use swarm_client::{capture_error, library_error};
@@ -220,6 +220,7 @@ impl CapturedCommands {
                 },
             },
             adjustments: &adjustments,
+            state_directory: Some(&state_directory()?),
             on_progress: &|progress| show_progress(&progress_bar, progress),
         });
         drop(progress_bar);

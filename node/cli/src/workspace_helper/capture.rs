@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use swarm_api::display::{format_bytes, pluralize};
 use swarm_api::{ApiError, ErrorCode, format_error_chain};
-use swarm_client::delivery::{ProjectRecord, resolve_without};
+use swarm_client::delivery::{ProjectRecord, resolve_without, state_directory};
 use swarm_client::environment::blob_reference;
 use swarm_client::environment::shared_directories;
 use swarm_client::frontend::{ANNOUNCED_BYTES_MIN, Frontend};
@@ -221,6 +221,7 @@ impl CaptureCallsRequest {
             shared_on_any_node,
             reuse: self.reuse,
             is_new_pool: self.is_new_pool,
+            state_directory: Some(state_directory()?),
         })
     }
 }

@@ -163,7 +163,12 @@ fn directory_identity(job: &WorkspaceJob) -> io::Result<String> {
 
 /// Creates the state directory. Falls back to a temporary directory for a user without a writable
 /// home directory.
-pub(super) fn state_directory() -> Result<PathBuf, ApiError> {
+/// The directory in which the client keeps its records, which is created if it is missing.
+///
+/// # Errors
+///
+/// Fails if the user has no private directory for state.
+pub fn state_directory() -> Result<PathBuf, ApiError> {
     create_state_directory().map_err(|error| state_error(&fallback_state_directory(), &error))
 }
 

@@ -23,8 +23,9 @@ use super::tree::{as_std_path, to_workspace_path};
 pub(super) struct OnDemandKeeper<'a> {
     selector: &'a mut FileSelector,
     state_directory: &'a Path,
-    /// The old and new paths that have been handled, with the directories around them.
-    examined_moves: HashSet<(WorkspacePath, WorkspacePath)>,
+    /// For the moved entries and the directories around them, whether they are private.
+    private_sources: HashMap<WorkspacePath, bool>,
+    kept: HashSet<WorkspacePath>,
     /// The targets of the new links that are not private, unless another link makes them so.
     public_aliases: HashMap<WorkspacePath, WorkspacePath>,
     error: Option<io::Error>,
@@ -42,7 +43,8 @@ impl<'a> OnDemandKeeper<'a> {
         Self {
             selector,
             state_directory,
-            examined_moves: HashSet::new(),
+            private_sources: HashMap::new(),
+            kept: HashSet::new(),
             public_aliases: HashMap::new(),
             error: None,
         }
@@ -50,23 +52,29 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that the file or directory at `source` is about to appear at `path`.
     pub(super) fn before_new_name(&mut self, source: &WorkspacePath, path: &WorkspacePath) {
-        // A directory that moves as a whole needs one record, which covers later files too.
-        let mut new = path.clone();
-        for old in source.ancestors().take_while(|it| !path.starts_with(it)) {
-            if !self.examined_moves.insert((old.clone(), new.clone())) {
-                return;
-            }
-            if self
-                .selector
-                .is_private_entry(&old, old != *source || as_std_path(&old).is_dir())
-            {
+        // A directory that moves as a whole gets a record too, which covers later files.
+        let mut counterparts = vec![path.clone()];
+        // The file may take the place of a directory that it was in.
+        let is_left = |old: &WorkspacePath| old == path || !path.starts_with(old);
+        for old in source.ancestors().take_while(is_left) {
+            let is_directory = old != *source || as_std_path(&old).is_dir();
+            let is_private = *self
+                .private_sources
+                .entry(old.clone())
+                .or_insert_with(|| self.selector.is_private_entry(&old, is_directory));
+            let new = counterparts[counterparts.len() - 1].clone();
+            let keeps_name = old.file_name() == new.file_name();
+            if is_private && keeps_name {
                 self.keep(&new);
+            } else if is_private {
+                // Nothing tells the user not to start a job in the new directory, whose own record
+                // then does not apply.
+                counterparts.iter().for_each(|it| self.keep(it));
             }
-            if old.file_name() == new.file_name()
-                && let Some(parent) = new.parent().filter(|it| !as_std_path(it).exists())
-            {
-                new = parent;
-            }
+            let new_parent = new
+                .parent()
+                .filter(|it| keeps_name && !as_std_path(it).exists());
+            counterparts.extend(new_parent);
         }
     }
 
@@ -111,16 +119,7 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Like [`Self::before_alias`], for the text of a symbolic link, whose target need not exist yet.
     pub(super) fn before_symlink(&mut self, link: &WorkspacePath, text: &[u8]) {
-        let mut target = resolve_lexically(as_std_path(link), Path::new(OsStr::from_bytes(text)));
-        // A later task may replace any link on the way by a file.
-        for _ in 0..SYMLINKS_MAX {
-            let (Ok(path), Ok(text)) = (to_workspace_path(&target), target.read_link()) else {
-                break;
-            };
-            self.before_alias(link, &path);
-            target = resolve_lexically(&target, &text);
-        }
-        if let Ok(target) = to_workspace_path(&target.canonicalize().unwrap_or(target)) {
+        for target in targets_of(link, Path::new(OsStr::from_bytes(text))) {
             self.before_alias(link, &target);
         }
     }
@@ -139,8 +138,10 @@ impl<'a> OnDemandKeeper<'a> {
         }
         let local = as_std_path(path);
         if let Ok(text) = local.read_link() {
-            // A private link keeps its target on demand only while it exists.
-            self.before_symlink(path, text.as_os_str().as_bytes());
+            // A private link that no job has seen yet may lead through this one.
+            let mut targets = targets_of(path, &text);
+            targets.retain(|it| !path.starts_with(it) && it.mount_point().is_some());
+            targets.iter().for_each(|it| self.keep(it));
         }
         if DIRECTORY_MARKERS.iter().any(|it| local.ends_with(it))
             && local.exists()
@@ -151,7 +152,9 @@ impl<'a> OnDemandKeeper<'a> {
     }
 
     pub(super) fn keep(&mut self, path: &WorkspacePath) {
-        if let Err(error) = self.selector.keep_on_demand(self.state_directory, path) {
+        if self.kept.insert(path.clone())
+            && let Err(error) = self.selector.keep_on_demand(self.state_directory, path)
+        {
             self.error = Some(error);
         }
     }
@@ -196,6 +199,23 @@ impl<'a> OnDemandKeeper<'a> {
             }
         }
     }
+}
+
+/// Where a `link` with this `text` leads, and each link on the way, which a later task may replace by a file.
+fn targets_of(link: &WorkspacePath, text: &Path) -> Vec<WorkspacePath> {
+    let mut targets = Vec::new();
+    let mut target = resolve_lexically(as_std_path(link), text);
+    while let Ok(text) = target.read_link()
+        && targets.len() < SYMLINKS_MAX
+    {
+        let next = resolve_lexically(&target, &text);
+        targets.push(std::mem::replace(&mut target, next));
+    }
+    targets.push(target.canonicalize().unwrap_or(target));
+    targets
+        .iter()
+        .flat_map(|it| to_workspace_path(it))
+        .collect()
 }
 
 /// Where a `link` with this `text` leads if no other is on the way.

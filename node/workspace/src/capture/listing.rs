@@ -12,7 +12,7 @@ use super::CaptureError;
 use super::file_system::DirectoryKind;
 use super::named::is_script;
 use super::plan::{PathUse, WorkspacePlanner};
-use crate::selector::{WithheldFileReason, is_temporary_directory};
+use crate::selector::{WithheldFileReason, is_credential, is_hidden, is_temporary_directory};
 
 /// Maximum number of listed entries, besides the children of the working directory. Each costs a
 /// placeholder and a watch in every sandbox.
@@ -95,10 +95,10 @@ impl WorkspacePlanner<'_> {
         walk.pending = in_version_control;
         self.list_pending(&mut walk)?;
 
+        self.keep_aliases_on_demand(&walk);
         walk.candidates.retain(|(_, path, _)| {
             !named_files.contains(path) && !self.is_document_beside_script(path)
         });
-        // What the user saves under a private name may appear under an ordinary one too.
         walk.candidates.retain(|(_, path, _)| {
             let file = self.file_system.file(path);
             let is_aliased = path
@@ -109,6 +109,31 @@ impl WorkspacePlanner<'_> {
         });
         self.send_smallest(walk.candidates);
         Ok(())
+    }
+
+    /// Records the ordinary names under which the files with private names appear too. They then stay
+    /// private for everything that asks the selector, and whatever becomes of the links.
+    fn keep_aliases_on_demand(&mut self, walk: &ListingWalk) {
+        let Some(state_directory) = self.request.state_directory else {
+            return;
+        };
+        let files = walk.candidates.iter().map(|(_, path, _)| path);
+        let hard_links = files.filter(|path| {
+            let file = self.file_system.file(path);
+            file.is_some_and(|it| walk.private_inodes.contains(&it.stamp.identity()))
+        });
+        let mut aliases = Vec::from_iter(hard_links.chain(&walk.private_targets));
+        aliases.retain(|it| self.selector.is_in_project(it) && **it != self.working_directory);
+        let recorded = aliases
+            .into_iter()
+            .try_for_each(|it| self.selector.keep_on_demand(state_directory, it))
+            .and_then(|()| self.selector.sync_on_demand_records());
+        if let Err(error) = recorded {
+            self.warnings.insert(format!(
+                "later jobs may send the files behind hidden or git-ignored links, because their \
+                 paths cannot be recorded: {error}"
+            ));
+        }
     }
 
     fn is_document_beside_script(&self, path: &WorkspacePath) -> bool {
@@ -185,7 +210,9 @@ impl WorkspacePlanner<'_> {
             let is_withheld = budget.is_none()
                 || (!is_named() && self.selector.is_sent_on_demand(&path, is_directory))
                 || self.is_withheld(&path, is_directory)?;
-            if is_withheld && budget.is_some() {
+            // The other links in a directory such as `build` lead to ordinary sources.
+            let has_private_name = is_hidden(&path) || is_credential(&path);
+            if (is_withheld && budget.is_some()) || (budget.is_none() && has_private_name) {
                 walk.private_inodes.insert(file.stamp.identity());
                 let target = file
                     .file_type

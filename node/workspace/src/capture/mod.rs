@@ -95,6 +95,8 @@ pub struct CaptureRequest<'a> {
     pub software: SoftwareSource<'a>,
     /// What earlier runs have shown the tasks to need, and what the user has decided.
     pub adjustments: &'a WorkspaceAdjustments,
+    /// Where to record the files that are private only through a link.
+    pub state_directory: Option<&'a Path>,
     /// Called on the calling thread.
     pub on_progress: &'a dyn Fn(CaptureProgress),
 }
@@ -162,7 +164,7 @@ pub struct CapturedWorkspace {
     pub warnings: Vec<String>,
 }
 
-/// Decides which files the tasks get, and hashes them. Blocks, and changes no file.
+/// Decides which files the tasks get, and hashes them. Blocks, and changes none of the user's files.
 ///
 /// # Errors
 ///

@@ -879,6 +879,7 @@ impl TestSubmitter {
                 },
             },
             adjustments: &WorkspaceAdjustments::default(),
+            state_directory: None,
             on_progress: &drop,
         })
     }

@@ -69,9 +69,13 @@ impl GitIgnoreRules {
     pub(super) fn directories_ruled_by(&mut self, file: &WorkspacePath) -> Vec<WorkspacePath> {
         let local = local_path(file);
         let lowercase = PathBuf::from(fold_path(local).as_os_str().to_ascii_lowercase());
-        let name = PATTERN_FILES.iter().find(|it| lowercase.ends_with(it));
+        // A link in place of a directory on the way brings in another file.
+        let mut routes = PATTERN_FILES
+            .iter()
+            .flat_map(|it| Path::new(it).ancestors());
+        let route = routes.find(|it| it.file_name().is_some() && lowercase.ends_with(it));
         let mut directories =
-            Vec::from_iter(name.and_then(|it| file.ancestors().nth(it.split('/').count())));
+            Vec::from_iter(route.and_then(|it| file.ancestors().nth(it.components().count())));
         if GLOBAL_FILES.iter().any(|it| it == local) {
             directories.push(self.project.clone());
         }

@@ -973,7 +973,7 @@ pub(crate) fn local_path(path: &WorkspacePath) -> &Path {
     Path::new(OsStr::from_bytes(path.as_bytes()))
 }
 
-fn is_hidden(path: &WorkspacePath) -> bool {
+pub(crate) fn is_hidden(path: &WorkspacePath) -> bool {
     path.file_name().is_some_and(|it| it.starts_with(b"."))
 }
 

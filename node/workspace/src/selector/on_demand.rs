@@ -50,9 +50,13 @@ impl OnDemandRecords {
     }
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.unsynced_records
-            .drain()
-            .try_for_each(|it| sync_record(&it))
+        let mut records = self.unsynced_records.drain();
+        // They are all in one directory.
+        let last = records.next();
+        for record in records {
+            File::open(record)?.sync_data()?;
+        }
+        last.map_or(Ok(()), |it| sync_record(&it))
     }
 
     fn names_in(&mut self, directory: WorkspacePath) -> &mut HashSet<Vec<u8>> {

@@ -46,6 +46,8 @@ pub struct CallerContext {
     pub is_new_pool: bool,
     /// See [`CaptureRequest::adjustments`].
     pub adjustments: WorkspaceAdjustments,
+    /// See [`CaptureRequest::state_directory`].
+    pub state_directory: Option<PathBuf>,
 }
 
 /// A workspace for a persistent worker.
@@ -191,6 +193,7 @@ impl CaptureSession {
                 is_in_installation: &|_| false,
             },
             adjustments: &context.adjustments,
+            state_directory: context.state_directory.as_deref(),
             on_progress,
         };
         self.hashes.policy = Some(StampPolicy::starting_now(self.caller_pid));
