@@ -77,6 +77,14 @@ class TestUndo:
         machine.succeed("find . -name '*conflict*' -delete; swarm undo")
         assert machine.files() == before
 
+    @pytest.mark.full
+    def test_mode_of_a_file_that_was_overwritten_alike_is_restored(self, machine):
+        machine.succeed("echo 1 > .a; touch -d tomorrow .a; chmod 600 .a; ln .a ../b")
+        machine.write({"s": "#!/bin/sh\necho 1 > .a; chmod 644 .a\n"})
+
+        run = machine.succeed("swarm run --once ./s && swarm undo && stat -c %a .a")
+        assert run.stdout.endswith("600\n")
+
     def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
         machine.write({"a": "1", "b": "2"})
         job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()

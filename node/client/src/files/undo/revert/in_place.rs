@@ -84,11 +84,12 @@ impl RunReverter<'_> {
             && self.has_original_content(change, &current, old)?
         {
             // The delivery makes a read-only file writable for a moment.
-            if current.mode == old.status.mode | 0o200
-                && change.written.is_none()
-                && !self.is_dry_run()
-            {
-                self.tree.set_mode(path, old.status.mode)?;
+            let own_mode = change.written.map_or(old.status.mode | 0o200, |it| it.mode);
+            if current.mode == own_mode && current.mode != old.status.mode {
+                if !self.is_dry_run() {
+                    self.tree.set_mode(path, old.status.mode)?;
+                }
+                self.note(path, UndoAction::Restored);
             }
             return Ok(());
         }
