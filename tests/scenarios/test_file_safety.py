@@ -85,6 +85,17 @@ class TestUndo:
         run = machine.succeed("swarm run --once ./s && swarm undo && stat -c %a .a")
         assert run.stdout.endswith("600\n")
 
+    @pytest.mark.full
+    def test_attributes_of_directories_are_not_dropped_silently(self, machine):
+        label = (
+            """python3 -c 'import os, sys; os.setxattr(sys.argv[1], "user.a", b"")'"""
+        )
+        machine.succeed(f"mkdir old; {label} old")
+        machine.succeed("swarm run --once 'rmdir old; mkdir new'")
+
+        undo = machine.run(f"mkdir old; {label} new; swarm undo")
+        assert_failed(undo, "kept `new`", "`old` keeps its later owner, ACL")
+
     def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
         machine.write({"a": "1", "b": "2"})
         job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()

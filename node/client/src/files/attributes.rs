@@ -29,9 +29,18 @@ pub(super) struct FileAttributes {
 
 /// Whether a file has an ACL, or extended attributes of the user.
 pub(super) fn has_extended_attributes(path: &Path) -> bool {
+    has_attribute_starting_with(path, b"")
+}
+
+/// Whether a file has extended attributes of the user, which unlike an ACL it cannot inherit.
+pub(super) fn has_user_attributes(path: &Path) -> bool {
+    has_attribute_starting_with(path, b"user.")
+}
+
+fn has_attribute_starting_with(path: &Path, prefix: &[u8]) -> bool {
     let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
     let len = llistxattr(path, &mut names[..]).unwrap_or(0);
-    own_names(&names[..len]).next().is_some()
+    own_names(&names[..len]).any(|it| it.starts_with(prefix))
 }
 
 impl FileAttributes {

@@ -7,7 +7,7 @@ use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
-use crate::files::attributes::FileAttributes;
+use crate::files::attributes::{FileAttributes, has_user_attributes};
 use crate::files::trash::log::{RecordState, RecordedChange, TaskResultId, UndoRecord};
 use crate::files::trash::roots::is_mount_point;
 use crate::files::trash::{hash_names, hash_stamps};
@@ -54,6 +54,10 @@ impl RunReverter<'_> {
         if !is_empty {
             return Err(SkipReason::NotEmpty);
         }
+        // No delivery sets those, and a directory does not go to the trash.
+        if has_user_attributes(as_std_path(path)) {
+            return Err(SkipReason::Changed);
+        }
         if !self.simulate(path, None) {
             self.tree.remove_directory(path)?;
         }
@@ -75,6 +79,17 @@ impl RunReverter<'_> {
                 if current.mode != mode && !self.is_simulated(path) {
                     let path = path.display_from(&self.base);
                     self.report.warnings.push(format!("the directory `{path}` keeps its later mode {:o}; before the job it had {mode:o}", current.mode));
+                }
+                let directory = self.tree.open(path, OFlags::DIRECTORY);
+                let later = directory.and_then(|it| FileAttributes::read(&it)).ok();
+                if later
+                    .zip(attributes)
+                    .is_some_and(|(later, former)| later != *former)
+                {
+                    let path = path.display_from(&self.base);
+                    self.report.warnings.push(format!(
+                        "the directory `{path}` keeps its later owner, ACL and extended attributes"
+                    ));
                 }
                 return Ok(());
             }
