@@ -78,6 +78,14 @@ class TestUndo:
         assert machine.files() == before
 
     @pytest.mark.full
+    def test_file_that_a_later_run_has_moved_waits_for_its_undo(self, machine):
+        machine.succeed("swarm run --name one touch ::: b; swarm run --once mv b c")
+
+        assert_failed(machine.run("swarm undo one"), "undo that job first")
+        machine.succeed("swarm undo && swarm undo one")
+        assert machine.files() == {}
+
+    @pytest.mark.full
     def test_mode_of_a_file_that_was_overwritten_alike_is_restored(self, machine):
         machine.succeed("echo 1 > .a; touch -d tomorrow .a; chmod 600 .a; ln .a ../b")
         machine.write({"s": "#!/bin/sh\necho 1 > .a; chmod 644 .a\n"})

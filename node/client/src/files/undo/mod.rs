@@ -11,7 +11,7 @@ mod revert;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,10 @@ use swarm_protocol::workspace::WorkspacePath;
 
 use self::revert::RunReverter;
 use super::apply::{ApplyError, mark_undone};
-use super::trash::log::{DeliveryRecord, LOG_NAME, LogEntry, RecordState, UndoLog, UndoRecord};
+use super::trash::log::{
+    DeliveryRecord, LOG_NAME, LogEntry, OriginalFate, RecordState, RecordedChange, UndoLog,
+    UndoRecord,
+};
 use super::trash::roots::list_runs;
 use super::trash::{DeliveredJob, RunTrash};
 use super::tree::{as_std_path, to_workspace_path};
@@ -365,6 +368,31 @@ impl LoggedRun {
         changes.any(|entry| entry.state != RecordState::Undone)
     }
 
+    /// The paths at which undoing a later run would bring a file back, with a job of that run.
+    fn later_removals(&self, trash: &Path) -> HashMap<WorkspacePath, String> {
+        let directories = runs_newest_first(trash).into_iter();
+        let later_runs = directories.take_while(|it| *it != self.directory);
+        let own_caller = self.deliveries().find_map(|it| it.caller.as_ref());
+        let mut removals = HashMap::new();
+        for run in later_runs.flat_map(|it| Self::read(&it)) {
+            // The logs of one caller are undone together.
+            let is_other =
+                |it: &&DeliveryRecord| own_caller.is_none() || it.caller.as_ref() != own_caller;
+            let Some(delivery) = run.deliveries().last().filter(is_other) else {
+                continue;
+            };
+            for entry in &run.entries {
+                if let UndoRecord::Change { path, change, .. } = &entry.record
+                    && entry.state != RecordState::Undone
+                    && matches!(&**change, RecordedChange::Removed(old) if !matches!(old.fate, OriginalFate::NotKept))
+                {
+                    removals.insert(path.clone(), delivery.job.id.clone());
+                }
+            }
+        }
+        removals
+    }
+
     fn revert(&self, request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
         let name = self.directory.file_name().unwrap_or_default();
         let name = name.to_string_lossy().into_owned();
@@ -372,8 +400,9 @@ impl LoggedRun {
         let base = to_workspace_path(request.directory).unwrap_or_else(|_| WorkspacePath::root());
         let revert = || {
             let delivered_at = self.log.file.metadata()?.modified()?;
-            let reverter =
+            let mut reverter =
                 RunReverter::new(&self.log, &self.entries, trash, base, request.is_dry_run);
+            reverter.later_removals = self.later_removals(request.trash);
             let report = reverter.run()?;
             // The run keeps its place among the others. An interrupted undo leaves it the latest.
             self.log.file.set_modified(delivered_at)?;

@@ -105,6 +105,8 @@ pub(super) struct RunReverter<'a> {
     names_by_inode: Option<HashMap<u64, Vec<WorkspacePath>>>,
     /// See [`Self::lock_hard_links`].
     has_failed_to_lock: bool,
+    /// The paths from which later jobs have taken a file, with the id of such a job.
+    pub(super) later_removals: HashMap<WorkspacePath, String>,
     report: UndoReport,
 }
 
@@ -170,6 +172,7 @@ impl<'a> RunReverter<'a> {
             lost_moves: HashSet::new(),
             names_by_inode: None,
             has_failed_to_lock: false,
+            later_removals: HashMap::new(),
             report: UndoReport::default(),
         }
     }
@@ -549,6 +552,12 @@ impl<'a> RunReverter<'a> {
         let identity = self.index.identity(change.path, new);
         if self.pinned_inodes.contains(&identity) {
             return Err(SkipReason::Consequence);
+        }
+        if current.is_none()
+            && old.is_none()
+            && let Some(job) = self.later_removals.get(change.path)
+        {
+            return Err(SkipReason::TakenByLaterJob(job.clone()));
         }
         let is_moved = self.moved_inodes.contains(&(change.task, identity));
         if let Some(current) = current {

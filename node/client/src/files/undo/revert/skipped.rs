@@ -18,6 +18,8 @@ pub(super) enum SkipReason {
     MovedAndChanged,
     /// The user has moved or removed the file or its directory.
     Missing,
+    /// This later job has moved or removed the file, and undoing that would bring it back.
+    TakenByLaterJob(String),
     /// It may have been made from a file that is no longer there.
     MayBeLastCopy,
     NotEmpty,
@@ -105,6 +107,11 @@ impl<'a> RunReverter<'a> {
             SkipReason::Missing => {
                 format!(
                     "cannot undo the change to `{path}`, because it or its directory is no longer there{original}"
+                )
+            }
+            SkipReason::TakenByLaterJob(job) => {
+                format!(
+                    "cannot remove `{path}`, which {job} has moved or removed; undo that job first"
                 )
             }
             SkipReason::MayBeLastCopy => {
