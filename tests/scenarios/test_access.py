@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.harness.fixture import HOME
+from tests.harness.fixture import CACHE_SIGNATURE, HOME
 from tests.harness.gate import Gate
 from tests.harness.machine import assert_failed, assert_succeeded
 from tests.harness.prerequisites import require_installed, skip_missing
@@ -98,6 +98,11 @@ class TestMissesInTheProject:
             "mkdir 1; swarm run --once ln -s 1 c; ln -s c/v .env; echo 1 > .env; swarm undo",
             "mkdir c; echo 1 > c/v; ln -s c/v .env; swarm run --once mv c e",
             "echo 1 > v; ln v .env; swarm run --once rm .env",
+            "mkdir c; echo 1 > c/v; ln -s c/v .env; swarm run --once cp -al c e",
+            "mv d/.gitignore .r; ln -s ../.r d/.gitignore; swarm run --once 'echo > .r'",
+            "mkdir -p c ~/.config/git; echo c/v > ~/.config/git/ignore; echo 1 > c/v;"
+            " swarm run --once 'echo !v > c/.gitignore'",
+            "mkdir p; echo p/ > .gitignore; echo 1 > p/v; cd p; swarm run mv {} .. ::: v",
             "echo 1 > v; ln -s v .env; swarm run rm ::: v; rm .env; swarm undo; touch .done",
             "mkdir e; echo 1 > v; ln -s ../v e/.env; echo e/ > .gitignore",
             "echo p/ > .gitignore; mkdir p; echo 1 > p/f; swarm run --once 'mv p/f t; rmdir p; mv t p'",
@@ -125,6 +130,7 @@ class TestMissesInTheProject:
             "echo data/ > .gitignore",
             "echo 1 > data/state; ln -s data/state .env",
             "echo 1 > data/state; ln data/state server.key",
+            f"echo 1 > data/state; echo {CACHE_SIGNATURE.strip()} > data/CACHEDIR.TAG",
             "echo data/ > .gitignore; echo 1 > data/state; swarm run --once rm .gitignore",
         ],
     )
@@ -155,6 +161,15 @@ class TestMissesInTheProject:
 
         listing = machine.succeed("cd app; swarm run --dry-run true ::: 1").stderr
         assert re.findall(r"^  (\S+) \(\d", listing, re.MULTILINE) == ["a"]
+
+    @pytest.mark.full
+    def test_file_stays_on_demand_outside_the_project(self, machine):
+        machine.write({".gitignore": "local.sh\n", "local.sh": script("TOKEN=1")})
+        machine.write({"../tools/count.sh": script("true")})
+        machine.succeed("swarm run mv {} ../tools ::: local.sh")
+
+        sent = sent_files(machine, "--once ../tools/count.sh")
+        assert [it.rpartition("/")[2] for it in sent] == ["count.sh"]
 
     @pytest.mark.full
     def test_renamed_ignored_directory_is_sent_at_the_second_miss(self, machine):

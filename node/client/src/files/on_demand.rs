@@ -26,6 +26,11 @@ pub(super) struct OnDemandKeeper<'a> {
     /// For the moved entries and the directories around them, whether they are private.
     private_sources: HashMap<WorkspacePath, bool>,
     kept: HashSet<WorkspacePath>,
+    /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
+    restored_ignored_files: Vec<WorkspacePath>,
+    changes_git_rules: bool,
+    /// Also has the patterns that match the working directory. Created when a file leaves that.
+    outside_selector: Option<FileSelector>,
     /// The targets of the new links that are not private, unless another link makes them so.
     public_aliases: HashMap<WorkspacePath, WorkspacePath>,
     error: Option<io::Error>,
@@ -45,6 +50,9 @@ impl<'a> OnDemandKeeper<'a> {
             state_directory,
             private_sources: HashMap::new(),
             kept: HashSet::new(),
+            restored_ignored_files: Vec::new(),
+            changes_git_rules: false,
+            outside_selector: None,
             public_aliases: HashMap::new(),
             error: None,
         }
@@ -58,10 +66,7 @@ impl<'a> OnDemandKeeper<'a> {
         let is_left = |old: &WorkspacePath| old == path || !path.starts_with(old);
         for old in source.ancestors().take_while(is_left) {
             let is_directory = old != *source || as_std_path(&old).is_dir();
-            let is_private = *self
-                .private_sources
-                .entry(old.clone())
-                .or_insert_with(|| self.selector.is_private_entry(&old, is_directory));
+            let is_private = self.is_private_source(&old, is_directory);
             let new = counterparts[counterparts.len() - 1].clone();
             let keeps_name = old.file_name() == new.file_name();
             if is_private && keeps_name {
@@ -76,6 +81,23 @@ impl<'a> OnDemandKeeper<'a> {
                 .filter(|it| keeps_name && !as_std_path(it).exists());
             counterparts.extend(new_parent);
         }
+    }
+
+    fn is_private_source(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
+        let contains_project = self
+            .selector
+            .project()
+            .is_some_and(|it| it.starts_with(path));
+        let selector = match contains_project {
+            true => self
+                .outside_selector
+                .get_or_insert_with(FileSelector::without_project),
+            false => &mut *self.selector,
+        };
+        *self
+            .private_sources
+            .entry(path.clone())
+            .or_insert_with(|| selector.is_private_entry(path, is_directory))
     }
 
     /// Notes that what the user saves at `link` is about to end up at `target`.
@@ -126,21 +148,25 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that a file which was git-ignored is about to return from the trash.
     pub(super) fn before_restoring_ignored(&mut self, path: &WorkspacePath) {
-        if !self.selector.has_ignored_path(path) {
-            self.keep(path);
+        match self.selector.has_ignored_path(path) {
+            true => self.restored_ignored_files.push(path.clone()),
+            false => self.keep(path),
         }
     }
 
     /// Notes that a file is about to be created, changed or removed, in case it has rules.
     pub(super) fn before_change(&mut self, path: &WorkspacePath) {
         for directory in self.selector.directories_with_git_rules_in(path) {
+            self.changes_git_rules = true;
             self.keep_ignored_entries(&directory);
         }
         let local = as_std_path(path);
         if let Ok(text) = local.read_link() {
-            // A private link that no job has seen yet may lead through this one.
+            // A private link keeps its target on demand only while it exists.
+            self.before_symlink(path, text.as_os_str().as_bytes());
+            // One that no job has seen yet may also lead through this link.
             let mut targets = targets_of(path, &text);
-            targets.retain(|it| !path.starts_with(it) && it.mount_point().is_some());
+            targets.retain(|it| !path.starts_with(it) && self.selector.is_in_project(it));
             targets.iter().for_each(|it| self.keep(it));
         }
         if DIRECTORY_MARKERS.iter().any(|it| local.ends_with(it))
@@ -160,7 +186,12 @@ impl<'a> OnDemandKeeper<'a> {
     }
 
     /// The warning if something could not be recorded. A full disk must not prevent an undo.
-    pub(super) fn finish(self) -> Option<String> {
+    pub(super) fn finish(mut self) -> Option<String> {
+        if self.changes_git_rules {
+            for path in std::mem::take(&mut self.restored_ignored_files) {
+                self.keep(&path);
+            }
+        }
         let synced = self.selector.sync_on_demand_records();
         self.error.or(synced.err()).map(|error| format!("later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"))
     }
@@ -190,7 +221,9 @@ impl<'a> OnDemandKeeper<'a> {
             };
             let is_directory = entry.file_type().is_dir();
             if let Ok(path) = to_workspace_path(entry.path())
-                && rules.is_ignored(&path, is_directory)
+                // The user's global patterns are anchored at the working directory.
+                && (rules.is_ignored(&path, is_directory)
+                    || self.selector.is_ignored(&path, is_directory))
             {
                 self.keep(&path);
                 if is_directory {

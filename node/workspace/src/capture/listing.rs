@@ -5,11 +5,13 @@
 //! - The work depends on the limits below, not on the size of the user's tree.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::os::unix::fs::MetadataExt as _;
+use std::rc::Rc;
 
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::CaptureError;
-use super::file_system::DirectoryKind;
+use super::file_system::{DirectoryKind, LocalFile, local_path};
 use super::named::is_script;
 use super::plan::{PathUse, WorkspacePlanner};
 use crate::selector::{WithheldFileReason, is_credential, is_hidden, is_temporary_directory};
@@ -53,6 +55,10 @@ struct ListingWalk {
     private_targets: HashSet<WorkspacePath>,
     /// The devices and inodes of the files among those neighbors.
     private_inodes: HashSet<(u64, u64)>,
+    /// The directories whose `.gitignore` has another name, through which it may change unnoticed.
+    linked_rule_directories: HashSet<WorkspacePath>,
+    /// What git ignores below those.
+    ignored_by_linked_rules: Vec<WorkspacePath>,
 }
 
 impl WorkspacePlanner<'_> {
@@ -111,7 +117,7 @@ impl WorkspacePlanner<'_> {
         Ok(())
     }
 
-    /// Records the ordinary names under which the files with private names appear too. They then stay
+    /// Records the files that are private only through a link, to them or to their patterns. They then stay
     /// private for everything that asks the selector, and whatever becomes of the links.
     fn keep_aliases_on_demand(&mut self, walk: &ListingWalk) {
         let Some(state_directory) = self.request.state_directory else {
@@ -123,6 +129,7 @@ impl WorkspacePlanner<'_> {
             file.is_some_and(|it| walk.private_inodes.contains(&it.stamp.identity()))
         });
         let mut aliases = Vec::from_iter(hard_links.chain(&walk.private_targets));
+        aliases.extend(&walk.ignored_by_linked_rules);
         aliases.retain(|it| self.selector.is_in_project(it) && **it != self.working_directory);
         let recorded = aliases
             .into_iter()
@@ -196,6 +203,17 @@ impl WorkspacePlanner<'_> {
         if !is_home {
             self.common.insert(listed);
         }
+        let is_linked_rules = |(path, file): &(WorkspacePath, Rc<LocalFile>)| {
+            let has_hard_links = || local_path(path).metadata().is_ok_and(|it| it.nlink() > 1);
+            path.file_name() == Some(b".gitignore")
+                && (file.file_type.is_symlink() || has_hard_links())
+        };
+        if children.iter().any(is_linked_rules) {
+            walk.linked_rule_directories.insert(directory.clone());
+        }
+        let has_linked_rules = directory
+            .ancestors()
+            .any(|it| walk.linked_rule_directories.contains(&it));
         for (path, file) in children {
             if self.home.as_ref() == Some(directory)
                 && path.file_name().is_some_and(|it| it.starts_with(b"."))
@@ -221,6 +239,12 @@ impl WorkspacePlanner<'_> {
                     .flatten();
                 walk.private_targets
                     .extend(target.map(|it| it.path).filter(|it| !path.starts_with(it)));
+            }
+            if has_linked_rules
+                && budget.is_some()
+                && self.selector.is_hidden_or_git_ignored(&path, is_directory)
+            {
+                walk.ignored_by_linked_rules.push(path.clone());
             }
             let budget = budget.filter(|_| !is_withheld);
             if is_directory {

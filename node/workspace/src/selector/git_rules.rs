@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 
 use etcetera::BaseStrategy as _;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
+use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path};
@@ -175,8 +176,12 @@ fn read_patterns(
     let files = PATTERN_FILES.map(|name| local_path(directory).join(name));
     let mut lines = read_lines(&files);
     let build = |lines: &[String]| spelling.compile(directory, lines);
-    let is_own = directory.starts_with(project);
-    if is_own && files.iter().any(|it| is_unreadable(it)) {
+    // A task may have locked the user out of a repository around the project.
+    let is_own = || {
+        let owner = local_path(directory).metadata().map(|it| it.uid());
+        directory.starts_with(project) || owner.is_ok_and(|it| it == geteuid().as_raw())
+    };
+    if files.iter().any(|it| is_unreadable(it)) && is_own() {
         return build(&["*".to_owned()]);
     }
     let matches_project = |patterns: &Gitignore| {

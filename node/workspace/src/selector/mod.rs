@@ -208,12 +208,14 @@ impl FileSelector {
         self.project().is_some_and(|it| path.starts_with(it))
     }
 
-    /// Whether an entry of the project is hidden or git-ignored, and so is sent only if it is named or a
-    /// task needs it. Callers track such ancestors.
+    /// Whether an entry is sent only if it is named or a task needs it: a hidden or git-ignored one in
+    /// the project, and any that is [kept on demand](Self::keep_on_demand). Callers track such ancestors.
     pub(crate) fn is_sent_on_demand(&mut self, path: &WorkspacePath, is_directory: bool) -> bool {
-        self.is_in_project(path)
-            && *path != self.working_directory
-            && (is_hidden(path) || self.is_ignored(path, is_directory))
+        match self.is_in_project(path) {
+            _ if self.working_directory.starts_with(path) => false,
+            true => is_hidden(path) || self.is_ignored(path, is_directory),
+            false => self.is_kept_on_demand(path),
+        }
     }
 
     /// Whether a directory around a path [is sent on demand](Self::is_sent_on_demand).
@@ -223,11 +225,13 @@ impl FileSelector {
             .any(|it| self.is_sent_on_demand(&it, true))
     }
 
-    /// Whether a directory, or one around it, [is sent on demand](Self::is_sent_on_demand).
+    /// Whether a directory, or one around it, [is sent on demand](Self::is_sent_on_demand), a tagged
+    /// cache or an environment.
     pub(crate) fn is_within_on_demand_directory(&mut self, directory: &WorkspacePath) -> bool {
-        directory
-            .ancestors()
-            .any(|it| self.is_sent_on_demand(&it, true))
+        let ancestors = Vec::from_iter(self.own_ancestors(directory));
+        ancestors
+            .iter()
+            .any(|it| self.is_sent_on_demand(it, true) || has_directory_marker(it))
     }
 
     /// Whether an entry is sent on demand by its own name, whatever has been recorded.
@@ -308,10 +312,7 @@ impl FileSelector {
             || self.is_ignored(path, is_directory)
             || !matches!(self.withholds_entry(path, is_directory, None), Ok(None))
             || path.file_name().is_some_and(is_cache_name)
-            || (is_directory
-                && DIRECTORY_MARKERS
-                    .iter()
-                    .any(|it| local_path(path).join(it).exists()))
+            || (is_directory && has_directory_marker(path))
     }
 
     /// The directories in which git applies the patterns of `file`.
@@ -817,6 +818,12 @@ pub fn is_node_data_directory(directory: &WorkspacePath) -> bool {
     DATA_DIRECTORY_MARKERS
         .iter()
         .all(|it| local_path(directory).join(it).exists())
+}
+
+fn has_directory_marker(directory: &WorkspacePath) -> bool {
+    DIRECTORY_MARKERS
+        .iter()
+        .any(|it| local_path(directory).join(it).exists())
 }
 
 /// Whether a local directory is one in which a node or the client keeps the data of jobs.
