@@ -1244,6 +1244,19 @@ class TestSharedFiles:
         run = machine.succeed("ulimit -t 600; swarm run --once true")
         assert "do not inherit your `ulimit -t 600`" in run.stderr
 
+    @pytest.mark.parametrize(
+        "text, is_reported",
+        [("key=${QUEUE_KEY}", True), ("$QUEUE_KEY", True), ("QUEUE_KEY", False)],
+    )
+    @pytest.mark.full
+    def test_withheld_variable_in_an_unnamed_template_is_reported(
+        self, machine, text, is_reported
+    ):
+        machine.write({"t/a.in": text, "render": "cat t/*"})
+
+        run = machine.succeed("QUEUE_KEY=x swarm run --once sh render")
+        assert ("mentions `QUEUE_KEY`" in run.stderr) == is_reported
+
     def test_shared_lock_stops_only_an_exclusive_one(self, machine):
         machine.write({"a": "1"})
 

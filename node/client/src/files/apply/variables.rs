@@ -1,4 +1,5 @@
-//! Looks for withheld variables and unsent metadata in the source files that commands have read, such as imported modules.
+//! Looks for withheld variables and unsent metadata in the files that commands have read, such as imported
+//! modules and templates.
 //!
 //! See also: `swarm_workspace::capture` checks the files that a command names, before it is submitted.
 
@@ -18,8 +19,10 @@ const SOURCE_EXTENSIONS: [&str; 22] = [
 ];
 /// Libraries mention the usual credentials whether or not a program needs them.
 const LIBRARY_DIRECTORIES: [&[u8]; 3] = [b"node_modules", b"site-packages", b"vendor"];
-/// How much of each file is searched.
+/// How much of each source file is searched.
 const SOURCE_BYTES_MAX: u64 = 1 << 20;
+/// How much of any other file is searched, since it may be a template.
+const TEMPLATE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct WithheldVariableMonitor {
@@ -40,15 +43,24 @@ impl ChangeApplier {
                 && !task.shared_inputs.contains(path)
         };
         for (path, kinds) in report.accesses.iter().flat_map(|log| &log.paths) {
-            let is_code =
-                kinds.contains(AccessKinds::READ) && is_own_source(path) && is_unnamed(path);
-            if !is_code || !monitor.searched_files.insert(path.clone()) {
+            let is_code = has_source_extension(path);
+            let is_searched = kinds.contains(AccessKinds::READ)
+                && (is_code || !manifest.withheld_variables.is_empty())
+                && !is_in_library(path)
+                && is_unnamed(path);
+            if !is_searched || !monitor.searched_files.insert(path.clone()) {
                 continue;
             }
+            let bytes_max = if is_code {
+                SOURCE_BYTES_MAX
+            } else {
+                TEMPLATE_BYTES_MAX
+            };
             let mut text = Vec::new();
             let file = self.tree.open(path, OFlags::RDONLY);
-            let _may_be_gone = file.and_then(|it| it.take(SOURCE_BYTES_MAX).read_to_end(&mut text));
-            if !manifest.tests_unsent_metadata
+            let _may_be_gone = file.and_then(|it| it.take(bytes_max).read_to_end(&mut text));
+            if is_code
+                && !manifest.tests_unsent_metadata
                 && let Some(test) = find_metadata_test(&text)
                 && monitor.reported_names.insert(test.to_owned())
             {
@@ -56,8 +68,11 @@ impl ChangeApplier {
                 self.warnings
                     .push(format!("in `{}`, {error}", self.layout.display(path)));
             }
-            let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
-            for name in words.flat_map(str::from_utf8) {
+            let names: Vec<_> = match is_code {
+                true => words(&text).collect(),
+                false => expanded_names(&text).collect(),
+            };
+            for name in names.into_iter().flat_map(str::from_utf8) {
                 if manifest.withheld_variables.contains(name)
                     && monitor.reported_names.insert(name.to_owned())
                 {
@@ -69,10 +84,25 @@ impl ChangeApplier {
     }
 }
 
-fn is_own_source(path: &WorkspacePath) -> bool {
+fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_')
+}
+
+/// The names in `$NAME`, `${NAME}` and `$(NAME)`, as templates and Makefiles have them.
+fn expanded_names(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let expansions = text.split(|byte| *byte == b'$').skip(1);
+    expansions.filter_map(|it| match it {
+        [b'{' | b'(', rest @ ..] => words(rest).next(),
+        _ => words(it).next(),
+    })
+}
+
+fn has_source_extension(path: &WorkspacePath) -> bool {
     let extension = as_std_path(path).extension().and_then(|it| it.to_str());
     extension.is_some_and(|it| SOURCE_EXTENSIONS.contains(&it))
-        && !path
-            .components()
-            .any(|it| LIBRARY_DIRECTORIES.contains(&it))
+}
+
+fn is_in_library(path: &WorkspacePath) -> bool {
+    path.components()
+        .any(|it| LIBRARY_DIRECTORIES.contains(&it))
 }
