@@ -1244,6 +1244,16 @@ class TestSharedFiles:
         run = machine.succeed("ulimit -t 600; swarm run --once true")
         assert "do not inherit your `ulimit -t 600`" in run.stderr
 
+    @pytest.mark.full
+    def test_removal_after_a_wrong_test_of_permissions_is_refused(self, machine):
+        if os.geteuid() != 0:
+            skip_missing("a file of another user", "needs root")
+        machine.write({"own": "1", "other": "2", "tidy": "[ ! -w $1 ] || rm $1"})
+        os.chown(machine.path("other"), 4321, 4321)
+
+        assert_failed(machine.run("swarm run sh tidy ::: own other"), "may write")
+        assert set(machine.files()) == {"other", "tidy"}
+
     @pytest.mark.parametrize(
         "text, is_reported",
         [("key=${QUEUE_KEY}", True), ("$QUEUE_KEY", True), ("QUEUE_KEY", False)],

@@ -70,6 +70,7 @@ pub(super) struct SyscallObserver {
 enum PathOperation {
     Use(AccessKinds),
     Inspect(StatusBuffer),
+    TestWritePermission,
     Attribute(AttributeOperation),
     OpenDirectory,
     Execute,
@@ -136,6 +137,13 @@ impl SyscallObserver {
             }
             TracedCall::Inspect(path, last, buffer) => {
                 self.on_path(call, path, call.follows(last), Inspect(buffer))
+            }
+            TracedCall::TestPermission(path, last) => {
+                let operation = match call.integer(path.path + 1) & libc::W_OK {
+                    0 => Use(AccessKinds::LOOKED_UP),
+                    _ => PathOperation::TestWritePermission,
+                };
+                self.on_path(call, path, call.follows(last), operation)
             }
             TracedCall::StatAt => {
                 let follows = call.follows(LastSymlink::FollowUnlessFlag(3));
@@ -421,6 +429,7 @@ impl PathOperation {
             Self::Use(AccessKinds::READ) => Ok(unsent_metadata::of_read(call, path)),
             Self::Inspect(StatusBuffer::Statx(_)) => Ok(unsent_metadata::of_statx(call)),
             Self::Inspect(_) => Ok(unsent_metadata::of_find(call)),
+            Self::TestWritePermission => Ok(UnsentMetadata::WRITE_PERMISSION),
             Self::Attribute(operation) => unsent_metadata::of_attribute_call(call, operation),
             _ => Ok(UnsentMetadata::empty()),
         }
@@ -454,7 +463,9 @@ impl PathOperation {
                 PathAccess::of(kinds | AccessKinds::CREATED)
             }
             (Self::Use(kinds) | Self::OpenOrCreate(kinds), _) => PathAccess::of(kinds),
-            (Self::OpenDirectory | Self::Attribute(_), _) => PathAccess::of(AccessKinds::LOOKED_UP),
+            (Self::OpenDirectory | Self::Attribute(_) | Self::TestWritePermission, _) => {
+                PathAccess::of(AccessKinds::LOOKED_UP)
+            }
             (Self::Inspect(_), _) => PathAccess::of(AccessKinds::INSPECTED),
             (Self::Execute, LookupState::Found { .. }) => PathAccess::of(AccessKinds::READ),
             // `execvp` tries each directory of `PATH`.

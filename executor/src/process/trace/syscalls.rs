@@ -7,8 +7,8 @@ use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
     Attribute, Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open, OpenHow,
-    ProbeProcess, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, StatAt, Truncate,
-    Use,
+    ProbeProcess, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, StatAt,
+    TestPermission, Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
@@ -16,6 +16,8 @@ use self::TracedCall::{
 pub(in crate::process) enum TracedCall {
     Use(PathArgument, LastSymlink, AccessKinds),
     Inspect(PathArgument, LastSymlink, StatusBuffer),
+    /// `access`, whose mode follows the path.
+    TestPermission(PathArgument, LastSymlink),
     /// `fstatat`, which some C libraries also use for `fstat`.
     StatAt,
     Open {
@@ -120,11 +122,11 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
         [332, 383, 291, 397],
         Inspect(AT, FollowUnlessFlag(2), Statx(4)),
     ), // statx
-    ([21, 33, NONE, 33], Use(PLAIN, Follow, LOOKED_UP)), // access
-    ([269, 307, 48, 334], Use(AT, Follow, LOOKED_UP)),  // faccessat
+    ([21, 33, NONE, 33], TestPermission(PLAIN, Follow)), // access
+    ([269, 307, 48, 334], TestPermission(AT, Follow)),  // faccessat
     (
         [439, 439, 439, 439],
-        Use(AT, FollowUnlessFlag(3), LOOKED_UP),
+        TestPermission(AT, FollowUnlessFlag(3)),
     ), // faccessat2
     ([89, 85, NONE, 85], Use(PLAIN, NoFollow, LOOKED_UP)), // readlink
     ([267, 305, 78, 332], Use(AT, NoFollow, LOOKED_UP)), // readlinkat

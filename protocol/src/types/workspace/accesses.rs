@@ -134,6 +134,8 @@ bitflags::bitflags! {
         const NEW_HARD_LINK = 1 << 6;
         /// It has compared the inodes and change times in this git index with those of its files.
         const INDEXED_STATUS = 1 << 7;
+        /// It has asked whether it may write to the file, which depends on the owner and the mount.
+        const WRITE_PERMISSION = 1 << 8;
     }
 }
 

@@ -18,6 +18,9 @@ use super::is_appended;
 use crate::files::attributes::has_extended_attributes;
 use crate::files::tree::as_std_path;
 
+/// The mode bit that decides whether a task may write to a file, since it owns them all.
+const OWNER_WRITE: u32 = 0o200;
+
 /// Something of which tasks see the sandbox's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum UnsentState {
@@ -29,6 +32,7 @@ enum UnsentState {
     Times,
     GitIndex,
     Owner,
+    WritePermission,
     LinkCount,
     Identity,
     Attributes,
@@ -100,9 +104,10 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::GitIndex
         | UnsentState::SystemSetting
         | UnsentState::HostName => removed.first().copied(),
-        UnsentState::Owner | UnsentState::LinkCount | UnsentState::Attributes => {
-            removed.get(path).copied()
-        }
+        UnsentState::Owner
+        | UnsentState::WritePermission
+        | UnsentState::LinkCount
+        | UnsentState::Attributes => removed.get(path).copied(),
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
         UnsentState::Credential => None,
@@ -209,6 +214,12 @@ fn find_differences<'a>(
         {
             add(UnsentState::Owner);
         }
+        if used.contains(UnsentMetadata::WRITE_PERMISSION)
+            && file.uid() != manifest.user.uid
+            && is_writable(path) != (file.mode() & OWNER_WRITE != 0)
+        {
+            add(UnsentState::WritePermission);
+        }
         if used.contains(UnsentMetadata::LINK_COUNT) && file.is_file() && file.nlink() > 1 {
             add(UnsentState::LinkCount);
         } else if used.contains(UnsentMetadata::IDENTITY)
@@ -221,6 +232,10 @@ fn find_differences<'a>(
         }
     }
     differences
+}
+
+fn is_writable(path: &WorkspacePath) -> bool {
+    rustix::fs::access(as_std_path(path), rustix::fs::Access::WRITE_OK).is_ok()
 }
 
 /// One of the user's credentials that a successful task has looked for in vain. After a failure, a hint names it.
@@ -291,6 +306,9 @@ impl UnsentState {
             ),
             Self::Owner => format!(
                 "a task saw your user and group on files such as `{path}`, because owners are not sent"
+            ),
+            Self::WritePermission => format!(
+                "a task tested whether it may write to files such as `{path}`, and got the answer for their owner, because owners are not sent"
             ),
             Self::LinkCount => format!(
                 "a task read the link count of files such as `{path}`, whose hard links are sent as separate files"
