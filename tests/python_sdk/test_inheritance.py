@@ -1129,3 +1129,37 @@ def test_settings_of_any_shape_are_compared(tmp_path: Path) -> None:
     """
     reported = re.findall(r"`model\.(\w+)", run_script(script, tmp_path).stderr)
     assert reported == ["Units", "_policy", "backend", "work"]
+
+
+@pytest.mark.parametrize(
+    "definition, change",
+    [
+        ("value = ZoneInfo('UTC')", "app.value = app.ZoneInfo('Asia/Tokyo')"),
+        ("value = array('i', [1])", "app.value[0] = 2"),
+        ("value = itemgetter(1)", "app.value = app.itemgetter(2)"),
+        ("value = OrderedDict(a=1, b=2)", "app.value.move_to_end('a')"),
+        ("def value(): pass\nvalue.limit = 1", "app.value.limit = 2"),
+        ("@singledispatch\ndef value(_): pass", "app.value.register(int, hex)"),
+    ],
+)
+@pytest.mark.full
+def test_native_state_order_and_attributes_of_functions_are_compared(
+    tmp_path: Path, definition: str, change: str
+) -> None:
+    imports = (
+        "from array import array; from collections import OrderedDict\n"
+        "from functools import singledispatch; from operator import itemgetter\n"
+        "from zoneinfo import ZoneInfo"
+    )
+    unchanged = definition.replace("value", "other")
+    (tmp_path / "app.py").write_text(
+        f"{imports}\n{definition}\n{unchanged}\ndef work(_): pass"
+    )
+    script = f"""
+        import app
+        if __name__ == "__main__":
+            {change}
+            list(swarm.map(app.work, [1]))
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert "app.value" in stderr and "app.other" not in stderr

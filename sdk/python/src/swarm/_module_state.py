@@ -23,6 +23,7 @@ import logging
 import marshal
 import operator
 import pathlib
+import pickle
 import re
 import sys
 import types
@@ -78,6 +79,10 @@ RECORD_MODULES = ("argparse", "types", "__main__", "__mp_main__")
 CONNECTION_PRAGMAS = ("collation_list", "foreign_keys", "function_list", "query_only")
 # Their hooks decide only how the caller reports errors.
 REPORTING_MODULES = ("sys", "threading", "warnings")
+# The objects of these are compared in other ways, or are iterators and files.
+OPAQUE_MODULES = ("_io", "builtins", "itertools", "re")
+# The first with which an `array.array` is reduced to its bytes.
+PICKLE_PROTOCOL = 3
 # Each process has its own, which lead to most other objects.
 SINGLETON_TYPES = (logging.Logger, type, types.FunctionType, types.ModuleType)
 
@@ -98,6 +103,8 @@ def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleD
         for name, value in list(vars(module).items())
         if type(value) in SETTING_TYPES and PRIVATE_NAME.match(name)
     }
+    for name, value in function_attributes(module):
+        digests[name] = digest(value, packages)
     for name, value in public_data(vars(module)):
         if not issubclass(type(value), type):
             digests[name] = digest(value, packages)
@@ -107,6 +114,14 @@ def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleD
         elif value.__name__ != name:
             digests[name] = digest(value, packages)
     return digests
+
+
+def function_attributes(module: types.ModuleType) -> Iterator[tuple[str, Any]]:
+    """Yield the data on a module's own functions, such as the registry of `singledispatch`."""
+    for name, value in list(vars(module).items()):
+        if type(value) is types.FunctionType and value.__module__ == module.__name__:
+            for inner_name, inner in public_data(vars(value)):
+                yield f"{name}.{inner_name}", inner
 
 
 def lazy_state(namespace: Mapping[str, Any], *, with_variables: bool) -> dict[str, Any]:
@@ -467,8 +482,12 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return value, True
     if issubclass(kind, (set, frozenset)):
         return value, False
+    if issubclass(kind, collections.OrderedDict):
+        return collections.OrderedDict.items(value), True
     if issubclass(kind, dict):
         return dict.items(value), False
+    if kind is types.MappingProxyType:
+        return gc.get_referents(value), True
     if kind is functools.partial:
         return [value.func, value.args, value.keywords], True
     if kind is contextvars.ContextVar:
@@ -478,6 +497,8 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return closure_settings(value) if is_users else (), True
     if issubclass(kind, SINGLETON_TYPES):
         return (), True
+    if state := native_state(value):
+        return state, True
     pandas = sys.modules.get("pandas") if packages is None else None
     if pandas and kind in (pandas.DataFrame, pandas.Series):
         return table_content(pandas.DataFrame(value)), True
@@ -488,6 +509,24 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
     if packages is None:
         return list(attributes.items()), False
     return (list(public_data(attributes)), False) if is_record else ((), True)
+
+
+def native_state(value: Any) -> list[Any]:
+    """Return what a pickle would hold of an object that the standard library implements in C."""
+    kind = type(value)
+    package = str(kind.__module__).partition(".")[0]
+    if (
+        not kind.__flags__ & IMMUTABLE_TYPE_FLAG
+        or package not in sys.stdlib_module_names
+        or package in OPAQUE_MODULES
+        or kind in PRINTABLE_TYPES
+        or {"__reduce__", "__reduce_ex__"}.isdisjoint(vars(kind))
+    ):
+        return []
+    try:
+        return list(value.__reduce_ex__(PICKLE_PROTOCOL)[1:])
+    except (TypeError, pickle.PicklingError):
+        return []
 
 
 def table_content(frame: Any) -> list[Any]:
