@@ -1163,3 +1163,25 @@ def test_native_state_order_and_attributes_of_functions_are_compared(
     """
     stderr = run_script(script, tmp_path).stderr
     assert "app.value" in stderr and "app.other" not in stderr
+
+
+@pytest.mark.parametrize(
+    "main, is_reported",
+    [("App()", True), ("App().start()", True), ("list(swarm.map(App, [1]))", False)],
+)
+@pytest.mark.full
+def test_setup_of_a_library_in_a_method_is_reported(
+    tmp_path: Path, main: str, is_reported: bool
+) -> None:
+    script = f"""
+        import xml.etree.ElementTree as ET
+        def work(_): return ET.tostring(ET.Element("{{urn:a}}b"))
+        class App:
+            def __init__(self, *_): self.start()
+            @staticmethod
+            def start(): ET.register_namespace("a", "urn:a")
+        if __name__ == "__main__":
+            {main}
+            list(swarm.map(work, [1]))
+    """
+    assert ("register_namespace" in run_script(script, tmp_path).stderr) == is_reported

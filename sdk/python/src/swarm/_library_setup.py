@@ -54,6 +54,10 @@ HARMLESS_PACKAGES = frozenset(
         "warnings",
     }
 )
+# The exceptions among the setters of those.
+UNCOPIED_SETTER = re.compile(
+    r"\.(addfont|colormaps\.register|set_epoch|setLoggerClass|setLogRecordFactory)$"
+)
 HARMLESS_SETTING = re.compile(
     r"threads|start_method|MAX_IMAGE_PIXELS|LOAD_TRUNCATED", re.IGNORECASE
 )
@@ -97,6 +101,7 @@ def find_lost_setup(
         if (
             (
                 package in libraries
+                or (package in used and UNCOPIED_SETTER.search(text))
                 or (package == "numpy" and is_used_seed(text, worker_code))
             )
             and text not in repeated
@@ -181,7 +186,7 @@ def lost_registrations(
 
 def split_by_process(tree: ast.Module) -> tuple[list[ast.AST], list[ast.AST]]:
     """Return the nodes that the main block runs, and those that workers may run."""
-    functions = {it.name: it for it in tree.body if isinstance(it, ast.FunctionDef)}
+    functions = functions_by_callee(tree)
     guards = [
         it
         for it in tree.body
@@ -189,20 +194,54 @@ def split_by_process(tree: ast.Module) -> tuple[list[ast.AST], list[ast.AST]]:
     ]
     caller_code = with_called_functions(guards, functions)
     callees = {it.func for it in caller_code if isinstance(it, ast.Call)}
-    passed = {
-        it.id for it in caller_code if isinstance(it, ast.Name) and it not in callees
-    }
+    passed = {callee_name(it) for it in caller_code if it not in callees}
     only_called = {
-        it
-        for it in caller_code
-        if isinstance(it, ast.FunctionDef) and it.name not in passed
+        function
+        for name, alike in functions.items()
+        for function in alike
+        if name not in passed and function in caller_code
     }
-    shared = [it for it in tree.body if it not in guards and it not in only_called]
+    shared = [
+        part
+        for it in tree.body
+        for part in parts_of(it)
+        if part not in guards and part not in only_called
+    ]
     return caller_code, with_called_functions(shared, functions)
 
 
+def parts_of(statement: ast.stmt) -> list[ast.AST]:
+    if isinstance(statement, ast.ClassDef):
+        return list(ast.iter_child_nodes(statement))
+    return [statement]
+
+
+def functions_by_callee(tree: ast.Module) -> dict[str, list[ast.FunctionDef]]:
+    """Return the functions and methods that a call may run, by its `callee_name`."""
+    functions: dict[str, list[ast.FunctionDef]] = {}
+    for statement in tree.body:
+        for part in parts_of(statement):
+            if not isinstance(part, ast.FunctionDef):
+                continue
+            name = part.name
+            if isinstance(statement, ast.ClassDef):
+                name = statement.name if name == "__init__" else f".{name}"
+            functions.setdefault(name, []).append(part)
+    return functions
+
+
+def callee_name(node: ast.AST) -> str | None:
+    """Return a variable's name, or an attribute's after a dot, since its owner is not known."""
+    match node:
+        case ast.Name(id=name):
+            return name
+        case ast.Attribute(attr=name):
+            return f".{name}"
+    return None
+
+
 def with_called_functions(
-    statements: Iterable[ast.AST], functions: Mapping[str, ast.FunctionDef]
+    statements: Iterable[ast.AST], functions: Mapping[str, list[ast.FunctionDef]]
 ) -> list[ast.AST]:
     """Return the nodes of some statements, and of the functions that those call by name."""
     pending, unvisited = list(statements), dict(functions)
@@ -210,9 +249,8 @@ def with_called_functions(
     while pending:
         for node in ast.walk(pending.pop()):
             nodes.append(node)
-            match node:
-                case ast.Call(func=ast.Name(id=name)) if name in unvisited:
-                    pending.append(unvisited.pop(name))
+            if isinstance(node, ast.Call) and (name := callee_name(node.func)):
+                pending += unvisited.pop(name, [])
     return nodes
 
 
