@@ -1185,3 +1185,25 @@ def test_setup_of_a_library_in_a_method_is_reported(
             list(swarm.map(work, [1]))
     """
     assert ("register_namespace" in run_script(script, tmp_path).stderr) == is_reported
+
+
+@pytest.mark.parametrize(
+    "expression, is_reported",
+    [
+        ("[it for it in CONFIG['terms']]", True),
+        ("list(Options.terms)", True),
+        ("sorted(CONFIG['terms']), 'a' in Options.terms", False),
+    ],
+)
+@pytest.mark.full
+def test_order_of_a_nested_set_is_reported(
+    tmp_path: Path, expression: str, is_reported: bool
+) -> None:
+    script = f"""
+        CONFIG = dict(terms=set("abc"))
+        class Options: terms = set("abc")
+        def work(_): return {expression}
+        if __name__ == "__main__":
+            with swarm.Pool(1) as pool: pool.map(work, [1])
+    """
+    assert ("order differs" in run_script(script, tmp_path).stderr) == is_reported

@@ -5,14 +5,16 @@ It has the values from when its pool started, and its sets have the parent's ord
 
 from __future__ import annotations
 
+import dis
 import itertools
 import sys
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from ._errors import print_message
 from ._main_script import instructions_of, nested_code
+from ._module_state import attributes_of
 from ._string_hashes import has_fixed_seed
 
 SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
@@ -66,8 +68,8 @@ class ForkSnapshot:
             )
 
     def _check_sets(self, code: types.CodeType) -> None:
-        for name in sorted(set(iterated_globals(code))):
-            if is_set_of_strings(self._namespace.get(name)):
+        for name, value in sorted(dict(iterated_values(code, self._namespace)).items()):
+            if is_set_of_strings(value):
                 print_message(
                     f"warning: `{code.co_name}` iterates over the set `{name}`, whose "
                     "order differs between workers and your program\n"
@@ -99,14 +101,42 @@ def scalar_or_type(value: Any) -> Any:
     return value if type(value) in SCALAR_TYPES else type(value)
 
 
-def iterated_globals(code: types.CodeType) -> Iterator[str]:
+def iterated_values(
+    code: types.CodeType, namespace: Mapping[str, Any]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the global variables, and their attributes and items, whose order some code uses."""
     for block in (code, *nested_code(code)):
         instructions = [it for it in instructions_of(block) if it.opname != "PUSH_NULL"]
-        for first, second in itertools.pairwise(instructions):
-            if first.opname == "LOAD_GLOBAL" and second.opname == "GET_ITER":
-                yield first.argval
-            elif second.opname == "LOAD_GLOBAL" and first.argval in ORDERING_FUNCTIONS:
-                yield second.argval
+        for start, instruction in enumerate(instructions):
+            if instruction.opname == "LOAD_GLOBAL":
+                text, value, length = evaluate_reference(
+                    instructions[start:], namespace
+                )
+                is_ordered = instructions[start - 1].argval in ORDERING_FUNCTIONS
+                if is_ordered or instructions[start + length].opname == "GET_ITER":
+                    yield text, value
+
+
+def evaluate_reference(
+    instructions: Sequence[dis.Instruction], namespace: Mapping[str, Any]
+) -> tuple[str, Any, int]:
+    """Return the text, value and number of instructions of an expression such as `a.b["c"]`."""
+    text, length = instructions[0].argval, 1
+    value = namespace.get(text)
+    for position, (current, following) in enumerate(itertools.pairwise(instructions)):
+        if position < length:
+            continue
+        is_subscript = following.opname == "BINARY_SUBSCR" or following.argrepr == "[]"
+        if current.opname == "LOAD_ATTR":
+            attributes = vars(value) if type(value) is type else attributes_of(value)
+            value = attributes.get(current.argval)
+            text, length = f"{text}.{current.argval}", length + 1
+        elif type(value) is dict and current.opname == "LOAD_CONST" and is_subscript:
+            value = value.get(current.argval)
+            text, length = f"{text}[{current.argval!r}]", length + 2
+        else:
+            break
+    return text, value, length
 
 
 def deduplicated_globals(code: types.CodeType) -> Iterator[str]:
