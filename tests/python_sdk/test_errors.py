@@ -2,6 +2,7 @@
 
 import ctypes
 import errno
+import mmap
 import multiprocessing.shared_memory
 import os
 import subprocess
@@ -125,6 +126,13 @@ def test_shared_mutable_state_is_refused(tmp_path: Path) -> None:
         with pytest.raises(swarm.SerializationError, match="memmap"):
             swarm.map(len, [array])
     assert list(swarm.map(len, [numpy.memmap(tmp_path / "table", mode="r")])) == [100]
+
+    for buffer in (multiprocessing.RawArray("d", 4), mmap.mmap(-1, 32)):
+        view = numpy.frombuffer(buffer).reshape(2, 2)
+        with pytest.raises(swarm.SerializationError, match="shared memory"):
+            swarm.map(len, [view])
+        view.flags.writeable = False
+        assert list(swarm.map(len, [view])) == [2]
 
     memory = multiprocessing.shared_memory.SharedMemory(create=True, size=1)
     with pytest.raises(swarm.SerializationError, match="SharedMemory"):

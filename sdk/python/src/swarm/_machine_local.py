@@ -58,6 +58,13 @@ def reject_machine_local(value: Any) -> None:
             "writes to it would be lost\n"
             'hint: return the values from the call, or open it with `mode="r"`'
         )
+    elif value.flags.writeable and is_in_shared_memory(value):
+        raise MachineLocalStateError(
+            "a writable array in shared memory cannot be sent to another machine, "
+            "because writes to it would be lost\n"
+            "hint: return the values from the call; if calls only read it, set its "
+            "`flags.writeable` to `False`"
+        )
 
 
 def reject_shared_object(value: Any) -> None:
@@ -89,6 +96,16 @@ def is_writable_memmap(array: Any) -> bool:
             return bool(array.flags.writeable)
         owner = getattr(owner, "base", None)
     return False
+
+
+def is_in_shared_memory(array: Any) -> bool:
+    """Return whether an array is a view of a `RawArray`, a `SharedMemory` or another mapping."""
+    owner = array
+    while isinstance(owner, memoryview) or is_instance(owner, "numpy", "ndarray"):
+        if is_instance(owner, "numpy", "memmap"):
+            return False
+        owner = owner.obj if isinstance(owner, memoryview) else owner.base
+    return is_instance(owner, "mmap", "mmap") or machine_local_origin(owner) is not None
 
 
 def is_instance(value: Any, module: str, name: str) -> bool:
