@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from swarm._local import temporary_swarm
 from tests.python_sdk.support import run_script
 
 pytestmark = pytest.mark.variants_in_full
@@ -234,17 +235,22 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
         ("machine()", False),
     ],
 )
-def test_use_of_the_host_name_gets_a_warning(
-    tmp_path: Path, call: str, is_reported: bool
+def test_host_name_is_the_callers_or_gets_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, is_reported: bool
 ) -> None:
     imports = "from platform import machine, node; from socket import gethostname; from os import uname"
     (tmp_path / "origin.py").write_text(f"{imports}\ndef work(_): return {call}")
     script = """
-        import origin
+        import origin, sys
         if __name__ == "__main__":
-            print(*swarm.map(origin.work, [1]))
+            assert list(swarm.map(origin.work, [1])) == [origin.work(1)]
+            print("with a network", file=sys.stderr)
+            print(*swarm.map(origin.work, [1], network=True))
     """
-    stderr = run_script(script, tmp_path).stderr
+    with temporary_swarm(1, ["--allow-network"]) as (directory, _):
+        monkeypatch.setenv("SWARM_NODE", str(directory))
+        isolated, stderr = run_script(script, tmp_path).stderr.split("with a network")
+    assert "warning" not in isolated
     assert stderr.count("warning") == stderr.count("host name") == is_reported
 
 

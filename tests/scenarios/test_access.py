@@ -712,9 +712,7 @@ class TestStateOfTheMachine:
         "body, warning",
         [
             ("[ a -ef link ] || echo copy", "two separate files"),
-            ("uname -s -rn", "SWARM_NODE_NAME"),
-            ("echo ${HOSTNAME%%.*}", "SWARM_NODE_NAME"),
-            ("uname -s --machine", ""),
+            ("uname -s -rn; echo ${HOSTNAME%%.*}", ""),
             ("ls -l a", "link count"),
             ("ls -lu copy", "only the modification time"),
             ("echo /proc/[0-9]*", "running processes"),
@@ -1016,13 +1014,28 @@ class TestSharedFiles:
         run = machine.succeed("swarm run --with git --once awk -f check.awk")
         assert ("for changed" in run.stderr) == bool(run.stdout) == (not refresh)
 
-    def test_use_of_the_host_name_is_reported(self, machine):
-        machine.write({"keep-own": script('[ "$1" = "$(hostname).log" ] || rm "$1"')})
-        assert "SWARM_NODE_NAME" in machine.succeed("swarm run --once hostname").stderr
+    @pytest.mark.parametrize(
+        "line",
+        [
+            "hostname; uname -n; echo $HOSTNAME; perl -MSys::Hostname -e 'print hostname'",
+            "hostname -f 2>/dev/null || hostname",
+            "getent passwd root; getent group root; id root",
+            "getent passwd | cut -d: -f1 | sort",
+        ],
+    )
+    def test_tasks_have_the_name_and_accounts_of_this_machine(self, machine, line):
+        machine.write({"look": script(line)})
 
-        run = machine.run("touch $(hostname).log; swarm run ./keep-own ::: *.log")
-        assert_failed(run, "refused")
-        assert len(machine.files()) == 2
+        run = machine.succeed("swarm run --once ./look")
+        assert (run.stdout, run.stderr) == (machine.succeed("./look").stdout, "")
+
+    @pytest.mark.parametrize(
+        "words", ["--on-all hostname", "--on-all 'echo $HOSTNAME'", "--once hostname"]
+    )
+    def test_host_name_that_may_be_taken_for_the_nodes_is_reported(
+        self, machine, words
+    ):
+        assert "SWARM_NODE_NAME" in machine.succeed(f"swarm run {words}").stderr
 
     def test_unrelated_output_does_not_excuse_a_removal_by_unsent_state(self, machine):
         machine.write({"d/a": "1", "tidy": script('ls -tc d/* > report; "$1" d/a')})

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::geteuid;
-use swarm_protocol::workspace::WorkspacePath;
+use swarm_protocol::workspace::{WorkspaceHost, WorkspacePath};
 use swarm_protocol::{Argument, EnvName, EnvValue};
 
 use super::bubblewrap::Bubblewrap;
@@ -25,11 +25,9 @@ use super::processes::SandboxCommand;
 use super::{SYSTEM_BIN_DIRS, SandboxHostMount, SandboxedProgram};
 
 /// The bubblewrap options common to all sandboxes.
-const BASE_OPTIONS: [&str; 12] = [
+const BASE_OPTIONS: [&str; 10] = [
     "--unshare-all",
     "--unshare-user",
-    "--hostname",
-    "swarm",
     "--cap-drop",
     "ALL",
     "--die-with-parent",
@@ -72,7 +70,10 @@ const DEFAULT_USER: SandboxUser<'static> = SandboxUser {
     group_name: "swarm",
     gid: 1000,
     home: "/tmp",
+    host: None,
 };
+/// The host name of a task that does not get the submitter's.
+const DEFAULT_HOST_NAME: &str = "swarm";
 /// The entries of `/etc/hosts` with which programs can look up their own host name.
 const LOCAL_HOSTS: &str = "127.0.0.1 localhost swarm\n::1 localhost swarm\n";
 const USER_ENV: [(&str, &str); 4] = [
@@ -135,6 +136,8 @@ pub(super) struct SandboxUser<'a> {
     pub(super) group_name: &'a str,
     pub(super) gid: u32,
     pub(super) home: &'a str,
+    /// The submitter's machine, for a task that has a workspace.
+    pub(super) host: Option<&'a WorkspaceHost>,
 }
 
 /// The host directories that are mounted into one attempt's sandbox.
@@ -288,7 +291,13 @@ impl SandboxedProgram {
         if sandbox.can_disable_userns {
             command.args(DISABLE_USERNS);
         }
+        let host_name = user.host.and_then(|it| it.name.as_deref());
+        command.args(["--hostname", host_name.unwrap_or(DEFAULT_HOST_NAME)]);
         let mut hosts = LOCAL_HOSTS.to_owned();
+        if let Some(name) = host_name {
+            // As on Debian, so that a reverse lookup returns the name too.
+            hosts += &format!("127.0.1.1 {name}\n");
+        }
         if self.network {
             command.arg("--share-net");
             mount_config_files(command, &[RESOLVER_CONFIG_FILE]);
@@ -398,11 +407,10 @@ impl SandboxUser<'_> {
     fn passwd_file(&self) -> String {
         let Self { name, uid, gid, .. } = self;
         let home = self.home.replace(':', "_");
-        format!(
-            "{name}:x:{uid}:{gid}:{name}:{home}:/bin/sh\n\
-             root:x:0:0:root:/:/bin/sh\n\
-             nobody:x:65534:65534:nobody:/:/bin/false\n"
-        )
+        let own = format!("{name}:x:{uid}:{gid}:{name}:{home}:/bin/sh");
+        let defaults = "root:x:0:0:root:/:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false";
+        let users = self.host.map(|it| it.users.as_str());
+        join_accounts(&own, users.filter(|it| !it.is_empty()).unwrap_or(defaults))
     }
 
     /// The content of `/etc/group`.
@@ -410,8 +418,23 @@ impl SandboxUser<'_> {
         let Self {
             group_name, gid, ..
         } = self;
-        format!("{group_name}:x:{gid}:\nroot:x:0:\nnogroup:x:65534:\n")
+        let groups = self.host.map(|it| it.groups.as_str());
+        let groups = groups
+            .filter(|it| !it.is_empty())
+            .unwrap_or("root:x:0:\nnogroup:x:65534:");
+        // The submitter's entry has the group's members.
+        let own = format!("{group_name}:x:{gid}:");
+        let known = groups.lines().find(|it| it.starts_with(&own));
+        join_accounts(known.unwrap_or(&own), groups)
     }
+}
+
+/// The line `own`, and those of the `others` that have another name.
+fn join_accounts(own: &str, others: &str) -> String {
+    let own_name = own.split(':').next();
+    let others = others.lines().filter(|it| it.split(':').next() != own_name);
+    let lines = std::iter::once(own).chain(others);
+    lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Mounts the node's installed software and its configuration.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
-    ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata, WorkspacePath,
+    ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata, WorkspaceManifest, WorkspacePath,
 };
 
 use crate::process::{FileListLimit, FileListTooLarge};
@@ -19,6 +19,7 @@ const MISSING_SOFTWARE_MAX: usize = 200;
 #[derive(Default)]
 pub(in crate::process) struct AccessRecorder {
     working_directory: Option<WorkspacePath>,
+    has_submitters_host_name: bool,
     /// Where the job's environment is mounted in the workspace.
     software_mounts: BTreeSet<WorkspacePath>,
     /// Where tasks use the real files.
@@ -76,13 +77,14 @@ struct RecordedAccesses {
 
 impl AccessRecorder {
     pub(in crate::process) fn new(
-        working_directory: WorkspacePath,
+        manifest: &WorkspaceManifest,
         software_mounts: BTreeSet<WorkspacePath>,
         shared_mounts: BTreeSet<WorkspacePath>,
         file_list_limit: FileListLimit,
     ) -> Self {
         Self {
-            working_directory: Some(working_directory),
+            working_directory: Some(manifest.working_directory.clone()),
+            has_submitters_host_name: manifest.host.name.is_some(),
             software_mounts,
             shared_mounts,
             file_list_limit,
@@ -336,7 +338,7 @@ impl AccessRecorder {
     }
 
     pub(super) fn record_host_name_use(&self) {
-        self.state.lock().has_read_host_name = true;
+        self.state.lock().has_read_host_name |= !self.has_submitters_host_name;
     }
 
     pub(super) fn record_missing_setting(&self, path: WorkspacePath) {

@@ -139,7 +139,7 @@ impl WorkspaceDefinition {
         };
         let mount_points = self.mount_points.iter().map(|it| (it, link_target(it)));
         Hash::of(&codec::encode(&(
-            (&manifest.working_directory, &manifest.home),
+            (&manifest.working_directory, &manifest.home, &manifest.host),
             (&manifest.user, manifest.umask, &manifest.variables),
             (&manifest.system_files, manifest.is_reusable),
             Vec::from_iter(mount_points),
@@ -234,7 +234,7 @@ impl WorkspaceDefinition {
         let shared = self.host_mounts.iter().cloned().collect();
         self.is_traced.then(|| {
             Arc::new(AccessRecorder::new(
-                self.manifest.working_directory.clone(),
+                &self.manifest,
                 software,
                 shared,
                 self.file_list_limit,

@@ -181,6 +181,7 @@ pub(super) fn sandbox_user<'a>(
         group_name: &manifest.user.group_name,
         gid: manifest.user.gid,
         home: home.unwrap_or("/"),
+        host: Some(&manifest.host),
     }
 }
 

@@ -173,6 +173,12 @@ impl CapturedCommands {
     ) -> Result<Self, ApiError> {
         let working_directory = &shell.working_directory;
         let environment = capture_environment(args, &shell)?;
+        // This is how many people check that a new swarm works.
+        if environment.host.name.is_some() && commands.program_name(args) == "hostname" {
+            warn(
+                "tasks have this machine's host name wherever they run; `$SWARM_NODE_NAME` names the node",
+            );
+        }
         let to_capture = |command: &ExpandedCommand| CommandToCapture {
             sequence: command.sequence,
             line: command.line.clone(),
@@ -273,6 +279,8 @@ fn capture_environment(
     CapturedEnvironment::capture(EnvironmentRequest {
         variables,
         explicit: &args.env,
+        // With `--on-all`, it would be taken for the name of each machine.
+        sends_host_name: !(args.network || args.on_all),
         working_directory: &shell.working_directory,
     })
     .map_err(|error| library_error(ErrorCode::Usage, &error, error.hint()))

@@ -48,6 +48,8 @@ pub(super) struct CaptureCallsRequest {
     needs_key: String,
     shared_directories: Vec<PathBuf>,
     #[serde(default)]
+    network: bool,
+    #[serde(default)]
     reuse: bool,
     #[serde(default)]
     is_new_pool: bool,
@@ -219,6 +221,7 @@ impl CaptureCallsRequest {
             excludes: self.exclude,
             shared_directories: self.shared_directories,
             shared_on_any_node,
+            has_network: self.network,
             reuse: self.reuse,
             is_new_pool: self.is_new_pool,
             state_directory: Some(state_directory()?),

@@ -74,6 +74,7 @@ pub(super) fn assemble(
     Ok(CapturedWorkspace {
         manifest: WorkspaceManifest {
             home: planner.home.clone(),
+            host: environment.host.clone(),
             umask: environment.umask,
             variables: with_git_default(&environment.variables, &assembler.common_entries),
             entries: assembler.common_entries,

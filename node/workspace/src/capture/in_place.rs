@@ -65,6 +65,7 @@ pub fn capture_in_place(
     Ok(CapturedWorkspace {
         manifest: WorkspaceManifest {
             home: environment.home.as_deref().and_then(to_workspace_path),
+            host: environment.host.clone(),
             umask: environment.umask,
             variables: with_temporary_directory(environment),
             system_files: environment.system_files.clone(),

@@ -172,6 +172,7 @@ impl WorkspacePlanner<'_> {
             .iter()
             .any(|it| code.contains(it))
             && !code.contains("HOSTNAME=")
+            && self.request.environment.host.name.is_none()
         {
             self.warnings.insert(format!("{user} uses `$HOSTNAME`, which is `swarm` on every machine; `$SWARM_NODE_NAME` names the node"));
         }

@@ -810,6 +810,7 @@ impl TestSubmitter {
                 group_name: "anna".into(),
                 gid: 1000,
             },
+            host: swarm_protocol::workspace::WorkspaceHost::default(),
             umask: 0o022,
             home: Some(home.clone()),
             variables: Vec::new(),

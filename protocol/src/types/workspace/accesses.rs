@@ -48,7 +48,7 @@ pub struct AccessLog {
     /// Whether the task has listed `/proc`, which has only its own processes.
     #[serde(skip_serializing_if = "is_default")]
     pub has_listed_processes: bool,
-    /// Whether the task has run `hostname`, which prints the sandbox's name.
+    /// Whether the task has asked for the host name, and that was not the submitter's.
     #[serde(skip_serializing_if = "is_default")]
     pub has_read_host_name: bool,
     /// The first files in `/etc` that a shell, or a program that got them as arguments, did not find.

@@ -29,6 +29,8 @@ const CACHE_NAMES: [&str; 5] = [
     ".ruff_cache",
     ".hypothesis",
 ];
+/// Linux's `HOST_NAME_MAX`.
+const HOST_NAME_BYTES_MAX: usize = 64;
 /// The default of `XDG_CACHE_HOME`.
 const HOME_CACHE_NAME: &str = ".cache";
 /// Starts the name of a temporary directory that every Java program lists.
@@ -70,6 +72,9 @@ pub struct WorkspaceManifest {
     pub home: Option<WorkspacePath>,
     /// The identity with which commands run.
     pub user: WorkspaceUser,
+    /// What commands see of the submitter's machine.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub host: WorkspaceHost,
     /// The file mode creation mask.
     pub umask: u32,
     /// The environment, including `HOME`, `PATH` and exported bash functions.
@@ -131,6 +136,27 @@ pub struct WorkspaceUser {
     pub uid: u32,
     pub group_name: String,
     pub gid: u32,
+}
+
+/// The name and the accounts of the submitter's machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorkspaceHost {
+    /// A [valid](Self::is_valid_name) host name. Without one, the sandbox is called `swarm`, and the
+    /// access log tells whether a task has asked for that.
+    pub name: Option<String>,
+    /// The lines of `/etc/passwd`, without passwords.
+    pub users: String,
+    /// The lines of `/etc/group`, without passwords.
+    pub groups: String,
+}
+
+impl WorkspaceHost {
+    /// Whether Linux accepts a name, and `/etc/hosts` can hold it.
+    pub fn is_valid_name(name: &str) -> bool {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        (1..=HOST_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
+    }
 }
 
 /// A file's timestamp.
@@ -295,6 +321,8 @@ pub enum InvalidWorkspace {
     TooManySystemFiles,
     #[error("the user or group name is invalid")]
     User,
+    #[error("the host name is invalid")]
+    HostName,
     #[error("a task has no command, or a command contains NUL")]
     Command,
 }
@@ -306,6 +334,7 @@ impl WorkspaceManifest {
             working_directory,
             home: None,
             user,
+            host: WorkspaceHost::default(),
             umask: 0o022,
             variables: Vec::new(),
             entries: WorkspaceEntries::new(),
@@ -434,6 +463,14 @@ impl WorkspaceManifest {
         let is_plain = |name: &str| !name.is_empty() && !name.contains([':', '\n', '\0']);
         if !is_plain(&self.user.name) || !is_plain(&self.user.group_name) {
             return Err(InvalidWorkspace::User);
+        }
+        if !self
+            .host
+            .name
+            .as_deref()
+            .is_none_or(WorkspaceHost::is_valid_name)
+        {
+            return Err(InvalidWorkspace::HostName);
         }
         if self.working_directory.mount_point().is_none() {
             return Err(InvalidWorkspace::SystemPath(self.working_directory.clone()));

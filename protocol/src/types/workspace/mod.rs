@@ -31,8 +31,8 @@ pub use self::manifest::{
     CommandPart, DirectoryListing, EntryKind, FileContent, FileTime, HaltCondition,
     InvalidWorkspace, LOCALE_DIRECTORY, SYSTEM_FILES_MAX, SharedPathCheck, SystemFile,
     TRASH_NAME_PREFIX, WORKSPACE_BLOB_BYTES_MAX, WorkspaceBlobs, WorkspaceCommand,
-    WorkspaceEntries, WorkspaceEntry, WorkspaceManifest, WorkspaceTask, WorkspaceUser, WriteScope,
-    is_cache_name, is_trash_name,
+    WorkspaceEntries, WorkspaceEntry, WorkspaceHost, WorkspaceManifest, WorkspaceTask,
+    WorkspaceUser, WriteScope, is_cache_name, is_trash_name,
 };
 pub use self::pack::{InvalidPack, PACK_BYTES_MAX, encode_pack, pack_members};
 pub use self::path::{InvalidWorkspacePath, WORKSPACE_PATH_BYTES_MAX, WorkspacePath};

@@ -154,6 +154,7 @@ def capture(
         "without": encode_all(map(expand_home, as_strings(options.without))),
         "needs_key": needs_key,
         "shared_directories": as_strings(options.folders),
+        "network": bool(options.network),
         "reuse": reuse,
         "is_new_pool": is_new_pool,
         "in_place": options.in_place,

@@ -1,9 +1,10 @@
-//! The user, group and umask of this process.
+//! The user, group and umask of this process, and the name and accounts of its machine.
 //!
 //! Names come from the C library, since `/etc/passwd` lacks the users of a directory service.
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::mem::MaybeUninit;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::ptr;
@@ -12,7 +13,7 @@ use procfs_core::FromRead as _;
 use procfs_core::process::Status;
 use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, umask};
-use swarm_protocol::workspace::WorkspaceUser;
+use swarm_protocol::workspace::{WorkspaceHost, WorkspaceUser};
 
 use super::variables::TaskVariables;
 
@@ -20,6 +21,11 @@ use super::variables::TaskVariables;
 const RECORD_BYTES_INITIAL: usize = 4096;
 /// Maximum size of a user or group record. A larger one is treated as missing.
 const RECORD_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of `/etc/passwd`, and of `/etc/group`. Every manifest has both.
+const ACCOUNTS_BYTES_MAX: usize = 256 << 10;
+/// The address that Debian gives to a machine's own name.
+const OWN_LOOPBACK_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+pub(super) const HOSTS_PATH: &str = "/etc/hosts";
 
 /// The signature of `getpwuid_r` and `getgrgid_r`.
 type RecordLookup<R> = unsafe extern "C" fn(u32, *mut R, *mut c_char, usize, *mut *mut R) -> c_int;
@@ -48,6 +54,62 @@ pub(super) fn current_user(variables: &TaskVariables) -> (WorkspaceUser, Option<
     let homes = [variables.exported("HOME"), account_home];
     let mut homes = homes.into_iter().flatten().map(PathBuf::from);
     (user, homes.find(|home| home.is_absolute()))
+}
+
+/// This machine, without its name unless tasks are to have that.
+pub(super) fn current_host(sends_name: bool, warnings: &mut Vec<String>) -> WorkspaceHost {
+    let system = rustix::system::uname();
+    let name = system.nodename().to_str().ok();
+    let [users, groups] = ["/etc/passwd", "/etc/group"].map(|path| {
+        let content = std::fs::read(path).unwrap_or_default();
+        if content.len() > ACCOUNTS_BYTES_MAX {
+            warnings.push(format!(
+                "`{path}` exceeds the limit of {ACCOUNTS_BYTES_MAX} bytes, so tasks know only your own account"
+            ));
+            return String::new();
+        }
+        without_passwords(&String::from_utf8_lossy(&content))
+    });
+    WorkspaceHost {
+        name: name
+            .filter(|it| sends_name && WorkspaceHost::is_valid_name(it))
+            .map(str::to_owned),
+        users,
+        groups,
+    }
+}
+
+/// A hosts file for a sandbox, in which the name of this machine has its aliases from `hosts`, such as
+/// the fully qualified one. `None` if `hosts` lacks that name. A task can bind only to loopback addresses.
+pub(super) fn loopback_hosts(hosts: &str, host_name: &str) -> Option<String> {
+    let (mut lines, mut has_host_name) = (String::new(), false);
+    for line in hosts.lines() {
+        let mut fields = line.split('#').next()?.split_whitespace();
+        let address = fields.next().and_then(|it| it.parse::<IpAddr>().ok());
+        let names = Vec::from_iter(fields);
+        let is_own = names.contains(&host_name);
+        if let Some(address) = address.filter(|_| is_own || names.contains(&"localhost")) {
+            let address = if address.is_loopback() {
+                address
+            } else {
+                OWN_LOOPBACK_ADDRESS
+            };
+            lines += &format!("{address} {}\n", names.join(" "));
+            has_host_name |= is_own;
+        }
+    }
+    has_host_name.then(|| lines + "127.0.0.1 localhost\n::1 localhost\n")
+}
+
+/// The records of an account file, whose second field may be a password's hash. Comments may be
+/// former records, and `+` or `-` refers to NIS.
+fn without_passwords(accounts: &str) -> String {
+    let redact = |line: &str| {
+        let (name, rest) = line.trim_start().split_once(':')?;
+        let (_password, rest) = rest.split_once(':')?;
+        (!name.starts_with(['#', '+', '-'])).then(|| format!("{name}:x:{rest}\n"))
+    };
+    accounts.lines().filter_map(redact).collect()
 }
 
 pub(super) fn current_umask() -> u32 {
@@ -123,5 +185,22 @@ mod tests {
             current_umask()
         );
         assert_eq!(String::from_utf8(output.stdout).unwrap(), expected);
+    }
+
+    #[test]
+    fn only_this_machine_is_in_the_hosts_file() {
+        let hosts = "10.0.0.2 nas\n10.0.0.1 pi.lab.org pi # wired\n# 10.0.0.3 pi\n";
+        let expected = "127.0.1.1 pi.lab.org pi\n127.0.0.1 localhost\n::1 localhost\n";
+        assert_eq!(loopback_hosts(hosts, "pi").as_deref(), Some(expected));
+        assert_eq!(loopback_hosts(hosts, "laptop"), None);
+    }
+
+    #[test]
+    fn accounts_are_sent_without_passwords() {
+        let accounts = "ben:$6$hash:7:7:Ben:/home/ben:/bin/sh\n#old:$1$hash:8:8:::\n+::::::\nbad";
+        assert_eq!(
+            without_passwords(accounts),
+            "ben:x:7:7:Ben:/home/ben:/bin/sh\n"
+        );
     }
 }

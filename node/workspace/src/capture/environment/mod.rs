@@ -17,7 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, getrlimit};
-use swarm_protocol::workspace::{SystemFile, WorkspacePath, WorkspaceUser};
+use swarm_protocol::workspace::{SystemFile, WorkspaceHost, WorkspacePath, WorkspaceUser};
 use swarm_protocol::{BlobRef, EnvName, EnvValue, Hash, InvalidArgOrEnvTextError};
 
 pub use self::credentials::is_credential_variable;
@@ -34,12 +34,15 @@ pub struct EnvironmentRequest<'a> {
     pub explicit: &'a [String],
     /// The absolute path of the directory in which tasks start.
     pub working_directory: &'a Path,
+    /// Whether tasks get this machine's name. With a network, they may use it to reach this machine.
+    pub sends_host_name: bool,
 }
 
 /// Everything besides the user's files that makes a task behave like a local command.
 #[derive(Clone, Debug)]
 pub struct CapturedEnvironment {
     pub user: WorkspaceUser,
+    pub host: WorkspaceHost,
     /// The file mode creation mask.
     pub umask: u32,
     /// The home directory: absolute, but with symbolic links unresolved.
@@ -51,7 +54,7 @@ pub struct CapturedEnvironment {
     pub withheld: BTreeMap<String, WithheldReason>,
     /// The exported `TMPDIR`, for which `variables` may have `/tmp`.
     pub temporary_directory: Option<EnvValue>,
-    /// The time zone and the compiled locales.
+    /// The time zone, the compiled locales and the names of this machine.
     pub system_files: Vec<SystemFile>,
     /// The distinct contents of `system_files`.
     pub blobs: Vec<CapturedBlob>,
@@ -118,6 +121,15 @@ impl CapturedEnvironment {
         let zone_path = WorkspacePath::new(time_zone::LOCAL_TIME_PATH).expect("it is normalized");
         contents.insert(zone_path, zone);
 
+        let host = identity::current_host(request.sends_host_name, &mut warnings);
+        if let Some(name) = &host.name
+            && let Ok(hosts) = std::fs::read_to_string(identity::HOSTS_PATH)
+            && let Some(hosts) = identity::loopback_hosts(&hosts, name)
+        {
+            let path = WorkspacePath::new(identity::HOSTS_PATH).expect("it is normalized");
+            contents.insert(path, hosts.into_bytes());
+        }
+
         let (system_files, blobs) = into_blobs(contents);
         let mut exported = request.variables.iter();
         let temporary_directory = exported.find(|(name, _)| name == "TMPDIR");
@@ -125,6 +137,7 @@ impl CapturedEnvironment {
             temporary_directory: temporary_directory
                 .and_then(|(_, value)| value.to_str()?.to_owned().try_into().ok()),
             user,
+            host,
             umask: identity::current_umask(),
             home,
             variables: variables.validated()?,
@@ -241,6 +254,7 @@ mod tests {
             variables: variables.map(|(a, b)| (a.into(), b.into())).into(),
             explicit: &[],
             working_directory: Path::new("/work"),
+            sends_host_name: false,
         })
         .unwrap();
         assert_eq!(environment.home, Some("/home/anna".into()));

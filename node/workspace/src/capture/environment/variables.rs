@@ -356,6 +356,7 @@ mod tests {
             ],
             explicit: &[],
             working_directory: Path::new("/work"),
+            sends_host_name: true,
         };
         let mut warnings = Vec::new();
         let variables = TaskVariables::select(&request, &mut warnings).unwrap();
@@ -373,6 +374,7 @@ mod tests {
             variables: EXPORTED.map(|(a, b)| (a.into(), b.into())).into(),
             explicit: &explicit,
             working_directory: Path::new("/work"),
+            sends_host_name: true,
         };
         TaskVariables::select(&request, &mut Vec::new())
     }

@@ -40,6 +40,8 @@ pub struct CallerContext {
     pub shared_directories: Vec<PathBuf>,
     /// See [`CaptureRequest::shared_on_any_node`].
     pub shared_on_any_node: Vec<PathBuf>,
+    /// Whether the calls may use the network.
+    pub has_network: bool,
     /// Whether later jobs may reuse the results.
     pub reuse: bool,
     /// Whether the calls stand for a new process pool.
@@ -249,7 +251,9 @@ impl LatestCapture {
     }
 
     fn has_environment_of(&self, context: &CallerContext) -> bool {
-        self.context.variables == context.variables && self.context.umask == context.umask
+        self.context.has_network == context.has_network
+            && self.context.variables == context.variables
+            && self.context.umask == context.umask
     }
 }
 
@@ -292,6 +296,7 @@ fn capture_environment(context: &CallerContext) -> Result<CapturedEnvironment, E
     let environment = CapturedEnvironment::capture(EnvironmentRequest {
         variables: context.variables.clone(),
         explicit: &[],
+        sends_host_name: !context.has_network,
         working_directory: &context.working_directory,
     })?;
     Ok(CapturedEnvironment {

@@ -107,6 +107,11 @@ impl StageWorkspace {
                 "the user",
                 (&new.user, &new.home) != (&earlier.user, &earlier.home),
             ),
+            ("the host name", new.host.name != earlier.host.name),
+            (
+                "the list of users or groups",
+                (&new.host.users, &new.host.groups) != (&earlier.host.users, &earlier.host.groups),
+            ),
             ("the umask", new.umask != earlier.umask),
             ("a system file", new.system_files != earlier.system_files),
             ("`--halt`", new.halt != earlier.halt),
