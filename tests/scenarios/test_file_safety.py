@@ -104,6 +104,18 @@ class TestUndo:
         undo = machine.run(f"mkdir old; {label} new; swarm undo")
         assert_failed(undo, "kept `new`", "`old` keeps its later owner, ACL")
 
+    @pytest.mark.full
+    def test_append_to_another_users_file_is_undone_except_for_its_time(self, machine):
+        if os.geteuid() != 0:
+            skip_missing("a file of another user", "needs root")
+        machine.write({"log": "1\n"})
+        os.chown(machine.path("log"), 4321, 4321)
+        machine.path("log").chmod(0o666)
+        machine.succeed("swarm run --once 'echo 2 >> log'")
+
+        assert_failed(machine.run("swarm undo"), "former content, but not")
+        assert machine.read("log") == "1\n"
+
     def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
         machine.write({"a": "1", "b": "2"})
         job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()

@@ -11,7 +11,7 @@ use std::path::Path;
 use rustix::fs::OFlags;
 use rustix::process::geteuid;
 use swarm_api::display::format_bytes;
-use swarm_protocol::workspace::{TRASH_NAME_PREFIX, WorkspacePath};
+use swarm_protocol::workspace::{FileTime, TRASH_NAME_PREFIX, WorkspacePath};
 use swarm_protocol::{Hash, codec};
 
 use super::exclusions::change_time;
@@ -66,10 +66,24 @@ impl RunReverter<'_> {
             if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
                 self.tree.set_mode(path, old.mode)?;
             }
-            self.tree.set_modified(path, old.modified)?;
+            self.restore_time(path, old.modified)?;
         }
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// Only its owner may set the time of a file, so repeating the undo would not help.
+    fn restore_time(&mut self, path: &WorkspacePath, modified: FileTime) -> io::Result<()> {
+        match self.tree.set_modified(path, modified) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let path = path.display_from(&self.base);
+                self.report.skipped.push(format!(
+                    "`{path}` has its former content, but not its former time: {error}"
+                ));
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     pub(super) fn revert_overwrite(
@@ -155,8 +169,10 @@ impl RunReverter<'_> {
             } else {
                 old.status.mode
             };
-            self.tree.set_mode(path, mode)?;
-            self.tree.set_modified(path, old.status.modified)?;
+            if self.tree.status(path)?.is_none_or(|it| it.mode != mode) {
+                self.tree.set_mode(path, mode)?;
+            }
+            self.restore_time(path, old.status.modified)?;
             // Otherwise a later delivery of the same result would mistake the copy for its own.
             self.log
                 .set_state(change.entry.offset, RecordState::Undone)?;
