@@ -267,6 +267,7 @@ class TestUndo:
         assert_failed(
             machine.run(f"{lock}; swarm attach @last"),
             "holds swarm's trash",
+            "swarm prune --trash",
         )
 
     def test_change_through_a_link_that_is_gone_is_reported(self, machine):

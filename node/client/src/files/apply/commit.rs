@@ -840,9 +840,7 @@ impl ChangeApplier {
         // A directory that cannot be listed can still be removed if it is empty.
         for name in self.tree.list(path).unwrap_or_default() {
             if is_trash_name(&name) {
-                let cause =
-                    "it holds swarm's trash, without which `swarm undo` cannot restore your files";
-                return Ok(Some(ProblemKind::NotRemoved(cause.to_owned())));
+                return Ok(Some(ProblemKind::HoldsTrash));
             }
             let child = path.join(&name).ok();
             let cache = child.and_then(|child| Some((self.cache_status(&child)?, child)));

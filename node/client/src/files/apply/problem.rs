@@ -24,6 +24,8 @@ pub(super) enum ProblemKind {
     },
     /// A removal, or the move to the trash, failed with this message.
     NotRemoved(String),
+    /// The directory was not removed, because the trash of its mount is in it.
+    HoldsTrash,
     /// Moving a cache directory failed with this message.
     NotMoved(String),
     /// The task removed a file to which a local process writes, so none of its changes were applied.
@@ -244,6 +246,9 @@ impl ApplyProblem {
             ProblemKind::Conflict(..) | ProblemKind::NotRemoved(_) | ProblemKind::NotMoved(_) => {
                 "check the path, and make the change yourself if you still want it"
             }
+            ProblemKind::HoldsTrash => {
+                "once you no longer need to undo any run, run `swarm prune --trash`, and remove it"
+            }
             ProblemKind::MissingOriginal { .. } => {
                 "attach on the submitting machine, or restore the file and run the command again"
             }
@@ -270,6 +275,10 @@ impl fmt::Display for ApplyProblem {
                 "`{path}` was not delivered, because the submitted `{source}` is not available here"
             ),
             ProblemKind::NotRemoved(cause) => write!(f, "cannot remove `{path}`: {cause}"),
+            ProblemKind::HoldsTrash => write!(
+                f,
+                "cannot remove `{path}`: it holds swarm's trash, without which `swarm undo` cannot restore your files"
+            ),
             ProblemKind::NotMoved(cause) => write!(f, "cannot move `{path}`: {cause}"),
             ProblemKind::OpenForWriting => write!(
                 f,
