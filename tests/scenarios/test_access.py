@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import struct
 
 import pytest
 
@@ -1279,6 +1280,20 @@ class TestSharedFiles:
 
         run = machine.succeed("QUEUE_KEY=x swarm run --once sh render")
         assert ("mentions `QUEUE_KEY`" in run.stderr) == is_reported
+
+    @pytest.mark.parametrize("umask, is_reported", [("022", True), ("007", False)])
+    @pytest.mark.full
+    def test_mode_that_a_default_acl_would_change_is_reported(
+        self, machine, umask, is_reported
+    ):
+        machine.make_directory("team")
+        # The owner, the group and others, as in `linux/posix_acl_xattr.h`.
+        entries = [struct.pack("<HHi", *it, -1) for it in [(1, 7), (4, 7), (32, 0)]]
+        acl = struct.pack("<I", 2) + b"".join(entries)
+        os.setxattr(machine.path("team"), "system.posix_acl_default", acl)
+
+        run = machine.succeed(f"umask {umask}; swarm run touch ::: team/a")
+        assert ("default ACL" in run.stderr) == is_reported
 
     def test_shared_lock_stops_only_an_exclusive_one(self, machine):
         machine.write({"a": "1"})

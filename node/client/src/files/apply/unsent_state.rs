@@ -5,7 +5,7 @@
 //!
 //! Source: decision 0211.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{
@@ -15,7 +15,7 @@ use swarm_protocol::workspace::{
 use swarm_workspace::selector::is_credential;
 
 use super::is_appended;
-use crate::files::attributes::has_extended_attributes;
+use crate::files::attributes::{default_acl_mode, has_extended_attributes};
 use crate::files::tree::as_std_path;
 
 /// The mode bit that decides whether a task may write to a file, since it owns them all.
@@ -38,18 +38,22 @@ enum UnsentState {
     Attributes,
     NewAttribute,
     NewHardLink,
+    DefaultAcl,
 }
 
 /// Warns once about each kind of state.
 #[derive(Default)]
 pub(crate) struct UnsentStateMonitor {
     reported: BTreeSet<UnsentState>,
+    /// The [`default_acl_mode`] of each directory in which tasks have created something.
+    default_acl_modes: BTreeMap<WorkspacePath, Option<u32>>,
 }
 
 impl UnsentStateMonitor {
     pub(crate) const fn new() -> Self {
         Self {
             reported: BTreeSet::new(),
+            default_acl_modes: BTreeMap::new(),
         }
     }
 
@@ -61,12 +65,45 @@ impl UnsentStateMonitor {
         report: &WorkspaceReport,
     ) -> Vec<String> {
         let credential = find_missed_credential(manifest, task, report);
+        let new_entry = self.find_entry_with_other_mode(manifest, task, report);
         find_differences(manifest, report)
             .into_iter()
+            .chain(new_entry.map(|path| (UnsentState::DefaultAcl, path)))
             .chain(credential.map(|path| (UnsentState::Credential, path)))
             .filter(|(state, _)| self.reported.insert(*state))
             .map(|(state, path)| state.warning(&path.display_from(&manifest.working_directory)))
             .collect()
+    }
+
+    /// A new file or directory to which the umask has given another mode than the default ACL around it would.
+    fn find_entry_with_other_mode<'a>(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        task: &WorkspaceTask,
+        report: &'a WorkspaceReport,
+    ) -> Option<&'a WorkspacePath> {
+        let changes = report
+            .changes
+            .iter()
+            .filter(|_| report.violations.is_empty());
+        let mut new_entries = changes.filter(|it| manifest.entry(task, &it.path).is_none());
+        let found = new_entries.find(|change| {
+            let requested_mode = match change.kind {
+                FileChangeKind::Write { .. } => 0o666,
+                FileChangeKind::CreateDirectory => 0o777,
+                _ => return false,
+            };
+            let allowed = change.path.parent().and_then(|directory| {
+                *self
+                    .default_acl_modes
+                    .entry(directory)
+                    .or_insert_with_key(|it| default_acl_mode(as_std_path(it)))
+            });
+            // Any other mode is the task's own choice.
+            change.mode & 0o777 == requested_mode & !manifest.umask
+                && allowed.is_some_and(|it| change.mode & 0o777 != requested_mode & it)
+        });
+        found.map(|it| &it.path)
     }
 }
 
@@ -111,7 +148,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
         UnsentState::Credential => None,
-        UnsentState::NewAttribute | UnsentState::NewHardLink => None,
+        UnsentState::NewAttribute | UnsentState::NewHardLink | UnsentState::DefaultAcl => None,
     })
 }
 
@@ -318,6 +355,9 @@ impl UnsentState {
             ),
             Self::Attributes => format!(
                 "a task did not see the extended attributes or ACLs of files such as `{path}`, which are not sent"
+            ),
+            Self::DefaultAcl => format!(
+                "new files such as `{path}` have the mode that your umask gives them, not that of their directory's default ACL, which is not sent"
             ),
             Self::NewHardLink => format!(
                 "hard links among a task's own files, such as `{path}`, are delivered as copies"
