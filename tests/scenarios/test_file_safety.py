@@ -116,6 +116,19 @@ class TestUndo:
         assert_failed(machine.run("swarm undo"), "former content, but not")
         assert machine.read("log") == "1\n"
 
+    @pytest.mark.parametrize("twin", ["b", "z"])
+    @pytest.mark.full
+    def test_rotation_of_hard_links_drops_no_name(self, machine, twin):
+        rotate = f"mv a t; mv x a; mv {twin} x; mv t {twin}"
+        machine.write({"a": "1", "x": "2", "s": rotate})
+        machine.succeed(f"ln a {twin}")
+        before = machine.files()
+
+        machine.succeed("swarm run --once sh s")
+        assert machine.files() == before | {"a": "2", "x": "1"}
+        machine.succeed(f"swarm undo && test a -ef {twin}")
+        assert machine.files() == before
+
     def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
         machine.write({"a": "1", "b": "2"})
         job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()

@@ -196,6 +196,8 @@ impl TaskPlan {
         let replaced = self
             .placements
             .iter()
+            // A file that another link to itself replaces stays where it is.
+            .filter(|step| step.replaces.is_none_or(|it| it.status.inode != step.inode))
             .filter_map(|step| Some((&step.path, step.replaces?)));
         let evictions = self.preparations.iter().filter_map(|step| match step {
             PreparationStep::Evict(removal) => Some(removal),
