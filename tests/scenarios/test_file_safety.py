@@ -129,6 +129,13 @@ class TestUndo:
         machine.succeed(f"swarm undo && test a -ef {twin}")
         assert machine.files() == before
 
+    @pytest.mark.full
+    def test_directory_that_has_moved_behind_a_link_is_reported(self, machine):
+        machine.succeed("mkdir out; swarm run touch ::: out/new")
+
+        undo = machine.run("mv out ../large; ln -s ../large out; swarm undo")
+        assert_failed(undo, "out/new", "no longer there")
+
     def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
         machine.write({"a": "1", "b": "2"})
         job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()

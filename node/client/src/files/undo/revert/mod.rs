@@ -513,10 +513,12 @@ impl<'a> RunReverter<'a> {
     fn has_vanished(&mut self, change: &PendingChange<'_>) -> io::Result<bool> {
         let mut outermost = change.path.clone();
         for ancestor in change.path.ancestors().skip(1) {
-            if self.status(&ancestor)?.is_some() {
-                break;
+            match self.status(&ancestor)?.map(|it| it.kind) {
+                // The directory has been moved, as to a larger disk.
+                Some(LocalFileKind::Symlink) => return Ok(true),
+                Some(_) => break,
+                None => outermost = ancestor,
             }
-            outermost = ancestor;
         }
         let is_created = |path| self.index.created_paths.contains(path);
         let needs_file = match change.change {
