@@ -136,6 +136,14 @@ class TestUndo:
         undo = machine.run("mv out ../large; ln -s ../large out; swarm undo")
         assert_failed(undo, "out/new", "no longer there")
 
+    @pytest.mark.full
+    def test_edited_link_stays_after_a_redo(self, machine):
+        machine.write({"a": "1\n", "s": "mv a b; ln b c"})
+        machine.succeed("swarm run --once sh s; swarm undo; swarm attach @last --redo")
+
+        assert_failed(machine.run("echo 2 >> b; swarm undo"), "kept `c`")
+        assert machine.read("b") == machine.read("c") == "1\n2\n"
+
     def test_id_takes_precedence_over_the_name_of_another_job(self, machine):
         machine.write({"a": "1", "b": "2"})
         job = machine.succeed("swarm run --detach rm ::: a").stdout.strip()

@@ -142,13 +142,22 @@ impl<'a> RunReverter<'a> {
     ) -> Self {
         let index = UndoLogIndex::new(entries);
         let undone_moves = undone_moves(entries, &index);
+        // After a complete undo, `--redo` may have moved the same files again.
+        let pending = entries.iter().filter(|it| it.state != RecordState::Undone);
+        let pending_tasks = HashSet::<_>::from_iter(pending.filter_map(|it| match it.record {
+            UndoRecord::Change { task, .. } => Some(task),
+            _ => None,
+        }));
+        let returned = undone_moves
+            .iter()
+            .filter(|(task, _)| pending_tasks.contains(task));
         let run_directory = run_directory(entries);
         Self {
             index,
             dependents: DependentFileFinder::default(),
             selector: FileSelector::for_ignore_files(&run_directory),
             run_directory,
-            returned_inodes: undone_moves.iter().map(|(_, inode)| *inode).collect(),
+            returned_inodes: returned.map(|(_, inode)| *inode).collect(),
             moved_inodes: undone_moves,
             unrestored_tasks: HashSet::new(),
             log,
