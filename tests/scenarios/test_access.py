@@ -163,11 +163,27 @@ class TestMissesInTheProject:
         listing = machine.succeed("cd app; swarm run --dry-run true ::: 1").stderr
         assert re.findall(r"^  (\S+) \(\d", listing, re.MULTILINE) == ["a"]
 
+    @pytest.mark.parametrize(
+        "link",
+        ["ln -s c/v .env", "mv c/v v; ln -s ../v c/local; echo local > .swarmignore"],
+    )
     @pytest.mark.full
-    def test_file_stays_on_demand_outside_the_project(self, machine):
-        machine.write({".gitignore": "local.sh\n", "local.sh": script("TOKEN=1")})
+    def test_directory_that_is_kept_on_demand_keeps_its_private_files(
+        self, machine, link
+    ):
+        machine.write(dict.fromkeys(["c/a", "c/b", "c/v"], "1"))
+        machine.write({"read": script("for name in a b; do cat c/$name; done")})
+        machine.succeed(f"swarm run --once ln -s c latest && swarm undo && {link}")
+
+        machine.succeed("swarm run --once ./read")
+        assert sent_files(machine, "--once ./read") == {"read", "c/a", "c/b"}
+
+    @pytest.mark.parametrize("name", ["local.sh", ".local.sh"])
+    @pytest.mark.full
+    def test_file_stays_on_demand_outside_the_project(self, machine, name):
+        machine.write({".gitignore": "local.sh\n", name: script("TOKEN=1")})
         machine.write({"../tools/count.sh": script("true")})
-        machine.succeed("swarm run mv {} ../tools ::: local.sh")
+        machine.succeed(f"swarm run mv {{}} ../tools ::: {name}")
 
         sent = sent_files(machine, "--once ../tools/count.sh")
         assert [it.rpartition("/")[2] for it in sent] == ["count.sh"]

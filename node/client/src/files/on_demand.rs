@@ -25,6 +25,8 @@ pub(super) struct OnDemandKeeper<'a> {
     state_directory: &'a Path,
     /// For the moved entries and the directories around them, whether they are private.
     private_sources: HashMap<WorkspacePath, bool>,
+    /// What the changes remove, by which a directory's move is told from that of some of its files.
+    pub(super) removed_paths: HashSet<WorkspacePath>,
     kept: HashSet<WorkspacePath>,
     /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
     restored_ignored_files: Vec<WorkspacePath>,
@@ -49,6 +51,7 @@ impl<'a> OnDemandKeeper<'a> {
             selector,
             state_directory,
             private_sources: HashMap::new(),
+            removed_paths: HashSet::new(),
             kept: HashSet::new(),
             restored_ignored_files: Vec::new(),
             changes_git_rules: false,
@@ -69,7 +72,7 @@ impl<'a> OnDemandKeeper<'a> {
             let is_private = self.is_private_source(&old, is_directory);
             let new = counterparts[counterparts.len() - 1].clone();
             let keeps_name = old.file_name() == new.file_name();
-            if is_private && keeps_name {
+            if is_private && (keeps_name || self.removed_paths.contains(&old)) {
                 self.keep(&new);
             } else if is_private {
                 // Nothing tells the user not to start a job in the new directory, whose own record
@@ -164,16 +167,23 @@ impl<'a> OnDemandKeeper<'a> {
         if let Ok(text) = local.read_link() {
             // A private link keeps its target on demand only while it exists.
             self.before_symlink(path, text.as_os_str().as_bytes());
-            // One that no job has seen yet may also lead through this link.
-            let mut targets = targets_of(path, &text);
-            targets.retain(|it| !path.starts_with(it) && self.selector.is_in_project(it));
-            targets.iter().for_each(|it| self.keep(it));
         }
         if DIRECTORY_MARKERS.iter().any(|it| local.ends_with(it))
             && local.exists()
             && let Some(directory) = path.parent()
         {
             self.keep(&directory);
+        }
+    }
+
+    /// Like [`Self::before_change`]. Since the job, which recorded the targets of private links, the user
+    /// may have made one that leads through a link at `path`.
+    pub(super) fn before_undoing_change(&mut self, path: &WorkspacePath) {
+        self.before_change(path);
+        if let Ok(text) = as_std_path(path).read_link() {
+            let mut targets = targets_of(path, &text);
+            targets.retain(|it| !path.starts_with(it) && self.selector.is_in_project(it));
+            targets.iter().for_each(|it| self.keep(it));
         }
     }
 

@@ -229,7 +229,11 @@ impl WorkspacePlanner<'_> {
                 || (!is_named() && self.selector.is_sent_on_demand(&path, is_directory))
                 || self.is_withheld(&path, is_directory)?;
             // The other links in a directory such as `build` lead to ordinary sources.
-            let has_private_name = is_hidden(&path) || is_credential(&path);
+            let has_private_name = is_hidden(&path)
+                || is_credential(&path)
+                || (file.file_type.is_symlink()
+                    && self.selector.is_in_project(&path)
+                    && self.selector.is_private_entry(&path, false));
             if (is_withheld && budget.is_some()) || (budget.is_none() && has_private_name) {
                 walk.private_inodes.insert(file.stamp.identity());
                 let target = file

@@ -275,7 +275,7 @@ impl FileSelector {
         state_directory: &Path,
         path: &WorkspacePath,
     ) -> std::io::Result<()> {
-        if is_hidden(path) {
+        if is_hidden(path) && self.is_in_project(path) {
             return Ok(());
         }
         self.on_demand.add(state_directory, path)

@@ -56,16 +56,6 @@ struct DirectoryContent {
     files: BTreeMap<WorkspacePath, u64>,
 }
 
-/// Which entries of a directory are sent with it, apart from the withheld ones.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DirectoryScope {
-    /// Those that are not sent on demand.
-    Ordinary,
-    /// Also those that are only kept on demand, as the directory itself is after a move.
-    KeptOnDemand,
-    Whole,
-}
-
 impl CapturedWorkspace {
     pub(in crate::capture) fn adjust(
         &mut self,
@@ -188,9 +178,7 @@ impl<'a> WorkspaceExtender<'a> {
         if !file.file_type.is_dir() {
             return Some(file.len());
         }
-        let content = self
-            .walk(location, DirectoryScope::Whole, AUTOMATIC_ENTRIES_MAX)
-            .ok()??;
+        let content = self.walk(location, true, AUTOMATIC_ENTRIES_MAX).ok()??;
         Some(content.files.into_values().fold(0, u64::saturating_add))
     }
 
@@ -257,19 +245,18 @@ impl<'a> WorkspaceExtender<'a> {
         };
         self.list(root);
         let selector = &mut self.checker.selector;
-        let scope = if is_allowed {
-            DirectoryScope::Whole
-        } else if !selector.is_within_on_demand_directory(root) {
-            DirectoryScope::Ordinary
-        } else if addition != Addition::IgnoredDirectory {
-            // It was an ordinary directory when tasks needed it.
+        // It was an ordinary directory when tasks needed it.
+        if !is_allowed
+            && addition != Addition::IgnoredDirectory
+            && selector.is_within_on_demand_directory(root)
+        {
             return Ok(());
-        } else if selector.is_within_ignored_directory(root) {
-            DirectoryScope::Whole
-        } else {
-            DirectoryScope::KeptOnDemand
-        };
-        let Some(mut content) = self.walk(root, scope, entries_max)? else {
+        }
+        // In a directory that is only kept on demand, the entries' own rules and records still apply.
+        let is_whole = is_allowed
+            || (addition == Addition::IgnoredDirectory
+                && selector.is_within_ignored_directory(root));
+        let Some(mut content) = self.walk(root, is_whole, entries_max)? else {
             return Ok(());
         };
         content
@@ -294,12 +281,12 @@ impl<'a> WorkspaceExtender<'a> {
         fits
     }
 
-    /// Finds what the selector allows below `root`. Returns `None` after
-    /// more than `entries_max` entries.
+    /// Finds what the selector allows below `root`, with hidden and ignored entries if `is_whole`.
+    /// Returns `None` after more than `entries_max` entries.
     fn walk(
         &mut self,
         root: &WorkspacePath,
-        scope: DirectoryScope,
+        is_whole: bool,
         entries_max: usize,
     ) -> Result<Option<DirectoryContent>, CaptureError> {
         let device = |path: &WorkspacePath| local_path(path).metadata().map(|it| it.dev()).ok();
@@ -315,14 +302,9 @@ impl<'a> WorkspaceExtender<'a> {
                 let is_directory = file.file_type.is_dir();
                 let selector = &mut self.checker.selector;
                 let withheld = selector.withholds_entry(&path, is_directory, None)?;
-                let is_out_of_scope = match scope {
-                    DirectoryScope::Ordinary => selector.is_sent_on_demand(&path, is_directory),
-                    DirectoryScope::KeptOnDemand => {
-                        selector.is_hidden_or_git_ignored(&path, is_directory)
-                    }
-                    DirectoryScope::Whole => false,
-                };
-                if withheld.is_some() || is_out_of_scope {
+                if withheld.is_some()
+                    || (!is_whole && selector.is_sent_on_demand(&path, is_directory))
+                {
                     continue;
                 }
                 if file.file_type.is_file() {

@@ -167,6 +167,7 @@ impl ChangeApplier {
             .flatten()
             .filter(|it| it.change.kind == FileChangeKind::Remove);
         let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
+        keeper.removed_paths = removed.iter().copied().cloned().collect();
         let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
