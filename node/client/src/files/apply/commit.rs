@@ -436,7 +436,6 @@ impl ChangeApplier {
             return self.report_lost(key, &step.path);
         };
         let before = self.tree.status(&step.path).map_err(&at)?;
-        let has_other_links = step.original.links > 1;
         // An interrupted append is in the log already.
         if let Some(old) = before.filter(|it| it.len == step.original.len) {
             let change = RecordedChange::Appended {
@@ -445,14 +444,13 @@ impl ChangeApplier {
                 content: context.content_hash(&step.staged),
             };
             self.log(context, &step.path, change)?;
-            if has_other_links {
-                self.journal
-                    .record(JournalRecord::Overwriting(key.clone(), step.path.clone()))?;
-            }
+            self.journal
+                .record(JournalRecord::Overwriting(key.clone(), step.path.clone()))?;
         }
-        // What a task has appended under another name may look like the start of these bytes.
-        let is_own_growth = !has_other_links || self.journal.has_begun_overwrite(key, &step.path);
-        if is_own_growth && self.append_remainder(step, undo).map_err(&at)? {
+        // What another program has appended, or a task under another name, may look like the start
+        // of these bytes.
+        let is_own_growth = self.journal.has_begun_overwrite(key, &step.path);
+        if is_own_growth && self.append_remainder(step, before, undo).map_err(&at)? {
             // Any further bytes are another program's.
             if before.is_some_and(|it| it.len <= step.original.len + staged.len) {
                 self.log_written(&step.path)?;
@@ -473,11 +471,12 @@ impl ChangeApplier {
     fn append_remainder<'a>(
         &mut self,
         step: &'a AppendStep,
+        current: Option<FileStatus>,
         undo: &mut RollbackLog<'a>,
     ) -> io::Result<bool> {
         let original = &step.original;
         let is_intact = |it: &FileStatus| it.inode == original.inode && it.len >= original.len;
-        let Some(status) = self.tree.status(&step.path)?.filter(is_intact) else {
+        let Some(status) = current.filter(is_intact) else {
             return Ok(false);
         };
         let mut staged = self.tree.open(&step.staged, OFlags::RDONLY)?;

@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use super::*;
 use crate::files::fixture::{
-    NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, list_files, problems, run_until_point,
+    NO_PROBLEMS, SmallFileSystem, TestResult, TestRun, interfere_at_point, list_files, problems,
+    run_until_point,
 };
 use crate::files::tree::{COPY_BUFFER_BYTES, as_std_path};
 
@@ -179,6 +180,24 @@ fn equal_appends_to_two_links_of_a_file_are_not_taken_for_one() {
         1
     );
     assert_eq!(run.files(), ["a=01", "b=01", "b.swarm-appended-1=1"]);
+}
+
+#[test]
+fn local_append_during_a_delivery_is_not_taken_for_part_of_the_tasks() {
+    for points in 0.. {
+        let run = TestRun::new().sent("log", "0");
+        let path = run.local("log");
+        let open = move || File::options().append(true).open(path).unwrap();
+        if !interfere_at_point(
+            points,
+            move || open().write_all(b"+").unwrap(),
+            || run.apply(&[&run.result(0).append("log", "+2")]),
+        ) {
+            break;
+        }
+        let files = run.files().concat();
+        assert_eq!(files.matches('+').count(), 2, "point {points}: {files}");
+    }
 }
 
 #[test]
