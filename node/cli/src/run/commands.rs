@@ -25,6 +25,7 @@ use swarm_workspace::capture::{
 };
 use tempfile::TempDir;
 
+use super::calling_shell::dialect_warnings;
 use super::private_items::{reject_private_items, reject_separator_files};
 use super::program::{ITEMS_SEPARATOR, with_interpreter};
 use super::software::SubmitterShell;
@@ -107,6 +108,11 @@ impl CommandList {
         if expanded.is_empty() {
             report_no_items(args)?;
         }
+        let command = words
+            .iter()
+            .take_while(|it| !it.to_string_lossy().starts_with(ITEMS_SEPARATOR));
+        let command = Vec::from_iter(command.map(|it| it.as_encoded_bytes())).join(&b' ');
+        dialect_warnings(&command).iter().for_each(|it| warn(it));
         let groups_items = args.parallel.groups_items();
         if !args.in_place {
             reject_private_items(&expanded, &url_items, groups_items)?;

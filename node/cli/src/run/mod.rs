@@ -6,6 +6,7 @@
 //!
 //! Invariant: a job is not submitted if the nodes' labels show that no node can run it.
 
+mod calling_shell;
 mod command_job;
 mod command_line;
 mod commands;
