@@ -61,7 +61,12 @@ pub(super) fn current_host(sends_name: bool, warnings: &mut Vec<String>) -> Work
     let system = rustix::system::uname();
     let name = system.nodename().to_str().ok();
     let [users, groups] = ["/etc/passwd", "/etc/group"].map(|path| {
-        let content = std::fs::read(path).unwrap_or_default();
+        let content = std::fs::read(path).unwrap_or_else(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                warnings.push(format!("cannot read `{path}`, so tasks know only your own account: {error}"));
+            }
+            Vec::new()
+        });
         if content.len() > ACCOUNTS_BYTES_MAX {
             warnings.push(format!(
                 "`{path}` exceeds the limit of {ACCOUNTS_BYTES_MAX} bytes, so tasks know only your own account"
