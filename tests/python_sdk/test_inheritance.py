@@ -204,6 +204,8 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
         def latest(name): return max([name], key=os.path.getctime)
         def links(name): return os.stat(name).st_nlink
         def inode(name): return os.stat(name)[1]
+        def unpacked(name): *_, accessed, modified, changed = os.stat(name)
+        def sliced(name): return os.stat(name)[7:9]
         def owner(name): return pathlib.Path(name).owner()
         def tolerant(name):
             try: return os.stat(name).st_atime
@@ -217,10 +219,10 @@ def test_metadata_that_is_not_sent_fails_the_call(tmp_path: Path) -> None:
             return os.path.getctime("new")
         if __name__ == "__main__":
             with swarm.Executor() as pool:
-                for function in (latest, links, inode, owner, tolerant, os.path.getctime, copying):
+                for function in (latest, links, inode, unpacked, sliced, owner, tolerant, os.path.getctime, copying):
                     print(type(pool.submit(function, "old").exception()).__name__)
     """
-    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 6 + [
+    assert run_script(script, tmp_path).stdout.split() == ["WorkspaceError"] * 8 + [
         "NoneType"
     ]
 

@@ -57,12 +57,23 @@ class FileMetadataGuard:
 
         def read_item(status: Any, index: Any) -> Any:
             value = tuple.__getitem__(status, index)
-            if type(index) is int and FIELDS_BY_INDEX[index] in UNSENT_FIELDS:
-                self._read(FIELDS_BY_INDEX[index], status, caller_depth=2)
+            names = FIELDS_BY_INDEX[index]
+            for name in [names] if isinstance(names, str) else names:
+                if name in UNSENT_FIELDS:
+                    self._read(name, status, caller_depth=2)
             return value
+
+        def iterate(status: Any) -> Iterator[Any]:
+            for name, value in zip(
+                FIELDS_BY_INDEX, tuple.__iter__(status), strict=True
+            ):
+                if name in UNSENT_FIELDS:
+                    self._read(name, status, caller_depth=2)
+                yield value
 
         status_class: Any = os.stat_result
         status_class.__getitem__ = read_item
+        status_class.__iter__ = iterate
 
     @contextlib.contextmanager
     def checking(self, *, has_real_files: bool) -> Iterator[None]:
