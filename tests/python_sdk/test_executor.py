@@ -136,6 +136,14 @@ def test_joblib_backend_runs_calls() -> None:
     assert negated == [-(number**2) for number in range(20)]
 
 
+@pytest.mark.full
+def test_joblib_loop_that_relies_on_threads_gets_a_warning() -> None:
+    table: dict[int, int] = {}
+    loop = joblib.Parallel(2, "swarm", prefer="threads")
+    with pytest.warns(RuntimeWarning, match="prefers threads"):
+        loop(joblib.delayed(operator.setitem)(table, key, 1) for key in range(2))
+
+
 def test_joblib_batches_tiny_calls_despite_a_long_round_trip() -> None:
     with joblib.Parallel(2, "swarm") as parallel:
         backend = parallel._backend

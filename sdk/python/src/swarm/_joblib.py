@@ -20,6 +20,7 @@ from joblib.parallel import (
 
 from . import _node
 from ._capture import CapturePass
+from ._errors import warn
 from ._executor import Executor
 from ._future import Future
 from ._worker.joblib_call import NestedCall
@@ -76,6 +77,7 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         super().__init__(**kwargs)
         self.is_exclusive = is_exclusive
         self.capture_pass: CapturePass | None = None
+        self.may_expect_threads = False
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **kwargs: Any) -> int:
         if self.effective_n_jobs(n_jobs) == 1:
@@ -91,6 +93,7 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
                 )
             )
         self.parallel = parallel
+        self.may_expect_threads = kwargs.get("prefer") == "threads"
         arguments = {**self.backend_kwargs, **kwargs}
         self.options = {
             "max_workers": n_jobs if n_jobs > 0 else None,
@@ -149,7 +152,16 @@ class SwarmBackend(AutoBatchingMixin, ParallelBackendBase):
         return batch
 
     def retrieve_result_callback(self, out: BatchCompletion) -> list[Any]:
-        return [future.result() for future in out.futures]
+        results = [future.result() for future in out.futures]
+        # Libraries prefer threads for speed too, but then their calls return their results.
+        if self.may_expect_threads and any(it is None for it in results):
+            self.may_expect_threads = False
+            warn(
+                "a call of a loop that prefers threads returned nothing; it ran in another "
+                "process, so what it wrote to its arguments or variables is lost\n"
+                'hint: return the result, or keep the loop here with `require="sharedmem"`'
+            )
+        return results
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         self.executor.cancel()
