@@ -109,6 +109,11 @@ class TestMissesInTheProject:
             "echo p/ > .gitignore; mkdir p; echo 1 > p/f; swarm run --once 'mv p/f t; rmdir p; mv t p'",
             "mkdir e; echo 1 > e/b.out; echo '*.out' > ~/.r; git config --global core.excludesFile ~/.r;"
             " mkdir -p e/.git/x; echo '!*' > e/.git/x/exclude; swarm run --once ln -s x e/.git/info",
+            "mkdir e; echo 1 > v; ln v e/.env; cd e; swarm run --once rm .env",
+            "ln .hidden/b.state .hidden/c; swarm run 'echo > {}' ::: .hidden/c; mv .hidden/b.state v; swarm undo",
+            "ln d/a.state d/b.state; swarm run 'echo > {}' ::: d/a.state; mv d/b.state v; swarm undo",
+            "cd .hidden; ln b.state c; swarm run 'echo > {}' ::: c; mv b.state ../v; swarm undo",
+            "mkdir e; touch e/pyvenv.cfg e/v; swarm run --once find e -name v -delete; rm e/pyvenv.cfg; swarm undo",
         ],
     )
     def test_hidden_or_ignored_file_stays_on_demand(self, machine, line):
@@ -222,6 +227,15 @@ class TestMissesInTheProject:
                 "build/b.state": "1",
             }
         )
+
+        listing = machine.succeed("cd build && swarm run --dry-run --once true").stderr
+        assert "plain" in listing and "b.state" not in listing
+
+    @pytest.mark.full
+    def test_pattern_outlasts_its_removal_in_an_ignored_directory(self, machine):
+        machine.write(dict.fromkeys(["build/plain", "build/b.state"], "1"))
+        machine.write({".gitignore": "build/\n*.state\n"})
+        machine.succeed("swarm run --once 'echo build/ > .gitignore'")
 
         listing = machine.succeed("cd build && swarm run --dry-run --once true").stderr
         assert "plain" in listing and "b.state" not in listing

@@ -1857,6 +1857,32 @@ class TestLaterRuns:
         assert run.exit_code != 0
         assert "private" not in run.stdout
 
+    @pytest.mark.parametrize("directory", ["private", ".aws"])
+    @pytest.mark.full
+    def test_withheld_original_is_not_sent_through_a_link_that_has_left(
+        self, machine, directory
+    ):
+        machine.write({".swarmignore": "private/\n", f"sub/{directory}/a": "private"})
+        machine.write({"sub/s": f"printf public > {directory}/a"})
+        machine.succeed(
+            f"cd sub; ln {directory}/a {directory}/b; swarm run --once sh s"
+        )
+        machine.succeed(f"mv sub/{directory}/b .")
+
+        machine.succeed("cd sub; swarm undo")
+        assert machine.read(f"sub/{directory}/a") == "private"
+        machine.write({"read": "cat $(echo c | tr c b)"})
+        assert_failed(machine.run("swarm run --once sh read"), "a private file")
+
+    @pytest.mark.full
+    def test_withheld_original_returns_to_a_link_in_a_backup(self, machine):
+        machine.write({".swarmignore": "a\n", "a": "private", "s": "printf public > a"})
+        machine.succeed("ln a ../backup; swarm run --once sh s")
+        assert machine.read("../backup") == "public"
+
+        machine.succeed("swarm undo")
+        assert machine.read("../backup") == "private"
+
     def test_outside_original_is_not_written_into_a_link_in_the_project(self, machine):
         machine.write({"../other/a": "private"})
         machine.succeed(

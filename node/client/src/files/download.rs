@@ -14,8 +14,8 @@ use std::collections::HashSet;
 use std::fs::{File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::FileExt as _;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -226,7 +226,7 @@ impl DownloadTarget {
         })
     }
 
-    /// Keeps a file with git's rules from exposing the files that they have ignored so far, and
+    /// Keeps a change to git's rules or to a link from exposing the files that were private through it, and
     /// records that an environment is not the user's own.
     fn keep_ignored_files_on_demand(&self, path: &WorkspacePath) -> io::Result<()> {
         let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
@@ -238,14 +238,20 @@ impl DownloadTarget {
             return Ok(());
         }
         let mut selector = FileSelector::for_ignore_files(&self.directory.root);
-        if marker.is_none() && selector.directories_with_git_rules_in(path).is_empty() {
+        let replaced = as_std_path(path).symlink_metadata();
+        let replaces_link =
+            replaced.is_ok_and(|it| it.is_symlink() || (it.is_file() && it.nlink() > 1));
+        if marker.is_none()
+            && !replaces_link
+            && selector.directories_with_git_rules_in(path).is_empty()
+        {
             return Ok(());
         }
         let state_directory = create_state_directory()?;
         let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
         keeper.before_change(path);
         if let Some(marker) = &marker {
-            keeper.keep(marker);
+            keeper.before_creating_environment(marker);
         }
         keeper
             .finish()

@@ -7,13 +7,16 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::{
-    DIRECTORY_MARKERS, FileSelector, SYMLINKS_MAX, is_reserved_name, is_version_control_name,
+    DIRECTORY_MARKERS, ENVIRONMENT_MARKERS, FileSelector, SYMLINKS_MAX, has_directory_marker,
+    is_reserved_name, is_version_control_name,
 };
 use walkdir::WalkDir;
 
@@ -26,7 +29,7 @@ pub(super) struct OnDemandKeeper<'a> {
     /// For the moved entries and the directories around them, whether they are private.
     private_sources: HashMap<WorkspacePath, bool>,
     /// What the changes remove, by which a directory's move is told from that of some of its files.
-    pub(super) removed_paths: HashSet<WorkspacePath>,
+    removed_paths: HashSet<WorkspacePath>,
     kept: HashSet<WorkspacePath>,
     /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
     restored_ignored_files: Vec<WorkspacePath>,
@@ -39,8 +42,15 @@ pub(super) struct OnDemandKeeper<'a> {
 }
 
 impl<'a> OnDemandKeeper<'a> {
-    pub(super) fn new(selector: &'a mut FileSelector, trash_root: &'a Path) -> Self {
-        Self::with_state_directory(selector, trash_root.parent().unwrap_or(trash_root))
+    pub(super) fn new(
+        selector: &'a mut FileSelector,
+        trash_root: &'a Path,
+        removed_paths: HashSet<WorkspacePath>,
+    ) -> Self {
+        Self {
+            removed_paths,
+            ..Self::with_state_directory(selector, trash_root.parent().unwrap_or(trash_root))
+        }
     }
 
     pub(super) fn with_state_directory(
@@ -164,9 +174,22 @@ impl<'a> OnDemandKeeper<'a> {
             self.keep_ignored_entries(&directory);
         }
         let local = as_std_path(path);
-        if let Ok(text) = local.read_link() {
-            // A private link keeps its target on demand only while it exists.
-            self.before_symlink(path, text.as_os_str().as_bytes());
+        // A private link keeps its target, or its other names, on demand only while it exists.
+        match local.symlink_metadata() {
+            Ok(link)
+                if link.is_symlink()
+                    && let Ok(text) = local.read_link() =>
+            {
+                self.before_symlink(path, text.as_os_str().as_bytes());
+            }
+            Ok(file)
+                if file.nlink() > 1
+                    && file.is_file()
+                    && self.selector.is_private_entry(path, false) =>
+            {
+                self.keep_inode(&file, None);
+            }
+            _ => {}
         }
         if DIRECTORY_MARKERS.iter().any(|it| local.ends_with(it))
             && local.exists()
@@ -187,7 +210,42 @@ impl<'a> OnDemandKeeper<'a> {
         }
     }
 
+    /// Notes that an original is about to be written back into the `file` at `path`. The user may have
+    /// moved its other hard links anywhere while they had the task's content.
+    pub(super) fn before_restoring_in_place(
+        &mut self,
+        path: &WorkspacePath,
+        file: &Metadata,
+        is_private: bool,
+    ) {
+        self.keep_inode(file, is_private.then_some(path));
+    }
+
+    /// Tells later jobs that the environment with this marker is not the user's own.
+    pub(super) fn before_creating_environment(&mut self, marker: &WorkspacePath) {
+        self.record(marker);
+    }
+
     pub(super) fn keep(&mut self, path: &WorkspacePath) {
+        // The record of a marker has another meaning.
+        if !ENVIRONMENT_MARKERS
+            .iter()
+            .any(|it| as_std_path(path).ends_with(it))
+        {
+            self.record(path);
+        }
+    }
+
+    fn keep_inode(&mut self, file: &Metadata, only_name: Option<&WorkspacePath>) {
+        if let Err(error) =
+            self.selector
+                .keep_inode_on_demand(self.state_directory, file, only_name)
+        {
+            self.error = Some(error);
+        }
+    }
+
+    fn record(&mut self, path: &WorkspacePath) {
         if self.kept.insert(path.clone())
             && let Err(error) = self.selector.keep_on_demand(self.state_directory, path)
         {
@@ -236,7 +294,8 @@ impl<'a> OnDemandKeeper<'a> {
                     || self.selector.is_ignored(&path, is_directory))
             {
                 self.keep(&path);
-                if is_directory {
+                // A job may reach into an ignored directory, where each entry's own pattern then counts.
+                if is_directory && has_directory_marker(&path) {
                     entries.skip_current_dir();
                 }
             }

@@ -36,8 +36,8 @@ pub use self::ignore_rules::{
     is_deleted_file_name,
 };
 use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
-pub use self::on_demand::ON_DEMAND_DIRECTORY;
 use self::on_demand::OnDemandRecords;
+pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
 use self::pattern_prefixes::PatternPrefixes;
 use crate::state::is_state_directory;
 
@@ -86,6 +86,8 @@ pub enum WithheldFileReason {
     Excluded,
     /// It is among the originals that `swarm undo` restores, or is being delivered.
     Trash,
+    /// An undo has written a private original into it, through another of its hard links.
+    PrivateHardLink,
     /// It is one of the home directory's hidden files, where programs keep their state and secrets.
     HiddenInHome,
     LinkLeavesProject,
@@ -275,10 +277,22 @@ impl FileSelector {
         state_directory: &Path,
         path: &WorkspacePath,
     ) -> std::io::Result<()> {
-        if is_hidden(path) && self.is_in_project(path) {
-            return Ok(());
-        }
         self.on_demand.add(state_directory, path)
+    }
+
+    /// Like [`Self::keep_on_demand`], for every name that a file has or gets. With `only_name`, the
+    /// others are [withheld](WithheldFileReason::PrivateHardLink).
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn keep_inode_on_demand(
+        &mut self,
+        state_directory: &Path,
+        file: &std::fs::Metadata,
+        only_name: Option<&WorkspacePath>,
+    ) -> std::io::Result<()> {
+        self.on_demand.add_inode(state_directory, file, only_name)
     }
 
     /// Waits until the records of [`Self::keep_on_demand`] are on disk.
@@ -299,10 +313,14 @@ impl FileSelector {
                 .any(|it| self.is_hidden_or_git_ignored(it, true))
     }
 
-    /// Whether a file or a directory around it [is ignored](Self::is_ignored).
+    /// Whether a file or a directory around it [is ignored](Self::is_ignored), or it is in a tagged
+    /// cache or an environment.
     pub fn has_ignored_path(&mut self, file: &WorkspacePath) -> bool {
         let ancestors = Vec::from_iter(self.own_ancestors(file));
-        ancestors.iter().any(|it| self.is_ignored(it, it != file))
+        ancestors.iter().any(|it| {
+            let is_directory = it != file;
+            self.is_ignored(it, is_directory) || (is_directory && has_directory_marker(it))
+        })
     }
 
     /// Whether an entry is hidden, ignored, withheld, a cache or a virtual environment, so that it is
@@ -538,6 +556,8 @@ impl FileSelector {
                 Some(WithheldFileReason::Credential)
             } else if path.components().any(is_reserved_name) {
                 Some(WithheldFileReason::Trash)
+            } else if !is_directory && self.on_demand.is_withheld_link(path) {
+                Some(WithheldFileReason::PrivateHardLink)
             } else if is_hidden(path) && path.parent() == self.home {
                 Some(WithheldFileReason::HiddenInHome)
             } else {
@@ -783,6 +803,7 @@ impl fmt::Display for WithheldFileReason {
             Self::Credential => "may hold credentials",
             Self::Excluded => "is excluded",
             Self::Trash => "is swarm's trash or one of its temporary files",
+            Self::PrivateHardLink => "is a hard link to a private file that an undo has restored",
             Self::HiddenInHome => "is a hidden file of the home directory",
             Self::LinkLeavesProject => "is a link that leaves the project",
             Self::BehindSharedLink => "is outside the shared directory",
@@ -820,7 +841,8 @@ pub fn is_node_data_directory(directory: &WorkspacePath) -> bool {
         .all(|it| local_path(directory).join(it).exists())
 }
 
-fn has_directory_marker(directory: &WorkspacePath) -> bool {
+/// Whether a local directory has one of the [`DIRECTORY_MARKERS`].
+pub fn has_directory_marker(directory: &WorkspacePath) -> bool {
     DIRECTORY_MARKERS
         .iter()
         .any(|it| local_path(directory).join(it).exists())

@@ -466,6 +466,12 @@ pub(super) fn hash_ignore_file(path: &WorkspacePath) -> Option<Hash> {
     Some(Hash::from_bytes(*hash.as_bytes()))
 }
 
+/// Whether the original that is `kept` at this path in the trash had not been sent.
+pub(super) fn is_unsent_original(kept: &WorkspacePath) -> bool {
+    let section = as_std_path(kept).parent();
+    section.is_some_and(|it| it.ends_with(UNSENT_DIRECTORY))
+}
+
 /// The path of the copy of an original that has other hard links, beside the link that is `kept`.
 pub(super) fn spare_copy_path(kept: &WorkspacePath) -> io::Result<WorkspacePath> {
     // The suffix may replace the end of a long name, which makes that unique.

@@ -123,7 +123,11 @@ impl ProgramSelection<'_> {
                 || (applies_patterns
                     && matches!(
                         withholds_source(&mut selector, path, directory),
-                        Some(WithheldFileReason::Excluded | WithheldFileReason::Credential)
+                        Some(
+                            WithheldFileReason::Excluded
+                                | WithheldFileReason::Credential
+                                | WithheldFileReason::PrivateHardLink
+                        )
                     ))
         };
         let tree = DirectoryTree::read(directory, is_private)?;

@@ -161,24 +161,24 @@ impl ChangeApplier {
         subdirectory: Option<&str>,
     ) {
         let trash_root = self.trash.lock().main_root().to_owned();
-        let mut keeper = OnDemandKeeper::new(&mut self.workspace_selector, &trash_root);
         let removals = changes
             .iter()
             .flatten()
             .filter(|it| it.change.kind == FileChangeKind::Remove);
         let removed = BTreeSet::from_iter(removals.map(|it| &it.change.path));
-        keeper.removed_paths = removed.iter().copied().cloned().collect();
+        let removed_paths = removed.iter().copied().cloned().collect();
+        let mut keeper =
+            OnDemandKeeper::new(&mut self.workspace_selector, &trash_root, removed_paths);
         let mut names = BTreeMap::<_, Vec<_>>::new();
         for AcceptedChange { change, target, .. } in changes.iter().flatten() {
             keeper.before_change(target);
-            // This tells later jobs that the environment is not the user's own.
             if environment_marked_by(target).is_some()
                 && !matches!(
                     change.kind,
                     FileChangeKind::Remove | FileChangeKind::Metadata
                 )
             {
-                keeper.keep(target);
+                keeper.before_creating_environment(target);
             }
             match &change.kind {
                 FileChangeKind::Link { source } => {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the bytes that a task wrote are on some disk before they are cut off.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
@@ -13,13 +13,15 @@ use rustix::process::geteuid;
 use swarm_api::display::format_bytes;
 use swarm_protocol::workspace::{FileTime, TRASH_NAME_PREFIX, WorkspacePath};
 use swarm_protocol::{Hash, codec};
+use swarm_workspace::selector::FileSelector;
 
 use super::exclusions::change_time;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
-use crate::files::trash::TrashPurpose;
+use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{Original, OriginalFate, RecordState, RecordedChange, UndoRecord};
 use crate::files::trash::roots::DiskSpace;
+use crate::files::trash::{TrashPurpose, is_unsent_original};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path};
 use crate::files::undo::UndoAction;
 
@@ -137,6 +139,10 @@ impl RunReverter<'_> {
         if !self.simulate(path, Some(old.status)) {
             let mut original = self.tree.open(&kept, OFlags::RDONLY)?;
             let mut file = self.tree.open_for_overwrite(path, &current)?;
+            if current.links > 1 {
+                let is_private = was_withheld || is_unsent_original(&kept);
+                self.keep_other_names_on_demand(path, &file, is_private)?;
+            }
             // Running out of space after the truncation would leave neither version.
             let growth = old.status.len.saturating_sub(current.disk_bytes);
             let spare_bytes = DiskSpace::of(as_std_path(path))?
@@ -179,6 +185,19 @@ impl RunReverter<'_> {
             self.tree.remove_file(&kept)?;
         }
         self.note(path, UndoAction::Restored);
+        Ok(())
+    }
+
+    fn keep_other_names_on_demand(
+        &mut self,
+        path: &WorkspacePath,
+        file: &File,
+        is_private: bool,
+    ) -> io::Result<()> {
+        let mut selector = FileSelector::without_project();
+        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root(), HashSet::new());
+        keeper.before_restoring_in_place(path, &file.metadata()?, is_private);
+        self.report.warnings.extend(keeper.finish());
         Ok(())
     }
 

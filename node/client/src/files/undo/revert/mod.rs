@@ -267,8 +267,8 @@ impl<'a> RunReverter<'a> {
 
     fn keep_files_on_demand(&mut self, changes: &[PendingChange<'_>]) {
         let mut selector = FileSelector::for_ignore_files(&self.run_directory);
-        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root());
-        keeper.removed_paths = self.index.created_paths.iter().copied().cloned().collect();
+        let removed_paths = self.index.created_paths.iter().copied().cloned().collect();
+        let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root(), removed_paths);
         for PendingChange { path, change, .. } in changes {
             keeper.before_undoing_change(path);
             if change.original().is_some_and(|it| it.was_ignored) {
