@@ -351,6 +351,21 @@ def test_process_is_one_run_although_its_helper_is_replaced(tmp_path: Path) -> N
 
 
 @pytest.mark.full
+def test_undo_in_the_middle_of_a_process_hides_no_later_change(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("1")
+    script = """
+        import os, subprocess
+        from swarm import _command
+        for line in ["echo 2 > b; mv b a", "echo 3 >> a"]:
+            list(swarm.map(os.system, [line]))
+            if ">>" in line:
+                os.rename("a", "c")
+            print(subprocess.call([_command.find_binary(), "undo"]))
+    """
+    assert run_script(script, tmp_path).stdout.split() == ["0", "1"]
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("directory", ["/dev/shm", "/dev/shm/stage/inner"])
 def test_move_to_shared_memory_is_refused(tmp_path: Path, directory: str) -> None:
     (tmp_path / "a.txt").write_text("1")

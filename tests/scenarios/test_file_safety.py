@@ -130,6 +130,32 @@ class TestUndo:
         assert machine.files() == before
 
     @pytest.mark.full
+    def test_directory_that_a_later_run_has_moved_waits_for_its_undo(self, machine):
+        machine.succeed("swarm run --name one mkdir ::: b; swarm run --once mv b c")
+
+        assert_failed(machine.run("swarm undo one"), "undo that job first")
+        machine.succeed("swarm undo && swarm undo one && test ! -e b")
+
+    @pytest.mark.full
+    def test_run_that_is_retried_after_another_waits_for_its_undo(self, machine):
+        machine.write({"s": "touch $1; [ $1 = x ] || { echo $$ >> $1; exit 1; }"})
+        machine.run("swarm run --name one sh s ::: x z")
+        machine.succeed("swarm run --name two --once mv x y")
+        machine.run("swarm retry one --failed; swarm attach @last")
+
+        assert_failed(machine.run("swarm undo one"), "undo that job first")
+        machine.succeed("swarm undo two && swarm undo one")
+        assert set(machine.files()) == {"s"}
+
+    @pytest.mark.full
+    def test_redone_run_gives_a_directory_its_later_time(self, machine):
+        machine.write({"d/a": "1"})
+        machine.succeed("swarm run rm ::: d/a && swarm undo && touch -d @86400 d")
+
+        machine.succeed("swarm attach @last --redo && swarm undo")
+        assert machine.succeed("stat -c %Y d").stdout == "86400\n"
+
+    @pytest.mark.full
     def test_directory_that_has_moved_behind_a_link_is_reported(self, machine):
         machine.succeed("mkdir out; swarm run touch ::: out/new")
 

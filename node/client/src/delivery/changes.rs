@@ -570,11 +570,9 @@ fn trash_of_process() -> Result<SharedTrash, ApiError> {
     let directory = trash_directory()?;
     let trash = TRASH.get_or_init(|| {
         // The standard library seeds each hasher from the operating system's random source.
-        let run_id = RandomState::new().hash_one(std::process::id());
-        let trash = RunTrash::shared(directory, &format!("{run_id:016x}"), true);
-        let caller = std::env::var(HELPER_RUN_VARIABLE).unwrap_or_else(|_| run_id.to_string());
-        trash.lock().caller = Some(caller);
-        trash
+        let random_id = || RandomState::new().hash_one(std::process::id()).to_string();
+        let process_id = std::env::var(HELPER_RUN_VARIABLE).unwrap_or_else(|_| random_id());
+        RunTrash::shared_by_process(directory, &process_id)
     });
     Ok(Arc::clone(trash))
 }

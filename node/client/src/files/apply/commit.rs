@@ -482,7 +482,9 @@ impl ChangeApplier {
         let mut staged = self.tree.open(&step.staged, OFlags::RDONLY)?;
         let mut file = self.tree.open(&step.path, OFlags::RDWR | OFlags::APPEND)?;
         let present = (status.len - original.len).min(staged.metadata()?.len());
-        if !contains_at(&file, original.len, &staged, present)? {
+        // Logging the step may have waited for an undo that has restored the file.
+        let opened = FileStatus::from_stat(&rustix::fs::fstat(&file)?);
+        if !is_intact(&opened) || !contains_at(&file, original.len, &staged, present)? {
             return Ok(false);
         }
         staged.seek(SeekFrom::Start(present))?;

@@ -216,20 +216,26 @@ impl ChangeApplier {
         let staging = StagingArea::new(journal.id());
         let directory = layout.root().unwrap_or(&manifest.working_directory);
         let is_excluded = FileSelector::without_project().is_excluded(directory, true);
-        let follows_deleted_log =
-            !journal.claims().is_empty() && options.trash.lock().lacks_earlier_log();
+        let journal_path = to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?;
+        let interrupted_run = match journal.unfinished_plans().is_empty() {
+            true => None,
+            false => options.trash.lock().find_interrupted_run(&journal_path),
+        };
+        let is_resumed_elsewhere = interrupted_run.is_some();
+        let trash = interrupted_run.unwrap_or_else(|| Arc::clone(&options.trash));
+        let follows_deleted_log = !journal.claims().is_empty() && trash.lock().lacks_earlier_log();
         let delivery = DeliveryRecord {
             job: options.job.clone(),
             directory: directory.clone(),
             is_directory_excluded: matches!(is_excluded, Ok(true)),
             started_at: Some(journal.file_time_now()?),
-            journal: to_workspace_path(&journal.path).map_err(ApplyError::UndoLog)?,
+            journal: journal_path,
             staging_prefix: staging.prefix.clone(),
-            caller: options.trash.lock().caller.clone(),
+            follows_undo: false,
             follows_deleted_log,
         };
-        options.trash.lock().begin_batch(&delivery);
-        let trash_root = options.trash.lock().main_root().to_owned();
+        trash.lock().begin_batch(&delivery);
+        let trash_root = trash.lock().main_root().to_owned();
         let state_directory = trash_root.parent().unwrap_or(&trash_root);
         let mut applier = Self {
             node_clock: options
@@ -242,7 +248,7 @@ impl ChangeApplier {
             manifest,
             layout,
             staging,
-            trash: Arc::clone(&options.trash),
+            trash,
             delivery,
             former_selector: None,
             spellings: SpellingChecker::default(),
@@ -266,6 +272,9 @@ impl ChangeApplier {
         }
         applier.remove_abandoned_files()?;
         applier.end_batch();
+        if is_resumed_elsewhere {
+            applier.trash = Arc::clone(&options.trash);
+        }
         Ok(applier)
     }
 

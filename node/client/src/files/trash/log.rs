@@ -2,10 +2,13 @@
 //!
 //! The file is [`MAGIC`] followed by records, each a [`RecordState`] byte and a frame. Undoing
 //! changes only the state bytes, so it needs no disk space.
+//!
+//! Several processes may append to one log, as the helpers of a Python program do. Each locks it for
+//! one record, and an undo for its whole duration.
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -70,9 +73,10 @@ pub(in crate::files) struct DeliveryRecord {
     pub journal: WorkspacePath,
     /// Starts the names of the delivery's temporary files.
     pub staging_prefix: String,
-    /// See [`RunTrash::caller`](super::RunTrash::caller).
+    /// Whether all earlier changes in the log had been undone, so that their records say nothing about
+    /// the files any more.
     #[serde(default)]
-    pub caller: Option<String>,
+    pub follows_undo: bool,
     /// Whether the run's earlier records were deleted with the trash.
     #[serde(default)]
     pub follows_deleted_log: bool,
@@ -200,6 +204,25 @@ pub(in crate::files) struct UndoLog {
     pub file: File,
     /// The end of the last complete record.
     len: u64,
+    /// The offset of the last change that this process has appended.
+    last_change: Option<u64>,
+}
+
+impl LogEntry {
+    pub(in crate::files) const fn is_change(&self) -> bool {
+        matches!(self.record, UndoRecord::Change { .. })
+    }
+
+    pub(in crate::files) fn is_pending_change(&self) -> bool {
+        self.is_change() && self.state != RecordState::Undone
+    }
+
+    pub(in crate::files) const fn delivery(&self) -> Option<&DeliveryRecord> {
+        match &self.record {
+            UndoRecord::Delivery(delivery) => Some(delivery),
+            _ => None,
+        }
+    }
 }
 
 impl UndoLog {
@@ -209,18 +232,29 @@ impl UndoLog {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         let file = options.mode(0o600).open(&path)?;
-        let mut reader = BufReader::new(file.try_clone()?);
-        let magic = frame::read_up_to(&mut reader, MAGIC.len() as u64)?;
+        let magic = frame::read_up_to(&mut &file, MAGIC.len() as u64)?;
         if !MAGIC.starts_with(&magic) {
             return Err(io::Error::other("the undo log has an unknown format"));
         }
-        if magic.len() < MAGIC.len() {
-            file.write_all_at(MAGIC, 0)?;
-        }
-        let mut len = MAGIC.len() as u64;
+        let mut log = Self {
+            path,
+            file,
+            len: MAGIC.len() as u64,
+            last_change: None,
+        };
+        let entries = log.read_new_entries()?;
+        Ok((log, entries))
+    }
+
+    /// Reads the complete records after those that are known.
+    fn read_new_entries(&mut self) -> io::Result<Vec<LogEntry>> {
         let mut entries = Vec::new();
-        while magic.len() == MAGIC.len()
-            && let [state] = frame::read_up_to(&mut reader, 1)?[..]
+        if self.file.metadata()?.len() <= self.len {
+            return Ok(entries);
+        }
+        let mut reader = BufReader::new(&self.file);
+        reader.seek(SeekFrom::Start(self.len))?;
+        while let [state] = frame::read_up_to(&mut reader, 1)?[..]
             && let Some((record, frame_len)) = frame::read(&mut reader)?
         {
             let state = match state {
@@ -229,13 +263,21 @@ impl UndoLog {
                 _ => RecordState::Undone,
             };
             entries.push(LogEntry {
-                offset: len,
+                offset: self.len,
                 state,
                 record,
             });
-            len += 1 + frame_len;
+            self.len += 1 + frame_len;
         }
-        Ok((Self { path, file, len }, entries))
+        Ok(entries)
+    }
+
+    /// Whether an undo has reversed the last change that this process has appended.
+    pub(super) fn is_last_change_undone(&self) -> bool {
+        let mut state = [0];
+        self.last_change
+            .is_some_and(|offset| self.file.read_exact_at(&mut state, offset).is_ok())
+            && state == [RecordState::Undone as u8]
     }
 
     /// Whether the file has been deleted since it was opened.
@@ -247,14 +289,43 @@ impl UndoLog {
     pub(super) fn append(&mut self, record: &UndoRecord) -> io::Result<()> {
         interruption_point();
         let bytes = [&[RecordState::Pending as u8][..], &frame::encode(record)].concat();
-        // The next record overwrites what a failed write leaves.
-        self.file.write_all_at(&bytes, self.len)?;
+        // Some network file systems lack locks.
+        let is_locked = self.file.lock().is_ok();
+        let written = self.write_at_end(&bytes);
+        if is_locked {
+            self.file.unlock()?;
+        }
+        written?;
+        if matches!(record, UndoRecord::Change { .. }) {
+            self.last_change = Some(self.len);
+        }
         self.len += bytes.len() as u64;
         Ok(())
+    }
+
+    /// The next record overwrites what a failed write leaves.
+    fn write_at_end(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.read_new_entries()?;
+        // Readers must not need disk space, so they do not write this.
+        if self.len == MAGIC.len() as u64 {
+            self.file.write_all_at(MAGIC, 0)?;
+        }
+        self.file.write_all_at(bytes, self.len)
     }
 
     pub(in crate::files) fn set_state(&self, offset: u64, state: RecordState) -> io::Result<()> {
         interruption_point();
         self.file.write_all_at(&[state as u8], offset)
+    }
+}
+
+/// The entries from the last delivery that [follows an undo](DeliveryRecord::follows_undo), or else all.
+pub(in crate::files) fn entries_since_undo(entries: &[LogEntry]) -> &[LogEntry] {
+    let follows_undo = |entry: &LogEntry| entry.delivery().is_some_and(|it| it.follows_undo);
+    let start = entries.iter().rposition(follows_undo).unwrap_or(0);
+    // Another process may have appended a change between the check and that record.
+    match entries[..start].iter().any(LogEntry::is_pending_change) {
+        true => entries,
+        false => &entries[start..],
     }
 }

@@ -28,7 +28,7 @@ use walkdir::WalkDir;
 
 use self::budget::TrashBudget;
 pub use self::log::DeliveredJob;
-use self::log::{DeliveryRecord, RecordedChange, TaskResultId, UndoLog, UndoRecord};
+use self::log::{DeliveryRecord, LogEntry, RecordedChange, TaskResultId, UndoLog, UndoRecord};
 use self::roots::{
     DiskSpace, MountId, RunDirectory, SENT_DIRECTORY, TrashSection, UNDONE_DIRECTORY,
     UNSENT_DIRECTORY,
@@ -47,8 +47,8 @@ pub struct RunTrash {
     /// The name of the run's directory in each root.
     name: String,
     keeps_originals: bool,
-    /// For calls, identifies the process that receives them. The logs of all its helpers are undone together.
-    pub(crate) caller: Option<String>,
+    /// Whether the run consists of the jobs that one process receives, rather than of one job.
+    is_for_process: bool,
     log: Option<UndoLog>,
     has_lost_log: bool,
     /// The delivery to which the following changes belong, unless the log has it already.
@@ -115,12 +115,41 @@ impl RunTrash {
         Arc::new(Mutex::new(Self::new(main_root, name, keeps_originals)))
     }
 
+    /// Returns the trash for all calls that a process receives, through any of its helpers.
+    pub(crate) fn shared_by_process(main_root: PathBuf, process_id: &str) -> SharedTrash {
+        let trash = Self::shared(main_root, &Hash::of(process_id.as_bytes()).to_hex(), true);
+        trash.lock().is_for_process = true;
+        trash
+    }
+
+    /// Returns the trash of another run if that has delivered last from `journal`. An undo can follow
+    /// a task's moves only if they are all in one log.
+    pub(super) fn find_interrupted_run(&self, journal: &WorkspacePath) -> Option<SharedTrash> {
+        let with_start = |run: RunDirectory| {
+            let (_, entries) = UndoLog::open(&run.path).ok()?;
+            let mut deliveries = entries.iter().filter_map(LogEntry::delivery);
+            Some((
+                deliveries.rfind(|it| it.journal == *journal)?.started_at,
+                run,
+            ))
+        };
+        let runs = roots::list_runs(&self.main_root).into_iter();
+        let (_, latest) = runs
+            .filter_map(with_start)
+            .max_by_key(|(started_at, _)| *started_at)?;
+        let name = latest.path.file_name()?.to_str()?.to_owned();
+        (name != self.name).then(|| {
+            let trash = Self::new(self.main_root.clone(), name, self.keeps_originals);
+            Arc::new(Mutex::new(trash))
+        })
+    }
+
     pub(super) fn new(main_root: PathBuf, name: String, keeps_originals: bool) -> Self {
         Self {
             main_root,
             name,
             keeps_originals,
-            caller: None,
+            is_for_process: false,
             log: None,
             has_lost_log: false,
             unlogged_delivery: None,
@@ -145,7 +174,7 @@ impl RunTrash {
             run.path.ends_with(&self.name)
                 && run.last_use.elapsed().unwrap_or_default() < roots::TRASH_RETENTION
         };
-        self.caller.is_none() && !roots::list_runs(&self.main_root).iter().any(is_live_log)
+        !self.is_for_process && !roots::list_runs(&self.main_root).iter().any(is_live_log)
     }
 
     /// See [`budget::enforce_limits`].
@@ -189,6 +218,15 @@ impl RunTrash {
             self.logged_directories.clear();
             self.open_roots.clear();
             self.budgets.clear();
+        }
+        // A Python program goes on after an undo.
+        if self
+            .log
+            .take_if(|log| log.is_last_change_undone())
+            .is_some()
+        {
+            self.logged_deliveries.clear();
+            self.logged_directories.clear();
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
         self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| DeliveryRecord {
@@ -412,7 +450,13 @@ impl RunTrash {
         }
         let log = match &mut self.log {
             Some(log) => log,
-            none => none.insert(UndoLog::open(&directory)?.0),
+            none => {
+                let (log, entries) = UndoLog::open(&directory)?;
+                if let Some(delivery) = &mut self.unlogged_delivery {
+                    delivery.follows_undo = is_undone(&entries);
+                }
+                none.insert(log)
+            }
         };
         self.has_unsynced_records = true;
         if let Some(delivery) = &self.unlogged_delivery {
@@ -438,6 +482,12 @@ impl OpenRoot {
             .is_some_and(|it| as_std_path(directory).starts_with(it));
         self.mount == mount && (is_main_root || is_above)
     }
+}
+
+/// Whether a log has changes since its last complete undo, and these have been undone too.
+fn is_undone(entries: &[LogEntry]) -> bool {
+    let entries = log::entries_since_undo(entries);
+    entries.iter().any(LogEntry::is_change) && !entries.iter().any(LogEntry::is_pending_change)
 }
 
 /// The ignore files in the directories above and below `directory`, with their hashes.

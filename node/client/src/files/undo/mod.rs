@@ -19,17 +19,17 @@ use std::time::SystemTime;
 
 use swarm_api::LAST_JOB_ALIAS;
 use swarm_api::display::sanitize;
-use swarm_protocol::workspace::WorkspacePath;
+use swarm_protocol::workspace::{FileTime, WorkspacePath};
 
 use self::revert::RunReverter;
 use super::apply::{ApplyError, mark_undone};
 use super::trash::log::{
-    DeliveryRecord, LOG_NAME, LogEntry, OriginalFate, RecordState, RecordedChange, UndoLog,
-    UndoRecord,
+    DeliveryRecord, LOG_NAME, LogEntry, OriginalFate, RecordedChange, UndoLog, UndoRecord,
+    entries_since_undo,
 };
 use super::trash::roots::list_runs;
 use super::trash::{DeliveredJob, RunTrash};
-use super::tree::{as_std_path, to_workspace_path};
+use super::tree::{FileStatus, as_std_path, to_workspace_path};
 
 /// The fewest digits that identify a job.
 const ID_DIGITS_MIN: usize = 6;
@@ -100,6 +100,12 @@ struct LoggedRun {
     entries: Vec<LogEntry>,
 }
 
+/// A job has taken a file or directory from its path, and has not been undone.
+struct LoggedRemoval {
+    job: String,
+    time: FileTime,
+}
+
 /// Undoes a run. Blocks.
 ///
 /// # Errors
@@ -107,27 +113,39 @@ struct LoggedRun {
 /// Fails if there is no such run, or it is still being delivered. What cannot be restored is in
 /// [`UndoReport::skipped`] instead.
 pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
-    let mut report = UndoReport {
-        was_undone: true,
-        ..UndoReport::default()
-    };
     let mut selected = find_run(request)?;
-    if request.job.is_some() {
-        let mut others = other_pending_deliveries(&selected, request.trash);
-        if !selected.is_for(request.directory)
-            && let Some(here) = others.iter_mut().find(|it| it.is_for(request.directory))
-        {
-            std::mem::swap(&mut selected, here);
+    let (mut others, without_changes): (Vec<_>, Vec<_>) =
+        other_deliveries(&selected, request.trash)
+            .into_iter()
+            .partition(LoggedRun::has_pending_changes);
+    if request.job.is_some()
+        && !selected.is_for(request.directory)
+        && let Some(here) = others.iter_mut().find(|it| it.is_for(request.directory))
+    {
+        std::mem::swap(&mut selected, here);
+    }
+    let mut report = undo_log(&selected, request)?;
+    let journals = BTreeSet::from_iter(selected.deliveries().map(|it| &it.journal));
+    // A process that was killed before its first change has only left temporary files.
+    for other in without_changes.iter().filter(|_| !report.was_undone) {
+        if !other.entries.iter().any(LogEntry::is_change) && other.is_idle() {
+            other.revert(request)?;
         }
-        for delivery in others.iter().filter_map(|it| it.deliveries().last()) {
+    }
+    for other in &others {
+        if let Some(DeliveryRecord { job, .. }) =
+            other.deliveries().find(|it| journals.contains(&it.journal))
+        {
+            report.skipped.push(format!(
+                "another process has delivered a part of the job; `swarm undo {}` undoes that process's run too",
+                job.id
+            ));
+        } else if let Some(delivery) = other.deliveries().last().filter(|_| request.job.is_some()) {
             report.warnings.push(format!(
                 "the job was also delivered to `{}`; run `swarm undo {}` there to undo that too",
                 delivery.directory, delivery.job.id
             ));
         }
-    }
-    for run in logs_of_same_caller(selected, request.trash)? {
-        report.add_earlier(undo_log(&run, request)?);
     }
     if report.was_undone {
         report.earlier_job = latest_pending_job(request);
@@ -135,36 +153,15 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     Ok(report)
 }
 
-/// The other logs with changes of a job of `run` that have not been undone.
-fn other_pending_deliveries(run: &LoggedRun, trash: &Path) -> Vec<LoggedRun> {
+/// The other logs of the jobs of `run`.
+fn other_deliveries(run: &LoggedRun, trash: &Path) -> Vec<LoggedRun> {
     let jobs = BTreeSet::from_iter(run.deliveries().map(|it| &it.job.full_id));
     let directories = runs_newest_first(trash).into_iter();
     directories
         .filter(|it| *it != run.directory)
         .flat_map(|it| LoggedRun::read(&it))
-        .filter(|other| {
-            other.has_pending_changes()
-                && other.deliveries().any(|it| jobs.contains(&it.job.full_id))
-        })
+        .filter(|other| other.deliveries().any(|it| jobs.contains(&it.job.full_id)))
         .collect()
-}
-
-/// The logs of all helpers of the Python process that `run` is from, newest first, or else only that.
-fn logs_of_same_caller(run: LoggedRun, trash: &Path) -> Result<Vec<LoggedRun>, UndoError> {
-    let Some(caller) = run.deliveries().find_map(|it| it.caller.as_ref()) else {
-        return Ok(vec![run]);
-    };
-    let mut logs = Vec::new();
-    for directory in runs_newest_first(trash) {
-        let other = LoggedRun::read(&directory)?;
-        if other
-            .deliveries()
-            .any(|it| it.caller.as_ref() == Some(caller))
-        {
-            logs.push(other);
-        }
-    }
-    Ok(logs)
 }
 
 fn undo_log(run: &LoggedRun, request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
@@ -189,7 +186,10 @@ fn undo_log(run: &LoggedRun, request: &UndoRequest<'_>) -> Result<UndoReport, Un
     // Until the journals were marked, a delivery could add records.
     let current = LoggedRun::read(&run.directory)?;
     let mut report = current.revert(request)?;
-    if current.deliveries().any(|it| it.follows_deleted_log) {
+    let mut deliveries = entries_since_undo(&current.entries)
+        .iter()
+        .filter_map(LogEntry::delivery);
+    if deliveries.any(|it| it.follows_deleted_log) {
         report.skipped.push(
             "cannot undo the run's earlier changes, because the trash was emptied after them"
                 .to_owned(),
@@ -200,17 +200,6 @@ fn undo_log(run: &LoggedRun, request: &UndoRequest<'_>) -> Result<UndoReport, Un
         was_undone,
         ..report
     })
-}
-
-impl UndoReport {
-    fn add_earlier(&mut self, earlier: Self) {
-        self.jobs.splice(..0, earlier.jobs);
-        self.was_undone &= earlier.was_undone;
-        self.actions.extend(earlier.actions);
-        self.skipped.extend(earlier.skipped);
-        self.warnings.extend(earlier.warnings);
-        self.trash_directories.extend(earlier.trash_directories);
-    }
 }
 
 impl UndoError {
@@ -251,7 +240,7 @@ fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
             .find(|it| is_wanted(&run, it))
             .map(|it| it.job.full_id.clone());
         match (wanted_job, &first_match) {
-            (Some(_), _) if !run.entries.iter().any(is_change) => {
+            (Some(_), _) if !run.entries.iter().any(LogEntry::is_change) => {
                 // It has at most left temporary files, and must not hide the run before it.
                 if !run.is_idle() {
                     let job = run.deliveries().last().map(|it| it.job.id.clone());
@@ -316,10 +305,6 @@ fn is_id_of(reference: &str, job: &DeliveredJob) -> bool {
     digits.len() >= ID_DIGITS_MIN && job.full_id.starts_with(digits)
 }
 
-const fn is_change(entry: &LogEntry) -> bool {
-    matches!(entry.record, UndoRecord::Change { .. })
-}
-
 impl LoggedRun {
     fn read(directory: &Path) -> Result<Self, UndoError> {
         let (log, entries) = UndoLog::open(directory).map_err(|source| UndoError::Log {
@@ -334,10 +319,7 @@ impl LoggedRun {
     }
 
     fn deliveries(&self) -> impl Iterator<Item = &DeliveryRecord> {
-        self.entries.iter().filter_map(|entry| match &entry.record {
-            UndoRecord::Delivery(delivery) => Some(delivery),
-            _ => None,
-        })
+        self.entries.iter().filter_map(LogEntry::delivery)
     }
 
     /// Whether a delivery was made to `directory`, or has reached into it from outside. Those that
@@ -364,33 +346,43 @@ impl LoggedRun {
     }
 
     fn has_pending_changes(&self) -> bool {
-        let mut changes = self.entries.iter().filter(|entry| is_change(entry));
-        changes.any(|entry| entry.state != RecordState::Undone)
+        self.entries.iter().any(LogEntry::is_pending_change)
     }
 
-    /// The paths at which undoing a later run would bring a file back, with a job of that run.
-    fn later_removals(&self, trash: &Path) -> HashMap<WorkspacePath, String> {
+    /// The paths at which undoing another run would bring a file or directory back. The changes of two
+    /// runs interleave if one is retried, or is that of a Python program.
+    fn removals_by_other_runs(&self, trash: &Path) -> HashMap<WorkspacePath, LoggedRemoval> {
+        let started_at = self.deliveries().next().and_then(|it| it.started_at);
+        let mut removals = HashMap::<_, LoggedRemoval>::new();
         let directories = runs_newest_first(trash).into_iter();
-        let later_runs = directories.take_while(|it| *it != self.directory);
-        let own_caller = self.deliveries().find_map(|it| it.caller.as_ref());
-        let mut removals = HashMap::new();
-        for run in later_runs.flat_map(|it| Self::read(&it)) {
-            // The logs of one caller are undone together.
-            let is_other =
-                |it: &&DeliveryRecord| own_caller.is_none() || it.caller.as_ref() != own_caller;
-            let Some(delivery) = run.deliveries().last().filter(is_other) else {
+        for run in directories
+            .filter(|it| *it != self.directory)
+            .flat_map(|it| Self::read(&it))
+        {
+            let (Ok(mut time), Some(delivery)) = (run.last_written_at(), run.deliveries().last())
+            else {
                 continue;
             };
-            for entry in &run.entries {
-                if let UndoRecord::Change { path, change, .. } = &entry.record
-                    && entry.state != RecordState::Undone
-                    && matches!(&**change, RecordedChange::Removed(old) if !matches!(old.fate, OriginalFate::NotKept))
+            if Some(time) < started_at {
+                break;
+            }
+            for entry in run.entries.iter().rev() {
+                if let UndoRecord::BatchEnd(end) = entry.record {
+                    time = end;
+                }
+                if let Some(path) = restorable_path(entry)
+                    && removals.get(path).is_none_or(|it| it.time < time)
                 {
-                    removals.insert(path.clone(), delivery.job.id.clone());
+                    let job = delivery.job.id.clone();
+                    removals.insert(path.clone(), LoggedRemoval { job, time });
                 }
             }
         }
         removals
+    }
+
+    fn last_written_at(&self) -> io::Result<FileTime> {
+        Ok(FileStatus::from_stat(&rustix::fs::fstat(&self.log.file)?).modified)
     }
 
     fn revert(&self, request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
@@ -400,9 +392,16 @@ impl LoggedRun {
         let base = to_workspace_path(request.directory).unwrap_or_else(|_| WorkspacePath::root());
         let revert = || {
             let delivered_at = self.log.file.metadata()?.modified()?;
-            let mut reverter =
-                RunReverter::new(&self.log, &self.entries, trash, base, request.is_dry_run);
-            reverter.later_removals = self.later_removals(request.trash);
+            let entries = entries_since_undo(&self.entries);
+            let other_removals = self.removals_by_other_runs(request.trash);
+            let reverter = RunReverter::new(
+                &self.log,
+                entries,
+                other_removals,
+                trash,
+                base,
+                request.is_dry_run,
+            );
             let report = reverter.run()?;
             // The run keeps its place among the others. An interrupted undo leaves it the latest.
             self.log.file.set_modified(delivered_at)?;
@@ -412,5 +411,25 @@ impl LoggedRun {
             path: self.log.path.clone(),
             source,
         })
+    }
+}
+
+/// The path from which a change has taken something that an undo can still bring back.
+fn restorable_path(entry: &LogEntry) -> Option<&WorkspacePath> {
+    let UndoRecord::Change { path, change, .. } = &entry.record else {
+        return None;
+    };
+    match &**change {
+        _ if !entry.is_pending_change() => None,
+        RecordedChange::Removed(old)
+        | RecordedChange::Placed { old: Some(old), .. }
+        | RecordedChange::Overwritten { old, .. }
+            if !matches!(old.fate, OriginalFate::NotKept) =>
+        {
+            Some(path)
+        }
+        RecordedChange::RemovedDirectory { .. } => Some(path),
+        RecordedChange::MovedDirectory { from, .. } => Some(from),
+        _ => None,
     }
 }

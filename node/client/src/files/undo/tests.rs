@@ -563,6 +563,62 @@ fn interrupted_delivery_leaves_no_file_under_two_names() {
 }
 
 #[test]
+fn delivery_that_another_process_resumes_is_undone_as_a_whole() {
+    for points in 0.. {
+        let run = files_to_move();
+        let result = varied_moves(&run);
+        let before = snapshot(&run);
+        let deliver_in = |process_id| {
+            let trash = RunTrash::shared_by_process(run.trash(), process_id);
+            open_with_trash(&run, trash).apply(vec![result.changes()])
+        };
+        if run_until_point(points, || deliver_in("first")) {
+            break;
+        }
+        deliver_in("second");
+
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert_eq!(snapshot(&run), before, "point {points}");
+    }
+}
+
+#[test]
+fn changes_of_two_helpers_of_a_process_are_undone_in_order() {
+    let mut run = TestRun::new();
+    let before = snapshot(&run);
+    let [first, second] = [(); 2].map(|()| RunTrash::shared_by_process(run.trash(), "process"));
+    for (helper, text) in [(&first, "1"), (&second, "22"), (&first, "333")] {
+        let result = run.result(0).write("a", text);
+        let outcomes = open_with_trash(&run, Arc::clone(helper)).apply(vec![result.changes()]);
+        assert!(outcomes[0].as_ref().is_ok_and(|it| it.problems.is_empty()));
+        // The next job is submitted with the file as it is now.
+        let path = run.path("a");
+        let status = FileTree::default().status(&path).unwrap().unwrap();
+        let entry = swarm_protocol::workspace::WorkspaceEntry {
+            kind: EntryKind::File {
+                len: status.len,
+                content: FileContent::Sent(Hash::of(text.as_bytes())),
+            },
+            mode: status.mode,
+            modified: status.modified,
+        };
+        run.manifest.entries.insert(path, entry);
+        run.number += 1;
+    }
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(snapshot(&run), before);
+}
+
+fn open_with_trash(run: &TestRun, trash: trash::SharedTrash) -> ChangeApplier {
+    let options = ApplyOptions {
+        trash,
+        ..run.options()
+    };
+    ChangeApplier::open(Arc::new(run.manifest.clone()), options).unwrap()
+}
+
+#[test]
 fn move_whose_destination_is_taken_during_an_interruption_loses_neither_file() {
     for first_points in 0.. {
         for second_points in 0.. {

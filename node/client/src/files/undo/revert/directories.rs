@@ -39,7 +39,7 @@ impl RunReverter<'_> {
         current: Option<FileStatus>,
     ) -> StepResult {
         if !current.is_some_and(|it| it.is_directory()) {
-            return Ok(());
+            return self.check_will_not_return(change);
         }
         let path = change.path;
         self.discard_temporary_files(path)?;

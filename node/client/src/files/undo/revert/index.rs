@@ -51,6 +51,7 @@ impl<'a> UndoLogIndex<'a> {
     pub(super) fn new(entries: &'a [LogEntry]) -> Self {
         let mut index = Self::default();
         let mut tree = FileTree::default();
+        let mut undone_paths = HashSet::new();
         for entry in entries {
             match &entry.record {
                 UndoRecord::Delivery(delivery) => {
@@ -78,6 +79,13 @@ impl<'a> UndoLogIndex<'a> {
                 UndoRecord::Change { path, change, .. } => {
                     index.devices.insert(path, tree.device_around(path));
                     index.note_delivery(path);
+                    // A Python program goes on after an undo, which has put the path back as it was.
+                    if !entry.is_pending_change() {
+                        undone_paths.insert(path);
+                    } else if undone_paths.remove(path) {
+                        index.created_paths.remove(path);
+                        index.replaced_paths.remove(path);
+                    }
                     index.add_change(path, change);
                 }
             }

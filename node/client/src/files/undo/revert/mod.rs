@@ -33,7 +33,7 @@ use self::exclusions::run_directory;
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use self::skipped::{SkipReason, StepResult};
-use super::{UndoAction, UndoReport};
+use super::{LoggedRemoval, UndoAction, UndoReport};
 use crate::files::apply::is_open_for_writing;
 use crate::files::attributes::FileOwner;
 use crate::files::compound::database_of_journal;
@@ -105,8 +105,8 @@ pub(super) struct RunReverter<'a> {
     names_by_inode: Option<HashMap<u64, Vec<WorkspacePath>>>,
     /// See [`Self::lock_hard_links`].
     has_failed_to_lock: bool,
-    /// The paths from which later jobs have taken a file, with the id of such a job.
-    pub(super) later_removals: HashMap<WorkspacePath, String>,
+    /// The latest removal by another run at each path.
+    other_removals: HashMap<WorkspacePath, LoggedRemoval>,
     report: UndoReport,
 }
 
@@ -136,6 +136,7 @@ impl<'a> RunReverter<'a> {
     pub(super) fn new(
         log: &'a UndoLog,
         entries: &'a [LogEntry],
+        other_removals: HashMap<WorkspacePath, LoggedRemoval>,
         trash: RunTrash,
         base: WorkspacePath,
         is_dry_run: bool,
@@ -181,7 +182,7 @@ impl<'a> RunReverter<'a> {
             lost_moves: HashSet::new(),
             names_by_inode: None,
             has_failed_to_lock: false,
-            later_removals: HashMap::new(),
+            other_removals,
             report: UndoReport::default(),
         }
     }
@@ -565,11 +566,8 @@ impl<'a> RunReverter<'a> {
         if self.pinned_inodes.contains(&identity) {
             return Err(SkipReason::Consequence);
         }
-        if current.is_none()
-            && old.is_none()
-            && let Some(job) = self.later_removals.get(change.path)
-        {
-            return Err(SkipReason::TakenByLaterJob(job.clone()));
+        if current.is_none() && old.is_none() {
+            self.check_will_not_return(change)?;
         }
         let is_moved = self.moved_inodes.contains(&(change.task, identity));
         if let Some(current) = current {
@@ -607,6 +605,16 @@ impl<'a> RunReverter<'a> {
         match source.zip(old) {
             Some((source, old)) => self.restore(&source, change.path, old),
             None => Ok(()),
+        }
+    }
+
+    /// What a run has created and a later one has removed comes back when that is undone.
+    fn check_will_not_return(&self, change: &PendingChange<'_>) -> StepResult {
+        match self.other_removals.get(change.path) {
+            Some(removal) if removal.time >= change.delivery.started_at => {
+                Err(SkipReason::TakenByLaterJob(removal.job.clone()))
+            }
+            _ => Ok(()),
         }
     }
 
