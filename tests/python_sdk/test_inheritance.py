@@ -924,12 +924,16 @@ def test_selecting_a_withheld_variable_by_prefix_fails_the_call(
     script = """
         import os
         def settings(): return {k: v for k, v in os.environ.items() if k.startswith("APP_")}
+        def split(): return [it for it in os.environ if it.split("_")[0] == "APP"]
         def others(): return [it for it in os.environ if it.startswith("LC_")]
         if __name__ == "__main__":
             with swarm.Executor() as pool:
-                print(*(type(pool.submit(it).exception()).__name__ for it in (settings, others)))
+                print(*(type(pool.submit(it).exception()).__name__ for it in (settings, split, others)))
     """
-    assert run_script(script, tmp_path).stdout == "WorkspaceError NoneType\n"
+    assert (
+        run_script(script, tmp_path).stdout
+        == "WorkspaceError WorkspaceError NoneType\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -1215,3 +1219,43 @@ def test_order_of_a_nested_set_is_reported(
             with swarm.Pool(1) as pool: pool.map(work, [1])
     """
     assert ("order differs" in run_script(script, tmp_path).stderr) == is_reported
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "helper, setup, work, cause",
+    [
+        ("", "mock.patch('os.getlogin').start()", "os.getlogin()", "`os`"),
+        ("_ids = itertools.count()", "next(helper._ids)", "next(helper._ids)", "_ids"),
+        ("def key(): return hash('a')", "pass", "helper.key()", "`key` uses `hash`"),
+        (
+            "def seed(): import numpy; numpy.random.seed(1)",
+            "helper.seed()",
+            "import numpy; numpy.random.rand()",
+            "`helper.seed`",
+        ),
+        (
+            "",
+            "import csv; csv.register_dialect('a')",
+            "import csv; csv.list_dialects()",
+            "`csv.register_dialect`",
+        ),
+    ],
+)
+def test_state_outside_plain_variables_is_reported(
+    tmp_path: Path, helper: str, setup: str, work: str, cause: str
+) -> None:
+    (tmp_path / "helper.py").write_text(f"import itertools\n{helper}\n")
+    script = f"""
+        import helper, multiprocessing, os
+        from unittest import mock
+        def work(_): {work}
+        def main():
+            {setup}
+            with swarm.Executor() as pool:
+                pool.submit(work, 0).exception()
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            main()
+    """
+    assert cause in run_script(script, tmp_path).stderr

@@ -14,7 +14,7 @@ from typing import Any
 
 from ._errors import print_message
 from ._main_script import instructions_of, nested_code
-from ._module_state import attributes_of
+from ._module_state import attributes_of, digest_deeply
 from ._string_hashes import has_fixed_seed
 
 SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
@@ -89,6 +89,9 @@ def summarize(value: Any) -> tuple[Any, ...]:
     kind = type(value)
     if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
         return (kind, value.shape, hash(value.flat[:SAMPLE_ITEMS_MAX].tobytes()))
+    pandas = sys.modules.get("pandas")
+    if kind in (getattr(pandas, "DataFrame", None), getattr(pandas, "Series", None)):
+        return (kind, value.shape, hash(digest_deeply(value.head(SAMPLE_ITEMS_MAX))))
     if kind not in (dict, list, set, tuple):
         return (scalar_or_type(value),)
     sample = list(

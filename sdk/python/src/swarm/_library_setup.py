@@ -10,6 +10,7 @@ import ast
 import functools
 import inspect
 import re
+import sys
 import textwrap
 import tokenize
 import types
@@ -84,6 +85,7 @@ def find_lost_setup(
 ) -> Iterator[ast.expr]:
     """Yield the settings that only the caller makes, of libraries that the workers' code uses."""
     caller_code, worker_code = split_by_process(tree)
+    own_namespace, namespace = namespace, with_local_imports(tree, namespace)
     repeated = set(map(ast.unparse, setup_targets(worker_code)))
     used = {
         package_of(namespace.get(it.id))
@@ -91,7 +93,7 @@ def find_lost_setup(
         if isinstance(it, ast.Name)
     }
     for _, module in imported_modules(own_modules):
-        if vars(module) is not namespace:
+        if vars(module) is not own_namespace:
             used.update(map(package_of, list(vars(module).values())))
     yield from lost_registrations(caller_code, worker_code, namespace)
     libraries = used - HARMLESS_PACKAGES - own_modules - {""}
@@ -124,13 +126,26 @@ def lost_helper_calls(
     for callee in callees:
         function = resolve(callee, namespace)
         if (
-            type(function) is types.FunctionType
-            and id(function) not in shared
-            and function.__globals__ is not namespace
-            and package_of(function) in own_modules
-            and configured_packages(function) - HARMLESS_PACKAGES - own_modules - {""}
+            type(function) is not types.FunctionType
+            or id(function) in shared
+            or function.__module__ == namespace["__name__"]
+            or package_of(function) not in own_modules
         ):
-            yield callee
+            continue
+        for package, target in library_setup_in(function):
+            is_library = package not in {*HARMLESS_PACKAGES, *own_modules, ""}
+            if is_library or (package == "numpy" and is_used_seed(target, worker_code)):
+                yield callee
+
+
+def with_local_imports(tree: ast.AST, namespace: Mapping[str, Any]) -> dict[str, Any]:
+    """Add the modules that some code imports inside its functions, if they are loaded."""
+    statements = (it for it in ast.walk(tree) if isinstance(it, ast.Import))
+    modules = {}
+    for alias in (it for statement in statements for it in statement.names):
+        name = alias.name if alias.asname else alias.name.partition(".")[0]
+        modules[alias.asname or name] = sys.modules.get(name)
+    return {**modules, **namespace}
 
 
 def resolve(node: ast.AST, namespace: Mapping[str, Any]) -> Any:
@@ -144,13 +159,15 @@ def resolve(node: ast.AST, namespace: Mapping[str, Any]) -> Any:
     return None
 
 
-def configured_packages(function: types.FunctionType) -> set[str]:
+def library_setup_in(function: types.FunctionType) -> set[tuple[str, str]]:
+    """Return the package and the text of each of a function's `setup_targets`."""
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     except (OSError, SyntaxError, TypeError, tokenize.TokenError):  # it has no source
         return set()
+    namespace = with_local_imports(tree, function.__globals__)
     return {
-        package_of(function.__globals__.get(text.partition(".")[0]))
+        (package_of(namespace.get(text.partition(".")[0])), text)
         for text in map(ast.unparse, setup_targets(ast.walk(tree)))
         if not HARMLESS_SETTING.search(text)
     }

@@ -49,6 +49,8 @@ FLAT_TYPES = {bool, bytes, float, int, str, types.NoneType}
 MARSHAL_VERSION = 2
 # Of a larger array, only evenly spaced items count.
 ARRAY_BYTES_MAX = 64 << 20
+# Of a larger data frame, only evenly spaced rows count. That always holds for its text.
+TABLE_CELLS_MAX = ARRAY_BYTES_MAX // 8
 # Of a string, only the length and this many bytes count.
 CONTENT_BYTES_MAX = 1 << 20
 DIGEST_BYTES = 6
@@ -101,7 +103,7 @@ def digest_module(module: types.ModuleType, packages: Container[str]) -> ModuleD
     digests = {
         name: digest(value, packages)
         for name, value in list(vars(module).items())
-        if type(value) in SETTING_TYPES and PRIVATE_NAME.match(name)
+        if type(value) in (*SETTING_TYPES, itertools.count) and PRIVATE_NAME.match(name)
     }
     for name, value in function_attributes(module):
         digests[name] = digest(value, packages)
@@ -277,22 +279,30 @@ def digest_library_callbacks(
     """
 
     def is_users(value: Any) -> bool:
-        return type(value) is types.FunctionType and (
+        if type(value) is functools.partial:
+            return is_users(value.func)
+        if type(value) is not types.FunctionType:
+            return type(value).__module__ == "unittest.mock"
+        return (
             value.__globals__ is vars(importer)
             or str(value.__module__).partition(".")[0] in packages
         )
+
+    def name_of(value: Any) -> str:
+        is_function = type(value) is types.FunctionType
+        return str((value if is_function else type(value)).__name__)
 
     for library in list(vars(importer).values()):
         if type(library) is not types.ModuleType or library is importer:
             continue
         package = library.__name__.partition(".")[0]
-        if package in packages or package in REPORTING_MODULES:
+        if package in packages or package in (*REPORTING_MODULES, "unittest"):
             continue
         names: set[str] = set()
         for value in module_and_class_attributes(library):
             is_registry = type(value) is dict and len(value) <= OBJECTS_MAX
             candidates = list(value.values()) if is_registry else [value]
-            names.update([it.__name__ for it in candidates if is_users(it)])
+            names.update([name_of(it) for it in candidates if is_users(it)])
         yield library.__name__, digest(names, packages) if names else b""
 
 
@@ -435,7 +445,7 @@ def own_content(value: Any) -> bytes:
         return b"%x" % value
     if kind in (str, bytes, bytearray):
         return ascii((len(value), value[:CONTENT_BYTES_MAX])).encode()
-    if kind in SCALAR_TYPES or issubclass(kind, pathlib.PurePath):
+    if kind in (*SCALAR_TYPES, itertools.count) or issubclass(kind, pathlib.PurePath):
         return ascii(value).encode()
     if kind is re.Pattern:
         return own_content(value.pattern) + own_content(value.flags)
@@ -530,7 +540,7 @@ def native_state(value: Any) -> list[Any]:
 
 
 def table_content(frame: Any) -> list[Any]:
-    """Return a data frame's shape, labels and evenly spaced rows, which are in no `__dict__`."""
+    """Return a data frame's numbers, shape, labels and evenly spaced rows, which are in no `__dict__`."""
     sample = frame.iloc[:: frame.size // OBJECTS_MAX + 1, :OBJECTS_MAX]
     values = [
         *frame.shape,
@@ -539,7 +549,13 @@ def table_content(frame: Any) -> list[Any]:
         *sample.to_numpy(object).flat,
     ]
     # NaN has several encodings.
-    return [ascii(it) if type(it) in FLAT_TYPES else type(it).__name__ for it in values]
+    content: list[Any] = [
+        ascii(it) if type(it) in FLAT_TYPES else type(it).__name__ for it in values
+    ]
+    if frame.size <= TABLE_CELLS_MAX:
+        numbers = frame.select_dtypes("number", exclude=["complex", "timedelta"])
+        content.insert(0, own_content(numbers.to_numpy(float, na_value=0.0, copy=True)))
+    return content
 
 
 def slots_of(value: Any) -> dict[str, Any]:

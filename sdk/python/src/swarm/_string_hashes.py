@@ -13,14 +13,24 @@ import types
 
 from ._errors import print_message
 from ._main_script import MainScript, instructions_of, nested_code
+from ._module_state import imported_modules, module_and_class_attributes
 
 
 @functools.lru_cache(maxsize=1)
-def warn_if_used(script: MainScript) -> None:
-    """Warn once if a function of the script calls `hash`, and this process has a random secret."""
-    if has_fixed_seed() or "hash" in script.namespace:
+def warn_if_used(script: MainScript, own_modules: frozenset[str]) -> None:
+    """Warn once if one of the user's functions calls `hash`, and this process has a random secret."""
+    if has_fixed_seed():
         return
-    functions = nested_code(marshal.loads(script.wire.code))
+    functions = [
+        code
+        for _, module in imported_modules(own_modules)
+        if "hash" not in vars(module)
+        for it in module_and_class_attributes(module)
+        if type(it) is types.FunctionType and it.__globals__ is vars(module)
+        for code in (it.__code__, *nested_code(it.__code__))
+    ]
+    if "hash" not in script.namespace:
+        functions[:0] = nested_code(marshal.loads(script.wire.code))
     if function := next(filter(exposes_hash, functions), None):
         print_message(
             f"warning: `{function.co_name}` uses `hash`, whose values for strings differ "

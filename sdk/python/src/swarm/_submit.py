@@ -232,7 +232,7 @@ class JobSubmitter:
         if self._startup and self._startup[0] == key:
             return self._startup[1]
         if self.would_fork and self._script:
-            _string_hashes.warn_if_used(self._script)
+            _string_hashes.warn_if_used(self._script, own_modules)
             _library_setup.warn_if_lost(self._script, own_modules)
             _file_offsets.note_open_files()
         compared = own_modules if self.compares_modules else frozenset()

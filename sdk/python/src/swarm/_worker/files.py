@@ -195,10 +195,12 @@ class GuardedEnvironment(os._Environ):  # type: ignore[type-arg]
     def __iter__(self) -> Iterator[str]:
         # Most loops only copy the variables for a subprocess, but settings are selected by prefix.
         code = calling_user_code()
-        if code and "startswith" in code.co_names:
-            prefixes = tuple(
-                it for it in code.co_consts if type(it) is str and it.endswith("_")
-            )
+        if code:
+            # `"APP_"`, `"APP"` and `"^APP_.*"` are all tests for the same first word.
+            blocks = [code, *(it for it in code.co_consts if type(it) is type(code))]
+            constants = (it for block in blocks for it in block.co_consts)
+            words = (it.strip("^_.*") for it in constants if type(it) is str)
+            prefixes = tuple(f"{it}_" for it in words if it)
             for name in self.withheld:
                 if name.startswith(prefixes) and os.fsencode(name) not in os.environb:
                     self._refuse(name)
