@@ -105,6 +105,30 @@ class TestSharedDirectory:
         assert set(nodes_of_last_job(cluster)) == {"mounted"}
         self.assert_mount_point_is_empty()
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("destination", [".", "/tmp"])
+    def test_file_is_not_moved_out_of_it(self, machine, destination):
+        line = f"swarm run 'mv {{}} {destination}; rm -f {{}}' ::: {SHARE}/data/1.in"
+
+        assert_failed(
+            self.start_with_share(machine, line), "out of its shared directory"
+        )
+        assert (self.share / "data/1.in").read_text() == "1\n"
+
+    @pytest.mark.full
+    def test_own_file_of_a_task_may_leave_it(self, machine):
+        line = f"swarm run 'cp {{}} {{}}.new; mv {{}}.new out' ::: {SHARE}/data/1.in"
+
+        assert_succeeded(self.start_with_share(machine, f"{line} && swarm undo"))
+        assert machine.files() == {}
+
+    @pytest.mark.full
+    def test_undo_keeps_what_is_left_of_a_file_in_it(self, machine):
+        line = f"swarm run 'rev {{}} > out; rm {{}}' ::: {SHARE}/data/1.in"
+
+        assert_failed(self.start_with_share(machine, f"{line} && swarm undo"), "1.in")
+        assert machine.read("out") == "1\n"
+
     def test_it_can_be_the_working_directory(self, machine):
         run = self.start_with_share(
             machine, f"cd {SHARE}/data; swarm run gzip ::: *.in"

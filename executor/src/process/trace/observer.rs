@@ -174,7 +174,8 @@ impl SyscallObserver {
             TracedCall::Rename(source, path) => {
                 self.on_path(call, source, false, TakeAway(AccessKinds::MOVED))?;
                 self.on_path(call, path, false, Overwrite)?;
-                self.on_path(call, path, false, Use(AccessKinds::RENAMED_TO))
+                self.on_path(call, path, false, Use(AccessKinds::RENAMED_TO))?;
+                self.on_rename(call, source, path)
             }
             TracedCall::RenameWithFlags => {
                 let at_destination = match call.integer(4).cast_unsigned() {
@@ -184,7 +185,8 @@ impl SyscallObserver {
                 };
                 self.on_path(call, AT, false, TakeAway(AccessKinds::MOVED))?;
                 self.on_path(call, SECOND_AT, false, at_destination)?;
-                self.on_path(call, SECOND_AT, false, Use(AccessKinds::RENAMED_TO))
+                self.on_path(call, SECOND_AT, false, Use(AccessKinds::RENAMED_TO))?;
+                self.on_rename(call, AT, SECOND_AT)
             }
             TracedCall::Attribute(last, operation) => self.on_path(
                 call,
@@ -284,6 +286,34 @@ impl SyscallObserver {
         {
             let text = call.make_absolute(interpreter, libc::AT_FDCWD)?;
             self.record(call, text, true, operation)?;
+        }
+        Ok(())
+    }
+
+    /// Between two mounts the call fails, and programs then copy the file and remove it.
+    fn on_rename(
+        &self,
+        call: &StoppedCall,
+        source: PathArgument,
+        destination: PathArgument,
+    ) -> io::Result<()> {
+        let Some(root) = self
+            .root
+            .as_ref()
+            .filter(|_| self.recorder.has_shared_directories())
+        else {
+            return Ok(());
+        };
+        let look_up = |argument: PathArgument| {
+            let text = call.read_string(call.arguments[argument.path])?;
+            let directory = argument.directory.map(|it| call.integer(it));
+            let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
+            io::Result::Ok(root.look_up(&text, false))
+        };
+        if let (Some(source), Some(destination)) = (look_up(source)?, look_up(destination)?)
+            && matches!(source.state, LookupState::Found { .. })
+        {
+            self.recorder.record_rename(source.path, &destination.path);
         }
         Ok(())
     }
@@ -413,7 +443,20 @@ impl SyscallObserver {
                     self.software_paths.insert(key, missing);
                 }
             }
-            PathOwner::SharedDirectory => {}
+            PathOwner::SharedDirectory => match (operation, lookup.state) {
+                (
+                    PathOperation::Create
+                    | PathOperation::Overwrite
+                    | PathOperation::OpenOrCreate(_),
+                    LookupState::Absent,
+                ) => {
+                    recorder.record_new_shared_file(lookup.path);
+                }
+                (PathOperation::TakeAway(AccessKinds::REMOVED), _) if lookup.file.is_some() => {
+                    recorder.record_shared_removal(lookup.path);
+                }
+                _ => {}
+            },
         }
         Ok(None)
     }

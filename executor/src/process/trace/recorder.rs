@@ -14,6 +14,8 @@ use crate::process::{FileListLimit, FileListTooLarge};
 /// Maximum number of paths that are remembered as missing from the installed software. They only
 /// serve as hints, and the latest are the most likely causes of a failure.
 const MISSING_SOFTWARE_MAX: usize = 200;
+/// Maximum number of a task's own files in shared directories that are told from the user's.
+const NEW_SHARED_FILES_MAX: usize = 100_000;
 
 /// The accesses since the start of a task or of a persistent worker. It outlives their sandboxes.
 #[derive(Default)]
@@ -73,6 +75,10 @@ struct RecordedAccesses {
     exceeded_limit: Option<FileListTooLarge>,
     has_called_ptrace: bool,
     forbidden_path: Option<WorkspacePath>,
+    new_shared_files: HashSet<WorkspacePath>,
+    removed_shared_file: Option<WorkspacePath>,
+    /// What a process is about to move out of a shared directory.
+    leaving_shared_path: Option<WorkspacePath>,
 }
 
 impl AccessRecorder {
@@ -125,6 +131,51 @@ impl AccessRecorder {
         self.state.lock().forbidden_path.clone()
     }
 
+    /// Whether the tracer must kill all processes before the current call is made.
+    pub(super) fn must_stop(&self) -> bool {
+        let state = self.state.lock();
+        state.forbidden_path.is_some() || state.leaving_shared_path.is_some()
+    }
+
+    /// The path that a process was about to move out of a shared directory when all were killed.
+    pub(in crate::process) fn take_leaving_shared_path(&self) -> Option<WorkspacePath> {
+        self.state.lock().leaving_shared_path.take()
+    }
+
+    /// Notes a call that is about to rename an existing `source`.
+    pub(super) fn record_rename(&self, source: WorkspacePath, destination: &WorkspacePath) {
+        let is_shared = |path| self.owner_of(path) == PathOwner::SharedDirectory;
+        // A job in place has no result that could be dropped.
+        if self.is_forbidden.is_some() || !is_shared(&source) {
+            return;
+        }
+        let is_leaving = !is_shared(destination);
+        let mut state = self.state.lock();
+        if !state.new_shared_files.contains(&source) {
+            // The destination has just been noted as a new file.
+            state.new_shared_files.remove(destination);
+            state.leaving_shared_path = Some(source).filter(|_| is_leaving);
+        }
+    }
+
+    pub(super) fn record_new_shared_file(&self, path: WorkspacePath) {
+        let mut state = self.state.lock();
+        if state.new_shared_files.len() < NEW_SHARED_FILES_MAX {
+            state.new_shared_files.insert(path);
+        }
+    }
+
+    pub(super) fn record_shared_removal(&self, path: WorkspacePath) {
+        let mut state = self.state.lock();
+        if !state.new_shared_files.remove(&path) {
+            state.removed_shared_file.get_or_insert(path);
+        }
+    }
+
+    pub(super) fn has_shared_directories(&self) -> bool {
+        !self.shared_mounts.is_empty()
+    }
+
     /// Whether an access could not be inspected.
     pub(in crate::process) fn is_incomplete(&self) -> bool {
         self.state.lock().is_incomplete
@@ -161,6 +212,8 @@ impl AccessRecorder {
         state.missing_settings.clear();
         state.missing_software.clear();
         state.local_ports.clear();
+        state.new_shared_files.clear();
+        state.removed_shared_file = None;
     }
 
     /// Adds what a task did before its checkpoint.
@@ -174,6 +227,7 @@ impl AccessRecorder {
         state.has_listed_processes |= log.has_listed_processes;
         state.has_read_host_name |= log.has_read_host_name;
         state.missing_settings.extend(log.missing_settings);
+        state.removed_shared_file = state.removed_shared_file.take().or(log.removed_shared_file);
         state.is_incomplete |= log.is_incomplete;
     }
 
@@ -191,6 +245,7 @@ impl AccessRecorder {
             paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
             discarded_file: None,
+            removed_shared_file: state.removed_shared_file.clone(),
             unsent_metadata: state.unsent_metadata.clone(),
             has_listed_processes: state.has_listed_processes,
             has_read_host_name: state.has_read_host_name,

@@ -112,7 +112,7 @@ fn follow(recorder: &Arc<AccessRecorder>, is_terminated: &AtomicBool) {
             }
             libc::PTRACE_EVENT_SECCOMP => {
                 observer.observe(stopped_call(thread));
-                if recorder.forbidden_path().is_some() {
+                if recorder.must_stop() {
                     return; // the kernel kills all processes, and the call is never made
                 }
                 match observer.corrections.contains_key(&thread) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use swarm_protocol::workspace::{
     AccessKinds, AccessLog, EntryKind, FileChange, FileChangeKind, UnsentMetadata, WorkspaceEntry,
-    WorkspacePath, WorkspaceTask, WriteScope, is_cache_name,
+    WorkspacePath, WorkspaceTask, WorkspaceViolation, WriteScope, is_cache_name,
 };
 
 use super::tree::WorkspaceTree;
@@ -52,6 +52,12 @@ impl LiveAccessLog {
 }
 
 impl WorkspaceTree {
+    /// Why the tracer has killed the task, if it has.
+    pub(super) fn take_tracer_violation(&self) -> Option<WorkspaceViolation> {
+        let path = self.recorder.as_ref()?.take_leaving_shared_path()?;
+        Some(WorkspaceViolation::LeftSharedDirectory(path))
+    }
+
     pub(super) fn live_access_log(&self) -> Option<LiveAccessLog> {
         Some(LiveAccessLog {
             recorder: Arc::clone(self.recorder.as_ref()?),

@@ -412,6 +412,7 @@ impl WorkspaceTaskRunner<'_> {
         if self.take_network_attempt()? {
             log.violations.insert(WorkspaceViolation::NetworkAttempt);
         }
+        log.violations.extend(state.tree.take_tracer_violation());
         Ok(match finished.status {
             AttemptStatus::Exited(code) if code >= BACKGROUND_PROCESSES_FLAG => {
                 log.violations

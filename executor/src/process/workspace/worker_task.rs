@@ -119,6 +119,7 @@ impl WorkspaceTaskRunner<'_> {
         if self.take_network_attempt()? {
             log.violations.insert(WorkspaceViolation::NetworkAttempt);
         }
+        log.violations.extend(state.tree.take_tracer_violation());
         let (mut report, root) = self.scan_changes(state, log, started)?;
         if report.changes.is_empty() && report.violations.is_empty() {
             let is_of_interest = |log: &AccessLog| {

@@ -29,7 +29,8 @@ pub struct AccessLog {
     /// [observed after a change](AccessKinds::OBSERVED_AFTER_CHANGE)
     /// or used in a [decisive](AccessKinds::decisive) way, and a limited number of those that it has
     /// read or [found absent](WorkspaceManifest::was_found_absent). Also the directories that it has
-    /// listed and changed, and what it has tried to remove in scratch space.
+    /// listed and changed, what it has tried to remove in scratch space, and the files that it has
+    /// tested and that not everyone may read.
     #[serde(skip_serializing_if = "is_default")]
     pub paths: BTreeMap<WorkspacePath, AccessKinds>,
     /// Those of the `paths` in `~/.cache` that the task has neither found nor rebuilt.
@@ -42,6 +43,9 @@ pub struct AccessLog {
     /// One of the files that the task has left in scratch space, and that may be meant to last.
     #[serde(skip_serializing_if = "is_default")]
     pub discarded_file: Option<WorkspacePath>,
+    /// The first file in a shared directory that the task has removed without having created it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub removed_shared_file: Option<WorkspacePath>,
     /// The paths of which the task has used metadata that a workspace does not have.
     #[serde(skip_serializing_if = "is_default")]
     pub unsent_metadata: BTreeMap<WorkspacePath, UnsentMetadata>,

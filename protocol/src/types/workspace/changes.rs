@@ -133,6 +133,9 @@ pub enum WorkspaceViolation {
         path: WorkspacePath,
         destination: WorkspacePath,
     },
+    /// The task was killed before it could move this path out of a shared directory. The removal
+    /// would have taken effect at once, and the copy only if the result was delivered.
+    LeftSharedDirectory(WorkspacePath),
     /// The task tried to reach the network, to which it has no access.
     NetworkAttempt,
     /// The task left a socket, FIFO or device, which cannot be delivered.
@@ -220,6 +223,10 @@ impl WorkspaceViolation {
                 "removed `{}` and wrote `{}`, where files are temporary and not delivered",
                 show(path),
                 show(destination)
+            ),
+            Self::LeftSharedDirectory(path) => format!(
+                "tried to move `{}` out of its shared directory, which could lose it",
+                show(path)
             ),
             Self::NetworkAttempt => "tried to use the network, to which it has no access".into(),
             Self::SpecialFile(path) => format!(

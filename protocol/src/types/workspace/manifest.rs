@@ -124,7 +124,7 @@ pub struct WorkspaceManifest {
     /// The names of the exported variables that commands do not get, because they may be credentials.
     #[serde(default, skip_serializing_if = "is_default")]
     pub withheld_variables: BTreeSet<String>,
-    /// Whether a script of the job tests metadata that is not sent, in a way that no log shows.
+    /// Whether a script of the job tests metadata or variables that are not sent, in a way that no log shows.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tests_unsent_metadata: bool,
 }

@@ -78,6 +78,9 @@ pub(super) struct TaskPlan {
     /// The hash of each other temporary file, by which an undo tells it from a later edit.
     #[serde(default)]
     pub(super) content_hashes: BTreeMap<WorkspacePath, Hash>,
+    /// A file that the task has removed in a shared directory, where there is no trash.
+    #[serde(default)]
+    pub(super) removed_shared_file: Option<WorkspacePath>,
     pub(super) claims: Vec<(WorkspacePath, PathClaim)>,
     pub(super) problems: Vec<ApplyProblem>,
 }
@@ -167,6 +170,7 @@ impl TaskPlan {
             metadata: Vec::new(),
             link_sources: Vec::new(),
             content_hashes: BTreeMap::new(),
+            removed_shared_file: None,
             claims: Vec::new(),
             problems: Vec::new(),
         }
@@ -366,6 +370,9 @@ impl ChangeApplier {
 
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {
         let context = &self.context(plan);
+        if let Some(path) = &plan.removed_shared_file {
+            self.log_shared_removal(context, path)?;
+        }
         self.remove_outdated_companions(context, plan)?;
         self.remove_files(context, &plan.removals)?;
         for step in &plan.late_placements {

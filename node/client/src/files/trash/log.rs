@@ -179,6 +179,8 @@ pub(in crate::files) enum OriginalFate {
     /// link count, and tools such as `gzip` refuse such a file.
     Moved(WorkspacePath),
     NotKept,
+    /// The task has removed it, but the delivery has left that to the user.
+    LeftInPlace,
 }
 
 /// How far a record has been undone.

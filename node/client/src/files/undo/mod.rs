@@ -424,7 +424,7 @@ fn restorable_path(entry: &LogEntry) -> Option<&WorkspacePath> {
         RecordedChange::Removed(old)
         | RecordedChange::Placed { old: Some(old), .. }
         | RecordedChange::Overwritten { old, .. }
-            if !matches!(old.fate, OriginalFate::NotKept) =>
+            if matches!(old.fate, OriginalFate::Kept(_) | OriginalFate::Moved(_)) =>
         {
             Some(path)
         }

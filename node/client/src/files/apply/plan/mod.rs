@@ -87,6 +87,8 @@ impl ChangeApplier {
         };
         let policy_warnings = earlier_warnings..self.warnings.len();
         plan.succeeded_in = result.is_success.then(|| self.delivery.job.id.clone());
+        let log = result.report.accesses.as_ref();
+        plan.removed_shared_file = log.and_then(|it| it.removed_shared_file.clone());
         self.make_room(&changes);
         self.keep_files_on_demand(&changes, result.subdirectory.as_deref());
         self.delivered_links

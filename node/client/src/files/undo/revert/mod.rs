@@ -19,7 +19,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use rustix::fs::OFlags;
 use swarm_protocol::Hash;
@@ -335,7 +335,7 @@ impl<'a> RunReverter<'a> {
         match &old.fate {
             OriginalFate::Kept(kept) => self.status(kept).is_ok_and(|it| it.is_some()),
             OriginalFate::Moved(_) => true,
-            OriginalFate::NotKept => false,
+            OriginalFate::NotKept | OriginalFate::LeftInPlace => false,
         }
     }
 
@@ -345,12 +345,43 @@ impl<'a> RunReverter<'a> {
         };
         // The task may have touched another link to a file that it could not remove.
         let assignment = (self.index.identity(change.path, &current), current.modified);
-        if matches!(old.fate, OriginalFate::NotKept)
+        if matches!(old.fate, OriginalFate::NotKept | OriginalFate::LeftInPlace)
             && self.index.assigned_times.contains(&assignment)
         {
             current.modified = old.status.modified;
         }
-        change.written.is_none() && is_original(&current, old)
+        change.written.is_none() && (is_original(&current, old) || self.was_never_taken(change))
+    }
+
+    /// Whether a removal or replacement was logged but not made, even if the user has edited the file since.
+    fn was_never_taken(&mut self, change: &PendingChange<'_>) -> bool {
+        let (RecordedChange::Removed(old) | RecordedChange::Placed { old: Some(old), .. }) =
+            change.change
+        else {
+            return false;
+        };
+        let current = self.status(change.path).ok().flatten();
+        let Some(current) = current.filter(|it| it.kind == LocalFileKind::Regular) else {
+            return false;
+        };
+        // A later file often gets the number of a deleted inode.
+        let predates_delivery = || {
+            let created = as_std_path(change.path)
+                .symlink_metadata()
+                .and_then(|it| it.created());
+            let seconds = created
+                .ok()
+                .and_then(|it| it.duration_since(UNIX_EPOCH).ok());
+            seconds.is_some_and(|it| {
+                let created = FileTime {
+                    seconds: it.as_secs().cast_signed(),
+                    nanoseconds: it.subsec_nanos(),
+                };
+                created < change.delivery.started_at
+            })
+        };
+        matches!(old.fate, OriginalFate::LeftInPlace)
+            || (!self.is_available(old) && current.inode == old.status.inode && predates_delivery())
     }
 
     /// Checks that a task's originals still exist, and gives each moved one a link in the trash. Swaps
@@ -456,6 +487,9 @@ impl<'a> RunReverter<'a> {
             || (is_task_incomplete && !only_restores)
         {
             return Err(SkipReason::Consequence);
+        }
+        if self.was_never_taken(change) {
+            return Ok(());
         }
         let current = self.status(change.path)?;
         if let RecordedChange::Metadata { old, .. } = change.change
@@ -671,7 +705,9 @@ impl<'a> RunReverter<'a> {
         }
         match &old.fate {
             OriginalFate::Kept(kept) if self.status(kept)?.is_some() => Ok(kept.clone()),
-            OriginalFate::Kept(_) | OriginalFate::NotKept => Err(SkipReason::Consequence),
+            OriginalFate::Kept(_) | OriginalFate::NotKept | OriginalFate::LeftInPlace => {
+                Err(SkipReason::Consequence)
+            }
             OriginalFate::Moved(_) => match self.find_moved_file(change, old) {
                 Err(reason @ SkipReason::MovedAndChanged) => {
                     self.copy_of_moved_file(old).ok_or(reason)
