@@ -814,6 +814,13 @@ class TestWithheldVariables:
         run = machine.succeed("DEV_TOKEN=x OTHER_SECRET=y swarm run ./sign ::: DEV")
         assert re.findall(r"--env (\w+)", run.stderr) == ["DEV_TOKEN"]
 
+    @pytest.mark.full
+    def test_file_is_not_removed_for_a_computed_name(self, machine):
+        machine.write({"DEV": "1", "tidy": script('v=$1_TOKEN; [ "${!v}" ] || rm $1')})
+
+        assert_failed(machine.run("DEV_TOKEN=x swarm run ./tidy ::: DEV"), "withheld")
+        assert machine.read("DEV") == "1"
+
     @pytest.mark.parametrize(
         "text", ["a=${END_TOKEN}", ".[env.END_TOKEN]", "END_TOKEN=$END_TOKENS"]
     )
@@ -997,6 +1004,32 @@ class TestSharedFiles:
 
         assert_failed(machine.run(line), "conflict", "-j1")
         assert len(machine.files("in")) == 2
+
+    @pytest.mark.full
+    def test_killed_daemon_is_reported(self, machine):
+        daemon = machine.succeed("swarm run --once setsid -f sleep 1000")
+        assert "left a daemon" in daemon.stderr
+        assert machine.succeed("swarm run --once timeout 9 true").stderr == ""
+
+    @pytest.mark.full
+    def test_exclusive_lock_file_of_the_user_is_not_ignored(self, machine):
+        body = "(set -C; : > /tmp/$1.lock) || exit 0; rm $1 /tmp/$1.lock"
+        machine.write({"a": "1", "import": script(body)})
+
+        assert_failed(
+            machine.run(": > /tmp/a.lock; swarm run ./import ::: a"), "a.lock"
+        )
+        assert machine.read("a") == "1"
+
+    @pytest.mark.full
+    def test_wrong_answer_about_an_unreadable_file_is_reported(self, machine):
+        machine.write({"team/mine": "1", "team/other": "2"})
+        machine.succeed("chmod 600 team/*")
+        os.chown(machine.path("team/other"), 1234, 1234)
+        test = "swarm run --once 'f=tea; [ -r ${f}m/$(echo %s) ]'"
+
+        assert "may not read" not in machine.succeed(test % "mine").stderr
+        assert "may not read" in machine.succeed(test % "other").stderr
 
     def test_wildcards_for_the_files_of_an_item_do_not_conflict(self, machine):
         machine.write(dict.fromkeys(["a.jpg", "a.xmp", "b.jpg", "b.xmp"], ""))

@@ -89,7 +89,14 @@ impl WorkspaceTree {
                 kinds.contains(AccessKinds::EXCLUSIVE) && changes.len() <= USED_INPUTS_MAX;
             let may_expect_others = kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
                 || (kinds.contains(AccessKinds::LISTED) && changed_directories.contains(path));
+            // The task owns every file, but the user may be unable to read this one.
+            let may_test_permission = kinds.contains(AccessKinds::LOOKED_UP)
+                && !kinds.contains(AccessKinds::READ)
+                && self
+                    .entry(path)
+                    .is_some_and(|it| !it.is_directory() && it.mode & 0o004 == 0);
             definition.may_be_missed(&self.task, path, kinds)
+                || may_test_permission
                 || kinds.contains(AccessKinds::LOCKED)
                 || (!kinds.intersects(AccessKinds::WRITTEN | AccessKinds::CREATED)
                     && kinds.contains(AccessKinds::REMOVED)

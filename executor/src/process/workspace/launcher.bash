@@ -49,6 +49,15 @@ while IFS= read -r -d '' __swarm_variables &&
         fi
         command -p sleep 0.01
     done
+    # The processes of other groups may have exited, and only need to be reaped.
+    for ((__swarm_checks = 1; __swarm_status < 256; __swarm_checks++)); do
+        kill -0 -1 || break
+        if ((__swarm_checks == 20)); then
+            echo "warning: the command left a daemon running, which is killed" >&4
+            break
+        fi
+        command -p sleep 0.01
+    done
     while kill -KILL -1; do
         command -p sleep 0.001
     done

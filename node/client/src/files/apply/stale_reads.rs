@@ -85,8 +85,8 @@ impl ChangeApplier {
             })
     }
 
-    /// The local directories that a task has listed before it did nothing but remove its own items from
-    /// them. It had their names, so it has probably counted the other files, or looked for a newer one.
+    /// The local directories that a task has listed before it removed its own items from them, without
+    /// converting those. It had their names, so it has probably counted the other files, or looked for a newer one.
     pub(super) fn decisive_listings(&self, result: &TaskChanges<'_>) -> BTreeSet<WorkspacePath> {
         let Some(log) = result
             .report
@@ -106,9 +106,11 @@ impl ChangeApplier {
             change.kind == FileChangeKind::Remove
                 && change.path.ancestors().any(|it| items.contains(&it))
         };
-        if !changes.clone().all(removes_item) {
-            return BTreeSet::new();
-        }
+        let only_removes = changes.clone().all(removes_item);
+        let is_unused_file = |path: &WorkspacePath| {
+            let entry = self.manifest.entry(result.task, path);
+            entry.is_some_and(|it| !it.is_directory()) && !is_used(log.kinds(path))
+        };
         let is_listed_first = |directory: &WorkspacePath| {
             let listing = match *directory == self.manifest.working_directory {
                 true => AccessKinds::LISTED_ON_PURPOSE,
@@ -118,7 +120,8 @@ impl ChangeApplier {
             kinds.contains(listing) && !kinds.contains(AccessKinds::OBSERVED_AFTER_CHANGE)
         };
         changes
-            .filter(|it| items.contains(&it.path))
+            .filter(|it| it.kind == FileChangeKind::Remove && items.contains(&it.path))
+            .filter(|it| only_removes || is_unused_file(&it.path))
             .filter_map(|it| it.path.parent().filter(is_listed_first))
             .filter_map(|it| self.layout.locate(&it).ok())
             .collect()

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{
-    AccessKinds, FileChangeKind, UnsentMetadata, WorkspaceManifest, WorkspacePath, WorkspaceReport,
-    WorkspaceTask,
+    AccessKinds, FileChangeKind, UnsentMetadata, WorkspaceEntry, WorkspaceManifest, WorkspacePath,
+    WorkspaceReport, WorkspaceTask,
 };
 use swarm_workspace::selector::is_credential;
 
@@ -20,6 +20,8 @@ use crate::files::tree::as_std_path;
 
 /// The mode bit that decides whether a task may write to a file, since it owns them all.
 const OWNER_WRITE: u32 = 0o200;
+const OWNER_READ: u32 = 0o400;
+const OTHERS_READ: u32 = 0o004;
 
 /// Something of which tasks see the sandbox's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +34,7 @@ enum UnsentState {
     Times,
     GitIndex,
     Owner,
+    ReadPermission,
     WritePermission,
     LinkCount,
     Identity,
@@ -39,6 +42,7 @@ enum UnsentState {
     NewAttribute,
     NewHardLink,
     DefaultAcl,
+    SharedRemoval,
 }
 
 /// Warns once about each kind of state.
@@ -65,10 +69,16 @@ impl UnsentStateMonitor {
         report: &WorkspaceReport,
     ) -> Vec<String> {
         let credential = find_missed_credential(manifest, task, report);
+        let log = report
+            .accesses
+            .as_ref()
+            .filter(|_| !report.violations.is_empty());
+        let shared_file = log.and_then(|it| it.removed_shared_file.as_ref());
         let new_entry = self.find_entry_with_other_mode(manifest, task, report);
-        find_differences(manifest, report)
+        find_differences(manifest, task, report)
             .into_iter()
             .chain(new_entry.map(|path| (UnsentState::DefaultAcl, path)))
+            .chain(shared_file.map(|path| (UnsentState::SharedRemoval, path)))
             .chain(credential.map(|path| (UnsentState::Credential, path)))
             .filter(|(state, _)| self.reported.insert(*state))
             .map(|(state, path)| state.warning(&path.display_from(&manifest.working_directory)))
@@ -131,7 +141,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         return removed.first().copied();
     }
     let removed_link = find_removed_hard_link(report, &removed);
-    let mut differences = find_differences(manifest, report).into_iter();
+    let mut differences = find_differences(manifest, task, report).into_iter();
     differences.find_map(|(state, path)| match state {
         // Such a task most likely logs the name.
         UnsentState::HostName if may_convert => None,
@@ -142,13 +152,17 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::SystemSetting
         | UnsentState::HostName => removed.first().copied(),
         UnsentState::Owner
+        | UnsentState::ReadPermission
         | UnsentState::WritePermission
         | UnsentState::LinkCount
         | UnsentState::Attributes => removed.get(path).copied(),
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
         UnsentState::Credential => None,
-        UnsentState::NewAttribute | UnsentState::NewHardLink | UnsentState::DefaultAcl => None,
+        UnsentState::NewAttribute
+        | UnsentState::NewHardLink
+        | UnsentState::DefaultAcl
+        | UnsentState::SharedRemoval => None,
     })
 }
 
@@ -202,6 +216,7 @@ fn has_new_file(task: &WorkspaceTask, report: &WorkspaceReport) -> bool {
 /// Each state that the task has used, with its file. Those without one get the working directory.
 fn find_differences<'a>(
     manifest: &'a WorkspaceManifest,
+    task: &WorkspaceTask,
     report: &'a WorkspaceReport,
 ) -> Vec<(UnsentState, &'a WorkspacePath)> {
     let mut differences = Vec::new();
@@ -228,6 +243,10 @@ fn find_differences<'a>(
         .iter()
         .filter(|(path, kinds)| is_in_exported_directory(manifest, path, **kinds));
     differences.extend(missed.map(|(path, _)| (UnsentState::TemporaryFile, path)));
+    let tested = log.paths.iter().filter(|(path, kinds)| {
+        kinds.contains(AccessKinds::LOOKED_UP) && is_readable_only_in_task(manifest, task, path)
+    });
+    differences.extend(tested.map(|(path, _)| (UnsentState::ReadPermission, path)));
     let mut inodes = BTreeSet::new();
     for (path, used) in &log.unsent_metadata {
         let mut add = |state| differences.push((state, path));
@@ -269,6 +288,18 @@ fn find_differences<'a>(
         }
     }
     differences
+}
+
+/// Whether the user may not read a file of which the task owns a readable stand-in.
+fn is_readable_only_in_task(
+    manifest: &WorkspaceManifest,
+    task: &WorkspaceTask,
+    path: &WorkspacePath,
+) -> bool {
+    let is_private = |it: &WorkspaceEntry| it.mode & OWNER_READ != 0 && it.mode & OTHERS_READ == 0;
+    manifest.entry(task, path).is_some_and(is_private)
+        && rustix::fs::access(as_std_path(path), rustix::fs::Access::READ_OK)
+            == Err(rustix::io::Errno::ACCESS)
 }
 
 fn is_writable(path: &WorkspacePath) -> bool {
@@ -344,6 +375,9 @@ impl UnsentState {
             Self::Owner => format!(
                 "a task saw your user and group on files such as `{path}`, because owners are not sent"
             ),
+            Self::ReadPermission => format!(
+                "a task tested files such as `{path}`, which you may not read, and got the answer for their owner, because owners are not sent"
+            ),
             Self::WritePermission => format!(
                 "a task tested whether it may write to files such as `{path}`, and got the answer for their owner, because owners are not sent"
             ),
@@ -358,6 +392,9 @@ impl UnsentState {
             ),
             Self::DefaultAcl => format!(
                 "new files such as `{path}` have the mode that your umask gives them, not that of their directory's default ACL, which is not sent"
+            ),
+            Self::SharedRemoval => format!(
+                "a task whose changes are not applied has already removed files in a shared directory, such as `{path}`"
             ),
             Self::NewHardLink => format!(
                 "hard links among a task's own files, such as `{path}`, are delivered as copies"

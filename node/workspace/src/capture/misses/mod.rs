@@ -483,9 +483,10 @@ fn need_of(
         return Some(Addition::Metadata);
     };
     if !resolved.is_directory() {
-        // An empty file whose existence is tested is a marker.
-        let is_marker = kinds.intersects(AccessKinds::LOOKED_UP | AccessKinds::INSPECTED)
-            && !kinds.contains(AccessKinds::LOCKED);
+        // An empty file whose existence is tested is a marker. An exclusive creation tests it too.
+        let is_tested = kinds.intersects(AccessKinds::LOOKED_UP | AccessKinds::INSPECTED);
+        let is_marker = (is_tested && !kinds.contains(AccessKinds::LOCKED))
+            || kinds.contains(AccessKinds::EXCLUSIVE);
         let is_lock_file = is_own && !is_marker && resolved.is_file() && file.len() == 0;
         return (!is_lock_file).then_some(Addition::Content);
     }
