@@ -193,6 +193,23 @@ class TestMissesInTheProject:
         sent = sent_files(machine, "--once ../tools/count.sh")
         assert [it.rpartition("/")[2] for it in sent] == ["count.sh"]
 
+    @pytest.mark.parametrize(
+        "setup",
+        [
+            "git init -q; git config core.excludesFile ~/rules; echo v > ~/rules",
+            "git init -q; git config core.excludesFile .r; echo v | tee .r v; swarm run --once rm .r",
+            "git init -q --separate-git-dir ../repository; echo v > ../repository/info/exclude",
+            "git init -q ../main; git -C ../main -c user.name=A -c user.email=a@b commit -qm 1 --allow-empty;"
+            " git -C ../main worktree add -q $PWD; echo v > ../main/.git/info/exclude",
+        ],
+    )
+    @pytest.mark.full
+    def test_rules_in_the_settings_of_a_repository_apply(self, machine, setup):
+        require_installed("git scenario", ["git"])
+        machine.succeed(f"set -e; {setup}; echo 1 | tee a b v")
+
+        assert sent_files(machine, "wc ::: a") == {"a", "b"}
+
     @pytest.mark.full
     def test_renamed_ignored_directory_is_sent_at_the_second_miss(self, machine):
         machine.write({f"build/{number}": "x" for number in range(40)})

@@ -153,9 +153,18 @@ impl Spelling {
     }
 }
 
-/// The [`identities_behind`] those of a directory's pattern files that have another name.
+/// The [`identities_behind`] those of a directory's pattern files that have another name, and behind
+/// the [configured](configured_pattern_files) ones and their setting.
 fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
+    let configured = configured_pattern_files(local_path(directory));
+    let settings = local_path(directory).join(".git/config");
     let mut linked = Vec::new();
+    for path in configured
+        .iter()
+        .chain(configured.first().map(|_| &settings))
+    {
+        linked.extend(identities_behind(path));
+    }
     for path in PATTERN_FILES.map(|name| local_path(directory).join(name)) {
         if let Ok(file) = path.metadata() {
             let identities = identities_behind(&path);
@@ -167,13 +176,45 @@ fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
     linked
 }
 
+/// The pattern files of a work tree other than [`PATTERN_FILES`], in increasing precedence: its
+/// repository's own `core.excludesFile`, and the `info/exclude` of a repository that is elsewhere.
+///
+/// Source: gitrepository-layout(5).
+fn configured_pattern_files(work_tree: &Path) -> Vec<PathBuf> {
+    let first_line = |file: PathBuf| read_lines(&[file]).into_iter().next();
+    let own = work_tree.join(".git");
+    if !own.exists() {
+        return Vec::new();
+    }
+    let mut repository = first_line(own.clone())
+        .and_then(|it| Some(work_tree.join(it.strip_prefix("gitdir: ")?)))
+        .unwrap_or_else(|| own.clone());
+    if let Some(common) = first_line(repository.join("commondir")) {
+        repository.push(common);
+    }
+    let settings = read_lines(&[repository.join("config")]);
+    let configured = settings.iter().rev().find_map(|line| {
+        let (key, value) = line.split_once('=')?;
+        let value = value.trim().trim_matches('"');
+        key.trim().eq_ignore_ascii_case("excludesFile").then(|| {
+            match value.strip_prefix("~/").zip(std::env::home_dir()) {
+                Some((relative, home)) => home.join(relative),
+                None => work_tree.join(value),
+            }
+        })
+    });
+    let exclude = (repository != own).then(|| repository.join("info/exclude"));
+    configured.into_iter().chain(exclude).collect()
+}
+
 /// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.
 fn read_patterns(
     directory: &WorkspacePath,
     project: &WorkspacePath,
     spelling: Spelling,
 ) -> Gitignore {
-    let files = PATTERN_FILES.map(|name| local_path(directory).join(name));
+    let mut files = configured_pattern_files(local_path(directory));
+    files.extend(PATTERN_FILES.map(|name| local_path(directory).join(name)));
     let mut lines = read_lines(&files);
     let build = |lines: &[String]| spelling.compile(directory, lines);
     // A task may have locked the user out of a repository around the project.
