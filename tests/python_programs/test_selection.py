@@ -193,3 +193,23 @@ list(swarm.map(os.system, ["sh second.sh"]))
         workstation.succeed("python main.py")
 
         assert "kept `.swarmignore`" in workstation.run("swarm undo").stderr
+
+
+@pytest.mark.parametrize("target", ["../.private", "../local"])
+@pytest.mark.full
+def test_link_of_a_task_brings_no_ignored_file_into_a_package(workstations, target):
+    files = {
+        ".gitignore": "local/\n",
+        ".private": SECRET,
+        "local/a": SECRET,
+        "package/__init__.py": "def same(x): return x",
+        "main.py": "import package, swarm; list(swarm.map(package.same, [1]))",
+        "link.sh": f"ln -s {target} package/data",
+    }
+    with workstations.create() as workstation:
+        workstation.write(files)
+        workstation.succeed("swarm run --once sh link.sh")
+
+        assert "behind a link" in workstation.succeed("python main.py").stderr
+        job_file = run_job_file(workstation, "package", is_directory=True)
+        assert SECRET not in job_file.stdout and "behind a link" in job_file.stderr

@@ -170,7 +170,12 @@ class TestMissesInTheProject:
 
     @pytest.mark.parametrize(
         "link",
-        ["ln -s c/v .env", "mv c/v v; ln -s ../v c/local; echo local > .swarmignore"],
+        [
+            "ln -s c/v .env",
+            "ln c/v .env",
+            "mv c/v v; ln -s ../v c/local; echo local > .swarmignore",
+            "mv c/v v; ln v c/local; echo local > .swarmignore",
+        ],
     )
     @pytest.mark.full
     def test_directory_that_is_kept_on_demand_keeps_its_private_files(
@@ -209,6 +214,16 @@ class TestMissesInTheProject:
         machine.succeed(f"set -e; {setup}; echo 1 | tee a b v")
 
         assert sent_files(machine, "wc ::: a") == {"a", "b"}
+
+    @pytest.mark.full
+    def test_ignored_file_stays_on_demand_among_merged_ones(self, machine):
+        machine.write(dict.fromkeys(["src/a", "src/b", "local/state"], "1"))
+        machine.write({".gitignore": "local/\n", "read": script("cat al'l'/[ab]")})
+        machine.write({".merge": "mkdir all; mv src/* local/* all; rmdir src local"})
+        machine.succeed("swarm run --once sh .merge && test -e all/state")
+
+        assert machine.succeed("swarm run --once ./read").stdout == "11"
+        assert "all/state" not in sent_files(machine, "--once ./read")
 
     @pytest.mark.full
     def test_renamed_ignored_directory_is_sent_at_the_second_miss(self, machine):
@@ -1014,6 +1029,7 @@ class TestSharedFiles:
             "swarm run '[ $(ls in | wc -l) = 1 ] || rm {}' ::: in/*",
             "cd in; swarm run 'set -- *; [ $# = 1 ] || rm {}' ::: *",
             "swarm run '[ $(find in | wc -l) = 2 ] || rm -v {} >> log' ::: in/*",
+            "swarm run '[ $(ls in | wc -l) = 1 ] || rm {}; echo > {/}.done' ::: in/*",
         ],
     )
     def test_tasks_that_count_files_do_not_remove_them_all(self, machine, line):

@@ -1542,6 +1542,32 @@ class TestLaterRuns:
         run = machine.succeed(f"swarm run --once {command} .swarmignore")
         assert "may send what it excluded" in run.stderr
 
+    @pytest.mark.parametrize("name", ["lib/a.state", "share/.private/a"])
+    @pytest.mark.full
+    def test_ignored_file_does_not_become_part_of_an_environment(self, machine, name):
+        machine.write({".gitignore": "*.state\n", name: "1"})
+
+        run = machine.run("swarm run --once touch pyvenv.cfg")
+        assert_failed(run, "installed software")
+
+    @pytest.mark.full
+    def test_excluded_file_does_not_move_into_an_installation_in_the_home(
+        self, machine
+    ):
+        machine.write(
+            {"p/.swarmignore": "local\n", "p/local": "1", "../.nvm/lib/a": ""}
+        )
+
+        assert_failed(machine.run("swarm run --once mv p ~/.nvm/lib/"), "p/local")
+        assert machine.read("p/local") == "1"
+
+    @pytest.mark.full
+    def test_trash_is_not_sent_as_standard_input(self, machine):
+        machine.succeed("echo 1 > a; swarm run rm ::: a")
+
+        line = "swarm run --once --stdin $(find ~ -path '*trash*' -name 'a.*') wc"
+        assert_failed(machine.run(line), "trash")
+
     def test_excluded_directory_does_not_become_an_environment(self, machine):
         plant = "#!/bin/sh\nmkdir private/conda-meta\n"
         machine.write({".swarmignore": "/private\n", "private/a": "", "plant": plant})

@@ -33,7 +33,7 @@ impl<'a> NamedPathRules<'a> {
     ///
     /// # Errors
     ///
-    /// If it leads through a symbolic link to a file that stays on this machine, or a pattern is invalid.
+    /// If it is in the trash, leads through a symbolic link to a file that stays on this machine, or a pattern is invalid.
     pub fn check(&self, path: &Path) -> Result<(), ApiError> {
         let home = std::env::home_dir();
         let selector = FileSelector::in_directory(self.base_directory, home.as_deref());
@@ -44,6 +44,14 @@ impl<'a> NamedPathRules<'a> {
                 selector.classify_named_path(&self.base_directory.join(path))
             });
         let named = named.map_err(|error| capture_error(&error.into()))?;
+        if named == NamedPath::Trash {
+            let message = format!(
+                "`{}` is in swarm's trash, which is never sent",
+                path.display()
+            );
+            return Err(ApiError::new(ErrorCode::Invalid, message)
+                .hint("restore it with `swarm undo`, or copy it out of the trash"));
+        }
         let NamedPath::Disguised { reason, target, .. } = named else {
             return Ok(());
         };

@@ -31,6 +31,10 @@ pub(super) struct OnDemandKeeper<'a> {
     /// What the changes remove, by which a directory's move is told from that of some of its files.
     removed_paths: HashSet<WorkspacePath>,
     kept: HashSet<WorkspacePath>,
+    /// The new names of the files in each private directory that seems to be renamed as a whole.
+    renamed_directories: HashMap<WorkspacePath, Vec<WorkspacePath>>,
+    /// The new names of the moved files that are not private.
+    public_arrivals: Vec<WorkspacePath>,
     /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
     restored_ignored_files: Vec<WorkspacePath>,
     changes_git_rules: bool,
@@ -63,6 +67,8 @@ impl<'a> OnDemandKeeper<'a> {
             private_sources: HashMap::new(),
             removed_paths: HashSet::new(),
             kept: HashSet::new(),
+            renamed_directories: HashMap::new(),
+            public_arrivals: Vec::new(),
             restored_ignored_files: Vec::new(),
             changes_git_rules: false,
             outside_selector: None,
@@ -77,6 +83,7 @@ impl<'a> OnDemandKeeper<'a> {
         let mut counterparts = vec![path.clone()];
         // The file may take the place of a directory that it was in.
         let is_left = |old: &WorkspacePath| old == path || !path.starts_with(old);
+        let mut is_public = true;
         for old in source.ancestors().take_while(is_left) {
             let is_directory = old != *source || as_std_path(&old).is_dir();
             let is_private = self.is_private_source(&old, is_directory);
@@ -84,6 +91,8 @@ impl<'a> OnDemandKeeper<'a> {
             let keeps_name = old.file_name() == new.file_name();
             if is_private && (keeps_name || self.removed_paths.contains(&old)) {
                 self.keep(&new);
+                let files = self.renamed_directories.entry(new.clone()).or_default();
+                files.push(path.clone());
             } else if is_private {
                 // Nothing tells the user not to start a job in the new directory, whose own record
                 // then does not apply.
@@ -93,6 +102,10 @@ impl<'a> OnDemandKeeper<'a> {
                 .parent()
                 .filter(|it| keeps_name && !as_std_path(it).exists());
             counterparts.extend(new_parent);
+            is_public &= !is_private;
+        }
+        if is_public {
+            self.public_arrivals.push(path.clone());
         }
     }
 
@@ -255,6 +268,12 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// The warning if something could not be recorded. A full disk must not prevent an undo.
     pub(super) fn finish(mut self) -> Option<String> {
+        // A directory that also gets ordinary files is no renamed one, and tasks will ask for it.
+        let arrivals = std::mem::take(&mut self.public_arrivals);
+        for directory in arrivals.iter().flat_map(WorkspacePath::ancestors) {
+            let files = self.renamed_directories.remove(&directory);
+            files.iter().flatten().for_each(|it| self.keep(it));
+        }
         if self.changes_git_rules {
             for path in std::mem::take(&mut self.restored_ignored_files) {
                 self.keep(&path);

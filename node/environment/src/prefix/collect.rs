@@ -23,21 +23,10 @@ use super::{InstallationPrefix, PrefixContents, PrefixError, PrefixKind, PrefixO
 use crate::{LayerContents, LayerEntry};
 
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{FileSelector, WithheldFileReason, links_on_the_way};
+use swarm_workspace::selector::{
+    FileSelector, VENV_CHILDREN, WithheldFileReason, links_on_the_way,
+};
 
-/// What a virtual environment consists of, besides the files of its packages. After
-/// `python -m venv .`, the rest of its directory is the user's project.
-const VENV_CHILDREN: [&str; 9] = [
-    "bin",
-    "etc",
-    "include",
-    "lib",
-    "lib64",
-    "libexec",
-    "man",
-    "pyvenv.cfg",
-    "share",
-];
 /// What installers leave in a virtual environment for their own use.
 const VENV_BOOKKEEPING: [&str; 3] = ["CACHEDIR.TAG", "pipx_metadata.json", "src"];
 /// The most modules of one directory that are mounted individually, which leaves the directory's

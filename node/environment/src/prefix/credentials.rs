@@ -104,11 +104,22 @@ pub(crate) fn withholds_source(
     root: &Path,
 ) -> Option<WithheldFileReason> {
     let [path, named] = [source, root].map(|it| WorkspacePath::new(it.as_os_str().as_bytes()));
-    let withheld = selector.withholds_link_target(&path.ok()?, source.is_dir(), &named.ok()?);
+    let (path, named) = (path.ok()?, named.ok()?);
+    let withheld = selector.withholds_link_target(&path, source.is_dir(), &named);
     // An invalid ignore file may be meant to match.
-    match withheld.unwrap_or(Some(WithheldFileReason::Excluded))? {
+    let withheld = withheld
+        .unwrap_or(Some(WithheldFileReason::Excluded))
+        .or_else(|| {
+            let is_ignored = selector.is_on_demand_outside(&path, &named);
+            is_ignored.then_some(WithheldFileReason::LinkToIgnoredFile)
+        });
+    match withheld? {
         // Editable installs consist of links to the modules.
-        WithheldFileReason::LinkLeavesProject if is_importable_file(source) => None,
+        WithheldFileReason::LinkLeavesProject | WithheldFileReason::LinkToIgnoredFile
+            if is_importable_file(source) =>
+        {
+            None
+        }
         reason => Some(reason),
     }
 }

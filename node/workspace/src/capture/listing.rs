@@ -51,6 +51,8 @@ struct ListingWalk {
     wasted_names: usize,
     /// The files that may be sent, with their sizes.
     candidates: Vec<(u64, WorkspacePath, ContentBudget)>,
+    /// The ordinary files that are placeholders only because of a directory around them.
+    later_candidates: Vec<WorkspacePath>,
     /// The targets of the links among their hidden, ignored or withheld neighbors.
     private_targets: HashSet<WorkspacePath>,
     /// The devices and inodes of the files among those neighbors.
@@ -124,7 +126,7 @@ impl WorkspacePlanner<'_> {
             return;
         };
         let files = walk.candidates.iter().map(|(_, path, _)| path);
-        let hard_links = files.filter(|path| {
+        let hard_links = files.chain(&walk.later_candidates).filter(|path| {
             let file = self.file_system.file(path);
             file.is_some_and(|it| walk.private_inodes.contains(&it.stamp.identity()))
         });
@@ -231,7 +233,8 @@ impl WorkspacePlanner<'_> {
             // The other links in a directory such as `build` lead to ordinary sources.
             let has_private_name = is_hidden(&path)
                 || is_credential(&path)
-                || (file.file_type.is_symlink()
+                || (budget.is_none()
+                    && !is_directory
                     && self.selector.is_in_project(&path)
                     && self.selector.is_private_entry(&path, false));
             if (is_withheld && budget.is_some()) || (budget.is_none() && has_private_name) {
@@ -243,6 +246,9 @@ impl WorkspacePlanner<'_> {
                     .flatten();
                 walk.private_targets
                     .extend(target.map(|it| it.path).filter(|it| !path.starts_with(it)));
+            }
+            if budget.is_none() && !has_private_name && file.file_type.is_file() {
+                walk.later_candidates.push(path.clone());
             }
             if has_linked_rules
                 && budget.is_some()
@@ -298,7 +304,12 @@ impl WorkspacePlanner<'_> {
             let reason = self.selector.withholds_entry(&ancestor, true, None)?;
             let is_withheld = reason != Some(WithheldFileReason::HiddenInHome)
                 && self.is_withheld(&ancestor, true)?;
-            if kind == DirectoryKind::VersionControl || is_withheld {
+            // Only the user's own word overrides a record, not an entry of `sys.path` or a script's location.
+            let is_recorded = self.selector.is_kept_on_demand(&ancestor)
+                && !directory
+                    .ancestors()
+                    .any(|it| self.named_paths.contains(&it));
+            if kind == DirectoryKind::VersionControl || is_withheld || is_recorded {
                 return Ok(None);
             }
         }

@@ -50,6 +50,19 @@ pub const STAGING_PREFIX: &str = ".swarm-tmp-";
 pub(crate) const CACHE_TAG_NAME: &str = "CACHEDIR.TAG";
 /// The entries that make their directory a virtual environment, which is shipped whole.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
+/// What a virtual environment consists of, besides the files of its packages. After
+/// `python -m venv .`, the rest of its directory is the user's project.
+pub const VENV_CHILDREN: [&str; 9] = [
+    "bin",
+    "etc",
+    "include",
+    "lib",
+    "lib64",
+    "libexec",
+    "man",
+    "pyvenv.cfg",
+    "share",
+];
 /// The entries that keep the other files of their directory from being sent unasked.
 pub const DIRECTORY_MARKERS: [&str; 3] = [
     CACHE_TAG_NAME,
@@ -91,6 +104,8 @@ pub enum WithheldFileReason {
     /// It is one of the home directory's hidden files, where programs keep their state and secrets.
     HiddenInHome,
     LinkLeavesProject,
+    /// A link in a package, or a task's link in a named directory, leads out of that to a file that is sent only on demand.
+    LinkToIgnoredFile,
     /// A link that any task can have created in a shared directory leads to it.
     BehindSharedLink,
     /// Another user's link in a directory such as `/tmp` leads to it.
@@ -218,6 +233,13 @@ impl FileSelector {
             true => is_hidden(path) || self.is_ignored(path, is_directory),
             false => self.is_kept_on_demand(path),
         }
+    }
+
+    /// Whether a file, or a directory around it that does not contain `named`, is hidden or git-ignored.
+    pub fn is_on_demand_outside(&mut self, file: &WorkspacePath, named: &WorkspacePath) -> bool {
+        let mut outside = file.ancestors().take_while(|it| !named.starts_with(it));
+        !file.starts_with(named)
+            && outside.any(|it| self.is_sent_on_demand(&it, local_path(&it).is_dir()))
     }
 
     /// Whether a directory around a path [is sent on demand](Self::is_sent_on_demand).
@@ -667,7 +689,10 @@ impl FileSelector {
         let own = self.withholds_entry(&location, is_directory, around)?;
         match path.is_symlink().then(|| real_path(path)).flatten() {
             Some(target) if own.is_none() => {
-                self.withholds_link_target(&target, is_directory, &named)
+                let is_chosen_by_task =
+                    self.is_delivered_link(&location) && self.is_on_demand_outside(&target, &named);
+                let withheld = self.withholds_link_target(&target, is_directory, &named)?;
+                Ok(withheld.or(is_chosen_by_task.then_some(WithheldFileReason::LinkToIgnoredFile)))
             }
             _ => Ok(own),
         }
@@ -806,6 +831,7 @@ impl fmt::Display for WithheldFileReason {
             Self::PrivateHardLink => "is a hard link to a private file that an undo has restored",
             Self::HiddenInHome => "is a hidden file of the home directory",
             Self::LinkLeavesProject => "is a link that leaves the project",
+            Self::LinkToIgnoredFile => "is a hidden or git-ignored file behind a link",
             Self::BehindSharedLink => "is outside the shared directory",
             Self::BehindForeignLink => "another user has chosen",
             Self::BehindDivertedLink => "is not where it led when a task created it",

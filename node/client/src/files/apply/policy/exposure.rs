@@ -17,8 +17,8 @@ use swarm_protocol::workspace::{
     is_cache_name,
 };
 use swarm_workspace::selector::{
-    CONFLICT_INFIX, ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, is_ignore_file,
-    is_reserved_name, is_version_control_name,
+    CONFLICT_INFIX, ENVIRONMENT_MARKERS, FileSelector, IGNORE_FILE_NAME, VENV_CHILDREN,
+    is_ignore_file, is_reserved_name, is_version_control_name,
 };
 use walkdir::{DirEntry, WalkDir};
 
@@ -150,6 +150,7 @@ impl ResultPolicy<'_> {
         if let Some(directory) = environment_marked_by(path)
             && self.local_status(path).is_none()
             && (self.has_withheld_entry(&directory)
+                || self.has_ignored_software(&directory)
                 || self.has_file_private_by_location(&directory))
         {
             return Err(Refusal::ForgedInstallation);
@@ -181,6 +182,25 @@ impl ResultPolicy<'_> {
             }
             Err(error) => is_permission_error(&error),
         })
+    }
+
+    /// Whether an environment at `root` would be shipped with a hidden or git-ignored file of the user.
+    fn has_ignored_software(&self, root: &WorkspacePath) -> bool {
+        let mut selector = FileSelector::for_ignore_files(root);
+        let directories = VENV_CHILDREN.map(|it| as_std_path(root).join(it));
+        let entries = directories.into_iter().flat_map(|it| {
+            WalkDir::new(it)
+                .into_iter()
+                .filter_entry(|it| !is_cache_name(it.file_name().as_bytes()))
+        });
+        let files = entries.flatten().filter(|it| it.file_type().is_file());
+        files
+            .flat_map(|it| to_workspace_path(it.path()))
+            .filter(|it| !self.is_result(it) && !it.components().any(is_reserved_name))
+            .any(|file| {
+                let mut inside = file.ancestors().take_while(|it| it != root);
+                inside.any(|it| selector.is_private_entry(&it, it != file))
+            })
     }
 
     /// Whether a local directory outside the project has a file that is neither sent nor a result.
@@ -682,6 +702,17 @@ impl ResultPolicy<'_> {
     /// Whether `path` is in any environment, now or after the result, in which `source` had no
     /// equivalent place.
     fn enters_environment(&self, source: &WorkspacePath, path: &WorkspacePath) -> bool {
+        // Installations in the home directory's hidden directories have no marker.
+        let hidden_ancestor_in_home = |path: &WorkspacePath| {
+            let mut ancestors = path.ancestors();
+            ancestors.find(|it| {
+                it.parent() == self.manifest.home
+                    && it.file_name().is_some_and(|it| it.starts_with(b"."))
+            })
+        };
+        if hidden_ancestor_in_home(path).is_some_and(|it| !source.starts_with(&it)) {
+            return true;
+        }
         path.ancestors().skip(1).any(|directory| {
             let depth = directory.components().count();
             let stays_in_section = source
