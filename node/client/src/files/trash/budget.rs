@@ -25,6 +25,8 @@ pub(super) struct TrashBudget {
     /// The sections that have been deleted since the user was last told.
     pub(super) evicted: Vec<TrashSection>,
     measured_at: Instant,
+    /// Whether the other runs have been measured in the current batch.
+    are_others_current: bool,
 }
 
 /// A section of a run that has files.
@@ -66,11 +68,11 @@ pub(super) fn roots_by_device(main_root: &Path) -> BTreeMap<u64, Vec<PathBuf>> {
 impl TrashBudget {
     /// Measures one or more `roots` of a file system.
     pub(super) fn measure(main_root: &Path, roots: Vec<PathBuf>, own_name: &str) -> Self {
-        let is_own = |it: &EvictionCandidate| {
-            it.section == TrashSection::Originals && it.directories[0].path.ends_with(own_name)
-        };
-        let (own, others): (VecDeque<_>, VecDeque<_>) =
-            eviction_candidates(&roots).into_iter().partition(is_own);
+        let is_own =
+            |it: &EvictionCandidate| is_own_section(own_name, &it.directories[0], it.section);
+        let (own, others): (VecDeque<_>, VecDeque<_>) = eviction_candidates(&roots, |_, _| true)
+            .into_iter()
+            .partition(is_own);
         Self {
             main_root: main_root.to_owned(),
             roots,
@@ -80,7 +82,25 @@ impl TrashBudget {
             others,
             evicted: Vec::new(),
             measured_at: Instant::now(),
+            are_others_current: true,
         }
+    }
+
+    /// Since the last batch, the user may have undone or pruned other runs.
+    pub(super) const fn begin_batch(&mut self) {
+        self.are_others_current = false;
+    }
+
+    /// Nothing is deleted or refused on account of files that are no longer there.
+    fn update_others(&mut self) {
+        if std::mem::replace(&mut self.are_others_current, true) {
+            return;
+        }
+        let candidates = eviction_candidates(&self.roots, |directory, section| {
+            !is_own_section(&self.own_name, directory, section)
+        });
+        self.others_bytes = candidates.iter().map(|it| it.bytes).sum();
+        self.others = candidates.into();
     }
 
     pub(super) fn is_stale(&self) -> bool {
@@ -99,6 +119,9 @@ impl TrashBudget {
         }
         let needed = self.own_bytes.saturating_add(bytes);
         let space = DiskSpace::of(&self.roots[0])?;
+        if needed.saturating_add(self.others_bytes) > space.trash_limit() {
+            self.update_others();
+        }
         let limit = space.trash_limit_after_freeing(self.others_bytes);
         if needed > limit {
             return Err(KeepError::NoRoom(limit));
@@ -113,6 +136,7 @@ impl TrashBudget {
     /// Deletes files until `missing_bytes` returns zero, if there are enough. Returns whether that
     /// has cost the run its sent originals.
     pub(super) fn give_way(&mut self, missing_bytes: impl Fn() -> u64) -> bool {
+        self.update_others();
         let runs = self.roots.iter().flat_map(|it| roots::list_runs(it));
         let own = Vec::from_iter(runs.filter(|it| it.path.ends_with(&self.own_name)));
         let sent_bytes: u64 = own
@@ -161,8 +185,15 @@ impl TrashBudget {
     }
 }
 
+fn is_own_section(own_name: &str, directory: &RunDirectory, section: TrashSection) -> bool {
+    section == TrashSection::Originals && directory.path.ends_with(own_name)
+}
+
 /// What some roots hold, in the order in which it gives way. No undo may cost a run its originals.
-fn eviction_candidates(roots: &[PathBuf]) -> Vec<EvictionCandidate> {
+fn eviction_candidates(
+    roots: &[PathBuf],
+    is_wanted: impl Fn(&RunDirectory, TrashSection) -> bool,
+) -> Vec<EvictionCandidate> {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for directory in roots.iter().flat_map(|it| roots::list_runs(it)) {
         let name = directory.path.file_name().unwrap_or_default().to_owned();
@@ -172,7 +203,10 @@ fn eviction_candidates(roots: &[PathBuf]) -> Vec<EvictionCandidate> {
     runs.sort_by_key(|directories| directories.iter().map(|it| it.last_use).max());
     let mut candidates = Vec::new();
     for section in TrashSection::IN_EVICTION_ORDER {
-        candidates.extend(runs.iter().map(|directories| EvictionCandidate {
+        let wanted = runs
+            .iter()
+            .filter(|directories| is_wanted(&directories[0], section));
+        candidates.extend(wanted.map(|directories| EvictionCandidate {
             directories: directories.clone(),
             section,
             bytes: directories.iter().map(|it| it.section_size(section)).sum(),

@@ -199,6 +199,13 @@ impl RunTrash {
         counts
     }
 
+    /// Has the run measured anew, since an undo takes its originals away.
+    pub(super) fn forget_sizes(&self) {
+        for root in roots::all_roots(&self.main_root) {
+            roots::forget_sizes(&root.join(&self.name));
+        }
+    }
+
     /// The directories that have files which an undo of this run has taken away.
     pub(super) fn undone_directories(&self) -> impl Iterator<Item = PathBuf> {
         roots::all_roots(&self.main_root)
@@ -227,6 +234,7 @@ impl RunTrash {
         {
             self.logged_deliveries.clear();
             self.logged_directories.clear();
+            self.budgets.clear();
         }
         let key = (delivery.job.full_id.clone(), delivery.journal.clone());
         self.unlogged_delivery = (!self.logged_deliveries.contains(&key)).then(|| DeliveryRecord {
@@ -236,6 +244,7 @@ impl RunTrash {
         self.related_ignore_files.clear();
         self.mounts.clear();
         self.budgets.retain(|_, budget| !budget.is_stale());
+        self.budgets.values_mut().for_each(TrashBudget::begin_batch);
         self.open_roots.retain_mut(|root| {
             root.is_in_use = false;
             self.budgets.contains_key(&root.mount.device())
@@ -357,20 +366,12 @@ impl RunTrash {
             root.is_in_use = true;
         }
         let is_from_undo = matches!(purpose, TrashPurpose::Undo | TrashPurpose::MovedOriginal);
-        if !is_from_undo {
-            budget.admit(match status.is_directory() {
-                true => roots::disk_usage(as_std_path(path)),
-                false => status.disk_bytes,
-            })?;
-        }
         let directory = run_directory.join(match purpose {
             TrashPurpose::UnsentOriginal => UNSENT_DIRECTORY,
             TrashPurpose::MovedOriginal => roots::MOVING_DIRECTORY,
             TrashPurpose::SentOriginal => SENT_DIRECTORY,
             TrashPurpose::Undo => UNDONE_DIRECTORY,
         });
-        // Another process may have evicted the directory at any time.
-        roots::create_private(&directory)?;
         // What an undo takes away may have the size and time of the original.
         let identity = (
             task,
@@ -383,10 +384,23 @@ impl RunTrash {
         let unique = Hash::of(&codec::encode(&identity)).to_hex();
         let name = path.file_name().unwrap_or_default();
         let kept = to_workspace_path(&directory)?.join(name);
-        Ok(with_suffix(
+        let kept = with_suffix(
             &kept.map_err(io::Error::other)?,
             &format!(".{}", &unique[..16]),
-        )?)
+        )?;
+        // What an interrupted step has put there has been measured with the rest of the run.
+        let is_counted = [&kept, &spare_copy_path(&kept)?]
+            .iter()
+            .any(|it| as_std_path(it).symlink_metadata().is_ok());
+        if !is_from_undo && !is_counted {
+            budget.admit(match status.is_directory() {
+                true => roots::disk_usage(as_std_path(path)),
+                false => status.disk_bytes,
+            })?;
+        }
+        // Another process may have evicted the directory at any time.
+        roots::create_private(&directory)?;
+        Ok(kept)
     }
 
     /// Frees space in the trash if the disk of `directory` has less than `bytes` available, and

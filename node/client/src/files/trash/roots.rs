@@ -202,11 +202,16 @@ pub(super) fn root_for(main_root: &Path, directory: &Path) -> io::Result<PathBuf
 /// Creates a run's directory if it is missing, and notes that it is about to change.
 pub(super) fn begin_use(run_directory: &Path) -> io::Result<()> {
     create_private(run_directory)?;
+    forget_sizes(run_directory);
+    let marker = open_without_following(&run_directory.join(LAST_USE_NAME), OVERWRITE)?;
+    marker.set_times(both_times(SystemTime::now()))
+}
+
+/// Deletes the cached sizes of a run's directory, whose files change.
+pub(super) fn forget_sizes(run_directory: &Path) {
     for section in TrashSection::IN_EVICTION_ORDER {
         let _usually_absent = fs::remove_file(run_directory.join(section.size_file_name()));
     }
-    let marker = open_without_following(&run_directory.join(LAST_USE_NAME), OVERWRITE)?;
-    marker.set_times(both_times(SystemTime::now()))
 }
 
 /// Some FUSE file systems ignore a request for only the modification time.
@@ -339,9 +344,7 @@ impl RunDirectory {
         for name in subdirectories {
             let _retried_by_the_next_run = remove_tree(&self.path.join(name));
         }
-        for section in TrashSection::IN_EVICTION_ORDER {
-            let _may_be_absent = fs::remove_file(self.path.join(section.size_file_name()));
-        }
+        forget_sizes(&self.path);
     }
 }
 

@@ -202,6 +202,7 @@ impl<'a> RunReverter<'a> {
             self.find_possible_last_copies(delivery);
         }
         if !self.is_dry_run() {
+            self.trash.forget_sizes();
             self.keep_files_on_demand(&changes);
         }
         let mut skipped = Vec::new();
@@ -247,6 +248,7 @@ impl<'a> RunReverter<'a> {
                 }
             }
             self.remove_temporary_links();
+            self.trash.forget_sizes();
             self.restore_directories();
             if let Err(error) = self.sync_changed_entries() {
                 self.report
