@@ -1926,14 +1926,15 @@ class TestLaterRuns:
         machine.write({"read": "cat $(echo c | tr c b)"})
         assert_failed(machine.run("swarm run --once sh read"), "a private file")
 
+    @pytest.mark.parametrize("backup", ["../backup", "backup"])
     @pytest.mark.full
-    def test_withheld_original_returns_to_a_link_in_a_backup(self, machine):
+    def test_withheld_original_returns_to_a_link_in_a_backup(self, machine, backup):
         machine.write({".swarmignore": "a\n", "a": "private", "s": "printf public > a"})
-        machine.succeed("ln a ../backup; swarm run --once sh s")
-        assert machine.read("../backup") == "public"
+        machine.succeed(f"ln a {backup}; swarm run --once sh s")
+        assert machine.read(backup) == "public"
 
         machine.succeed("swarm undo")
-        assert machine.read("../backup") == "private"
+        assert machine.read(backup) == "private"
 
     def test_outside_original_is_not_written_into_a_link_in_the_project(self, machine):
         machine.write({"../other/a": "private"})

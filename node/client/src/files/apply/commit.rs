@@ -684,6 +684,7 @@ impl ChangeApplier {
         match self.keep_before_replacing(path, &original, file) {
             Ok(()) => {}
             Err(KeepError::Remove(error)) if ConcurrentChangeError::is_in(&error) => {
+                self.log_lost_race(context, &original)?;
                 return Ok(Some(ConflictCause::ChangedLocally));
             }
             Err(_) => return Ok(Some(ConflictCause::TrashFailed)),
@@ -825,7 +826,12 @@ impl ChangeApplier {
             Ok(original) => {
                 self.log(context, path, RecordedChange::Removed(original.clone()))?;
                 self.link_original_in_transit(context, path, &original);
-                self.remove_original(path, &original, file)
+                let removed = self.remove_original(path, &original, file);
+                if matches!(&removed, Err(KeepError::Remove(error)) if ConcurrentChangeError::is_in(error))
+                {
+                    self.log_lost_race(context, &original)?;
+                }
+                removed
             }
             Err(cause) => Err(cause),
         };

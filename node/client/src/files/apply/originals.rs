@@ -154,6 +154,24 @@ impl ChangeApplier {
         logged.map_err(ApplyError::UndoLog)
     }
 
+    /// Withdraws the record of a step that has not taken its `original` because another program has
+    /// changed that. An undo would take it for lost.
+    pub(super) fn log_lost_race(
+        &mut self,
+        context: &PlanContext<'_>,
+        original: &Original,
+    ) -> Result<(), ApplyError> {
+        match original.fate {
+            // For a move, a record that is not pending says that the file has gone back.
+            OriginalFate::Moved(_) => Ok(()),
+            _ => self
+                .trash
+                .lock()
+                .withdraw_last_change(context.id)
+                .map_err(ApplyError::UndoLog),
+        }
+    }
+
     /// Logs that the latest append or overwrite of `path` is complete.
     pub(super) fn log_written(&mut self, path: &WorkspacePath) -> Result<(), ApplyError> {
         match self.tree.status(path).map_err(ApplyError::at(path))? {

@@ -206,8 +206,8 @@ pub(in crate::files) struct UndoLog {
     pub file: File,
     /// The end of the last complete record.
     len: u64,
-    /// The offset of the last change that this process has appended.
-    last_change: Option<u64>,
+    /// The offset and the task of the last change that this process has appended.
+    last_change: Option<(u64, TaskResultId)>,
 }
 
 impl LogEntry {
@@ -274,11 +274,19 @@ impl UndoLog {
         Ok(entries)
     }
 
+    /// Notes that the last change of a `task` was not made, unless another thread has logged one since.
+    pub(super) fn withdraw_last_change(&mut self, task: TaskResultId) -> io::Result<()> {
+        match self.last_change.take_if(|(_, it)| *it == task) {
+            Some((offset, _)) => self.set_state(offset, RecordState::Undone),
+            None => Ok(()),
+        }
+    }
+
     /// Whether an undo has reversed the last change that this process has appended.
     pub(super) fn is_last_change_undone(&self) -> bool {
         let mut state = [0];
         self.last_change
-            .is_some_and(|offset| self.file.read_exact_at(&mut state, offset).is_ok())
+            .is_some_and(|(offset, _)| self.file.read_exact_at(&mut state, offset).is_ok())
             && state == [RecordState::Undone as u8]
     }
 
@@ -298,8 +306,8 @@ impl UndoLog {
             self.file.unlock()?;
         }
         written?;
-        if matches!(record, UndoRecord::Change { .. }) {
-            self.last_change = Some(self.len);
+        if let UndoRecord::Change { task, .. } = record {
+            self.last_change = Some((self.len, *task));
         }
         self.len += bytes.len() as u64;
         Ok(())

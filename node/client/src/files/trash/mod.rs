@@ -336,6 +336,13 @@ impl RunTrash {
         })
     }
 
+    /// Notes that the change which has just been logged has failed.
+    pub(super) fn withdraw_last_change(&mut self, task: TaskResultId) -> io::Result<()> {
+        self.log
+            .as_mut()
+            .map_or(Ok(()), |log| log.withdraw_last_change(task))
+    }
+
     /// Logs the state in which an append or an overwrite has left a file.
     pub(super) fn log_written(
         &mut self,

@@ -125,14 +125,28 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
         std::mem::swap(&mut selected, here);
     }
     let mut report = undo_log(&selected, request)?;
-    let journals = BTreeSet::from_iter(selected.deliveries().map(|it| &it.journal));
     // A process that was killed before its first change has only left temporary files.
     for other in without_changes.iter().filter(|_| !report.was_undone) {
         if !other.entries.iter().any(LogEntry::is_change) && other.is_idle() {
             other.revert(request)?;
         }
     }
-    for other in &others {
+    report_other_deliveries(&selected, &others, request, &mut report);
+    if report.was_undone {
+        report.earlier_job = latest_pending_job(request);
+    }
+    Ok(report)
+}
+
+/// Names the changes of the same jobs that remain in `others`, after `selected` has been undone.
+fn report_other_deliveries(
+    selected: &LoggedRun,
+    others: &[LoggedRun],
+    request: &UndoRequest<'_>,
+    report: &mut UndoReport,
+) {
+    let journals = BTreeSet::from_iter(selected.deliveries().map(|it| &it.journal));
+    for other in others {
         if let Some(DeliveryRecord { job, .. }) =
             other.deliveries().find(|it| journals.contains(&it.journal))
         {
@@ -147,10 +161,6 @@ pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
             ));
         }
     }
-    if report.was_undone {
-        report.earlier_job = latest_pending_job(request);
-    }
-    Ok(report)
 }
 
 /// The other logs of the jobs of `run`.

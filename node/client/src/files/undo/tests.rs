@@ -1462,6 +1462,82 @@ fn what_an_undo_removes_gives_way_before_any_original() {
 }
 
 #[test]
+fn edit_of_a_file_that_a_conflict_has_spared_holds_nothing_back() {
+    let run = TestRun::new()
+        .sent("a", "1")
+        .sent("conflict", "1")
+        .sent("spared", "1");
+    fs::write(run.local("conflict"), "edited").unwrap();
+    let result = run.result(0).write("a", "2").write("conflict", "2");
+    assert_eq!(run.apply(&[&result.remove("spared")]).len(), 2);
+    fs::write(run.local("saved"), "edited").unwrap();
+    fs::rename(run.local("saved"), run.local("spared")).unwrap();
+
+    assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS);
+    assert_eq!(run.files(), ["a=1", "conflict=edited", "spared=edited"]);
+}
+
+#[test]
+fn save_at_any_point_of_a_delivery_holds_back_no_other_file() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1").sent("b", "1");
+        let result = run.result(0).write("a", "2").write("b", "2");
+        let (saved, path) = (run.root.join("saved"), run.local("b"));
+        let save = move || {
+            fs::write(&saved, "edited").unwrap();
+            fs::rename(&saved, path).unwrap();
+        };
+        if !interfere_at_point(points, save, || run.apply(&[&result])) {
+            break;
+        }
+
+        undo_latest(&run);
+        assert_eq!(run.files()[0], "a=1", "point {points}");
+    }
+}
+
+#[test]
+fn resumed_replacement_counts_its_original_once() {
+    for points in 0.. {
+        let run = TestRun::new();
+        let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+            return swarm_test_support::skip_unsupported(NO_MOUNTS);
+        };
+        let original = "a".repeat(64 << 10);
+        let run = run.sent("a", &original);
+        let result = run.result(0).write("a", "2");
+        if run_until_point(points, || run.apply(&[&result])) {
+            break;
+        }
+        run.apply(&[&result]);
+
+        assert_eq!(undo_latest(&run).skipped, NO_PROBLEMS, "point {points}");
+        assert!(run.files() == [format!("a={original}")], "point {points}");
+    }
+}
+
+#[test]
+fn restored_originals_no_longer_count_toward_the_limit() {
+    let run = TestRun::new();
+    let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
+        return swarm_test_support::skip_unsupported(NO_MOUNTS);
+    };
+    let mut run = run
+        .placeholder("a", "1")
+        .placeholder("b", &"b".repeat(64 << 10));
+    run.apply(&[&run.result(0).remove("a")]);
+    for number in 1..=2 {
+        run.number = number;
+        assert_eq!(run.apply(&[&run.result(0).remove("b")]), NO_PROBLEMS);
+        // This caches the sizes.
+        trash::measure(&run.trash());
+        undo_latest(&run);
+    }
+
+    assert_eq!(run.trashed_files(), ["a=1"]);
+}
+
+#[test]
 fn moved_original_whose_path_is_occupied_does_not_stay_in_the_trash() {
     let run = TestRun::new().placeholder("log", "old");
     run.apply(&[&run.result(0).link("log.1", "log").write("log", "new")]);

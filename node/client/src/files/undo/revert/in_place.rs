@@ -129,11 +129,11 @@ impl RunReverter<'_> {
         self.check_has_no_writer(change)?;
         self.report_detached_links(change, &current);
         // Renaming one of its links, perhaps into the project, renews the change time.
-        let is_outside =
-            !path.starts_with(&self.run_directory) && change_time(path)? > change.delivered_at;
+        let is_relinked = current.links > 1 && change_time(path)? > change.delivered_at;
+        let is_outside = is_relinked && !path.starts_with(&self.run_directory);
         let was_withheld =
             is_outside || old.was_excluded || self.selector.is_within_credential(path);
-        if was_withheld && current.links > 1 && !is_half_restored && self.has_sent_name(path) {
+        if was_withheld && is_relinked && !is_half_restored && self.has_sent_name(path) {
             return Err(SkipReason::LinkedToSentFile);
         }
         if !self.simulate(path, Some(old.status)) {
