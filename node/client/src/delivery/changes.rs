@@ -104,6 +104,8 @@ pub struct DeliveryProblem {
 pub enum DeliveryProblemKind {
     /// The task did something that its workspace cannot reproduce.
     Violation,
+    /// The task was stopped before it could move a file out of a shared directory.
+    LeftSharedDirectory,
     /// The user or another task has changed the same path.
     Conflict,
     NotApplied,
@@ -541,7 +543,12 @@ impl TaskConsumer for ChangeDownloader {
 impl DeliveryProblem {
     fn of_violation(violation: &WorkspaceViolation, directory: &WorkspacePath) -> Self {
         Self {
-            kind: DeliveryProblemKind::Violation,
+            kind: match violation {
+                WorkspaceViolation::LeftSharedDirectory(_) => {
+                    DeliveryProblemKind::LeftSharedDirectory
+                }
+                _ => DeliveryProblemKind::Violation,
+            },
             path: None,
             message: violation.describe(directory),
             remedy: violation_remedy(violation, directory),
