@@ -8,8 +8,10 @@
 //! This runs for every submission, so it opens only package records and likely executables.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use super::credentials::withholds_source;
@@ -355,7 +357,22 @@ impl PrefixCollector<'_> {
 
     fn add_editable_installs(&mut self, sites: &[PathBuf]) -> Result<(), PrefixError> {
         for site in sites {
-            let sources = EditableSources::of_site(site)?;
+            let mut sources = EditableSources::of_site(site)?;
+            // A task has chosen these paths. If a later one needs them, the user is asked.
+            if self.is_in_delivered_environment(site) {
+                let project = self
+                    .selector
+                    .project()
+                    .map(|it| PathBuf::from(OsStr::from_bytes(it.as_bytes())));
+                let is_in_project = |path: &PathBuf| {
+                    let location = path.canonicalize().ok();
+                    location
+                        .zip(project.as_ref())
+                        .is_some_and(|(it, project)| it.starts_with(project))
+                };
+                sources.search_paths.retain(is_in_project);
+                sources.modules.retain(is_in_project);
+            }
             for directory in &sources.search_paths {
                 self.add_search_path(directory)?;
             }
@@ -371,6 +388,13 @@ impl PrefixCollector<'_> {
             }
         }
         Ok(())
+    }
+
+    fn is_in_delivered_environment(&mut self, path: &Path) -> bool {
+        WorkspacePath::new(path.as_os_str().as_bytes()).is_ok_and(|path| {
+            path.ancestors()
+                .any(|it| self.selector.is_delivered_environment(&it))
+        })
     }
 
     /// Adds what Python can import from an entry of `sys.path`.
