@@ -822,6 +822,20 @@ impl ChangeApplier {
         status: FileStatus,
         file: &ObsoleteFile,
     ) -> Result<Option<ProblemKind>, ApplyError> {
+        // Older runs must not give way to a file that cannot leave its directory.
+        let directory = as_std_path(path).parent();
+        if let Some(Err(error)) =
+            directory.map(|it| rustix::fs::access(it, rustix::fs::Access::WRITE_OK))
+        {
+            let step = RemovalStep {
+                path: path.clone(),
+                file: *file,
+            };
+            self.log_unmade_removal(context, &step)?;
+            return Ok(Some(ProblemKind::NotRemoved(
+                io::Error::from(error).to_string(),
+            )));
+        }
         let removed = match self.plan_original(context, path, status, file) {
             Ok(original) => {
                 self.log(context, path, RecordedChange::Removed(original.clone()))?;
