@@ -106,6 +106,13 @@ impl ChangeApplier {
             change.kind == FileChangeKind::Remove
                 && change.path.ancestors().any(|it| items.contains(&it))
         };
+        // Removing other files too suggests that the listing was for a wildcard.
+        let mut removals = changes
+            .clone()
+            .filter(|it| it.kind == FileChangeKind::Remove);
+        if !removals.all(removes_item) {
+            return BTreeSet::new();
+        }
         let only_removes = changes.clone().all(removes_item);
         let is_unused_file = |path: &WorkspacePath| {
             let entry = self.manifest.entry(result.task, path);
