@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use swarm_api::LAST_JOB_ALIAS;
 use swarm_api::display::sanitize;
@@ -33,6 +33,10 @@ use super::tree::{FileStatus, as_std_path, to_workspace_path};
 
 /// The fewest digits that identify a job.
 const ID_DIGITS_MIN: usize = 6;
+/// How long an undo waits for a delivery to end. The helper of a Python program keeps its journals
+/// locked for a moment after the last result.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Which run to undo.
 #[derive(Debug)]
@@ -113,6 +117,18 @@ struct LoggedRemoval {
 /// Fails if there is no such run, or it is still being delivered. What cannot be restored is in
 /// [`UndoReport::skipped`] instead.
 pub fn undo(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
+    let started = Instant::now();
+    loop {
+        match undo_if_idle(request) {
+            Err(UndoError::Busy(_)) if started.elapsed() < BUSY_TIMEOUT => {
+                std::thread::sleep(BUSY_POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+fn undo_if_idle(request: &UndoRequest<'_>) -> Result<UndoReport, UndoError> {
     let mut selected = find_run(request)?;
     let (mut others, without_changes): (Vec<_>, Vec<_>) =
         other_deliveries(&selected, request.trash)
