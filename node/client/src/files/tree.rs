@@ -45,11 +45,9 @@ const SEARCH_ACCESS: OFlags = OFlags::RDONLY;
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileTree {
     directories: HashMap<WorkspacePath, Arc<OwnedFd>>,
-    /// See [`Self::if_unchanged`].
-    preconditions: Vec<(WorkspacePath, FileStatus)>,
 }
 
-/// The payload of the I/O error of [`FileTree::if_unchanged`].
+/// The payload of the I/O error of [`FileTree::rename_examined`] and its siblings.
 #[derive(Debug, thiserror::Error)]
 #[error("another program has just changed it")]
 pub(super) struct ConcurrentChangeError;
@@ -220,18 +218,124 @@ impl FileTree {
         Ok(names)
     }
 
-    /// Makes a `change`, unless there is another file than the `examined` one at `path`. That is checked
-    /// right before the system call, since copying or hashing leaves an editor time to save. Calls can be nested.
-    pub(super) fn if_unchanged(
+    /// Like [`Self::rename`], unless `from` is no longer the `examined` file.
+    ///
+    /// No system call makes a change depend on which file is at a path. So this one and the following
+    /// look at the file that they have displaced, and put it back if an editor has just saved it.
+    pub(super) fn rename_examined(
+        &mut self,
+        from: &WorkspacePath,
+        examined: &FileStatus,
+        to: &WorkspacePath,
+    ) -> io::Result<()> {
+        self.check_unchanged(from, examined)?;
+        self.rename(from, to)?;
+        if self.has_displaced_other_file(to, examined) {
+            // If that fails, a newer save has taken the path.
+            let _ = self.rename(to, from);
+            return Err(io::Error::other(ConcurrentChangeError));
+        }
+        Ok(())
+    }
+
+    /// Removes the `examined` file by way of the unused path `temporary`.
+    pub(super) fn remove_examined(
         &mut self,
         path: &WorkspacePath,
         examined: &FileStatus,
-        change: impl FnOnce(&mut Self) -> io::Result<()>,
+        temporary: &WorkspacePath,
     ) -> io::Result<()> {
-        self.preconditions.push((path.clone(), *examined));
-        let result = change(self);
-        self.preconditions.pop();
-        result
+        match self.rename_examined(path, examined, temporary) {
+            Ok(()) => self.remove_file(temporary),
+            Err(error) if is_out_of_space(&error) => {
+                self.check_unchanged(path, examined)?;
+                self.remove_file(path)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Renames the temporary file `from` over the `examined` one at `to`, which may be gone already.
+    /// An interruption can leave that file at `from`.
+    pub(super) fn replace_examined(
+        &mut self,
+        from: &WorkspacePath,
+        to: &WorkspacePath,
+        examined: &FileStatus,
+    ) -> io::Result<()> {
+        self.check_unchanged(to, examined)?;
+        match self.exchange(from, to) {
+            Ok(()) if self.has_displaced_other_file(from, examined) => {
+                self.exchange(from, to)?;
+                Err(io::Error::other(ConcurrentChangeError))
+            }
+            // Some FUSE file systems ignore the flag.
+            Ok(()) => self.remove_file(from).or_else(|error| match error.kind() {
+                io::ErrorKind::NotFound => Ok(()),
+                _ => Err(error),
+            }),
+            Err(Errno::NOENT) => self.rename(from, to),
+            // Network file systems do not support the flag.
+            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {
+                self.check_unchanged(to, examined)?;
+                let (old_parent, old) = self.resolve(from)?;
+                let (new_parent, new) = self.resolve(to)?;
+                Ok(fs::renameat(old_parent, old, new_parent, new)?)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Gives the `examined` file at `from` another name.
+    pub(super) fn link_examined(
+        &mut self,
+        from: &WorkspacePath,
+        examined: &FileStatus,
+        to: &WorkspacePath,
+    ) -> io::Result<()> {
+        self.check_unchanged(from, examined)?;
+        self.hard_link(from, to)?;
+        if self.has_displaced_other_file(to, examined) {
+            self.remove_file(to)?;
+            return Err(io::Error::other(ConcurrentChangeError));
+        }
+        Ok(())
+    }
+
+    /// Fails if there is another file than the `examined` one at `path`.
+    pub(super) fn check_unchanged(
+        &mut self,
+        path: &WorkspacePath,
+        examined: &FileStatus,
+    ) -> io::Result<()> {
+        match self.status(path)? {
+            Some(current) if !current.is_unchanged_since(examined) => {
+                Err(io::Error::other(ConcurrentChangeError))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// On some file systems, a rename changes the inode number of a file or the time of a directory.
+    fn has_displaced_other_file(&mut self, path: &WorkspacePath, examined: &FileStatus) -> bool {
+        let Ok(Some(displaced)) = self.status(path) else {
+            return false;
+        };
+        displaced.kind != examined.kind
+            || (!displaced.is_directory()
+                && (displaced.len, displaced.modified) != (examined.len, examined.modified))
+    }
+
+    /// Swaps two entries atomically.
+    pub(super) fn exchange(
+        &mut self,
+        first: &WorkspacePath,
+        second: &WorkspacePath,
+    ) -> Result<(), Errno> {
+        let (first_parent, first) = self.resolve(first)?;
+        let (second_parent, second) = self.resolve_for_change(second)?;
+        let flags = RenameFlags::EXCHANGE;
+        fs::renameat_with(first_parent, first, second_parent, second, flags)
     }
 
     /// Renames a file, replacing whatever is at `to`.
@@ -245,10 +349,10 @@ impl FileTree {
     pub(super) fn rename(&mut self, from: &WorkspacePath, to: &WorkspacePath) -> io::Result<()> {
         let (old_parent, old) = self.resolve(from)?;
         let (new_parent, new) = self.resolve_for_change(to)?;
-        match fs::renameat_with(old_parent, old, new_parent, new, RenameFlags::NOREPLACE) {
+        match fs::renameat_with(&old_parent, old, &new_parent, new, RenameFlags::NOREPLACE) {
             // Network file systems do not support the flag.
             Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => match self.status(to)? {
-                None => self.replace(from, to),
+                None => Ok(fs::renameat(old_parent, old, new_parent, new)?),
                 Some(_) => Err(Errno::EXIST.into()),
             },
             result => Ok(result?),
@@ -333,18 +437,9 @@ impl FileTree {
     fn resolve_for_change<'a>(
         &mut self,
         path: &'a WorkspacePath,
-    ) -> io::Result<(Arc<OwnedFd>, &'a [u8])> {
+    ) -> Result<(Arc<OwnedFd>, &'a [u8]), Errno> {
         interruption_point();
-        let resolved = self.resolve(path)?;
-        for (path, examined) in self.preconditions.clone() {
-            if self
-                .status(&path)?
-                .is_some_and(|it| !it.is_unchanged_since(&examined))
-            {
-                return Err(io::Error::other(ConcurrentChangeError));
-            }
-        }
-        Ok(resolved)
+        self.resolve(path)
     }
 
     /// The directory that contains `path`, and the name within it.
@@ -499,6 +594,14 @@ pub(super) fn contains_at(file: &File, offset: u64, expected: &File, len: u64) -
         }
     }
     Ok(true)
+}
+
+/// Even a rename may need another block for its directory.
+fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 fn sync_file(file: &File) -> io::Result<()> {

@@ -34,8 +34,7 @@ use crate::files::trash::hash_stamps;
 use crate::files::trash::log::RecordedChange;
 use crate::files::trash::roots::check_has_no_mount;
 use crate::files::tree::{
-    COPY_BUFFER_BYTES, ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, as_std_path,
-    contains_at,
+    COPY_BUFFER_BYTES, ConcurrentChangeError, FileStatus, LocalFileKind, as_std_path, contains_at,
 };
 
 pub(super) const SETGID: u32 = 0o2000;
@@ -610,7 +609,24 @@ impl ChangeApplier {
                 self.report_lost(context.key, path)
             };
         };
-        if let Some(edited) = self.pending_move(context, staged).filter(|it| it.is_edited) {
+        // An interrupted exchange has left the original there.
+        let is_original = |it: ObsoleteFile| new.is_unchanged_since(&it.status);
+        if new.inode != step.inode && step.replaces.is_some_and(is_original) {
+            return self.tree.remove_file(staged).map_err(&at);
+        }
+        if is_placed && new.inode != step.inode && self.tree.has_stable_inodes(path) {
+            // It has displaced a save instead, which goes back.
+            self.tree
+                .exchange(staged, path)
+                .map_err(|it| at(it.into()))?;
+            return self.try_place(context, step);
+        }
+        // Once its destination has made way, a move is finished even so.
+        let has_begun = current.is_none() && step.replaces.is_some();
+        if let Some(edited) = self
+            .pending_move(context, staged)
+            .filter(|it| it.is_edited && !has_begun)
+        {
             let problem = ProblemKind::NotMoved("it has changed since the job".to_owned());
             self.report(context.key, edited.source, problem)?;
             self.discard([staged]);
@@ -658,7 +674,7 @@ impl ChangeApplier {
             is_excluded: self.is_excluded(path, &new),
         };
         self.log(context, path, change)?;
-        self.rename_into_place(context, staged, path, FileTree::rename)
+        self.rename_into_place(context, staged, path)
     }
 
     /// Renames the temporary file `new` over the file `old`, unless that has to stay.
@@ -681,7 +697,13 @@ impl ChangeApplier {
         };
         self.log(context, path, change)?;
         self.link_original_in_transit(context, path, &original);
-        match self.keep_before_replacing(path, &original, file) {
+        // An exchange would leave the original at the former path of a moved file.
+        let is_move = self.pending_move(context, staged).is_some();
+        let kept = match is_move {
+            true => self.remove_original(path, &original, file),
+            false => self.keep_before_replacing(path, &original, file),
+        };
+        match kept {
             Ok(()) => {}
             Err(KeepError::Remove(error)) if ConcurrentChangeError::is_in(&error) => {
                 self.log_lost_race(context, &original)?;
@@ -689,9 +711,12 @@ impl ChangeApplier {
             }
             Err(_) => return Ok(Some(ConflictCause::TrashFailed)),
         }
-        self.rename_into_place(context, staged, path, |tree, from, to| {
-            tree.if_unchanged(to, &old, |tree| tree.replace(from, to))
-        })?;
+        if is_move {
+            self.rename_into_place(context, staged, path)?;
+        } else {
+            let replaced = self.tree.replace_examined(staged, path, &old);
+            replaced.map_err(ApplyError::at(path))?;
+        }
         self.summary.files_replaced += 1;
         Ok(None)
     }

@@ -267,6 +267,8 @@ impl ChangeApplier {
             applier.assume_former_rules(&directory, &text);
         }
         for plan in applier.journal.unfinished_plans() {
+            // A temporary file would keep the plan from removing its directory.
+            applier.remove_abandoned_files()?;
             // A plan that fails stays unfinished, and `apply` reports the error for its task.
             let _ = applier.resume(&plan);
         }

@@ -16,7 +16,7 @@ use super::layout::with_suffix;
 use super::originals::PlanContext;
 use super::{ApplyError, ChangeApplier};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange};
-use crate::files::tree::{FileStatus, FileTree};
+use crate::files::tree::FileStatus;
 
 /// A file that a plan moves, and that still has its former name.
 pub(super) struct PendingMove<'a> {
@@ -73,7 +73,7 @@ impl ChangeApplier {
                 };
                 self.log(context, path, change)?;
                 self.tree
-                    .if_unchanged(path, &linked, |tree| tree.replace(&copy, path))
+                    .replace_examined(&copy, path, &linked)
                     .map_err(at)?;
             }
         }
@@ -109,13 +109,12 @@ impl ChangeApplier {
         Ok((copy, status))
     }
 
-    /// Renames `staged` to `path`, or the moved file to which it is a link.
+    /// Renames `staged`, or the moved file to which it is a link, to the vacant `path`.
     pub(super) fn rename_into_place(
         &mut self,
         context: &PlanContext<'_>,
         staged: &WorkspacePath,
         path: &WorkspacePath,
-        rename: impl FnOnce(&mut FileTree, &WorkspacePath, &WorkspacePath) -> io::Result<()>,
     ) -> Result<(), ApplyError> {
         let at = ApplyError::at(path);
         if let Some(PendingMove {
@@ -135,11 +134,11 @@ impl ChangeApplier {
             };
             self.log(context, source, RecordedChange::Removed(original))?;
             self.tree
-                .if_unchanged(source, &status, |tree| rename(tree, source, path))
+                .rename_examined(source, &status, path)
                 .map_err(ApplyError::at(source))?;
             self.summary.files_removed += 1;
             return self.tree.remove_file(staged).map_err(at);
         }
-        rename(&mut self.tree, staged, path).map_err(at)
+        self.tree.rename(staged, path).map_err(at)
     }
 }

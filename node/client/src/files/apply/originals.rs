@@ -12,6 +12,7 @@ use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
 use super::commit::{ObsoleteFile, PlacementStep, PreparationStep, RemovalStep, TaskPlan};
 use super::journal::{JournalRecord, ResultKey};
+use super::staging::StagedKind;
 use super::version::{ClaimedEffect, FileVersion};
 use super::{ApplyError, ChangeApplier, is_open_for_writing};
 use crate::files::trash::log::{Original, OriginalFate, RecordedChange, TaskResultId};
@@ -19,8 +20,7 @@ use crate::files::trash::{
     KeepError, TrashPurpose, hash_excluded_entries, hash_stamps, spare_copy_path,
 };
 use crate::files::tree::{
-    ConcurrentChangeError, FileStatus, FileTree, LocalFileKind, PendingSyncs, as_std_path,
-    contains_at,
+    ConcurrentChangeError, FileStatus, LocalFileKind, PendingSyncs, as_std_path, contains_at,
 };
 
 /// The number of the trash's directories around a kept file: the root, the run and the section.
@@ -329,9 +329,7 @@ impl ChangeApplier {
             && !self.has_new_name(context, path)
             && let Some(link) = self.transit_link(context, path, &original.status)
         {
-            let _may_exist_already = self
-                .tree
-                .if_unchanged(path, &original.status, |tree| tree.hard_link(path, &link));
+            let _may_exist_already = self.tree.link_examined(path, &original.status, &link);
         }
     }
 
@@ -500,10 +498,9 @@ impl ChangeApplier {
                     || self.has_equal_copy(path, &original.status, kept)
             });
             if !is_kept {
-                let rename = |tree: &mut FileTree| {
-                    check_is_on_one_disk(path).and_then(|()| tree.rename(path, kept))
-                };
-                match self.tree.if_unchanged(path, &original.status, rename) {
+                let renamed = check_is_on_one_disk(path)
+                    .and_then(|()| self.tree.rename_examined(path, &original.status, kept));
+                match renamed {
                     Ok(()) => return Ok(()),
                     Err(error)
                         if error.kind() == io::ErrorKind::PermissionDenied
@@ -532,10 +529,18 @@ impl ChangeApplier {
         match original.status.is_directory() {
             true => std::fs::remove_dir_all(as_std_path(path)).map_err(KeepError::Remove),
             false => self
-                .tree
-                .if_unchanged(path, &original.status, |tree| tree.remove_file(path))
+                .unlink_original(path, &original.status)
                 .map_err(KeepError::Remove),
         }
+    }
+
+    fn unlink_original(&mut self, path: &WorkspacePath, status: &FileStatus) -> io::Result<()> {
+        let directory = path.parent().unwrap_or_else(WorkspacePath::root);
+        let temporary = self
+            .staging
+            .reserve(&mut self.journal, &directory, StagedKind::HardLink);
+        let temporary = temporary.map_err(io::Error::other)?;
+        self.tree.remove_examined(path, status, &temporary)
     }
 
     /// Makes a durable copy, which is at `kept` only once it is complete.
@@ -587,11 +592,8 @@ impl ChangeApplier {
         let OriginalFate::Kept(kept) = &original.fate else {
             return Ok(());
         };
-        let link = |tree: &mut FileTree| {
-            check_is_on_one_disk(path).and_then(|()| tree.hard_link(path, kept))
-        };
-        self.tree
-            .if_unchanged(path, &original.status, link)
+        check_is_on_one_disk(path)
+            .and_then(|()| self.tree.link_examined(path, &original.status, kept))
             .or_else(|_| self.remove_original(path, original, file))
     }
 

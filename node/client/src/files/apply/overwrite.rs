@@ -12,7 +12,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::OFlags;
+use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
+use rustix::io::Errno;
 use rustix::process::{FlockType, fcntl_getlk};
 use serde::{Deserialize, Serialize};
 use swarm_protocol::workspace::{FileTime, WorkspacePath};
@@ -142,6 +143,16 @@ impl ChangeApplier {
         let Ok(mut file) = self.tree.open_for_overwrite(path, &status) else {
             return Ok(Some(ConflictCause::NotWritable));
         };
+        // Otherwise two deliveries could both find it unchanged, and mix their contents. Some file
+        // systems lack locks.
+        let locked = fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive);
+        if let Err(error @ (Errno::AGAIN | Errno::ACCESS)) = locked {
+            // A file that is half written must be finished by another attempt.
+            return match is_original {
+                true => Ok(Some(ConflictCause::ChangedLocally)),
+                false => Err(error.into()),
+            };
+        }
         // Copying or comparing a large file leaves time for another program to write to it.
         if !FileStatus::from_stat(&rustix::fs::fstat(&file)?).is_unchanged_since(&status) {
             return Ok(Some(ConflictCause::ChangedLocally));
@@ -153,7 +164,7 @@ impl ChangeApplier {
                 .len()
                 .saturating_sub(status.disk_bytes.max(status.len));
             if DiskSpace::of(as_std_path(path))?.available < growth {
-                return Err(rustix::io::Errno::NOSPC.into());
+                return Err(Errno::NOSPC.into());
             }
             file.set_len(0)?;
             interruption_point();
@@ -167,6 +178,7 @@ impl ChangeApplier {
         if file.metadata()?.mode() & 0o1777 != step.mode {
             self.tree.set_mode(path, step.mode)?;
         }
+        let _ends_with_the_descriptor = fcntl_lock(&file, FlockOperation::NonBlockingUnlock);
         self.syncs.add(file)?;
         Ok(None)
     }

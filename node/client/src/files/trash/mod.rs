@@ -206,11 +206,11 @@ impl RunTrash {
         }
     }
 
-    /// The directories that have files which an undo of this run has taken away.
-    pub(super) fn undone_directories(&self) -> impl Iterator<Item = PathBuf> {
+    /// The run's subdirectory with this `name` in each root in which it has files.
+    pub(super) fn directories(&self, name: &str) -> impl Iterator<Item = PathBuf> {
         roots::all_roots(&self.main_root)
             .into_iter()
-            .map(|root| root.join(&self.name).join(UNDONE_DIRECTORY))
+            .map(move |root| root.join(&self.name).join(name))
             .filter(|it| {
                 it.read_dir()
                     .is_ok_and(|mut entries| entries.next().is_some())

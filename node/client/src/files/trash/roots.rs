@@ -32,10 +32,10 @@ pub(super) const SENT_DIRECTORY: &str = "sent";
 /// The subdirectory for files that may exist nowhere else.
 pub(super) const UNSENT_DIRECTORY: &str = "unsent";
 /// The subdirectory for what an undo has taken away, which running the job again would bring back.
-pub(super) const UNDONE_DIRECTORY: &str = "undone";
+pub(in crate::files) const UNDONE_DIRECTORY: &str = "undone";
 /// The subdirectory for the temporary links to files that are being moved, which may be their only
 /// names. It is neither counted nor evicted.
-pub(super) const MOVING_DIRECTORY: &str = "moving";
+pub(in crate::files) const MOVING_DIRECTORY: &str = "moving";
 /// An empty file whose time is that of the run's last change.
 const LAST_USE_NAME: &str = "last-use";
 /// The directory of the main root with the links to the others.

@@ -346,6 +346,71 @@ fn file_that_is_saved_at_any_point_of_a_delivery_or_an_undo_stays() {
 }
 
 #[test]
+fn resumed_replacement_does_not_take_the_original_for_the_result() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1");
+        let result = run.result(0).write("a", "2");
+        if run_until_point(points, || run.apply(&[&result])) {
+            break;
+        }
+        if fs::read(run.local("a")).unwrap() == b"2" {
+            fs::remove_file(run.local("a")).unwrap();
+        }
+
+        run.apply(&[&result]);
+        let files = run.files();
+        assert!(
+            files.is_empty() || files == ["a=2"],
+            "point {points}: {files:?}"
+        );
+    }
+}
+
+#[test]
+fn save_that_an_interrupted_exchange_has_displaced_goes_back() {
+    let mut has_displaced = false;
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1");
+        let result = run.result(0).write("a", "2");
+        if run_until_point(points, || run.apply(&[&result])) {
+            break;
+        }
+        if let [displaced, placed] = &run.files()[..]
+            && placed == "a=2"
+        {
+            has_displaced = true;
+            fs::write(run.local("draft"), "saved").unwrap();
+            fs::rename(
+                run.local("draft"),
+                run.local(displaced.trim_end_matches("=1")),
+            )
+            .unwrap();
+
+            assert_eq!(run.apply(&[&result]).len(), 1);
+            assert_eq!(run.files(), ["a=saved", "a.swarm-conflict-1=2"]);
+        }
+    }
+    assert!(has_displaced);
+}
+
+#[test]
+fn destination_of_a_move_is_not_lost_to_an_edit_of_its_source() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1").sent("b", "2");
+        let result = run.result(0).link("b", "a").remove("a");
+        if run_until_point(points, || run.apply(&[&result])) {
+            break;
+        }
+        if run.local("a").exists() {
+            fs::write(run.local("a"), "edited").unwrap();
+        }
+
+        run.apply(&[&result]);
+        assert!(run.local("b").exists(), "point {points}: {:?}", run.files());
+    }
+}
+
+#[test]
 fn original_of_a_file_that_was_changed_twice_is_named_or_restored() {
     let mut run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).write("a", "2")]);

@@ -243,6 +243,8 @@ fn check_len(len: u64, bytes_max: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use swarm_protocol::workspace::WorkspaceManifest;
 
     use super::*;
@@ -266,6 +268,7 @@ mod tests {
             ..WorkspaceManifest::new(directory, environment.user)
         };
         manifest.check().unwrap();
-        assert!(manifest.blobs().eq([environment.blobs[0].hash]));
+        let captured = BTreeSet::from_iter(environment.blobs.iter().map(|it| it.hash));
+        assert_eq!(BTreeSet::from_iter(manifest.blobs()), captured);
     }
 }

@@ -42,6 +42,7 @@ use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoLog,
     UndoRecord,
 };
+use crate::files::trash::roots::{MOVING_DIRECTORY, UNDONE_DIRECTORY};
 use crate::files::trash::{RunTrash, TrashPurpose, hash_stamps, spare_copy_path};
 use crate::files::tree::{
     FileStatus, FileTree, LocalFileKind, as_std_path, contains_at, is_on_emulated_file_system,
@@ -51,6 +52,8 @@ use crate::files::tree::{
 /// How long an undo waits for another one to delete a hard link.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Starts the name under which a hard link passes through the trash. No file of the user has it.
+const UNLINKED_NAME: &str = ".swarm-tmp-unlinked";
 
 pub(super) struct RunReverter<'a> {
     log: &'a UndoLog,
@@ -202,6 +205,10 @@ impl<'a> RunReverter<'a> {
             self.find_possible_last_copies(delivery);
         }
         if !self.is_dry_run() {
+            if let Err(error) = self.remove_unlinked_names() {
+                let warning = format!("files may keep a hard link in the trash: {error}");
+                self.report.warnings.push(warning);
+            }
             self.trash.forget_sizes();
             self.keep_files_on_demand(&changes);
         }
@@ -258,7 +265,7 @@ impl<'a> RunReverter<'a> {
             self.log.file.sync_data()?;
             // An earlier undo may have been killed before it could name them.
             self.report_overflow_files();
-            let directories = self.trash.undone_directories();
+            let directories = self.trash.directories(UNDONE_DIRECTORY);
             self.report.trash_directories =
                 directories.map(|it| it.display().to_string()).collect();
         }
@@ -896,14 +903,62 @@ impl<'a> RunReverter<'a> {
             && self.count_names(path, &FileStatus { links, ..*status }) > 1
             && self.has_lasting_name(task, path, status)
         {
-            return self
-                .tree
-                .if_unchanged(path, status, |tree| tree.remove_file(path));
+            return self.unlink(task, path, status);
         }
+        self.move_to_trash(task, path, status)
+    }
+
+    fn move_to_trash(
+        &mut self,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> io::Result<()> {
         let kept = self.trash.allot(task, path, status, TrashPurpose::Undo);
         let kept = kept.map_err(io::Error::other)?;
-        self.tree
-            .if_unchanged(path, status, |tree| tree.replace(path, &kept))
+        // An earlier undo of the same run may have put another version there.
+        let kept = self.tree.unused_path(&kept, "")?;
+        self.tree.rename_examined(path, status, &kept)
+    }
+
+    /// Removes one of a file's names by way of the trash, unless that has no room for a directory.
+    fn unlink(
+        &mut self,
+        task: TaskResultId,
+        path: &WorkspacePath,
+        status: &FileStatus,
+    ) -> io::Result<()> {
+        let allotted = self
+            .trash
+            .allot(task, path, status, TrashPurpose::MovedOriginal);
+        let Ok(kept) = allotted else {
+            self.tree.check_unchanged(path, status)?;
+            return self.tree.remove_file(path);
+        };
+        let directory = kept.parent().unwrap_or_else(WorkspacePath::root);
+        let stem = directory.join(UNLINKED_NAME.as_bytes());
+        let temporary = self
+            .tree
+            .unused_path(&stem.map_err(io::Error::other)?, "")?;
+        self.tree.remove_examined(path, status, &temporary)
+    }
+
+    /// Finishes what an interrupted [`Self::unlink`] has begun.
+    fn remove_unlinked_names(&mut self) -> io::Result<()> {
+        let directories = Vec::from_iter(self.trash.directories(MOVING_DIRECTORY));
+        for entry in directories.iter().flat_map(|it| it.read_dir()).flatten() {
+            let path = to_workspace_path(&entry?.path())?;
+            let name = path.file_name().unwrap_or_default();
+            if name.starts_with(UNLINKED_NAME.as_bytes())
+                && let Some(status) = self.tree.status(&path)?
+            {
+                match status.links {
+                    1 => self.move_to_trash(TaskResultId(0), &path, &status)?,
+                    _ => self.tree.remove_file(&path)?,
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether another hard link to a file is more than the name under which FUSE keeps a deleted file

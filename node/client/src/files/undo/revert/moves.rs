@@ -178,8 +178,7 @@ impl<'a> RunReverter<'a> {
             {
                 continue;
             }
-            self.tree
-                .if_unchanged(&name, original, |tree| tree.rename(&name, path))?;
+            self.tree.rename_examined(&name, original, path)?;
             self.note(&name, UndoAction::MovedBack);
             return self.tree.remove_file(source);
         }
@@ -287,8 +286,7 @@ impl<'a> RunReverter<'a> {
             .map_err(io::Error::other)?;
         let mut rules = self.tree.open(path, OFlags::RDONLY)?;
         self.tree.copy_to(&mut rules, &copy, new)?;
-        self.tree
-            .if_unchanged(path, &current, |tree| tree.replace(&copy, path))
+        self.tree.replace_examined(&copy, path, &current)
     }
 
     /// Removes the links to moved files that did not go back. One without another name leaves the
