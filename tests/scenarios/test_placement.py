@@ -106,14 +106,23 @@ class TestSharedDirectory:
         self.assert_mount_point_is_empty()
 
     @pytest.mark.full
-    @pytest.mark.parametrize("destination", [".", "/tmp"])
-    def test_file_is_not_moved_out_of_it(self, machine, destination):
-        line = f"swarm run 'mv {{}} {destination}; rm -f {{}}' ::: {SHARE}/data/1.in"
+    @pytest.mark.parametrize(
+        "copy", ["mv {} .", "mv {} /tmp", "cp {} .", "gzip -c {} >> all.gz"]
+    )
+    def test_file_is_not_moved_out_of_it(self, machine, copy):
+        line = f"swarm run '{copy}; rm -f {{}}' ::: {SHARE}/data/1.in"
 
         assert_failed(
             self.start_with_share(machine, line), "out of its shared directory"
         )
         assert (self.share / "data/1.in").read_text() == "1\n"
+
+    @pytest.mark.full
+    def test_claimed_file_is_not_moved_out_of_it(self, machine):
+        line = f"swarm run 'mv {{}} {{}}~; cp {{}}~ .; rm {{}}~' ::: {SHARE}/data/1.in"
+
+        assert_failed(self.start_with_share(machine, line), "could lose")
+        assert (self.share / "data/1.in~").read_text() == "1\n"
 
     @pytest.mark.full
     def test_own_file_of_a_task_may_leave_it(self, machine):
@@ -124,10 +133,28 @@ class TestSharedDirectory:
 
     @pytest.mark.full
     def test_undo_keeps_what_is_left_of_a_file_in_it(self, machine):
-        line = f"swarm run 'rev {{}} > out; rm {{}}' ::: {SHARE}/data/1.in"
+        line = (
+            f"swarm run 'rev {{}} > out; : > {{}}.done; rm {{}}' ::: {SHARE}/data/1.in"
+        )
 
         assert_failed(self.start_with_share(machine, f"{line} && swarm undo"), "1.in")
         assert machine.read("out") == "1\n"
+
+    @pytest.mark.full
+    def test_removal_in_it_does_not_undo_the_run_before(self, machine):
+        line = f"swarm run touch ::: out && swarm run rm ::: {SHARE}/data/1.in"
+
+        undo = self.start_with_share(machine, f"{line} && swarm undo")
+        assert_failed(undo, "1.in", "a shared directory has no trash")
+        assert machine.files() == {"out": ""}
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("result", ["new", "2.in"])
+    def test_conversion_within_it_may_write_a_log(self, machine, result):
+        line = f"swarm run 'cp -v {{}} {{//}}/{result} > log; rm {{}}' ::: {SHARE}/data/1.in"
+
+        assert_succeeded(self.start_with_share(machine, line))
+        assert (self.share / "data" / result).read_text() == "1\n"
 
     def test_it_can_be_the_working_directory(self, machine):
         run = self.start_with_share(

@@ -237,7 +237,30 @@ impl SyscallObserver {
             false => PathOperation::Use(kinds),
         };
         let follows = !(has(libc::O_NOFOLLOW) || has(libc::O_CREAT | libc::O_EXCL));
-        self.on_path(call, path, follows, operation)
+        self.on_path(call, path, follows, operation)?;
+        if access_mode != 0
+            && let Some(lookup) = self.look_up_if_sharing(call, path, follows)?
+        {
+            self.recorder.record_open_for_writing(&lookup.path);
+        }
+        Ok(())
+    }
+
+    /// Resolves an argument once more, for the checks that only jobs with shared directories need.
+    fn look_up_if_sharing(
+        &self,
+        call: &StoppedCall,
+        argument: PathArgument,
+        follows_last: bool,
+    ) -> io::Result<Option<PathLookup>> {
+        let root = self.root.as_ref();
+        let Some(root) = root.filter(|_| self.recorder.has_shared_directories()) else {
+            return Ok(None);
+        };
+        let text = call.read_string(call.arguments[argument.path])?;
+        let directory = argument.directory.map(|it| call.integer(it));
+        let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
+        Ok(root.look_up(&text, follows_last))
     }
 
     fn on_path(
@@ -297,19 +320,7 @@ impl SyscallObserver {
         source: PathArgument,
         destination: PathArgument,
     ) -> io::Result<()> {
-        let Some(root) = self
-            .root
-            .as_ref()
-            .filter(|_| self.recorder.has_shared_directories())
-        else {
-            return Ok(());
-        };
-        let look_up = |argument: PathArgument| {
-            let text = call.read_string(call.arguments[argument.path])?;
-            let directory = argument.directory.map(|it| call.integer(it));
-            let text = call.make_absolute(text, directory.unwrap_or(libc::AT_FDCWD))?;
-            io::Result::Ok(root.look_up(&text, false))
-        };
+        let look_up = |argument| self.look_up_if_sharing(call, argument, false);
         if let (Some(source), Some(destination)) = (look_up(source)?, look_up(destination)?)
             && matches!(source.state, LookupState::Found { .. })
         {
@@ -449,8 +460,9 @@ impl SyscallObserver {
                     | PathOperation::Overwrite
                     | PathOperation::OpenOrCreate(_),
                     LookupState::Absent,
-                ) => {
-                    recorder.record_new_shared_file(lookup.path);
+                ) => recorder.record_new_shared_file(lookup.path),
+                (PathOperation::Use(AccessKinds::READ), _) if lookup.file.is_some() => {
+                    recorder.record_shared_read(lookup.path);
                 }
                 (PathOperation::TakeAway(AccessKinds::REMOVED), _) if lookup.file.is_some() => {
                     recorder.record_shared_removal(lookup.path);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use parking_lot::Mutex;
 use swarm_protocol::workspace::{
     ACCESS_LOG_BYTES_MAX, AccessKinds, AccessLog, UnsentMetadata, WorkspaceManifest, WorkspacePath,
+    is_cache_name,
 };
 
 use crate::process::{FileListLimit, FileListTooLarge};
@@ -14,8 +15,8 @@ use crate::process::{FileListLimit, FileListTooLarge};
 /// Maximum number of paths that are remembered as missing from the installed software. They only
 /// serve as hints, and the latest are the most likely causes of a failure.
 const MISSING_SOFTWARE_MAX: usize = 200;
-/// Maximum number of a task's own files in shared directories that are told from the user's.
-const NEW_SHARED_FILES_MAX: usize = 100_000;
+/// Maximum number of files in shared directories that are remembered as a task's own, as read, or as removed.
+const SHARED_FILES_MAX: usize = 100_000;
 
 /// The accesses since the start of a task or of a persistent worker. It outlives their sandboxes.
 #[derive(Default)]
@@ -76,7 +77,13 @@ struct RecordedAccesses {
     has_called_ptrace: bool,
     forbidden_path: Option<WorkspacePath>,
     new_shared_files: HashSet<WorkspacePath>,
-    removed_shared_file: Option<WorkspacePath>,
+    /// The files in shared directories that the task has read.
+    read_shared_files: HashSet<WorkspacePath>,
+    /// Whether the task has opened a file in a shared directory for writing.
+    has_written_shared_file: bool,
+    /// Whether it has written a file that exists only once its result is delivered.
+    has_written_result: bool,
+    removed_shared_files: BTreeSet<WorkspacePath>,
     /// What a process is about to move out of a shared directory.
     leaving_shared_path: Option<WorkspacePath>,
 }
@@ -158,17 +165,40 @@ impl AccessRecorder {
         }
     }
 
+    pub(super) fn record_open_for_writing(&self, path: &WorkspacePath) {
+        if self.owner_of(path) == PathOwner::SharedDirectory {
+            self.state.lock().has_written_shared_file = true;
+        }
+    }
+
     pub(super) fn record_new_shared_file(&self, path: WorkspacePath) {
         let mut state = self.state.lock();
-        if state.new_shared_files.len() < NEW_SHARED_FILES_MAX {
+        // The task replaces a file, such as a marker, whose absence no undo would notice.
+        state.removed_shared_files.remove(&path);
+        if state.new_shared_files.len() < SHARED_FILES_MAX {
             state.new_shared_files.insert(path);
         }
     }
 
+    pub(super) fn record_shared_read(&self, path: WorkspacePath) {
+        let mut state = self.state.lock();
+        if state.read_shared_files.len() < SHARED_FILES_MAX {
+            state.read_shared_files.insert(path);
+        }
+    }
+
+    /// Notes a call that is about to remove a file. After `cp` or a conversion, that is a move too.
     pub(super) fn record_shared_removal(&self, path: WorkspacePath) {
         let mut state = self.state.lock();
-        if !state.new_shared_files.remove(&path) {
-            state.removed_shared_file.get_or_insert(path);
+        if state.new_shared_files.remove(&path) {
+            return;
+        }
+        let may_be_read = state.read_shared_files.contains(&path)
+            || state.read_shared_files.len() == SHARED_FILES_MAX;
+        if may_be_read && state.has_written_result && !state.has_written_shared_file {
+            state.leaving_shared_path = Some(path);
+        } else if state.removed_shared_files.len() < SHARED_FILES_MAX {
+            state.removed_shared_files.insert(path);
         }
     }
 
@@ -213,7 +243,10 @@ impl AccessRecorder {
         state.missing_software.clear();
         state.local_ports.clear();
         state.new_shared_files.clear();
-        state.removed_shared_file = None;
+        state.read_shared_files.clear();
+        state.has_written_shared_file = false;
+        state.has_written_result = false;
+        state.removed_shared_files.clear();
     }
 
     /// Adds what a task did before its checkpoint.
@@ -227,7 +260,7 @@ impl AccessRecorder {
         state.has_listed_processes |= log.has_listed_processes;
         state.has_read_host_name |= log.has_read_host_name;
         state.missing_settings.extend(log.missing_settings);
-        state.removed_shared_file = state.removed_shared_file.take().or(log.removed_shared_file);
+        state.removed_shared_files.extend(log.removed_shared_file);
         state.is_incomplete |= log.is_incomplete;
     }
 
@@ -245,7 +278,7 @@ impl AccessRecorder {
             paths: wanted.map(|(path, it)| (path.clone(), it.kinds)).collect(),
             missing_software: latest_missing.take(MISSING_SOFTWARE_MAX).cloned().collect(),
             discarded_file: None,
-            removed_shared_file: state.removed_shared_file.clone(),
+            removed_shared_file: state.removed_shared_files.first().cloned(),
             unsent_metadata: state.unsent_metadata.clone(),
             has_listed_processes: state.has_listed_processes,
             has_read_host_name: state.has_read_host_name,
@@ -288,6 +321,15 @@ impl AccessRecorder {
             .is_some_and(|it| path.starts_with(it))
     }
 
+    /// Whether a path of the workspace is neither in a cache nor in the usual places of scratch space.
+    fn may_be_result(&self, path: &WorkspacePath) -> bool {
+        let is_scratch = |it: WorkspacePath| {
+            it.is_temporary_directory() || it.file_name().is_some_and(|it| it.starts_with(b"."))
+        };
+        !path.components().any(is_cache_name)
+            && (self.is_in_project(path) || !path.ancestors().any(is_scratch))
+    }
+
     pub(super) fn owner_of(&self, path: &WorkspacePath) -> PathOwner {
         if path.mount_point().is_none() {
             return PathOwner::Software;
@@ -314,6 +356,10 @@ impl AccessRecorder {
             return;
         }
         let state = &mut *self.state.lock();
+        let writes = AccessKinds::WRITTEN | AccessKinds::CREATED | AccessKinds::APPENDED;
+        if self.has_shared_directories() && access.kinds.intersects(writes) {
+            state.has_written_result |= self.may_be_result(&path);
+        }
         if access.kinds.contains(AccessKinds::REMOVED) && state.changed_directories.contains(&path)
         {
             access.kinds |= AccessKinds::OBSERVED_AFTER_CHANGE;

@@ -36,7 +36,7 @@ use crate::SwarmClient;
 use crate::error::library_error;
 use crate::files::apply::{
     ApplyOptions, ApplyProblem, ChangeApplier, Destination, TaskChanges, UnsentStateMonitor,
-    is_append, is_appended, removed_paths, unexpected_file_warning,
+    changes_files, is_append, is_appended, removed_paths, unexpected_file_warning,
 };
 use crate::files::trash::{DeliveredJob, RunTrash, SharedTrash};
 use crate::follow::{
@@ -364,7 +364,7 @@ impl TaskChangeWriter {
         let mut task = task.clone();
         let manifest = Arc::clone(self.workspace.manifest());
         let report = WorkspaceReport::read_header(&mut archive).map_err(|error| failed(&error))?;
-        if self.applier.is_none() && !report.changes.is_empty() {
+        if self.applier.is_none() && changes_files(&report) {
             self.applier = Some(self.open_applier()?);
         }
         if !self
@@ -411,7 +411,7 @@ impl TaskChangeWriter {
         let mut problems = Vec::from_iter(
             violations.map(|it| DeliveryProblem::of_violation(it, &manifest.working_directory)),
         );
-        let Some(applier) = self.applier.as_mut().filter(|_| !report.changes.is_empty()) else {
+        let Some(applier) = self.applier.as_mut().filter(|_| changes_files(&report)) else {
             if let Some(applier) = &mut self.applier {
                 applier.check_reads(&task, &report);
                 for warning in applier.take_warnings() {

@@ -296,7 +296,7 @@ fn violation_advice(violation: &WorkspaceViolation, working_directory: &Workspac
     let hint = match violation {
         WorkspaceViolation::BackgroundProcesses => "add `wait` to the end of the command",
         WorkspaceViolation::LeftSharedDirectory(_) => {
-            "copy it, and remove the original once the copy has arrived"
+            "remove it after the run, or write the result to the shared directory"
         }
         _ => "remove the file before the command ends, or create it in `/tmp`",
     };

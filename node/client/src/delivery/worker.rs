@@ -27,7 +27,9 @@ use super::problems::{
     Advice, ProblemLog, command_name, discard_warning, explain_violations, status_advice,
     task_name, unsent_path,
 };
-use crate::files::apply::{ApplySummary, ChangeApplier, TaskChanges, needs_task_order};
+use crate::files::apply::{
+    ApplySummary, ChangeApplier, TaskChanges, changes_files, needs_task_order,
+};
 use crate::follow::ResultDownloader;
 use crate::follow::{
     BATCH_EVENTS_MAX, FinishedTask, LiveOutput, TaskEvent, TaskId, TaskResultReader,
@@ -538,7 +540,7 @@ impl DeliveryWorker {
                 .check_unsent_state(job.task(task.position), report);
             self.applier
                 .check_variables(job.task(task.position), report);
-            if report.changes.is_empty() {
+            if !changes_files(report) {
                 self.applier.check_inputs(job.task(task.position), report);
             }
         }
@@ -795,7 +797,7 @@ impl ReceivedTask {
         let report = self
             .report
             .as_ref()
-            .filter(|report| !report.changes.is_empty())?;
+            .filter(|report| changes_files(report))?;
         let archive = self.result.archive.as_mut()?;
         let position = self.position;
         Some(TaskChanges {

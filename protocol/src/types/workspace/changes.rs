@@ -133,8 +133,8 @@ pub enum WorkspaceViolation {
         path: WorkspacePath,
         destination: WorkspacePath,
     },
-    /// The task was killed before it could move this path out of a shared directory. The removal
-    /// would have taken effect at once, and the copy only if the result was delivered.
+    /// The task was killed before it could move this path out of a shared directory, or remove it after
+    /// making a result of it. The removal would have taken effect at once, and the copy only on delivery.
     LeftSharedDirectory(WorkspacePath),
     /// The task tried to reach the network, to which it has no access.
     NetworkAttempt,
@@ -225,7 +225,7 @@ impl WorkspaceViolation {
                 show(destination)
             ),
             Self::LeftSharedDirectory(path) => format!(
-                "tried to move `{}` out of its shared directory, which could lose it",
+                "tried to take `{}` out of its shared directory before its result was delivered, which could lose both",
                 show(path)
             ),
             Self::NetworkAttempt => "tried to use the network, to which it has no access".into(),

@@ -370,7 +370,8 @@ impl ChangeApplier {
     fn finish(&mut self, plan: &TaskPlan) -> ApplyOutcome {
         let context = &self.context(plan);
         if let Some(path) = &plan.removed_shared_file {
-            self.log_shared_removal(context, path)?;
+            // The node is not trusted with paths, but an undo changes nothing at this one.
+            self.log(context, path, RecordedChange::RemovedShared)?;
         }
         self.remove_outdated_companions(context, plan)?;
         self.remove_files(context, &plan.removals)?;

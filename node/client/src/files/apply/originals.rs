@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
 
 use rustix::fs::OFlags;
-use swarm_protocol::workspace::{FileTime, WorkspacePath};
+use swarm_protocol::workspace::WorkspacePath;
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{FileSelector, is_ignore_file};
 
@@ -205,34 +205,15 @@ impl ChangeApplier {
         self.log(
             context,
             path,
-            RecordedChange::Removed(unkept_original(file.status, OriginalFate::LeftInPlace)),
-        )
-    }
-
-    /// Logs a removal that a task has made by itself, so that an undo keeps what it has made of the file.
-    pub(super) fn log_shared_removal(
-        &mut self,
-        context: &PlanContext<'_>,
-        path: &WorkspacePath,
-    ) -> Result<(), ApplyError> {
-        // The node is not trusted with paths, but an undo changes nothing at that of a lost original.
-        if !matches!(self.tree.status(path), Ok(None)) {
-            return Ok(());
-        }
-        let unknown = FileStatus {
-            kind: LocalFileKind::Regular,
-            inode: 0,
-            len: u64::MAX,
-            modified: FileTime::default(),
-            mode: 0,
-            links: 1,
-            disk_bytes: 0,
-            owner: None,
-        };
-        self.log(
-            context,
-            path,
-            RecordedChange::Removed(unkept_original(unknown, OriginalFate::NotKept)),
+            RecordedChange::Removed(Original {
+                status: file.status,
+                fate: OriginalFate::LeftInPlace,
+                was_excluded: false,
+                was_ignored: false,
+                excluded_entries: BTreeSet::new(),
+                copy: None,
+                content: None,
+            }),
         )
     }
 
@@ -621,18 +602,6 @@ impl ChangeApplier {
         if !std::mem::replace(&mut self.summary.has_lost_originals, true) {
             self.warn_about_loss(format!("{cause}; `swarm undo` cannot restore them"));
         }
-    }
-}
-
-const fn unkept_original(status: FileStatus, fate: OriginalFate) -> Original {
-    Original {
-        status,
-        fate,
-        was_excluded: false,
-        was_ignored: false,
-        excluded_entries: BTreeSet::new(),
-        copy: None,
-        content: None,
     }
 }
 

@@ -312,7 +312,8 @@ impl RunTrash {
             }
             RecordedChange::Appended { .. }
             | RecordedChange::Overwritten { .. }
-            | RecordedChange::Journaled(_) => [None, None],
+            | RecordedChange::Journaled(_)
+            | RecordedChange::RemovedShared => [None, None],
             RecordedChange::RemovedDirectory { .. } => [parent, Some(path.clone())],
             RecordedChange::MovedDirectory { from, .. } => [parent, from.parent()],
             _ => [parent, None],

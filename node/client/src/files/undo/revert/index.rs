@@ -197,6 +197,7 @@ impl<'a> UndoLogIndex<'a> {
             }
             RecordedChange::Journaled(_)
             | RecordedChange::Removed(_)
+            | RecordedChange::RemovedShared
             | RecordedChange::RemovedDirectory { .. } => {}
         }
     }

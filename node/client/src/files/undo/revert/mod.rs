@@ -321,15 +321,21 @@ impl<'a> RunReverter<'a> {
     /// have only added content. Any other task has most likely converted its own original.
     fn find_possible_last_copies(&mut self, changes: &[PendingChange<'_>]) {
         let (mut missing_lengths, mut converting_tasks) = (HashSet::new(), HashSet::new());
+        let mut has_missing_original = false;
         for change in changes {
+            if self.is_lost_shared_file(change) {
+                converting_tasks.insert(change.task);
+                has_missing_original = true;
+            }
             if let Some(old) = change.change.original() {
                 converting_tasks.insert(change.task);
                 if !self.is_available(old) && !self.is_in_place(change, old) {
                     missing_lengths.insert(old.status.len);
+                    has_missing_original = true;
                 }
             }
         }
-        for change in changes.iter().take_while(|_| !missing_lengths.is_empty()) {
+        for change in changes.iter().take_while(|_| has_missing_original) {
             let is_new_with_same_size = matches!(change.change, RecordedChange::Placed { new, old: None, .. } if missing_lengths.contains(&new.len));
             let is_empty =
                 matches!(change.change, RecordedChange::Placed { new, .. } if new.len == 0);
@@ -337,6 +343,11 @@ impl<'a> RunReverter<'a> {
                 self.possible_last_copies.insert(change.entry.offset);
             }
         }
+    }
+
+    fn is_lost_shared_file(&mut self, change: &PendingChange<'_>) -> bool {
+        matches!(change.change, RecordedChange::RemovedShared)
+            && !matches!(self.status(change.path), Ok(Some(_)))
     }
 
     /// Whether an original is in the trash, or was only moved.
@@ -408,8 +419,20 @@ impl<'a> RunReverter<'a> {
         self.note_excluded_copies(changes);
         let has_written =
             !new_paths.is_empty() || changes.iter().any(|it| it.change.writes_content());
+        let consequence = match has_written {
+            true => ", so what its task wrote was kept",
+            false => "",
+        };
         let mut is_incomplete = false;
         for change in changes {
+            if self.is_lost_shared_file(change) {
+                is_incomplete = true;
+                self.incomplete_delivery.get_or_insert(change.delivery);
+                let path = change.path.display_from(&self.base);
+                self.report.skipped.push(format!(
+                    "cannot restore `{path}`, because a shared directory has no trash{consequence}"
+                ));
+            }
             let Some(old) = change.change.original() else {
                 continue;
             };
@@ -451,10 +474,6 @@ impl<'a> RunReverter<'a> {
                 is_incomplete = true;
                 self.incomplete_delivery.get_or_insert(change.delivery);
                 let path = change.path.display_from(&self.base);
-                let consequence = match has_written {
-                    true => ", so what its task wrote was kept",
-                    false => "",
-                };
                 self.report.skipped.push(format!(
                     "cannot restore `{path}`, which is not in the trash{consequence}"
                 ));
@@ -538,6 +557,8 @@ impl<'a> RunReverter<'a> {
                 Some(_) => Err(SkipReason::Changed),
                 None => Err(SkipReason::Missing),
             },
+            // The user has put the file back, or its task would be incomplete.
+            RecordedChange::RemovedShared => Ok(()),
             RecordedChange::CreatedDirectory => self.remove_directory(change, current),
             RecordedChange::RemovedDirectory { mode, attributes } => {
                 self.create_directory(change, current, *mode, attributes.as_ref())
