@@ -88,6 +88,7 @@ pub(super) fn assemble(
             named_paths: mem::take(&mut planner.named_paths),
             excludes: request.excludes.to_vec(),
             tests_unsent_metadata: planner.tests_unsent_metadata,
+            may_compute_withheld_name: planner.may_compute_withheld_name,
             withheld_variables: environment.withheld_credentials().cloned().collect(),
             system_files,
             shared_checks: checks.job,

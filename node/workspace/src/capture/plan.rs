@@ -77,6 +77,7 @@ pub(super) struct WorkspacePlanner<'a> {
     pub checked_templates: BTreeSet<WorkspacePath>,
     /// Whether one of the scripts tests metadata that is not sent.
     pub tests_unsent_metadata: bool,
+    pub may_compute_withheld_name: bool,
     pub template_variables: BTreeSet<String>,
     pub task_variables: BTreeSet<String>,
     pub truncated_file: Option<String>,
@@ -130,6 +131,7 @@ impl<'a> WorkspacePlanner<'a> {
             checked_scripts: BTreeSet::new(),
             checked_templates: BTreeSet::new(),
             tests_unsent_metadata: false,
+            may_compute_withheld_name: false,
             template_variables: BTreeSet::new(),
             task_variables: BTreeSet::new(),
             truncated_file: None,

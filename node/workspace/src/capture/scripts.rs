@@ -194,8 +194,7 @@ impl WorkspacePlanner<'_> {
                 .chain(suffix)
                 .any(|it| it.len() > 1 && code.contains(it))
             {
-                // No log shows this either, so removals are refused as after a test of metadata.
-                self.tests_unsent_metadata = true;
+                self.may_compute_withheld_name = true;
                 self.warnings.insert(format!(
                     "{user} may compute the name `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it"
                 ));

@@ -124,9 +124,12 @@ pub struct WorkspaceManifest {
     /// The names of the exported variables that commands do not get, because they may be credentials.
     #[serde(default, skip_serializing_if = "is_default")]
     pub withheld_variables: BTreeSet<String>,
-    /// Whether a script of the job tests metadata or variables that are not sent, in a way that no log shows.
+    /// Whether a script of the job tests metadata that is not sent, in a way that no log shows.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tests_unsent_metadata: bool,
+    /// Whether a script of the job may put the name of a withheld variable together.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub may_compute_withheld_name: bool,
 }
 
 /// The submitter's user and primary group.
@@ -354,6 +357,7 @@ impl WorkspaceManifest {
             is_new_pool: false,
             withheld_variables: BTreeSet::new(),
             tests_unsent_metadata: false,
+            may_compute_withheld_name: false,
         }
     }
 

@@ -137,7 +137,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     if removed.is_empty() {
         return None;
     }
-    if manifest.tests_unsent_metadata {
+    if manifest.tests_unsent_metadata || manifest.may_compute_withheld_name {
         return removed.first().copied();
     }
     let removed_link = find_removed_hard_link(report, &removed);
