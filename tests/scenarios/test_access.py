@@ -1160,12 +1160,24 @@ class TestSharedFiles:
         run = machine.succeed("swarm run --once ./thumbnail")
         assert (".cache/" in run.stderr) == (result != "done")
 
-    @pytest.mark.parametrize("test", ["grep -qs sh /etc/$1", "[ -f /etc/$1 ]"])
+    @pytest.mark.parametrize(
+        "test",
+        [
+            "grep -qs sh /etc/$1",
+            "[ -f /etc/$1 ]",
+            """perl -e 'open F, "/etc/$ARGV[0]" or exit 1' $1""",
+            "(cd /etc; sort $1 2>&-)",
+        ],
+    )
     def test_system_setting_that_a_script_misses_is_reported(self, machine, test):
         machine.write({"audit": script(f"{test} || echo invalid")})
 
         assert "etc/shells`" in machine.succeed("swarm run ./audit ::: shells").stderr
         assert machine.succeed("swarm run ./audit ::: absent").stderr == ""
+        for option in ("--include", "--without"):
+            run = machine.succeed(f"swarm run {option} /etc/shells ./audit ::: shells")
+            assert run.stderr == ""
+            assert ("invalid" in run.stdout) == (option == "--without")
 
     @pytest.mark.parametrize(
         "name, code", [("lib.js", ".ctimeMs"), ("lib.jq", "env.API_TOKEN")]

@@ -36,14 +36,24 @@ const SOCKET_ADDRESS_BYTES_MAX: u64 = 110;
 const LISTEN_STATE: &str = "0A";
 /// Programs that list a directory only when a script tells them to.
 const LISTING_PROGRAMS: [&str; 6] = ["bash", "busybox", "dash", "find", "ls", "zsh"];
-/// The prefixes of the files in `/etc` that a shell and its C library read by themselves.
-const SHELL_SETTINGS: [&str; 6] = [
+/// Programs that look for a file in `/etc` only when a script tells them to.
+const SCRIPT_INTERPRETERS: [&str; 5] = ["bash", "dash", "gawk", "mawk", "perl"];
+/// The prefixes of the files in `/etc` that common libraries read by themselves, and that describe the
+/// machine rather than what a program computes.
+const MACHINE_SETTINGS: [&str; 13] = [
     "gai.conf",
+    "gnutls/",
     "host.conf",
+    "inputrc",
     "ld.so.",
     "local",
+    "machine-id",
+    "mtab",
     "nsswitch.conf",
     "resolv.conf",
+    "selinux/",
+    "ssl/",
+    "terminfo/",
 ];
 
 /// A system call of a stopped thread.
@@ -667,13 +677,16 @@ impl StoppedCall {
 fn record_missing(recorder: &AccessRecorder, call: &StoppedCall, path: &WorkspacePath) {
     recorder.record_missing_software(path.clone());
     let text = path.as_bytes();
-    if let Some(relative) = text.strip_prefix(b"/etc/")
-        && !SHELL_SETTINGS
-            .iter()
-            .any(|it| relative.starts_with(it.as_bytes()))
-        && (call.has_argument(|it| it == text) || call.is_from(&["bash", "dash"]))
-    {
-        recorder.record_missing_setting(path.clone());
+    let Some(relative) = text.strip_prefix(b"/etc/") else {
+        return;
+    };
+    let is_machine_setting = MACHINE_SETTINGS
+        .iter()
+        .any(|it| relative.starts_with(it.as_bytes()));
+    if !is_machine_setting {
+        let is_deliberate =
+            call.is_from(&SCRIPT_INTERPRETERS) || call.has_argument(|it| it == text);
+        recorder.record_missing_setting(path.clone(), is_deliberate);
     }
 }
 

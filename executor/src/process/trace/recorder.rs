@@ -68,6 +68,7 @@ struct RecordedAccesses {
     has_listed_processes: bool,
     has_read_host_name: bool,
     missing_settings: BTreeSet<WorkspacePath>,
+    probed_settings: BTreeSet<WorkspacePath>,
     missing_software: Vec<WorkspacePath>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
@@ -240,6 +241,7 @@ impl AccessRecorder {
         state.has_listed_processes = false;
         state.has_read_host_name = false;
         state.missing_settings.clear();
+        state.probed_settings.clear();
         state.missing_software.clear();
         state.local_ports.clear();
         state.new_shared_files.clear();
@@ -260,6 +262,7 @@ impl AccessRecorder {
         state.has_listed_processes |= log.has_listed_processes;
         state.has_read_host_name |= log.has_read_host_name;
         state.missing_settings.extend(log.missing_settings);
+        state.probed_settings.extend(log.probed_settings);
         state.removed_shared_files.extend(log.removed_shared_file);
         state.is_incomplete |= log.is_incomplete;
     }
@@ -283,6 +286,7 @@ impl AccessRecorder {
             has_listed_processes: state.has_listed_processes,
             has_read_host_name: state.has_read_host_name,
             missing_settings: state.missing_settings.clone(),
+            probed_settings: state.probed_settings.clone(),
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
         }
@@ -442,8 +446,12 @@ impl AccessRecorder {
         self.state.lock().has_read_host_name |= !self.has_submitters_host_name;
     }
 
-    pub(super) fn record_missing_setting(&self, path: WorkspacePath) {
-        let missing = &mut self.state.lock().missing_settings;
+    pub(super) fn record_missing_setting(&self, path: WorkspacePath, is_deliberate: bool) {
+        let state = &mut *self.state.lock();
+        let missing = match is_deliberate {
+            true => &mut state.missing_settings,
+            false => &mut state.probed_settings,
+        };
         if missing.len() < MISSING_SOFTWARE_MAX {
             missing.insert(path);
         }

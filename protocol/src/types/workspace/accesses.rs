@@ -55,9 +55,12 @@ pub struct AccessLog {
     /// Whether the task has asked for the host name, and that was not the submitter's.
     #[serde(skip_serializing_if = "is_default")]
     pub has_read_host_name: bool,
-    /// The first files in `/etc` that a shell, or a program that got them as arguments, did not find.
+    /// The first files in `/etc` that a script, or a program that got them as arguments, did not find.
     #[serde(skip_serializing_if = "is_default")]
     pub missing_settings: BTreeSet<WorkspacePath>,
+    /// The same for other programs, many of which look for their settings whatever they are asked to do.
+    #[serde(skip_serializing_if = "is_default")]
+    pub probed_settings: BTreeSet<WorkspacePath>,
     /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,

@@ -30,6 +30,7 @@ enum UnsentState {
     HostName,
     Credential,
     SystemSetting,
+    ProbedSetting,
     TemporaryFile,
     Times,
     GitIndex,
@@ -158,7 +159,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::Attributes => removed.get(path).copied(),
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
-        UnsentState::Credential => None,
+        UnsentState::Credential | UnsentState::ProbedSetting => None,
         UnsentState::NewAttribute
         | UnsentState::NewHardLink
         | UnsentState::DefaultAcl
@@ -233,11 +234,13 @@ fn find_differences<'a>(
     if log.has_read_host_name {
         differences.push((UnsentState::HostName, &manifest.working_directory));
     }
-    let settings = log
-        .missing_settings
-        .iter()
-        .filter(|it| as_std_path(it).starts_with("/etc") && as_std_path(it).is_file());
-    differences.extend(settings.map(|path| (UnsentState::SystemSetting, path)));
+    for (state, paths) in [
+        (UnsentState::SystemSetting, &log.missing_settings),
+        (UnsentState::ProbedSetting, &log.probed_settings),
+    ] {
+        let settings = paths.iter().filter(|it| is_missed_setting(manifest, it));
+        differences.extend(settings.map(|path| (state, path)));
+    }
     let missed = log
         .paths
         .iter()
@@ -288,6 +291,14 @@ fn find_differences<'a>(
         }
     }
     differences
+}
+
+/// Whether a path is a file in `/etc` that the user has, and has not chosen to do without.
+fn is_missed_setting(manifest: &WorkspaceManifest, path: &WorkspacePath) -> bool {
+    let local = as_std_path(path);
+    local.starts_with("/etc")
+        && local.is_file()
+        && !path.ancestors().any(|it| manifest.without.contains(&it))
 }
 
 /// Whether the user may not read a file of which the task owns a readable stand-in.
@@ -360,8 +371,8 @@ impl UnsentState {
             Self::Credential => format!(
                 "a task went on without `{path}`, which may hold credentials; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
             ),
-            Self::SystemSetting => format!(
-                "a task did not find `{path}`, because most of `/etc` is not sent; copy it into the working directory"
+            Self::SystemSetting | Self::ProbedSetting => format!(
+                "a task did not find `{path}`, because most of `/etc` is not sent; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
             ),
             Self::TemporaryFile => format!(
                 "a task did not find `{path}`, which you have in `TMPDIR`; for tasks that is `/tmp`, so name the file by its own path"

@@ -120,6 +120,11 @@ impl CapturedEnvironment {
         let zone = time_zone::capture(&variables, local_time, &mut warnings)?;
         let zone_path = WorkspacePath::new(time_zone::LOCAL_TIME_PATH).expect("it is normalized");
         contents.insert(zone_path, zone);
+        let name_file = Path::new(time_zone::ZONE_NAME_PATH);
+        if let Some(name) = time_zone::default_zone_name(name_file, local_time) {
+            let path = WorkspacePath::new(time_zone::ZONE_NAME_PATH).expect("it is normalized");
+            contents.insert(path, name);
+        }
 
         let host = identity::current_host(request.sends_host_name, &mut warnings);
         if let Some(name) = &host.name

@@ -9,6 +9,8 @@ use super::variables::TaskVariables;
 use super::{EnvironmentError, read_regular_file};
 
 pub(super) const LOCAL_TIME_PATH: &str = "/etc/localtime";
+/// Has the name of that zone on Debian. Java, R and others read it, since they need more than offsets.
+pub(super) const ZONE_NAME_PATH: &str = "/etc/timezone";
 /// Where zone names are looked up unless `TZDIR` is set.
 const ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
 /// Maximum size of a zone file. Real ones have a few kilobytes.
@@ -42,6 +44,17 @@ pub(super) fn capture(
         ));
     }
     Ok(utc_zone())
+}
+
+/// The content of [`ZONE_NAME_PATH`]. Without that file, programs take the name from the link
+/// `local_time`, which tasks get as a regular file.
+pub(super) fn default_zone_name(name_file: &Path, local_time: &Path) -> Option<Vec<u8>> {
+    if let Ok(Some(name)) = read_regular_file(name_file, ZONE_FILE_BYTES_MAX) {
+        return Some(name);
+    }
+    let target = local_time.read_link().ok()?;
+    let (_, name) = target.to_str()?.rsplit_once("/zoneinfo/")?;
+    Some(format!("{name}\n").into_bytes())
 }
 
 fn read_zone(path: &Path) -> Result<Option<Vec<u8>>, EnvironmentError> {
@@ -80,6 +93,20 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn zone_name_comes_from_its_file_or_the_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let [name_file, link] = ["timezone", "localtime"].map(|it| directory.path().join(it));
+        assert_eq!(default_zone_name(&name_file, &link), None);
+        std::os::unix::fs::symlink("../usr/share/zoneinfo/Asia/Tokyo", &link).unwrap();
+        assert_eq!(
+            default_zone_name(&name_file, &link).unwrap(),
+            b"Asia/Tokyo\n"
+        );
+        fs::write(&name_file, "Japan\n").unwrap();
+        assert_eq!(default_zone_name(&name_file, &link).unwrap(), b"Japan\n");
+    }
 
     #[test]
     fn tz_selects_the_zone_file() {
