@@ -3,8 +3,13 @@
 //! A later job ships such a directory without the rules for the user's files, so no result may put
 //! these markers around private ones.
 
+use swarm_environment::InstallationPrefix;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::selector::ENVIRONMENT_MARKERS;
+
+use super::tree::as_std_path;
+
+const SITE_DIRECTORY_NAMES: [&str; 2] = ["site-packages", "dist-packages"];
 
 /// The directory that looks like an environment or an installation of Python if `path` exists.
 pub(super) fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePath> {
@@ -12,13 +17,17 @@ pub(super) fn environment_marked_by(path: &WorkspacePath) -> Option<WorkspacePat
     if ENVIRONMENT_MARKERS.iter().any(|it| it.as_bytes() == name) {
         return Some(parent);
     }
-    let is_standard_library = name == b"os.py"
-        && parent.file_name()?.starts_with(b"py")
-        && parent.parent()?.file_name()?.starts_with(b"lib");
-    parent.ancestors().nth(2).filter(|_| is_standard_library)
+    prefix_of_library(&parent).filter(|_| name == b"os.py")
 }
 
-/// The ordinary directory whose files the metadata of a Python or conda package at `path` can claim.
+/// The prefix of a directory such as `PREFIX/lib/python3.11`.
+fn prefix_of_library(directory: &WorkspacePath) -> Option<WorkspacePath> {
+    let is_library = directory.file_name()?.starts_with(b"py")
+        && directory.parent()?.file_name()?.starts_with(b"lib");
+    directory.ancestors().nth(2).filter(|_| is_library)
+}
+
+/// The directory whose files the metadata of a Python or conda package at `path` can claim.
 pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath> {
     let has_suffix = |path: &WorkspacePath, suffixes: [&str; 2]| {
         let name = path.file_name().unwrap_or_default().to_ascii_lowercase();
@@ -31,9 +40,20 @@ pub(super) fn directory_claimed_by(path: &WorkspacePath) -> Option<WorkspacePath
         .ancestors()
         .take(2)
         .find(|it| has_suffix(it, [".dist-info", ".egg-info"]))?;
-    metadata
-        .parent()
-        .filter(|it| !has_suffix(it, ["site-packages", "dist-packages"]))
+    let directory = metadata.parent()?;
+    if !has_suffix(&directory, SITE_DIRECTORY_NAMES) {
+        return Some(directory);
+    }
+    // A `RECORD` also lists scripts and data, anywhere in the prefix.
+    prefix_of_library(&directory.parent()?)
+}
+
+/// Whether a local directory is shipped without the user's patterns, if it is outside the project.
+pub(super) fn is_installation(directory: &WorkspacePath) -> bool {
+    let local = as_std_path(directory);
+    SITE_DIRECTORY_NAMES.iter().any(|it| local.ends_with(it))
+        || local.join("DESCRIPTION").is_file()
+        || InstallationPrefix::at(local).is_some()
 }
 
 /// The directory that is a package of Python or R, with all of its data files, if `path` exists.

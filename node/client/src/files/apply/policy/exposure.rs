@@ -25,7 +25,9 @@ use walkdir::{DirEntry, WalkDir};
 use super::ResultPolicy;
 use crate::files::apply::problem::Refusal;
 use crate::files::apply::version::{ClaimedEffect, FileVersion};
-use crate::files::installations::{directory_claimed_by, environment_marked_by, package_marked_by};
+use crate::files::installations::{
+    directory_claimed_by, environment_marked_by, is_installation, package_marked_by,
+};
 use crate::files::tree::{LocalFileKind, as_std_path, to_workspace_path};
 
 impl ResultPolicy<'_> {
@@ -711,6 +713,10 @@ impl ResultPolicy<'_> {
             })
         };
         if hidden_ancestor_in_home(path).is_some_and(|it| !source.starts_with(&it)) {
+            return true;
+        }
+        let mut entered = path.ancestors().take_while(|it| !source.starts_with(it));
+        if entered.any(|it| is_installation(&it)) {
             return true;
         }
         path.ancestors().skip(1).any(|directory| {
