@@ -77,7 +77,8 @@ impl WorkspacePlanner<'_> {
             && self
                 .selector
                 .is_excluded(&resolved.path, resolved.is_directory())?;
-        if is_excluded_module || self.needs_own_name(&resolved)? {
+        let is_chosen_by_task = !is_argument && self.is_on_demand_behind_delivered_link(&resolved);
+        if is_excluded_module || is_chosen_by_task || self.needs_own_name(&resolved)? {
             if resolved.file.is_some() {
                 uses.extend(resolved.route().map(|path| (PathUse::Visible, path)));
             }
@@ -100,6 +101,14 @@ impl WorkspacePlanner<'_> {
                 self.add_resolved(&resolved, WordRole::Text, uses)
             }
         }
+    }
+
+    /// Whether a task's link takes a path to something hidden or git-ignored.
+    fn is_on_demand_behind_delivered_link(&mut self, resolved: &ResolvedPath) -> bool {
+        resolved.detours.iter().any(|link| {
+            self.selector.is_delivered_link(link)
+                && self.selector.is_on_demand_outside(&resolved.path, link)
+        })
     }
 
     fn add_argument(
