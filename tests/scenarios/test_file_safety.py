@@ -1621,6 +1621,59 @@ class TestLaterRuns:
         run = machine.run("swarm run --once sh use")
         assert "canary" not in run.stdout and "not shipped" in run.stderr, str(run)
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "script, edit",
+        [
+            ("job.sh", "echo '. ../own.sh' >> job.sh"),
+            ("job.sh", "echo 'hash ../own.sh; . ../ow*' >> job.sh"),
+            ("job", "echo '. ../own.sh' >> job"),
+            ("job", "printf '#!../own.sh\\n' > job; chmod +x job"),
+        ],
+    )
+    def test_script_from_a_task_ships_no_outside_file(self, machine, script, edit):
+        machine.write({"../own.sh": "#!/bin/sh\necho canary\n", script: "true\n"})
+        machine.write({"edit": edit, "own.sh": ". ../own.sh\n"})
+        machine.succeed("chmod +x ../own.sh; swarm run --once 'sh < edit'")
+
+        line = f"./{script}" if "chmod" in edit else f"sh {script}"
+        run = machine.run(f"swarm run --once {line}")
+        assert_failed(run, "a task may have written its name")
+        assert "canary" not in run.stdout
+        assert machine.succeed("swarm run --once sh own.sh").stdout == "canary\n"
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "destination", ["tool/lib", "site-packages", "library/package"]
+    )
+    def test_excluded_file_is_not_moved_into_an_installation(
+        self, machine, destination
+    ):
+        machine.write(
+            {
+                "../tool/bin/python3.11": "#!/bin/sh\n",
+                "../tool/lib/python3.11/os.py": "",
+                "../site-packages/a.py": "",
+                "../library/package/DESCRIPTION": "",
+                "../archive/a": "",
+                "d/.swarmignore": "pay\n",
+                "d/pay": "canary",
+            }
+        )
+        machine.succeed("chmod +x ../tool/bin/python3.11")
+
+        assert_failed(machine.run(f"swarm run --once mv d ../{destination}"), "refused")
+        machine.succeed("swarm run --once mv d ../archive")
+
+    @pytest.mark.full
+    def test_package_record_from_a_task_claims_no_private_file(self, machine):
+        site = "../base/lib/python3.11/site-packages"
+        plant = "mkdir $1/x-1.dist-info; echo ../../../share/diary,, > $_/RECORD"
+        machine.write({"../base/share/diary": "canary", f"{site}/a.py": ""})
+        machine.write({"plant": plant})
+
+        assert_failed(machine.run(f"swarm run bash plant ::: {site}"), "refused")
+
     @pytest.mark.parametrize("pattern", ["{conf/pay,other}", "{b,c}on{e,f/p}ay"])
     def test_link_replaces_no_directory_in_braces(self, machine, pattern):
         machine.write({".swarmignore": f"{pattern}\n", "conf/a": "1"})

@@ -24,7 +24,9 @@ use rustix::fs::OFlags;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::Hash;
 use swarm_protocol::workspace::WorkspacePath;
-use swarm_workspace::selector::{FileSelector, STAGING_PREFIX, is_ignore_file};
+use swarm_workspace::selector::{
+    FileSelector, STAGING_PREFIX, has_shell_extension, is_ignore_file,
+};
 use swarm_workspace::state::create_state_directory;
 
 use super::apply::has_ignore_rules;
@@ -214,7 +216,7 @@ impl DownloadTarget {
                     ));
                 }
             }
-            self.keep_ignored_files_on_demand(&path)?;
+            self.record_for_later_jobs(&path, mode & 0o111 != 0)?;
             match replace {
                 true => self.tree().replace(&partial, &path),
                 false => self.tree().rename(&partial, &path),
@@ -227,29 +229,30 @@ impl DownloadTarget {
     }
 
     /// Keeps a change to git's rules or to a link from exposing the files that were private through it, and
-    /// records that an environment is not the user's own.
-    fn keep_ignored_files_on_demand(&self, path: &WorkspacePath) -> io::Result<()> {
+    /// records that an environment or a script is not the user's own.
+    fn record_for_later_jobs(&self, path: &WorkspacePath, is_executable: bool) -> io::Result<()> {
         let is_new = |it: WorkspacePath| self.directory.new_directories.lock().contains(&it);
         let marker = path
             .ancestors()
             .take(2)
             .find(|it| environment_marked_by(it).is_some());
-        if marker.is_none() && path.parent().is_some_and(is_new) {
+        let is_software =
+            marker.is_some() || is_executable || has_shell_extension(as_std_path(path));
+        if !is_software && path.parent().is_some_and(is_new) {
             return Ok(());
         }
         let mut selector = FileSelector::for_ignore_files(&self.directory.root);
         let replaced = as_std_path(path).symlink_metadata();
         let replaces_link =
             replaced.is_ok_and(|it| it.is_symlink() || (it.is_file() && it.nlink() > 1));
-        if marker.is_none()
-            && !replaces_link
-            && selector.directories_with_git_rules_in(path).is_empty()
+        if !is_software && !replaces_link && selector.directories_with_git_rules_in(path).is_empty()
         {
             return Ok(());
         }
         let state_directory = create_state_directory()?;
         let mut keeper = OnDemandKeeper::with_state_directory(&mut selector, &state_directory);
         keeper.before_change(path);
+        keeper.before_writing(path, is_executable);
         if let Some(marker) = &marker {
             keeper.before_creating_environment(marker);
         }

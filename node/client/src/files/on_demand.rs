@@ -239,6 +239,16 @@ impl<'a> OnDemandKeeper<'a> {
         self.record(marker);
     }
 
+    /// Tells later jobs that a task has chosen the content at `path`, in case they run it.
+    pub(super) fn before_writing(&mut self, path: &WorkspacePath, is_executable: bool) {
+        if let Err(error) =
+            self.selector
+                .note_delivered_file(self.state_directory, path, is_executable)
+        {
+            self.error = Some(error);
+        }
+    }
+
     pub(super) fn keep(&mut self, path: &WorkspacePath) {
         // The record of a marker has another meaning.
         if !ENVIRONMENT_MARKERS
@@ -279,7 +289,7 @@ impl<'a> OnDemandKeeper<'a> {
                 self.keep(&path);
             }
         }
-        let synced = self.selector.sync_on_demand_records();
+        let synced = self.selector.sync_records();
         self.error.or(synced.err()).map(|error| format!("later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"))
     }
 

@@ -136,7 +136,7 @@ impl WorkspacePlanner<'_> {
         let recorded = aliases
             .into_iter()
             .try_for_each(|it| self.selector.keep_on_demand(state_directory, it))
-            .and_then(|()| self.selector.sync_on_demand_records());
+            .and_then(|()| self.selector.sync_records());
         if let Err(error) = recorded {
             self.warnings.insert(format!(
                 "later jobs may send the files behind hidden or git-ignored links, because their \

@@ -16,6 +16,7 @@ mod delivered_links;
 mod git_rules;
 mod ignore_rules;
 mod on_demand;
+mod path_records;
 mod pattern_prefixes;
 
 use std::ffi::OsStr;
@@ -38,6 +39,7 @@ pub use self::ignore_rules::{
 use self::ignore_rules::{IgnoreRules, PatternSense, is_credential_parent, original_of_copy};
 use self::on_demand::OnDemandRecords;
 pub use self::on_demand::{ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY};
+use self::path_records::PathRecords;
 use self::pattern_prefixes::PatternPrefixes;
 use crate::state::is_state_directory;
 
@@ -73,6 +75,10 @@ pub const DIRECTORY_MARKERS: [&str; 3] = [
 const DATA_DIRECTORY_MARKERS: [&str; 2] = ["identity.key", "db/CURRENT"];
 /// How ELF and Mach-O programs start.
 const PROGRAM_SIGNATURES: [[u8; 4]; 3] = [*b"\x7fELF", *b"\xcf\xfa\xed\xfe", *b"\xca\xfe\xba\xbe"];
+/// What marks a file as a shell script although it is neither executable nor has a `#!` line.
+const SHELL_SCRIPT_EXTENSIONS: [&str; 3] = ["bash", "sh", "zsh"];
+/// The subdirectory of the state directory that has the paths of the scripts which tasks have written.
+pub const DELIVERED_SCRIPTS_DIRECTORY: &str = "scripts";
 /// Maximum number of symbolic links in one path, as on Linux.
 pub const SYMLINKS_MAX: usize = 40;
 
@@ -85,6 +91,7 @@ pub struct FileSelector {
     ignore_rules: IgnoreRules,
     git_rules: GitIgnoreRules,
     on_demand: OnDemandRecords,
+    delivered_scripts: PathRecords,
     pattern_prefixes: PatternPrefixes,
     /// No delivery checks the links that tasks create in these.
     shared_directories: Vec<WorkspacePath>,
@@ -158,6 +165,7 @@ impl FileSelector {
             git_rules: GitIgnoreRules::new(working_directory),
             working_directory: working_directory.clone(),
             on_demand: OnDemandRecords::default(),
+            delivered_scripts: PathRecords::new(DELIVERED_SCRIPTS_DIRECTORY),
             pattern_prefixes: PatternPrefixes::default(),
             entry_links: Vec::new(),
             home: home.cloned(),
@@ -317,12 +325,39 @@ impl FileSelector {
         self.on_demand.add_inode(state_directory, file, only_name)
     }
 
-    /// Waits until the records of [`Self::keep_on_demand`] are on disk.
+    /// Records that a task has chosen the content of a file, if that may be run as a script.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn note_delivered_file(
+        &mut self,
+        state_directory: &Path,
+        path: &WorkspacePath,
+        is_executable: bool,
+    ) -> std::io::Result<()> {
+        match is_executable || has_shell_extension(local_path(path)) {
+            true => self.delivered_scripts.add(state_directory, path),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether a task may have chosen the paths that a script names. A shell runs any text, so in the
+    /// project that also holds for the files of which no delivery [is recorded](Self::note_delivered_file).
+    pub fn may_be_delivered_script(&mut self, script: &WorkspacePath) -> bool {
+        let local = local_path(script);
+        let is_recordable =
+            has_shell_extension(local) || local.metadata().is_ok_and(|it| it.mode() & 0o111 != 0);
+        self.delivered_scripts.contains(script) || (!is_recordable && self.is_in_project(script))
+    }
+
+    /// Waits until the records of [`Self::keep_on_demand`] and [`Self::note_delivered_file`] are on disk.
     ///
     /// # Errors
     ///
     /// If one of them cannot be synced.
-    pub fn sync_on_demand_records(&mut self) -> std::io::Result<()> {
+    pub fn sync_records(&mut self) -> std::io::Result<()> {
+        self.delivered_scripts.sync()?;
         self.on_demand.sync()
     }
 
@@ -848,6 +883,12 @@ pub fn named_credential_warning(shown_path: &str) -> String {
 pub fn is_ignore_file(path: &WorkspacePath) -> bool {
     path.file_name()
         .is_some_and(|it| it.eq_ignore_ascii_case(IGNORE_FILE_NAME.as_bytes()))
+}
+
+/// Whether a file is named like a shell script.
+pub fn has_shell_extension(path: &Path) -> bool {
+    path.extension()
+        .is_some_and(|extension| SHELL_SCRIPT_EXTENSIONS.iter().any(|it| extension == *it))
 }
 
 /// Whether a name is that of a trash, or of a temporary file of a delivery.

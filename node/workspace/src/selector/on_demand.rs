@@ -1,9 +1,7 @@
 //! Remembers the paths that stay on demand although no rule says so any more (decision 0212).
 //!
-//! Each directory with such entries has one file in the state directory, with their names. Case is
-//! ignored, since a file system may list a name in another one than it was created in. A file whose
-//! other hard links are unknown has a record that is named after its inode. That is empty, unless
-//! the file is withheld under all names but one, which it then contains.
+//! A file whose other hard links are unknown has a record that is named after its inode. That is empty,
+//! unless the file is withheld under all names but one, which it then contains.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -14,9 +12,9 @@ use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
-use super::case_folding::to_lowercase;
 use super::local_path;
-use crate::state::{own_state_directories, sync_record};
+use super::path_records::{PathRecords, sync_records};
+use crate::state::own_state_directories;
 
 /// The subdirectory of the state directory that has the records.
 pub const ON_DEMAND_DIRECTORY: &str = "on-demand";
@@ -24,25 +22,26 @@ pub const ON_DEMAND_DIRECTORY: &str = "on-demand";
 pub const ON_DEMAND_INODES_DIRECTORY: &str = "on-demand-inodes";
 
 /// Reads each record once.
-#[derive(Default)]
 pub(super) struct OnDemandRecords {
-    /// The state directories that have any. Found when first needed.
-    state_directories: Option<Vec<PathBuf>>,
-    names: HashMap<WorkspacePath, HashSet<Vec<u8>>>,
+    paths: PathRecords,
     /// The records of inodes, by their names. Listed when first needed.
     inodes: Option<HashMap<OsString, PathBuf>>,
     unsynced_records: HashSet<PathBuf>,
 }
 
+impl Default for OnDemandRecords {
+    fn default() -> Self {
+        Self {
+            paths: PathRecords::new(ON_DEMAND_DIRECTORY),
+            inodes: None,
+            unsynced_records: HashSet::new(),
+        }
+    }
+}
+
 impl OnDemandRecords {
     pub(super) fn contains(&mut self, path: &WorkspacePath) -> bool {
-        let has_name = path
-            .parent()
-            .zip(path.file_name())
-            .is_some_and(|(directory, name)| {
-                self.names_in(directory).contains(&to_lowercase(name))
-            });
-        has_name || self.inode_record(path).is_some()
+        self.paths.contains(path) || self.inode_record(path).is_some()
     }
 
     /// Whether `path` is another name of a file that has been recorded with its only permitted one.
@@ -76,31 +75,12 @@ impl OnDemandRecords {
     }
 
     pub(super) fn add(&mut self, state_directory: &Path, path: &WorkspacePath) -> io::Result<()> {
-        let Some((directory, name)) = path.parent().zip(path.file_name()) else {
-            return Ok(());
-        };
-        let record = record_path(state_directory, &to_lowercase(directory.as_bytes()));
-        let is_known = !self.names_in(directory).insert(to_lowercase(name));
-        // A known name only postpones the record's expiry.
-        if is_known && let Ok(file) = File::open(&record) {
-            return file.set_modified(std::time::SystemTime::now());
-        }
-        fs::create_dir_all(state_directory.join(ON_DEMAND_DIRECTORY))?;
-        let mut file = File::options().create(true).append(true).open(&record)?;
-        self.unsynced_records.insert(record);
-        // The separator comes first, in case an earlier write was interrupted.
-        file.write_all(&[b"/", name].concat())
+        self.paths.add(state_directory, path)
     }
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        let mut synced_directories = HashSet::new();
-        for record in self.unsynced_records.drain() {
-            match synced_directories.insert(record.with_file_name("")) {
-                true => sync_record(&record)?,
-                false => File::open(record)?.sync_data()?,
-            }
-        }
-        Ok(())
+        self.paths.sync()?;
+        sync_records(self.unsynced_records.drain())
     }
 
     fn inode_record(&mut self, path: &WorkspacePath) -> Option<&PathBuf> {
@@ -118,29 +98,6 @@ impl OnDemandRecords {
             records.map(|it| (it.file_name(), it.path())).collect()
         })
     }
-
-    fn names_in(&mut self, directory: WorkspacePath) -> &mut HashSet<Vec<u8>> {
-        let state_directories = self.state_directories.get_or_insert_with(|| {
-            own_state_directories()
-                .filter(|it| it.join(ON_DEMAND_DIRECTORY).exists())
-                .collect()
-        });
-        self.names.entry(directory).or_insert_with_key(|directory| {
-            // Earlier versions used the exact spelling.
-            let spellings = HashSet::from([
-                to_lowercase(directory.as_bytes()),
-                directory.as_bytes().to_vec(),
-            ]);
-            let records = state_directories
-                .iter()
-                .flat_map(|state| spellings.iter().map(|it| record_path(state, it)));
-            let content = Vec::from_iter(records.flat_map(fs::read)).concat();
-            content
-                .split(|byte| *byte == b'/')
-                .map(to_lowercase)
-                .collect()
-        })
-    }
 }
 
 /// The time of its creation tells a file from a later one with its number and, unlike the number of
@@ -151,9 +108,4 @@ fn inode_record_name(file: &Metadata) -> OsString {
         .and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok())
         .map_or(file.dev().into(), |it| it.as_nanos());
     format!("{}-{qualifier}", file.ino()).into()
-}
-
-fn record_path(state_directory: &Path, directory: &[u8]) -> PathBuf {
-    let name = blake3::hash(directory).to_string();
-    state_directory.join(ON_DEMAND_DIRECTORY).join(name)
 }

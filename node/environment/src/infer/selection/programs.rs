@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::check_command;
 use swarm_protocol::workspace::WorkspacePath;
 use swarm_workspace::capture::script_references;
+use swarm_workspace::selector::has_shell_extension;
 
 use super::{ProgramSelection, ProgramSource, ProgramUse};
 use crate::infer::paths::{
-    LinkRoute, file_name, is_executable, is_listed, is_standard_directory, is_system_path,
+    LinkRoute, file_name, is_executable, is_standard_directory, is_system_path,
 };
 use crate::infer::program_file::{ProgramFormat, read_script};
 use crate::infer::{InferenceError, stubs};
@@ -19,8 +20,6 @@ use crate::prefix::credentials::{is_within_credential, withholds_unnamed};
 use crate::prefix::resolve_shim;
 use crate::{InstallationPrefix, PrefixError, is_shim};
 
-/// What marks a file as a shell script although it is neither executable nor has a `#!` line.
-const SHELL_SCRIPT_EXTENSIONS: &str = "bash sh zsh";
 /// Where programs are installed on macOS, often with the user as their owner.
 const MACOS_SOFTWARE_DIRECTORIES: [&str; 5] = [
     "/Applications",
@@ -294,7 +293,7 @@ impl ProgramSelection<'_> {
                 source: ProgramSource::Program,
             };
             for interpreter in interpreters {
-                self.add_program(interpreter, interpreter_use)?;
+                self.add_mentioned_word(file, interpreter, interpreter_use)?;
             }
         }
         if format.is_shell_script() {
@@ -325,9 +324,8 @@ impl ProgramSelection<'_> {
         if self.is_chosen(file) {
             return true;
         }
-        let extension = file.extension().and_then(|it| it.to_str());
         let is_program = matches!(format, ProgramFormat::Script(_))
-            || extension.is_some_and(|it| is_listed(it, SHELL_SCRIPT_EXTENSIONS))
+            || has_shell_extension(file)
             || (*format == ProgramFormat::Elf
                 && fs::metadata(file).is_ok_and(|it| is_executable(&it)));
         is_program && !is_withheld()
@@ -436,11 +434,57 @@ impl ProgramSelection<'_> {
         let variables = self.request.variables;
         let references = script_references(script, &text, variables, &self.working_directory);
         for path in references.paths.iter().filter(|path| path.is_file()) {
-            self.add_program_at(path, None, MENTIONED)?;
+            if self.accepts_mention(script, path) {
+                self.add_program_at(path, None, MENTIONED)?;
+            }
         }
         for name in &references.names {
-            self.add_program(name, MENTIONED)?;
+            self.add_mentioned_word(script, name, MENTIONED)?;
         }
         Ok(())
+    }
+
+    /// Adds the program for a word of a `script`, which may be a name or a path.
+    fn add_mentioned_word(
+        &mut self,
+        script: &Path,
+        word: &str,
+        program_use: ProgramUse,
+    ) -> Result<(), InferenceError> {
+        let path = self.locate(word).filter(|_| word.contains('/'));
+        if path.is_none_or(|it| self.accepts_mention(script, &it)) {
+            self.add_program(word, program_use)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a `script` may have a file shipped by naming its path. One that a task has written cannot
+    /// choose among the user's files outside the project. Reports it if not.
+    fn accepts_mention(&mut self, script: &Path, path: &Path) -> bool {
+        let Some(route) = self.root.route(path).filter(|_| !is_system_path(script)) else {
+            return true;
+        };
+        let Ok(location) = WorkspacePath::new(script.as_os_str().as_encoded_bytes()) else {
+            return true;
+        };
+        let shell = self.request.shell;
+        if !shell.is_outside_project(&route.target)
+            || self.is_chosen(&route.target)
+            || self.is_on_path(&route)
+            || !shell.selector().may_be_delivered_script(&location)
+        {
+            return true;
+        }
+        // Any other file is left to the workspace in any case.
+        let format = ProgramFormat::read(&route.target).unwrap_or(ProgramFormat::Data);
+        if self.is_shippable_program(&route, &format) {
+            self.warnings.insert(format!(
+                "`{}` is not shipped, because a task may have written its name into `{}`; \
+                 name it in the `with` option if tasks need it",
+                route.target.display(),
+                script.display()
+            ));
+        }
+        false
     }
 }

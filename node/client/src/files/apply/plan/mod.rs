@@ -14,6 +14,7 @@ mod git_index;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use swarm_protocol::workspace::{
@@ -182,8 +183,21 @@ impl ChangeApplier {
             {
                 keeper.before_creating_environment(target);
             }
+            let is_executable = change.mode & 0o111 != 0;
             match &change.kind {
+                FileChangeKind::Write { .. } | FileChangeKind::Append { .. } => {
+                    keeper.before_writing(target, is_executable);
+                }
+                // An earlier task may have written it.
+                FileChangeKind::Metadata if is_executable && is_plain_file(target) => {
+                    keeper.before_writing(target, true);
+                }
                 FileChangeKind::Link { source } => {
+                    keeper.before_writing(target, is_executable);
+                    if !removed.contains(source) {
+                        // A later task can write to it through the new name.
+                        keeper.before_writing(source, is_executable);
+                    }
                     keeper.before_new_name(source, target);
                     names.entry(source).or_default().push(target);
                 }
@@ -632,6 +646,12 @@ impl TaskPlanner<'_> {
         let unused = self.applier.tree.unused_path(path, suffix);
         unused.map_err(ApplyError::at(path))
     }
+}
+
+/// Whether there is a regular file at `path` that is not executable.
+fn is_plain_file(path: &WorkspacePath) -> bool {
+    let metadata = as_std_path(path).symlink_metadata();
+    metadata.is_ok_and(|it| it.is_file() && it.mode() & 0o111 == 0)
 }
 
 /// Whether a change creates something that the user may overlook, or run later.
