@@ -1259,3 +1259,29 @@ def test_state_outside_plain_variables_is_reported(
             main()
     """
     assert cause in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["state", "_state"])
+@pytest.mark.parametrize(
+    "value, change",
+    [
+        ("threading.local()", ".is_dry_run = True"),
+        ("contextvars.ContextVar('is_dry_run')", ".set(True)"),
+    ],
+)
+def test_state_of_the_calling_thread_is_compared(
+    tmp_path: Path, name: str, value: str, change: str
+) -> None:
+    module = f"import contextvars, threading\n{name} = {value}\nother = {value}\n"
+    (tmp_path / "app.py").write_text(f"{module}def work(): pass\n")
+    script = f"""
+        import app, multiprocessing
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            app.{name}{change}
+            with swarm.Executor() as pool:
+                pool.submit(app.work).result()
+    """
+    stderr = run_script(script, tmp_path).stderr
+    assert f"app.{name}" in stderr and "app.other" not in stderr

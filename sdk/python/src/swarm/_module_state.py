@@ -26,6 +26,7 @@ import pathlib
 import pickle
 import re
 import sys
+import threading
 import types
 import uuid
 import zlib
@@ -502,6 +503,8 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
         return [value.func, value.args, value.keywords], True
     if kind is contextvars.ContextVar:
         return [value.get(None)], True
+    if issubclass(kind, threading.local):
+        return attributes_in_any_thread(value), False
     if kind is types.FunctionType and "<locals>" in value.__qualname__:
         is_users = str(value.__module__).partition(".")[0] in (packages or ())
         return closure_settings(value) if is_users else (), True
@@ -519,6 +522,18 @@ def find_children(value: Any, packages: Container[str] | None) -> tuple[Any, boo
     if packages is None:
         return list(attributes.items()), False
     return (list(public_data(attributes)), False) if is_record else ((), True)
+
+
+def attributes_in_any_thread(local: threading.local) -> list[tuple[str, Any]]:
+    """Return what any thread has assigned. The one that submits jobs is not the caller's."""
+    # There is no public way. CPython reports a table with a dictionary for each thread.
+    tables = [it for it in gc.get_referents(local) if type(it) is dict]
+    threads = [
+        it for table in tables for it in list(table.values()) if type(it) is dict
+    ]
+    items = [it for own in threads for it in list(own.items())]
+    # A subclass may give each thread the same defaults.
+    return list({(name, id(it)): (name, it) for name, it in items}.values())
 
 
 def native_state(value: Any) -> list[Any]:

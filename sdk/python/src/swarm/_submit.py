@@ -7,6 +7,7 @@ as a blob, so a node fetches only what its own tasks need.
 from __future__ import annotations
 
 import base64
+import contextvars
 import functools
 import hashlib
 import json
@@ -123,6 +124,7 @@ class JobSubmitter:
         self._models: set[str] = set(as_strings(self.options.models))
         self._module_digests: dict[str, _module_state.ModuleDigests] = {}
         self._lazy_digests: dict[str, _module_state.ModuleDigests] = {}
+        self._caller_context: contextvars.Context | None = None
         if self._script:
             self.modules |= self._script.modules
 
@@ -131,6 +133,11 @@ class JobSubmitter:
         """Whether jobs start before their inputs are replicated."""
         # The later generations of a dynamic job need the inputs of the first.
         return not (self.detach or self.dynamic)
+
+    def note_calling_thread(self) -> None:
+        """Remember the context variables of the first call, if another thread submits it."""
+        if self._caller_context is None:
+            self._caller_context = contextvars.copy_context()
 
     def may_repeat(self, repeat_count: int) -> bool:
         """Return whether calls that have missed files may run once more."""
@@ -167,7 +174,8 @@ class JobSubmitter:
         environment = _environment.prepare(
             self.connection, modules, self.options, sorted(self._models)
         )
-        startup = self._capture_startup(environment.own_modules)
+        context = self._caller_context or contextvars.copy_context()
+        startup = context.copy().run(self._capture_startup, environment.own_modules)
         self.connection.pool.upload(startup.blobs)
         task = self._task_definition(environment)
         name = self._job_name(calls[0].name)
