@@ -1285,3 +1285,30 @@ def test_state_of_the_calling_thread_is_compared(
     """
     stderr = run_script(script, tmp_path).stderr
     assert f"app.{name}" in stderr and "app.other" not in stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "setup, expression, expected",
+    [
+        ("Shouting().install()", "_('a')", "A"),
+        ("builtins.SCALE = 2", "SCALE", "2"),
+        ("gettext.textdomain('app')", "gettext.textdomain()", "app"),
+    ],
+)
+def test_translations_and_added_builtins_are_inherited(
+    tmp_path: Path, setup: str, expression: str, expected: str
+) -> None:
+    script = f"""
+        import builtins, gettext, multiprocessing
+        class Shouting(gettext.NullTranslations):
+            def gettext(self, text): return text.upper()
+        gettext.install("app")
+        builtins.SCALE = 1
+        def work(number): return {expression}
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            {setup}
+            print(*swarm.map(work, [1]))
+    """
+    assert run_script(script, tmp_path).stdout == f"{expected}\n"

@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import functools
 import importlib
+import keyword
 import multiprocessing.context
 import operator
 import os
 import pickle
 import sys
+import types
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import cloudpickle
 
 from ._errors import warn
+from ._module_state import SETTING_TYPES
 
 # The changed values of one group, by their names.
 Values = dict[str, Any]
@@ -99,6 +102,31 @@ def write_log_levels(logging: Any, levels: Values) -> None:
         logging.addLevelName(level, name)
 
 
+def read_builtins(builtins: Any) -> Values:
+    """Return the functions of `gettext.install`, and the plain values that a program has added."""
+    translations = getattr(sys.modules.get("gettext"), "NullTranslations", ())
+    return {
+        name: value
+        for name, value in list(vars(builtins).items())
+        if (
+            type(value) is types.MethodType and isinstance(value.__self__, translations)
+        )
+        or (
+            type(value) in SETTING_TYPES
+            # The prompt keeps its last result in `_`.
+            and not (name.startswith("_") or keyword.iskeyword(name))
+        )
+    }
+
+
+def read_gettext(gettext: Any) -> Values:
+    values = {
+        "_current_domain": gettext.textdomain(),
+        "_localedirs": gettext._localedirs,
+    }
+    return changed(values, {"_current_domain": "messages", "_localedirs": {}})
+
+
 def read_tempfile(tempfile: Any) -> Values:
     # The module also stores the directory that it has found by itself.
     exported = filter(None, map(os.getenv, ["TMPDIR", "TEMP", "TMP"]))
@@ -160,6 +188,7 @@ def attributes(module: str, defaults: Values) -> SettingsGroup:
 
 
 GROUPS = {
+    "builtins": SettingsGroup("builtins", read_builtins, set_attributes),
     "csv": SettingsGroup(
         "csv",
         lambda csv: changed(
@@ -172,6 +201,7 @@ GROUPS = {
         read_decimal,
         lambda it, values: set_attributes(it.getcontext(), values),
     ),
+    "gettext": SettingsGroup("gettext", read_gettext, set_attributes),
     "locale": SettingsGroup(
         "locale",
         read_locale,
