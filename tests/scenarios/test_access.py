@@ -697,7 +697,9 @@ class TestStateOfTheMachine:
 
         machine.succeed("flock other.lock swarm run --once ./once.sh && [ -e ran ]")
 
-    @pytest.mark.parametrize("test", ["kill -0 $pid", "[ -d /proc/$pid ]"])
+    @pytest.mark.parametrize(
+        "test", ["kill -0 $pid", "kill -CONT $pid", "[ -d /proc/$pid ]"]
+    )
     @pytest.mark.full
     def test_running_process_is_not_taken_for_dead(self, machine, test):
         # One of two distant ids is outside the few that the sandbox has used.

@@ -186,17 +186,9 @@ fn trace_allowed_calls(
                 let is_fstat = (JUMP_IF_EQUAL, 0, 1, libc::AT_EMPTY_PATH.cast_unsigned());
                 vec![load_argument(3), is_fstat, ALLOW, TRACE]
             }
-            TracedCall::ProbeProcess => {
-                let is_probe = (JUMP_IF_EQUAL, 0, 2, 0);
+            TracedCall::Signal => {
                 let is_group = (JUMP_IF_ANY_BIT, 0, 1, i32::MIN.cast_unsigned());
-                vec![
-                    load_argument(1),
-                    is_probe,
-                    load_argument(0),
-                    is_group,
-                    ALLOW,
-                    TRACE,
-                ]
+                vec![load_argument(0), is_group, ALLOW, TRACE]
             }
             _ => vec![TRACE],
         };

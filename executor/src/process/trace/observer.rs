@@ -215,7 +215,7 @@ impl SyscallObserver {
             TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),
             TracedCall::FileControl => self.on_lock(call, call.is_write_lock_from_start()?),
             TracedCall::Connect => self.on_connect(call),
-            TracedCall::ProbeProcess => {
+            TracedCall::Signal => {
                 self.on_process(call, call.integer(0));
                 Ok(())
             }

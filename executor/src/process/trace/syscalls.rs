@@ -7,8 +7,8 @@ use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
     Attribute, Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open, OpenHow,
-    ProbeProcess, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, StatAt,
-    TestPermission, Truncate, Use,
+    Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, Signal, StatAt, TestPermission,
+    Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
@@ -43,8 +43,8 @@ pub(in crate::process) enum TracedCall {
     /// `fcntl`, which is traced only for the [`LOCK_COMMANDS`].
     FileControl,
     Connect,
-    /// `kill`, which is traced only with signal 0 for a single process.
-    ProbeProcess,
+    /// `kill`, which is traced only for a single process.
+    Signal,
     Ptrace,
 }
 
@@ -182,7 +182,7 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([72, 55, 25, 55], FileControl),                    // fcntl
     ([NONE, 221, NONE, 221], FileControl),              // fcntl64
     ([42, 362, 203, 283], Connect),                     // connect
-    ([62, 37, 129, 37], ProbeProcess),                  // kill
+    ([62, 37, 129, 37], Signal),                        // kill
     ([101, 26, 117, 26], Ptrace),                       // ptrace
 ];
 
