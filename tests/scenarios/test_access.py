@@ -715,6 +715,21 @@ class TestStateOfTheMachine:
             "echo 99999999 > pids; swarm run --once ./clean.sh && ! [ -e data ]"
         )
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("offset, is_held", [(0, True), (1 << 30, False)])
+    def test_task_cannot_take_a_record_lock_that_is_held_here(
+        self, machine, offset, is_held
+    ):
+        require_installed("record locks", ["python3"])
+        lock = f"import fcntl, os; file = open('lock', 'r+'); fcntl.lockf(file, fcntl.LOCK_EX, 1, {offset})"
+        hold = f"{lock}; exit(os.system('swarm run --once python3 clean.py') != 0)"
+        machine.write({"lock": "", "data": "1", "hold.py": hold})
+        machine.write({"clean.py": f"{lock}; os.remove('data')"})
+
+        run = machine.run("python3 hold.py")
+        assert ("holds that lock" in run.stderr) == is_held, str(run)
+        assert machine.path("data").exists() == is_held
+
     def test_lock_counts_although_its_file_was_truncated(self, machine):
         machine.write({"once.sh": script("exec 9> job.lock; flock -n 9 && touch ran")})
 

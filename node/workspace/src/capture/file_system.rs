@@ -12,6 +12,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::rc::Rc;
 
+use rustix::process::{Flock, FlockType, fcntl_getlk};
 use swarm_protocol::workspace::{
     DirectoryListing, EntryKind, FileContent, FileTime, WorkspaceEntry, WorkspacePath,
     is_cache_name,
@@ -283,16 +284,25 @@ pub(super) fn is_gone(path: &WorkspacePath) -> bool {
     fs::symlink_metadata(local_path(path)).is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
 }
 
-/// Whether a process holds a `flock` that conflicts with a shared or exclusive one. Record locks do not
-/// count, since a database takes one for each transaction.
+/// Whether a process holds a lock that conflicts with a shared or exclusive one. A record lock counts only
+/// if it covers the first byte, unlike those that SQLite takes for each transaction.
 pub(super) fn is_lock_contended(path: &WorkspacePath, is_exclusive: bool) -> bool {
     let local = local_path(path);
     // Opening a FIFO or a device can block, or have effects.
     let is_lockable = !is_kernel_path(path) && (local.is_file() || local.is_dir());
     let would_block = |attempt| matches!(attempt, Err(fs::TryLockError::WouldBlock));
+    let first_byte = Flock {
+        length: 1,
+        ..Flock::from(match is_exclusive {
+            true => FlockType::WriteLock,
+            false => FlockType::ReadLock,
+        })
+    };
     is_lockable
         && fs::File::open(local).is_ok_and(|file| {
-            would_block(file.try_lock_shared()) || (is_exclusive && would_block(file.try_lock()))
+            would_block(file.try_lock_shared())
+                || (is_exclusive && would_block(file.try_lock()))
+                || matches!(fcntl_getlk(&file, &first_byte), Ok(Some(_)))
         })
 }
 
