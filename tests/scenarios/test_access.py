@@ -730,6 +730,20 @@ class TestStateOfTheMachine:
         assert ("holds that lock" in run.stderr) == is_held, str(run)
         assert machine.path("data").exists() == is_held
 
+    @pytest.mark.full
+    def test_port_that_is_in_use_here_is_not_taken_for_free(self, machine):
+        require_installed("ports", ["python3"])
+        bind = "import os, socket, sys; server = socket.create_server(('', int(sys.argv[1])))"
+        run_task = (
+            "os.system(f'swarm run python3 clean.py ::: {server.getsockname()[1]}')"
+        )
+        machine.write({"data": "1", "clean.py": f"{bind}; os.remove('data')"})
+        machine.write({"serve.py": f"{bind}; {run_task}"})
+
+        assert "port that is in use" in machine.run("python3 serve.py 0").stderr
+        assert machine.path("data").exists()
+        machine.succeed("swarm run python3 clean.py ::: 0 && ! [ -e data ]")
+
     def test_lock_counts_although_its_file_was_truncated(self, machine):
         machine.write({"once.sh": script("exec 9> job.lock; flock -n 9 && touch ran")})
 

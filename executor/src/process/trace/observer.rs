@@ -215,6 +215,13 @@ impl SyscallObserver {
             TracedCall::Lock => self.on_lock(call, call.integer(1) & libc::LOCK_EX != 0),
             TracedCall::FileControl => self.on_lock(call, call.is_write_lock_from_start()?),
             TracedCall::Connect => self.on_connect(call),
+            TracedCall::Bind => {
+                let (family, address) = call.read_socket_address()?;
+                if let Some(port) = local_port(family, &address) {
+                    self.recorder.record_bound_port(port);
+                }
+                Ok(())
+            }
             TracedCall::Signal => {
                 self.on_process(call, call.integer(0));
                 Ok(())
@@ -376,20 +383,14 @@ impl SyscallObserver {
     }
 
     fn on_connect(&mut self, call: &StoppedCall) -> io::Result<()> {
-        let len = u64::from(call.integer(2).cast_unsigned()).min(SOCKET_ADDRESS_BYTES_MAX);
-        let mut address = vec![0; len as usize];
-        call.read_memory(call.arguments[1], &mut address)?;
-        let Some((family, address)) = address.split_first_chunk() else {
-            return Ok(());
-        };
-        let family = c_int::from(u16::from_ne_bytes(*family));
+        let (family, address) = call.read_socket_address()?;
         if family == libc::AF_UNIX {
             let text = address.split(|byte| *byte == 0).next().unwrap_or_default();
             if !text.is_empty() {
                 let text = call.make_absolute(text.to_vec(), libc::AT_FDCWD)?;
                 self.record(call, text, true, PathOperation::Use(AccessKinds::LOOKED_UP))?;
             }
-        } else if let Some(port) = local_port(family, address) {
+        } else if let Some(port) = local_port(family, &address) {
             self.recorder
                 .record_connection(port, || is_listening(call.thread, port));
         }
@@ -608,6 +609,17 @@ impl StoppedCall {
         let lock_type = i16::from_ne_bytes([lock[0], lock[1]]);
         let is_from_start = self.width == SyscallWidth::Compat32 || lock[8..] == [0; 8];
         Ok(c_int::from(lock_type) == libc::F_WRLCK && is_from_start)
+    }
+
+    /// The family of the address of a `connect` or `bind`, and the bytes after it.
+    fn read_socket_address(&self) -> io::Result<(c_int, Vec<u8>)> {
+        let len = u64::from(self.integer(2).cast_unsigned()).min(SOCKET_ADDRESS_BYTES_MAX);
+        let mut address = vec![0; len as usize];
+        self.read_memory(self.arguments[1], &mut address)?;
+        Ok(match address.split_first_chunk() {
+            Some((family, rest)) => (u16::from_ne_bytes(*family).into(), rest.to_vec()),
+            None => (libc::AF_UNSPEC, Vec::new()),
+        })
     }
 
     /// The path of a descriptor in the sandbox, or of the working directory for `AT_FDCWD`.

@@ -70,6 +70,7 @@ struct RecordedAccesses {
     missing_settings: BTreeSet<WorkspacePath>,
     probed_settings: BTreeSet<WorkspacePath>,
     missing_software: Vec<WorkspacePath>,
+    bound_ports: BTreeSet<u16>,
     /// Whether the latest connection to each port of `localhost` has found a server.
     local_ports: BTreeMap<u16, bool>,
     is_incomplete: bool,
@@ -243,6 +244,7 @@ impl AccessRecorder {
         state.missing_settings.clear();
         state.probed_settings.clear();
         state.missing_software.clear();
+        state.bound_ports.clear();
         state.local_ports.clear();
         state.new_shared_files.clear();
         state.read_shared_files.clear();
@@ -263,6 +265,7 @@ impl AccessRecorder {
         state.has_read_host_name |= log.has_read_host_name;
         state.missing_settings.extend(log.missing_settings);
         state.probed_settings.extend(log.probed_settings);
+        state.bound_ports.extend(log.bound_ports);
         state.removed_shared_files.extend(log.removed_shared_file);
         state.is_incomplete |= log.is_incomplete;
     }
@@ -287,6 +290,7 @@ impl AccessRecorder {
             has_read_host_name: state.has_read_host_name,
             missing_settings: state.missing_settings.clone(),
             probed_settings: state.probed_settings.clone(),
+            bound_ports: state.bound_ports.clone(),
             is_incomplete: state.is_incomplete,
             has_called_ptrace: state.has_called_ptrace,
         }
@@ -463,6 +467,10 @@ impl AccessRecorder {
             missing.drain(..MISSING_SOFTWARE_MAX);
         }
         missing.push(path);
+    }
+
+    pub(super) fn record_bound_port(&self, port: u16) {
+        self.state.lock().bound_ports.insert(port);
     }
 
     /// `has_server` is not called for a port that is known to have had one.

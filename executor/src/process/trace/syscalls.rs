@@ -6,9 +6,9 @@ use self::AttributeOperation::{ListNames, Read, Set};
 use self::LastSymlink::{Follow, FollowUnlessFlag, NoFollow};
 use self::StatusBuffer::{Stat, Statx};
 use self::TracedCall::{
-    Attribute, Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open, OpenHow,
-    Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, Signal, StatAt, TestPermission,
-    Truncate, Use,
+    Attribute, Bind, Connect, Create, Execute, FileControl, Inspect, Link, List, Lock, Open,
+    OpenHow, Ptrace, Remove, Rename, RenameWithFlags, SetOpenFileAttribute, Signal, StatAt,
+    TestPermission, Truncate, Use,
 };
 
 /// What a system call does. Numbers are the positions of arguments.
@@ -43,6 +43,7 @@ pub(in crate::process) enum TracedCall {
     /// `fcntl`, which is traced only for the [`LOCK_COMMANDS`].
     FileControl,
     Connect,
+    Bind,
     /// `kill`, which is traced only for a single process.
     Signal,
     Ptrace,
@@ -182,6 +183,7 @@ const CALLS: &[([u32; 4], TracedCall)] = &[
     ([72, 55, 25, 55], FileControl),                    // fcntl
     ([NONE, 221, NONE, 221], FileControl),              // fcntl64
     ([42, 362, 203, 283], Connect),                     // connect
+    ([49, 361, 200, 282], Bind),                        // bind
     ([62, 37, 129, 37], Signal),                        // kill
     ([101, 26, 117, 26], Ptrace),                       // ptrace
 ];

@@ -61,6 +61,9 @@ pub struct AccessLog {
     /// The same for other programs, many of which look for their settings whatever they are asked to do.
     #[serde(skip_serializing_if = "is_default")]
     pub probed_settings: BTreeSet<WorkspacePath>,
+    /// The ports that the task has chosen to bind on all addresses or the loopback interface.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bound_ports: BTreeSet<u16>,
     /// Whether paths are missing, because of [`ACCESS_LOG_BYTES_MAX`] or an unreadable process.
     #[serde(skip_serializing_if = "is_default")]
     pub is_incomplete: bool,

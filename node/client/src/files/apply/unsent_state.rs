@@ -6,6 +6,8 @@
 //! Source: decision 0211.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt as _;
 
 use swarm_protocol::workspace::{
@@ -28,6 +30,7 @@ const OTHERS_READ: u32 = 0o004;
 enum UnsentState {
     Processes,
     HostName,
+    Port,
     Credential,
     SystemSetting,
     ProbedSetting,
@@ -146,11 +149,14 @@ pub(super) fn find_removal_by_unsent_state<'a>(
     differences.find_map(|(state, path)| match state {
         // Such a task most likely logs the name.
         UnsentState::HostName if may_convert => None,
+        // Such a task has most likely started a server for itself.
+        UnsentState::Port if may_convert => None,
         UnsentState::Processes
         | UnsentState::TemporaryFile
         | UnsentState::Times
         | UnsentState::GitIndex
         | UnsentState::SystemSetting
+        | UnsentState::Port
         | UnsentState::HostName => removed.first().copied(),
         UnsentState::Owner
         | UnsentState::ReadPermission
@@ -234,6 +240,9 @@ fn find_differences<'a>(
     if log.has_read_host_name {
         differences.push((UnsentState::HostName, &manifest.working_directory));
     }
+    if log.bound_ports.iter().copied().any(is_port_in_use) {
+        differences.push((UnsentState::Port, &manifest.working_directory));
+    }
     for (state, paths) in [
         (UnsentState::SystemSetting, &log.missing_settings),
         (UnsentState::ProbedSetting, &log.probed_settings),
@@ -291,6 +300,11 @@ fn find_differences<'a>(
         }
     }
     differences
+}
+
+fn is_port_in_use(port: u16) -> bool {
+    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+    bound.is_err_and(|it| it.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// Whether a path is a file in `/etc` that the user has, and has not chosen to do without.
@@ -367,6 +381,9 @@ impl UnsentState {
             }
             Self::HostName => {
                 "a task read the host name, which is `swarm` on every machine; `$SWARM_NODE_NAME` names the node".to_owned()
+            }
+            Self::Port => {
+                "a task bound a port that is in use on this machine, and found it free in its sandbox".to_owned()
             }
             Self::Credential => format!(
                 "a task went on without `{path}`, which may hold credentials; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
