@@ -744,6 +744,24 @@ class TestStateOfTheMachine:
         assert machine.path("data").exists()
         machine.succeed("swarm run python3 clean.py ::: 0 && ! [ -e data ]")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "body",
+        [
+            "find d -xdev -name a -delete",
+            "rm -r --one-file-system d",
+            "mountpoint -q d/disk || rm d/disk/a",
+        ],
+    )
+    def test_mount_point_is_not_taken_for_a_directory(self, machine, body):
+        machine.write({"d/disk/a": "1", "clean.sh": script(body)})
+        disk = ["--perms", "0777", "--tmpfs", f"{HOME}/project/d/disk"]
+        line = "echo 2 > d/disk/a; swarm run --once ./clean.sh; cat d/disk/a"
+
+        run = assert_succeeded(machine.start(line, mounts=disk))
+        assert run.stdout == "2\n" and "mount points" in run.stderr, str(run)
+        assert machine.succeed("swarm run --once ./clean.sh").stderr == ""
+
     def test_lock_counts_although_its_file_was_truncated(self, machine):
         machine.write({"once.sh": script("exec 9> job.lock; flock -n 9 && touch ran")})
 

@@ -1,6 +1,7 @@
 //! Interprets a system call that is about to be made, and records the paths that it uses.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::ffi::OsStringExt as _;
 use std::sync::Arc;
@@ -315,10 +316,8 @@ impl SyscallObserver {
         if let Some(lookup) = &lookup
             && matches!(lookup.state, LookupState::Found { .. })
         {
-            self.recorder.record_unsent_metadata(
-                &lookup.path,
-                operation.unsent_metadata(call, &lookup.path)?,
-            );
+            self.recorder
+                .record_unsent_metadata(&lookup.path, operation.unsent_metadata(call, lookup)?);
         }
         // The kernel opens the interpreter of a script by itself.
         if matches!(operation, PathOperation::Execute)
@@ -489,12 +488,18 @@ impl PathOperation {
     fn unsent_metadata(
         self,
         call: &StoppedCall,
-        path: &WorkspacePath,
+        lookup: &PathLookup,
     ) -> io::Result<UnsentMetadata> {
+        let is_regular_file = lookup.file.is_some();
         match self {
-            Self::Use(AccessKinds::READ) => Ok(unsent_metadata::of_read(call, path)),
-            Self::Inspect(StatusBuffer::Statx(_)) => Ok(unsent_metadata::of_statx(call)),
-            Self::Inspect(_) => Ok(unsent_metadata::of_find(call)),
+            Self::Use(AccessKinds::READ) => Ok(unsent_metadata::of_read(call, &lookup.path)),
+            Self::Inspect(StatusBuffer::Statx(_)) if is_regular_file => {
+                Ok(unsent_metadata::of_statx(call))
+            }
+            Self::Inspect(StatusBuffer::Statx(_)) => {
+                Ok(unsent_metadata::of_statx(call) | unsent_metadata::of_options(call, false))
+            }
+            Self::Inspect(_) => Ok(unsent_metadata::of_options(call, is_regular_file)),
             Self::TestWritePermission => Ok(UnsentMetadata::WRITE_PERMISSION),
             Self::Attribute(operation) => unsent_metadata::of_attribute_call(call, operation),
             _ => Ok(UnsentMetadata::empty()),
@@ -558,8 +563,14 @@ impl StoppedCall {
     }
 
     pub(super) fn is_from(&self, programs: &[&str]) -> bool {
-        let executable = fs::read_link(format!("/proc/{}/exe", self.thread));
-        executable.is_ok_and(|path| programs.iter().any(|it| path.ends_with(it)))
+        let program = self.program_name();
+        programs.iter().any(|it| program == *it)
+    }
+
+    /// The file name of the executable. Empty if the process is gone.
+    pub(super) fn program_name(&self) -> OsString {
+        let executable = fs::read_link(format!("/proc/{}/exe", self.thread)).unwrap_or_default();
+        executable.file_name().unwrap_or_default().to_owned()
     }
 
     /// Examines a `program` that is about to start, with its argument vector at the address `argv`.

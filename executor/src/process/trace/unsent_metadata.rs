@@ -34,11 +34,34 @@ pub(super) fn of_statx(call: &StoppedCall) -> UnsentMetadata {
     }
 }
 
-/// What `find` uses of a file that it inspects, however it was started.
-pub(super) fn of_find(call: &StoppedCall) -> UnsentMetadata {
-    if !call.is_from(&["find"]) {
-        return UnsentMetadata::empty();
+/// What a program uses of a file that it inspects, by its command line.
+pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMetadata {
+    let program = call.program_name();
+    let is_one_of = |names: &[&str]| names.iter().any(|it| program == *it);
+    let mut used = match is_one_of(&["find"]) {
+        true => of_find(call),
+        false => UnsentMetadata::empty(),
+    };
+    let stays_on_one_mount = || {
+        // For `tar`, the short option has another meaning.
+        let has_short_option = |word: &[u8]| {
+            is_one_of(&["cp", "du", "rsync"])
+                && word
+                    .strip_prefix(b"-")
+                    .is_some_and(|it| it.contains(&b'x') && it.iter().all(u8::is_ascii_alphabetic))
+        };
+        is_one_of(&["cp", "du", "rm", "rsync", "tar"])
+            && call.has_argument(|it| it == b"--one-file-system" || has_short_option(it))
+    };
+    if is_regular_file {
+        used.remove(UnsentMetadata::MOUNT_POINT);
+    } else if is_one_of(&["findmnt", "mountpoint"]) || stays_on_one_mount() {
+        used.insert(UnsentMetadata::MOUNT_POINT);
     }
+    used
+}
+
+fn of_find(call: &StoppedCall) -> UnsentMetadata {
     let of_test = |word: &[u8]| match word {
         b"-amin" | b"-anewer" | b"-atime" | b"-cmin" | b"-cnewer" | b"-ctime" | b"-newerat"
         | b"-newerct" | b"-used" => UnsentMetadata::TIMES,
@@ -46,6 +69,7 @@ pub(super) fn of_find(call: &StoppedCall) -> UnsentMetadata {
             UnsentMetadata::OWNER
         }
         b"-inum" | b"-links" | b"-samefile" => UnsentMetadata::LINK_COUNT,
+        b"-fstype" | b"-mount" | b"-xdev" => UnsentMetadata::MOUNT_POINT,
         _ => UnsentMetadata::empty(),
     };
     call.command_line()

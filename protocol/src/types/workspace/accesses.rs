@@ -146,6 +146,8 @@ bitflags::bitflags! {
         const INDEXED_STATUS = 1 << 7;
         /// It has asked whether it may write to the file, which depends on the owner and the mount.
         const WRITE_PERMISSION = 1 << 8;
+        /// It has asked whether the directory is a mount point. A workspace is one file system.
+        const MOUNT_POINT = 1 << 9;
     }
 }
 

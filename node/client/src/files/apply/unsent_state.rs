@@ -18,6 +18,7 @@ use swarm_workspace::selector::is_credential;
 
 use super::is_appended;
 use crate::files::attributes::{default_acl_mode, has_extended_attributes};
+use crate::files::trash::roots::is_mount_point;
 use crate::files::tree::as_std_path;
 
 /// The mode bit that decides whether a task may write to a file, since it owns them all.
@@ -40,6 +41,7 @@ enum UnsentState {
     Owner,
     ReadPermission,
     WritePermission,
+    MountPoint,
     LinkCount,
     Identity,
     Attributes,
@@ -163,6 +165,7 @@ pub(super) fn find_removal_by_unsent_state<'a>(
         | UnsentState::WritePermission
         | UnsentState::LinkCount
         | UnsentState::Attributes => removed.get(path).copied(),
+        UnsentState::MountPoint => removed.iter().find(|it| it.starts_with(path)).copied(),
         UnsentState::Identity => removed_link,
         // Many programs look for one, whatever they are asked to do.
         UnsentState::Credential | UnsentState::ProbedSetting => None,
@@ -273,6 +276,12 @@ fn find_differences<'a>(
         };
         if used.contains(UnsentMetadata::INDEXED_STATUS) {
             add(UnsentState::GitIndex);
+        }
+        if used.contains(UnsentMetadata::MOUNT_POINT)
+            && file.is_dir()
+            && is_mount_point(as_std_path(path))
+        {
+            add(UnsentState::MountPoint);
         }
         if used.contains(UnsentMetadata::TIMES) {
             add(UnsentState::Times);
@@ -408,6 +417,9 @@ impl UnsentState {
             ),
             Self::WritePermission => format!(
                 "a task tested whether it may write to files such as `{path}`, and got the answer for their owner, because owners are not sent"
+            ),
+            Self::MountPoint => format!(
+                "a task looked for mount points, and saw `{path}` as an ordinary directory"
             ),
             Self::LinkCount => format!(
                 "a task read the link count of files such as `{path}`, whose hard links are sent as separate files"
