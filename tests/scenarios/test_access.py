@@ -1228,6 +1228,12 @@ class TestSharedFiles:
             assert run.stderr == ""
             assert ("invalid" in run.stdout) == (option == "--without")
 
+    @pytest.mark.full
+    def test_directory_of_settings_that_a_script_misses_is_reported(self, machine):
+        machine.write({"audit": script("for file in /etc/$1/*; do :; done")})
+
+        assert "etc/pam.d`" in machine.succeed("swarm run ./audit ::: pam.d").stderr
+
     @pytest.mark.parametrize(
         "name, code", [("lib.js", ".ctimeMs"), ("lib.jq", "env.API_TOKEN")]
     )

@@ -250,7 +250,9 @@ fn find_differences<'a>(
         (UnsentState::SystemSetting, &log.missing_settings),
         (UnsentState::ProbedSetting, &log.probed_settings),
     ] {
-        let settings = paths.iter().filter(|it| is_missed_setting(manifest, it));
+        let settings = paths
+            .iter()
+            .filter(|it| is_missed_setting(manifest, it, state));
         differences.extend(settings.map(|path| (state, path)));
     }
     let missed = log
@@ -316,11 +318,17 @@ fn is_port_in_use(port: u16) -> bool {
     bound.is_err_and(|it| it.kind() == io::ErrorKind::AddrInUse)
 }
 
-/// Whether a path is a file in `/etc` that the user has, and has not chosen to do without.
-fn is_missed_setting(manifest: &WorkspaceManifest, path: &WorkspacePath) -> bool {
+/// Whether a path is a setting in `/etc` that the user has, and has not chosen to do without. Libraries
+/// probe many directories, so those count only in a script.
+fn is_missed_setting(
+    manifest: &WorkspaceManifest,
+    path: &WorkspacePath,
+    state: UnsentState,
+) -> bool {
     let local = as_std_path(path);
+    let has_entries = || local.read_dir().is_ok_and(|mut it| it.next().is_some());
     local.starts_with("/etc")
-        && local.is_file()
+        && (local.is_file() || (state == UnsentState::SystemSetting && has_entries()))
         && !path.ancestors().any(|it| manifest.without.contains(&it))
 }
 
