@@ -1235,13 +1235,21 @@ class TestSharedFiles:
         assert "etc/pam.d`" in machine.succeed("swarm run ./audit ::: pam.d").stderr
 
     @pytest.mark.parametrize(
-        "name, code", [("lib.js", ".ctimeMs"), ("lib.jq", "env.API_TOKEN")]
+        "name, code",
+        [
+            ("lib.js", ".ctimeMs"),
+            ("lib.jq", "env.API_TOKEN"),
+            ("lib.py", "XDG_RUNTIME_DIR"),
+        ],
     )
     def test_imported_code_is_checked_like_a_script(self, machine, name, code):
         machine.write({name: code, "main": script("cat lib.*")})
 
         assert (
-            f"`{name}`" in machine.succeed("API_TOKEN=x swarm run --once ./main").stderr
+            f"`{name}`"
+            in machine.succeed(
+                "API_TOKEN=x XDG_RUNTIME_DIR=/tmp swarm run --once ./main"
+            ).stderr
         )
 
     def test_equal_files_that_are_copied_and_removed_conflict(self, machine):

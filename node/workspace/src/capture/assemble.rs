@@ -89,7 +89,10 @@ pub(super) fn assemble(
             excludes: request.excludes.to_vec(),
             tests_unsent_metadata: planner.tests_unsent_metadata,
             may_compute_withheld_name: planner.may_compute_withheld_name,
-            withheld_variables: environment.withheld_credentials().cloned().collect(),
+            withheld_variables: environment
+                .notable_withheld()
+                .map(|(name, _)| name.clone())
+                .collect(),
             system_files,
             shared_checks: checks.job,
             ..WorkspaceManifest::new(planner.working_directory.clone(), environment.user.clone())

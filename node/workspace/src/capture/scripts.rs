@@ -2,6 +2,7 @@
 //!
 //! A shell expands a missing variable to nothing, so a script would carry on with an empty password.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 
@@ -245,17 +246,12 @@ impl WorkspacePlanner<'_> {
         }
     }
 
-    /// Other languages are not parsed, so a name in their `text` may be anything. Only credentials and
-    /// the variables that locate files are worth a warning.
+    /// Other languages are not parsed, so a name in their `text` may be anything.
     fn warn_about_mentioned_variables(&mut self, user: &str, text: &[u8]) {
         let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
-        for name in words.flat_map(str::from_utf8) {
-            if let Some(reason) = self.request.environment.withheld.get(name)
-                && (matches!(
-                    reason,
-                    WithheldReason::CredentialName | WithheldReason::CredentialValue
-                ) || name.starts_with("XDG_"))
-            {
+        let words = BTreeSet::from_iter(words);
+        for (name, reason) in self.request.environment.notable_withheld() {
+            if words.contains(name.as_bytes()) {
                 self.warnings.insert(format!(
                     "{user} mentions `{name}`, which is not passed on to tasks ({reason}); `--env {name}` sends it, or `env=` in Python"
                 ));

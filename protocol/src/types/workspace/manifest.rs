@@ -121,7 +121,7 @@ pub struct WorkspaceManifest {
     /// another version of a file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_new_pool: bool,
-    /// The names of the exported variables that commands do not get, because they may be credentials.
+    /// The names of the exported variables that commands do not get, and that are credentials or locate files.
     #[serde(default, skip_serializing_if = "is_default")]
     pub withheld_variables: BTreeSet<String>,
     /// Whether a script of the job tests metadata that is not sent, in a way that no log shows.

@@ -77,7 +77,7 @@ impl ChangeApplier {
                     && monitor.reported_names.insert(name.to_owned())
                 {
                     let path = self.layout.display(path);
-                    self.warnings.push(format!("`{path}` mentions `{name}`, which tasks did not get because it may be a credential; `--env {name}` sends it"));
+                    self.warnings.push(format!("`{path}` mentions `{name}`, which is not passed on to tasks; `--env {name}` sends it"));
                 }
             }
         }

@@ -160,15 +160,16 @@ impl CapturedEnvironment {
         found.map(|(_, reason)| *reason)
     }
 
-    /// The names of the variables that are withheld as credentials.
-    pub(super) fn withheld_credentials(&self) -> impl Iterator<Item = &String> {
-        let credentials = self.withheld.iter().filter(|(_, reason)| {
-            matches!(
-                reason,
-                WithheldReason::CredentialName | WithheldReason::CredentialValue
-            )
-        });
-        credentials.map(|(name, _)| name)
+    /// The withheld variables that are worth a warning if code that is not parsed mentions them:
+    /// credentials, and those that locate files.
+    pub(super) fn notable_withheld(&self) -> impl Iterator<Item = (&String, &WithheldReason)> {
+        self.withheld.iter().filter(|(name, reason)| {
+            name.starts_with("XDG_")
+                || matches!(
+                    reason,
+                    WithheldReason::CredentialName | WithheldReason::CredentialValue
+                )
+        })
     }
 }
 
