@@ -1591,6 +1591,15 @@ class TestReuse:
 
         assert machine.succeed(f"{line}; rm d/a; {line}").stdout == "busy\n"
 
+    @pytest.mark.full
+    def test_output_with_the_time_of_its_input_is_made_again(self, machine):
+        machine.write({"a": "1"})
+        line = "swarm run --reuse gzip -k ::: a; date -r a.gz +%Y; rm a.gz"
+
+        for year in (2020, 2021):
+            run = machine.succeed(f"touch -d {year}-06-01 a; {line}")
+            assert run.stdout == f"{year}\n"
+
     def test_listing_counts_an_output_that_the_user_has_rewritten(self, machine):
         step = script("if [ $1 = add ]; then echo 2 > d/b; else cat d/*; fi")
         machine.write({"d/a": "1\n", "both.sh": step})

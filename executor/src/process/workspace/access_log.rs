@@ -108,6 +108,9 @@ impl WorkspaceTree {
         });
         log.paths
             .extend(self.used_inputs(recorder, !changes.is_empty()));
+        if definition.manifest.is_reusable {
+            self.note_copied_times(&mut log, changes);
+        }
         log.unsent_metadata.retain(|path, used| {
             match used.contains(UnsentMetadata::NEW_ATTRIBUTE) {
                 true => self.write_scope(path, false) == WriteScope::Result,
@@ -140,6 +143,21 @@ impl WorkspaceTree {
             .or_else(|| self.find_referenced_cache_entry(output, changes))
             .or_else(|| self.find_discarded_product(has_other_effect));
         Some(log)
+    }
+
+    /// Counts a file as inspected if an output has its time. The tracer does not see `fstat`.
+    fn note_copied_times(&self, log: &mut AccessLog, changes: &[FileChange]) {
+        let outputs = changes.iter().filter(|it| it.content_len() > 0);
+        let times = BTreeSet::from_iter(outputs.map(|it| it.modified));
+        for (path, kinds) in &mut log.paths {
+            if kinds.contains(AccessKinds::READ)
+                && self
+                    .entry(path)
+                    .is_some_and(|it| times.contains(&it.modified))
+            {
+                *kinds |= AccessKinds::INSPECTED;
+            }
+        }
     }
 
     /// The files that the task has read or found absent. Named ones matter only if it `has_changes`.
