@@ -1674,6 +1674,16 @@ class TestLaterRuns:
 
         assert_failed(machine.run(f"swarm run bash plant ::: {site}"), "refused")
 
+    @pytest.mark.full
+    def test_ignored_file_is_no_sidecar_unless_it_is_an_index(self, machine):
+        names = ["a.yml", "a.yml.local", "prod.tfvars", "data/b", "data/b.old"]
+        machine.write(dict.fromkeys([*names, "data/b.fai"], "1"))
+        machine.write({".gitignore": "*.local\n*.tfvars\ndata/\n"})
+
+        sent = machine.succeed("swarm run --dry-run echo ::: a.yml prod data/b").stderr
+        assert "b.fai (1B)" in sent
+        assert not re.search(r"(local|tfvars|old) \(1B", sent), sent
+
     @pytest.mark.parametrize("pattern", ["{conf/pay,other}", "{b,c}on{e,f/p}ay"])
     def test_link_replaces_no_directory_in_braces(self, machine, pattern):
         machine.write({".swarmignore": f"{pattern}\n", "conf/a": "1"})

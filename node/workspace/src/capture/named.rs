@@ -544,7 +544,11 @@ impl WorkspacePlanner<'_> {
         named: &WorkspacePath,
     ) -> Result<bool, CaptureError> {
         let Some(withheld) = self.selector.withheld_ancestor(sidecar, false)? else {
-            return Ok(self.selector.is_kept_on_demand(sidecar));
+            // Indexes are often ignored, but `prod.tfvars` is no part of the word `prod`.
+            let is_index = sidecar.file_name().is_some_and(has_index_extension);
+            let is_on_demand = self.selector.is_sent_on_demand(sidecar, false)
+                || self.selector.is_in_on_demand_directory(sidecar);
+            return Ok(self.selector.is_kept_on_demand(sidecar) || (is_on_demand && !is_index));
         };
         let is_in_same_hidden_directory = withheld.parent() == self.home
             && withheld.file_name().is_some_and(|it| it.starts_with(b"."))
@@ -769,6 +773,11 @@ pub(super) fn split_extension(name: &[u8]) -> Option<(&[u8], &[u8])> {
 pub(super) fn is_script(path: &WorkspacePath) -> bool {
     path.file_name()
         .is_some_and(|it| has_extension(it, SCRIPT_EXTENSIONS))
+}
+
+fn has_index_extension(name: &[u8]) -> bool {
+    let mut replacing = INDEX_EXTENSIONS.iter().flat_map(|(_, indexes)| *indexes);
+    has_extension(name, ADDED_INDEX_EXTENSIONS) || replacing.any(|it| has_extension(name, it))
 }
 
 /// Whether a name has one of the `extensions`, which are separated by spaces.
