@@ -145,13 +145,22 @@ impl WorkspacePlanner<'_> {
         }
     }
 
-    fn is_document_beside_script(&self, path: &WorkspacePath) -> bool {
-        let is_within =
-            |directories: &BTreeSet<_>| path.ancestors().any(|it| directories.contains(&it));
-        !self.selector.is_in_project(path)
-            && !is_script(path)
-            && is_within(&self.script_directories)
-            && !is_within(&self.named_directories)
+    /// Whether a file is outside the project, beside a script, and no script that a project would send.
+    fn is_document_beside_script(&mut self, path: &WorkspacePath) -> bool {
+        let is_within = |directories: &BTreeSet<_>, path: &WorkspacePath| {
+            path.ancestors().any(|it| directories.contains(&it))
+        };
+        if self.selector.is_in_project(path)
+            || !is_within(&self.script_directories, path)
+            || is_within(&self.named_directories, path)
+        {
+            return false;
+        }
+        let mut inside = path
+            .ancestors()
+            .take_while(|it| !self.script_directories.contains(it));
+        !is_script(path)
+            || inside.any(|it| self.selector.is_hidden_or_git_ignored(&it, it != *path))
     }
 
     fn list_working_directory(&mut self, walk: &mut ListingWalk) -> Result<(), CaptureError> {

@@ -94,13 +94,31 @@ impl WorkspacePlanner<'_> {
             PathValue::Mention(_) | PathValue::Module(_) => {
                 self.add_resolved(&resolved, WordRole::Argument, uses)
             }
-            PathValue::SearchDirectory(_) => {
-                if resolved.is_directory() {
-                    self.parent_directories.insert(resolved.path.clone());
-                }
-                self.add_resolved(&resolved, WordRole::Text, uses)
-            }
+            PathValue::SearchDirectory(_) => self.add_search_directory(&resolved, uses),
         }
+    }
+
+    /// The user has not named such a directory, so outside the project it counts as that of a script.
+    fn add_search_directory(
+        &mut self,
+        resolved: &ResolvedPath,
+        uses: &mut PathUses,
+    ) -> Result<(), CaptureError> {
+        let path = &resolved.path;
+        let was_named = self.named_directories.contains(path);
+        self.add_resolved(resolved, WordRole::Text, uses)?;
+        if resolved.is_directory() {
+            self.parent_directories.insert(path.clone());
+        }
+        if was_named {
+            return Ok(());
+        }
+        if !self.selector.is_in_project(path) && self.named_directories.remove(path) {
+            self.script_directories.insert(path.clone());
+        } else if self.selector.is_within_on_demand_directory(path) {
+            self.named_directories.remove(path);
+        }
+        Ok(())
     }
 
     /// Whether a task's link takes a path to something hidden or git-ignored.
