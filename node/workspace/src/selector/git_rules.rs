@@ -15,7 +15,7 @@ use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path};
-use super::{identities_behind, local_path};
+use super::{git_syntax, identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
 pub(super) const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
@@ -136,6 +136,7 @@ impl Spelling {
     }
 
     fn compile(self, anchor: &WorkspacePath, lines: &[String]) -> Gitignore {
+        let lines = Vec::from_iter(lines.iter().map(|it| git_syntax::translate(it)));
         let compile = |lines: &[String]| match self {
             Self::Exact => {
                 let mut builder = GitignoreBuilder::new(local_path(anchor));
@@ -147,7 +148,7 @@ impl Spelling {
             Self::Folded => build_folded(local_path(anchor), lines),
         };
         // Patterns that exceed the size limit of a regular expression may match anything.
-        compile(lines)
+        compile(&lines)
             .or_else(|_| compile(&["*".to_owned()]))
             .unwrap_or_else(|_| Gitignore::empty())
     }

@@ -9,8 +9,8 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path, to_lowercase};
-use super::local_path;
 use super::pattern_prefixes::directory_prefixes;
+use super::{git_syntax, local_path};
 
 /// The file whose patterns apply to its directory and everything below.
 pub const IGNORE_FILE_NAME: &str = ".swarmignore";
@@ -90,6 +90,13 @@ impl PatternList {
             }
             builder.build()
         };
+        // Braces also stand for alternatives, as in a shell.
+        let readings = lines.into_iter().flat_map(|line| {
+            let as_in_git = git_syntax::translate(&line);
+            let has_alternatives = line != as_in_git && line.contains('{') && line.contains(',');
+            [Some(as_in_git), has_alternatives.then_some(line)]
+        });
+        let lines = readings.flatten().collect();
         Ok(Self {
             exact: PatternMatcher::new(local_path(anchor), lines, compile)?,
             folded: None,

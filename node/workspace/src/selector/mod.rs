@@ -14,6 +14,7 @@
 mod case_folding;
 mod delivered_links;
 mod git_rules;
+mod git_syntax;
 mod ignore_rules;
 mod on_demand;
 mod path_records;
