@@ -1684,6 +1684,43 @@ class TestLaterRuns:
         assert "b.fai (1B)" in sent
         assert not re.search(r"(local|tfvars|old) \(1B", sent), sent
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "pattern, setting, directory",
+        [
+            ("pay", "[include]\npath = more", "."),
+            ("pay", "[core]\nexcludesFile = ~/rules # mine", "."),
+            ("conf/pay", "[core]\nexcludesFile = ~/rules", "conf"),
+        ],
+    )
+    def test_global_patterns_are_found_as_git_finds_them(
+        self, machine, pattern, setting, directory
+    ):
+        machine.write({"../.gitconfig": f"{setting}\n", "../rules": f"{pattern}\n"})
+        machine.write({"../more": "[core]\nexcludesFile = ~/rules\n", ".git/HEAD": ""})
+        machine.write({"conf/pay": "1", "conf/plain": "1"})
+
+        sent = machine.succeed(f"cd {directory}; swarm run --dry-run true ::: 1").stderr
+        assert "plain (1B)" in sent and "pay (1B)" not in sent, sent
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change",
+        [
+            "echo '!*' > all; echo 'excludesFile = all' >> w/.git/config",
+            "mkdir other; echo ../../other > w/.git/commondir",
+            "mv rules moved",
+        ],
+    )
+    def test_task_cannot_lift_configured_patterns(self, machine, change):
+        machine.write({"w/.git/config": "[core]\nexcludesFile = ../rules/pay\n"})
+        machine.write({"rules/pay": "salary\n", "w/salary": "1", "w/plain": "1"})
+        machine.write({"change": change})
+        machine.succeed("swarm run --once sh change")
+
+        sent = machine.succeed("swarm run --dry-run true ::: 1").stderr
+        assert "plain (1B)" in sent and "salary (1B)" not in sent, sent
+
     @pytest.mark.parametrize("pattern", ["{conf/pay,other}", "{b,c}on{e,f/p}ay"])
     def test_link_replaces_no_directory_in_braces(self, machine, pattern):
         machine.write({".swarmignore": f"{pattern}\n", "conf/a": "1"})

@@ -9,29 +9,24 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use etcetera::BaseStrategy as _;
-use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path};
+use super::git_config::ConfiguredPatterns;
 use super::{git_syntax, identities_behind, local_path};
 
 /// The files whose patterns apply to a directory and everything below, in increasing precedence.
 pub(super) const PATTERN_FILES: [&str; 2] = [".git/info/exclude", ".gitignore"];
 
-/// The user's `core.excludesFile` and the files that may set it, as written and by their real locations.
+static USER_PATTERNS: LazyLock<ConfiguredPatterns> = LazyLock::new(ConfiguredPatterns::of_user);
+/// The files of [`USER_PATTERNS`], as written and by their real locations.
 static GLOBAL_FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
-    let base = etcetera::choose_base_strategy().into_iter();
-    let settings = base.flat_map(|it| {
-        [
-            it.home_dir().join(".gitconfig"),
-            it.config_dir().join("git/config"),
-        ]
-    });
-    settings
-        .chain(gitconfig_excludes_path())
-        .flat_map(|path| [path.canonicalize().ok(), Some(path)])
+    let files = USER_PATTERNS.settings_files.iter();
+    files
+        .chain(&USER_PATTERNS.pattern_files)
+        .flat_map(|path| [path.canonicalize().ok(), Some(path.clone())])
         .flatten()
         .collect()
 });
@@ -42,8 +37,8 @@ pub(super) struct GitIgnoreRules {
     patterns: HashMap<(WorkspacePath, Spelling), Gitignore>,
     /// The result of [`linked_identities`] for each directory that has been examined.
     linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
-    /// The user's `core.excludesFile`.
-    global: HashMap<Spelling, Gitignore>,
+    /// For each of those, the result of [`read_configured_patterns`].
+    configured: HashMap<(WorkspacePath, Spelling), Vec<Gitignore>>,
     case_probe: CaseProbe,
 }
 
@@ -60,7 +55,7 @@ impl GitIgnoreRules {
             project: project.clone(),
             patterns: HashMap::new(),
             linked_files: HashMap::new(),
-            global: HashMap::new(),
+            configured: HashMap::new(),
             case_probe: CaseProbe::default(),
         }
     }
@@ -111,19 +106,21 @@ impl GitIgnoreRules {
         };
         for directory in path.ancestors().skip(1) {
             let patterns = self.patterns.entry((directory, spelling));
-            let patterns =
-                patterns.or_insert_with_key(|(it, _)| read_patterns(it, &self.project, spelling));
+            let patterns = patterns.or_insert_with_key(|(directory, _)| {
+                let files = PATTERN_FILES.map(|name| local_path(directory).join(name));
+                read_patterns(&files, directory, &self.project, spelling)
+            });
             if let Some(is_ignored) = verdict(patterns) {
                 return is_ignored;
             }
         }
-        let read_global = || {
-            spelling.compile(
-                &self.project,
-                &read_lines(gitconfig_excludes_path().as_slice()),
-            )
-        };
-        verdict(self.global.entry(spelling).or_insert_with(read_global)) == Some(true)
+        path.ancestors().skip(1).any(|directory| {
+            let configured = self.configured.entry((directory, spelling));
+            let configured = configured.or_insert_with_key(|(it, _)| {
+                read_configured_patterns(it, &self.project, spelling)
+            });
+            configured.iter().any(|it| verdict(it) == Some(true))
+        })
     }
 }
 
@@ -154,17 +151,25 @@ impl Spelling {
     }
 }
 
+/// Whether a directory is a work tree with patterns in other files than [`PATTERN_FILES`].
+pub(super) fn has_configured_patterns(directory: &WorkspacePath) -> bool {
+    let configured = ConfiguredPatterns::of_work_tree(local_path(directory));
+    configured.pattern_files.iter().any(|it| it.exists())
+}
+
 /// The [`identities_behind`] those of a directory's pattern files that have another name, and behind
-/// the [configured](configured_pattern_files) ones and their setting.
+/// the configured ones and their settings.
 fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
-    let configured = configured_pattern_files(local_path(directory));
-    let settings = local_path(directory).join(".git/config");
+    let configured = ConfiguredPatterns::of_work_tree(local_path(directory));
     let mut linked = Vec::new();
-    for path in configured
-        .iter()
-        .chain(configured.first().map(|_| &settings))
-    {
-        linked.extend(identities_behind(path));
+    if !configured.pattern_files.is_empty() {
+        for path in configured
+            .pattern_files
+            .iter()
+            .chain(&configured.settings_files)
+        {
+            linked.extend(identities_behind(path));
+        }
     }
     for path in PATTERN_FILES.map(|name| local_path(directory).join(name)) {
         if let Ok(file) = path.metadata() {
@@ -177,46 +182,30 @@ fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
     linked
 }
 
-/// The pattern files of a work tree other than [`PATTERN_FILES`], in increasing precedence: its
-/// repository's own `core.excludesFile`, and the `info/exclude` of a repository that is elsewhere.
-///
-/// Source: gitrepository-layout(5).
-fn configured_pattern_files(work_tree: &Path) -> Vec<PathBuf> {
-    let first_line = |file: PathBuf| read_lines(&[file]).into_iter().next();
-    let own = work_tree.join(".git");
-    if !own.exists() {
-        return Vec::new();
+/// The patterns that git's configuration anchors at a directory, with a matcher for each file. The user's
+/// apply at every work tree, and at the project, which need not be in one.
+fn read_configured_patterns(
+    directory: &WorkspacePath,
+    project: &WorkspacePath,
+    spelling: Spelling,
+) -> Vec<Gitignore> {
+    let local = local_path(directory);
+    let mut files = ConfiguredPatterns::of_work_tree(local).pattern_files;
+    if directory == project || local.join(".git").exists() {
+        files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
     }
-    let mut repository = first_line(own.clone())
-        .and_then(|it| Some(work_tree.join(it.strip_prefix("gitdir: ")?)))
-        .unwrap_or_else(|| own.clone());
-    if let Some(common) = first_line(repository.join("commondir")) {
-        repository.push(common);
-    }
-    let settings = read_lines(&[repository.join("config")]);
-    let configured = settings.iter().rev().find_map(|line| {
-        let (key, value) = line.split_once('=')?;
-        let value = value.trim().trim_matches('"');
-        key.trim().eq_ignore_ascii_case("excludesFile").then(|| {
-            match value.strip_prefix("~/").zip(std::env::home_dir()) {
-                Some((relative, home)) => home.join(relative),
-                None => work_tree.join(value),
-            }
-        })
-    });
-    let exclude = (repository != own).then(|| repository.join("info/exclude"));
-    configured.into_iter().chain(exclude).collect()
+    let read = |file: &[PathBuf]| read_patterns(file, directory, project, spelling);
+    files.chunks(1).map(read).collect()
 }
 
 /// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.
 fn read_patterns(
+    files: &[PathBuf],
     directory: &WorkspacePath,
     project: &WorkspacePath,
     spelling: Spelling,
 ) -> Gitignore {
-    let mut files = configured_pattern_files(local_path(directory));
-    files.extend(PATTERN_FILES.map(|name| local_path(directory).join(name)));
-    let mut lines = read_lines(&files);
+    let mut lines = read_lines(files);
     let build = |lines: &[String]| spelling.compile(directory, lines);
     // A task may have locked the user out of a repository around the project.
     let is_own = || {
@@ -241,7 +230,7 @@ fn read_patterns(
     build(&lines)
 }
 
-fn read_lines(files: &[PathBuf]) -> Vec<String> {
+pub(super) fn read_lines(files: &[PathBuf]) -> Vec<String> {
     let mut lines = Vec::new();
     for content in files
         .iter()

@@ -13,6 +13,7 @@
 
 mod case_folding;
 mod delivered_links;
+mod git_config;
 mod git_rules;
 mod git_syntax;
 mod ignore_rules;
@@ -389,6 +390,11 @@ impl FileSelector {
             || !matches!(self.withholds_entry(path, is_directory, None), Ok(None))
             || path.file_name().is_some_and(is_cache_name)
             || (is_directory && has_directory_marker(path))
+    }
+
+    /// Whether a work tree has patterns in files that a change anywhere else could take away.
+    pub(crate) fn has_distant_git_rules(work_tree: &WorkspacePath) -> bool {
+        git_rules::has_configured_patterns(work_tree)
     }
 
     /// The directories in which git applies the patterns of `file`.

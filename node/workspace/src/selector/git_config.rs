@@ -1,0 +1,136 @@
+//! Finds the files of patterns that git's configuration names.
+//!
+//! It errs toward more of them, which only costs a retry: every value of `excludesFile` counts, in any
+//! section, and so does every conditional include. Then no addition to a file can lift a pattern.
+//!
+//! Source: git-config(1) and gitrepository-layout(5).
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+use etcetera::BaseStrategy as _;
+
+use super::git_rules::read_lines;
+
+/// Maximum number of configuration files that are read, which ends a cycle of includes.
+const SETTINGS_FILES_MAX: usize = 64;
+
+/// Files of patterns, and those that have decided on them. None need exist.
+#[derive(Default)]
+pub(super) struct ConfiguredPatterns {
+    pub(super) pattern_files: Vec<PathBuf>,
+    pub(super) settings_files: Vec<PathBuf>,
+}
+
+impl ConfiguredPatterns {
+    /// Reads the configuration of the system and of the user.
+    pub(super) fn of_user() -> Self {
+        let mut settings = vec![PathBuf::from("/etc/gitconfig")];
+        let variables = ["GIT_CONFIG_SYSTEM", "GIT_CONFIG_GLOBAL"].map(env::var_os);
+        settings.extend(variables.into_iter().flatten().map(PathBuf::from));
+        let mut default = None;
+        if let Ok(base) = etcetera::choose_base_strategy() {
+            settings.push(base.home_dir().join(".gitconfig"));
+            settings.push(base.config_dir().join("git/config"));
+            default = Some(base.config_dir().join("git/ignore"));
+        }
+        let mut configured = Self::read(settings, Path::new(""));
+        configured.pattern_files.extend(default);
+        configured
+    }
+
+    /// Reads that of a work tree's repository. If that is elsewhere, its `info/exclude` counts too.
+    pub(super) fn of_work_tree(work_tree: &Path) -> Self {
+        let own = work_tree.join(".git");
+        if !own.exists() {
+            return Self::default();
+        }
+        let first_line = |file: PathBuf| read_lines(&[file]).into_iter().next();
+        let repository = first_line(own.clone())
+            .and_then(|it| Some(work_tree.join(it.strip_prefix("gitdir: ")?)))
+            .unwrap_or_else(|| own.clone());
+        let common = first_line(repository.join("commondir")).map(|it| repository.join(it));
+        let repositories = Vec::from_iter(common.into_iter().chain([repository]));
+        let settings = repositories
+            .iter()
+            .flat_map(|it| [it.join("config"), it.join("config.worktree")]);
+        let mut configured = Self::read(settings.collect(), work_tree);
+        let elsewhere = repositories.iter().filter(|it| **it != own);
+        configured
+            .pattern_files
+            .extend(elsewhere.map(|it| it.join("info/exclude")));
+        configured
+    }
+
+    fn read(mut pending: Vec<PathBuf>, work_tree: &Path) -> Self {
+        let mut configured = Self::default();
+        while let Some(file) = pending.pop() {
+            for line in read_lines(std::slice::from_ref(&file)) {
+                match parse_setting(&line) {
+                    Some((key, value)) if key.eq_ignore_ascii_case("excludesFile") => {
+                        configured.pattern_files.push(work_tree.join(value));
+                    }
+                    Some((key, value))
+                        if key.eq_ignore_ascii_case("path")
+                            && configured.settings_files.len() < SETTINGS_FILES_MAX =>
+                    {
+                        pending.push(file.with_file_name("").join(value));
+                    }
+                    _ => {}
+                }
+            }
+            configured.settings_files.push(file);
+        }
+        configured
+    }
+}
+
+/// The key of a line, which may follow its section's header, and its value as a path.
+fn parse_setting(line: &str) -> Option<(&str, PathBuf)> {
+    let line = line.trim_start();
+    let setting = match line.starts_with('[') {
+        true => line.split_once(']')?.1,
+        false => line,
+    };
+    let (key, text) = setting.split_once('=')?;
+    let (mut value, mut is_quoted) = (String::new(), false);
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' => is_quoted = !is_quoted,
+            '#' | ';' if !is_quoted => break,
+            '\\' => value.extend(characters.next()),
+            _ => value.push(character),
+        }
+    }
+    let value = value.trim();
+    let path = match value.strip_prefix("~/").zip(env::home_dir()) {
+        Some((relative, home)) => home.join(relative),
+        None => value.into(),
+    };
+    Some((key.trim(), path))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn every_value_counts_even_behind_includes_and_comments() {
+        let work_tree = tempfile::tempdir().unwrap();
+        let repository = work_tree.path().join(".git");
+        fs::create_dir(&repository).unwrap();
+        let settings =
+            "[core]\n\texcludesfile = a # old\n[includeIf \"onbranch:x\"]\n\tpath = more\n";
+        fs::write(repository.join("config"), settings).unwrap();
+        let more = "[core] excludesFile = \"b #1\"\n# excludesFile = c\n";
+        fs::write(repository.join("more"), more).unwrap();
+
+        let configured = ConfiguredPatterns::of_work_tree(work_tree.path());
+        let expected = ["a", "b #1"].map(|it| work_tree.path().join(it));
+        assert_eq!(configured.pattern_files, expected);
+        assert!(configured.settings_files.contains(&repository.join("more")));
+    }
+}
