@@ -1721,6 +1721,15 @@ class TestLaterRuns:
         sent = machine.succeed("swarm run --dry-run true ::: 1").stderr
         assert "plain (1B)" in sent and "salary (1B)" not in sent, sent
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("pattern", ["$PWD/../d/pay", "../d/pay", "'~/d/p*y'"])
+    def test_exclusion_may_be_a_path(self, machine, pattern):
+        machine.write({"../d/pay": "1", "../d/plain": "1", "salary": "1"})
+
+        options = f"--exclude {pattern} --exclude $PWD/salary"
+        sent = machine.succeed(f"swarm run --dry-run {options} ls ::: ../d").stderr
+        assert "plain (1B)" in sent and not re.search(r"(pay|salary) \(1B", sent), sent
+
     @pytest.mark.parametrize("pattern", ["{conf/pay,other}", "{b,c}on{e,f/p}ay"])
     def test_link_replaces_no_directory_in_braces(self, machine, pattern):
         machine.write({".swarmignore": f"{pattern}\n", "conf/a": "1"})

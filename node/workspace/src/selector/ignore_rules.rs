@@ -55,6 +55,8 @@ pub(super) enum PatternSense {
 pub(super) struct IgnoreRules {
     working_directory: WorkspacePath,
     excludes: PatternList,
+    /// Those of them that may be meant as paths, anchored at the root.
+    excluded_paths: PatternList,
     /// The ignore file of each directory that has been examined.
     files: HashMap<WorkspacePath, Option<PatternList>>,
     /// For each directory that has been examined, the [`directory_prefixes`] of its patterns.
@@ -195,7 +197,12 @@ impl IgnoreRules {
             let pattern = anchored.unwrap_or(pattern);
             exclude_lines.push(pattern.to_owned());
         }
+        let paths = excludes
+            .iter()
+            .flat_map(|it| as_absolute_pattern(it, working_directory));
         Ok(Self {
+            excluded_paths: PatternList::new(&WorkspacePath::root(), paths.collect())
+                .map_err(invalid)?,
             excludes: PatternList::new(working_directory, exclude_lines).map_err(invalid)?,
             working_directory: working_directory.clone(),
             files: HashMap::new(),
@@ -243,7 +250,9 @@ impl IgnoreRules {
                 named.filter(|it| !anchor.starts_with(it)),
             )
         };
-        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory)? {
+        let by_path = verdict(&mut self.excluded_paths, &self.working_directory)?;
+        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory)?.or(by_path)
+        {
             return Ok(Vec::from_iter(
                 is_ignored.then(|| self.working_directory.clone()),
             ));
@@ -368,6 +377,27 @@ pub(super) fn original_of_copy(path: &WorkspacePath) -> Option<WorkspacePath> {
     };
     let len = (1..name.len()).find(starts_suffix)?;
     path.parent()?.join(&name[..len]).ok()
+}
+
+/// The pattern for the real location of an absolute path, or of one that starts with `..` or `~`.
+fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Option<String> {
+    let path = match pattern.split_once('/')? {
+        ("" | "..", _) => local_path(working_directory).join(pattern),
+        ("~", relative) => std::env::home_dir()?.join(relative),
+        _ => return None,
+    };
+    // The rest may have wildcards, or not exist yet.
+    let (directory, location) = path
+        .ancestors()
+        .skip(1)
+        .find_map(|it| Some((it, it.canonicalize().ok()?)))?;
+    // In `/build`, the slash most likely stands for the working directory.
+    if directory == Path::new("/") && pattern.starts_with('/') {
+        return None;
+    }
+    let rest = path.strip_prefix(directory).ok()?.to_str()?;
+    let location = git_syntax::escape(location.to_str()?.trim_end_matches('/'));
+    Some(format!("{location}/{rest}"))
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
