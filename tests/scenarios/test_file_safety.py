@@ -1730,6 +1730,14 @@ class TestLaterRuns:
         sent = machine.succeed(f"swarm run --dry-run {options} ls ::: ../d").stderr
         assert "plain (1B)" in sent and not re.search(r"(pay|salary) \(1B", sent), sent
 
+    @pytest.mark.full
+    @pytest.mark.parametrize("name", [".notes", "pay"])
+    def test_unsent_file_is_not_moved_into_an_environment(self, machine, name):
+        machine.write({"v/pyvenv.cfg": "", "v/bin/a": "", ".gitignore": "pay\n"})
+        machine.write({name: "1", "hide": f"mv {name} v/bin/data"})
+
+        assert_failed(machine.run("swarm run --once sh hide"), "refused")
+
     @pytest.mark.parametrize("pattern", ["{conf/pay,other}", "{b,c}on{e,f/p}ay"])
     def test_link_replaces_no_directory_in_braces(self, machine, pattern):
         machine.write({".swarmignore": f"{pattern}\n", "conf/a": "1"})

@@ -47,7 +47,8 @@ impl ResultPolicy<'_> {
         let is_private = self.is_private_by_location(source);
         let withheld = self.withheld_ancestors(source);
         // An environment is shipped whole, whatever the ignore files say.
-        let enters_environment = !withheld.is_empty() && self.enters_environment(source, path);
+        let is_held_back = !withheld.is_empty() || self.is_on_demand(source);
+        let enters_environment = is_held_back && self.enters_environment(source, path);
         let mut stays_withheld = |it: &WorkspacePath| {
             !self.is_redirected && self.moves_with_its_directory(it, source, path)
         };
@@ -55,6 +56,18 @@ impl ResultPolicy<'_> {
             true => Ok(()),
             false => Err(Refusal::ExposesWithheldFile),
         }
+    }
+
+    /// Whether a file is hidden or git-ignored, or lies in such a directory of the project.
+    fn is_on_demand(&mut self, file: &WorkspacePath) -> bool {
+        let working_directory = &self.manifest.working_directory;
+        self.selector().is_none_or(|selector| {
+            let mut inside = file
+                .ancestors()
+                .take_while(|it| !working_directory.starts_with(it));
+            selector.is_in_project(file)
+                && inside.any(|it| selector.is_private_entry(&it, it != *file))
+        })
     }
 
     /// Whether an ignore file that the user has written since the submission excludes a file.
