@@ -411,6 +411,30 @@ fn destination_of_a_move_is_not_lost_to_an_edit_of_its_source() {
 }
 
 #[test]
+fn original_stays_in_the_trash_if_a_line_is_appended_while_it_is_copied_back() {
+    for points in 0.. {
+        let run = TestRun::new().sent("a", "1");
+        fs::hard_link(run.local("a"), run.root.join("link")).unwrap();
+        run.apply(&[&run.result(0).overwrite("a", "2")]);
+        let path = run.local("a");
+        let append = move || {
+            let mut file = fs::File::options().append(true).open(path).unwrap();
+            std::io::Write::write_all(&mut file, b"+").unwrap();
+        };
+        if !interfere_at_point(points, append, || undo_latest(&run)) {
+            break;
+        }
+
+        let is_kept = run.trashed_files().contains(&"a=1".to_owned());
+        assert!(
+            run.files() == ["a=1+"] || is_kept,
+            "point {points}: {:?}",
+            run.files()
+        );
+    }
+}
+
+#[test]
 fn original_of_a_file_that_was_changed_twice_is_named_or_restored() {
     let mut run = TestRun::new().sent("a", "1");
     run.apply(&[&run.result(0).write("a", "2")]);

@@ -121,7 +121,11 @@ impl RunReverter<'_> {
             && self.continues_with(path, &current, 0, &kept)?;
         let is_from_run = match change.written {
             Some(written) => self.is_as_delivered(change, &current, written)?,
-            None => self.continues_with(path, &current, 0, staged)?,
+            // The user may have deleted the temporary file.
+            None => {
+                (current.kind, current.len) == (LocalFileKind::Regular, 0)
+                    || self.continues_with(path, &current, 0, staged)?
+            }
         };
         if !(is_half_restored || is_from_run) || self.has_new_link(change, &current) {
             return Err(SkipReason::Changed);
@@ -161,6 +165,9 @@ impl RunReverter<'_> {
             interruption_point();
             io::copy(&mut original, &mut file)?;
             file.sync_data()?;
+            if !self.is_complete_copy(path, &file, &kept)? {
+                return Err(SkipReason::WrittenMeanwhile);
+            }
             let has_later_mode = change.written.is_some_and(|written| {
                 // An interrupted undo may have made it writable, and cleared its setuid and setgid bits.
                 let own_bits = if change.entry.state == RecordState::Started {
@@ -186,6 +193,24 @@ impl RunReverter<'_> {
         }
         self.note(path, UndoAction::Restored);
         Ok(())
+    }
+
+    /// Whether the `file` at `path` has exactly the content of the original that is `kept`.
+    fn is_complete_copy(
+        &mut self,
+        path: &WorkspacePath,
+        file: &File,
+        kept: &WorkspacePath,
+    ) -> io::Result<bool> {
+        let copy = FileStatus::from_stat(&rustix::fs::fstat(file)?);
+        if self.status(kept)?.is_none_or(|it| it.len != copy.len) {
+            return Ok(false);
+        }
+        match self.continues_with(path, &copy, 0, kept) {
+            // A task may have left the file unreadable.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(true),
+            compared => compared,
+        }
     }
 
     fn keep_other_names_on_demand(

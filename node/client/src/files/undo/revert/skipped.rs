@@ -24,6 +24,8 @@ pub(super) enum SkipReason {
     MayBeLastCopy,
     NotEmpty,
     OpenForWriting,
+    /// The original has been copied back, and another program's bytes may lie in its midst.
+    WrittenMeanwhile,
     /// It is a database or its journal, and the other one, which has this path, is newer than the run.
     DatabaseChanged(WorkspacePath),
     /// It is in this repository, whose newer files may refer to it.
@@ -120,6 +122,9 @@ impl<'a> RunReverter<'a> {
             SkipReason::NotEmpty => format!("kept the directory `{path}`, which has newer files"),
             SkipReason::OpenForWriting => {
                 format!("kept `{path}`, which a program has open for writing{original}")
+            }
+            SkipReason::WrittenMeanwhile => {
+                format!("a program has written to `{path}` while it was being restored{original}")
             }
             SkipReason::DatabaseChanged(companion) => {
                 let companion = companion.display_from(&self.base);
