@@ -29,7 +29,8 @@ pub(super) struct DependentFileFinder<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RepositoryChange {
     None,
-    /// Only git's index, as `git status` does. The references can go back, but the objects must stay.
+    /// Only git's index or `FETCH_HEAD`, which editors refresh by themselves. The references can go back,
+    /// but the objects must stay.
     Index,
     History,
 }
@@ -150,7 +151,7 @@ impl<'a> DependentFileFinder<'a> {
                 self.is_foreign(path, delivery, index, is_written) || has_lost_objects(path)
             })
             .map(|path| match path.file_name() {
-                Some(b"index") => RepositoryChange::Index,
+                Some(b"index" | b"FETCH_HEAD") => RepositoryChange::Index,
                 _ => RepositoryChange::History,
             })
             .max()
