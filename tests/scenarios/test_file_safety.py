@@ -33,6 +33,40 @@ class TestUndo:
         machine.run("swarm attach @last --redo")
         machine.succeed("grep -rx old ~/.local/state/swarm/trash")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "obstacle, kept",
+        [
+            ("echo later > a", "later\n"),
+            ("rm ~/.local/state/swarm/trash/*/sent/b.*", "new\n"),
+        ],
+    )
+    def test_force_restores_an_original_and_keeps_the_other_version(
+        self, machine, obstacle, kept
+    ):
+        machine.write({"a": "old\n", "b": "old\n"})
+        machine.succeed(f"swarm run --once 'echo new | tee a b'; {obstacle}")
+        assert_failed(machine.run("swarm undo"), "--force")
+
+        machine.run("swarm undo --force --dry-run")
+        assert machine.read("a") == kept
+        machine.run("swarm undo --force")
+        assert machine.read("a") == "old\n"
+        assert machine.read("a.swarm-conflict-undone") == kept
+
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "later, option", [("touch .git/FETCH_HEAD", ""), ("git branch b", "--force")]
+    )
+    def test_pruned_objects_return_to_a_repository_in_use(self, machine, later, option):
+        git = "git -c user.name=a -c user.email=a@b"
+        machine.succeed(f"git init -q; echo 1 > a; git add a; {git} commit -qm a")
+        machine.succeed(f"echo 2 > a; {git} stash -q")
+        machine.succeed("swarm run --once 'git stash clear; git gc -q --prune=now'")
+
+        machine.run(f"{later}; swarm undo {option}")
+        assert machine.succeed("git show stash@{0}:a").stdout == "2\n"
+
     @pytest.mark.parametrize("command", ["mv -b", "ln -sb"])
     def test_file_that_a_rename_replaces_outlives_its_backup(self, machine, command):
         machine.write({"a": "old", "b": "new"})

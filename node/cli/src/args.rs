@@ -1043,6 +1043,9 @@ pub(super) struct UndoArgs {
     /// List what would be restored and removed, and change nothing
     #[arg(short = 'n', long)]
     pub(super) dry_run: bool,
+    /// Restore the originals that would be held back, and keep what is at their paths beside them
+    #[arg(short, long)]
+    pub(super) force: bool,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -18,6 +18,7 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
         job: args.job.as_deref(),
         directory: &directory,
         is_dry_run: args.dry_run,
+        is_forced: args.force,
     };
     let report = undo::undo(&request).map_err(|error| {
         let code = match error {
@@ -49,7 +50,10 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), ApiError> {
     let changes = pluralize(report.skipped.len() as u64, "change");
     // Without the id, the command would undo the latest run, which may be another.
     let job = sanitize(report.jobs.last().map_or("", String::as_str));
-    let hint = format!("if you can remove the causes, `swarm undo {job}` then does the rest");
+    let mut hint = format!("if you can remove the causes, `swarm undo {job}` then does the rest");
+    if report.has_held_back_original && !args.force {
+        hint += "; with `--force`, it restores originals anyway, and keeps what is at their paths beside them";
+    }
     Err(ApiError::new(ErrorCode::Failed, format!("{changes} cannot be undone")).hint(hint))
 }
 

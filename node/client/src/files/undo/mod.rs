@@ -50,6 +50,9 @@ pub struct UndoRequest<'a> {
     pub directory: &'a Path,
     /// Whether to only report what would happen.
     pub is_dry_run: bool,
+    /// Whether to restore an original even if its path has changed, or the run's file may still be
+    /// needed. What is there is then kept beside it.
+    pub is_forced: bool,
 }
 
 /// What an undo has done.
@@ -65,6 +68,8 @@ pub struct UndoReport {
     pub actions: BTreeMap<String, UndoAction>,
     /// A sentence for each change that was not reversed.
     pub skipped: Vec<String>,
+    /// Whether one of those has an original in the trash.
+    pub has_held_back_original: bool,
     pub warnings: Vec<String>,
     /// The directories that have received the files of the run, one for each mount.
     pub trash_directories: BTreeSet<String>,
@@ -428,7 +433,7 @@ impl LoggedRun {
                 base,
                 request.is_dry_run,
             );
-            let report = reverter.run()?;
+            let report = reverter.run(request.is_forced)?;
             // The run keeps its place among the others. An interrupted undo leaves it the latest.
             self.log.file.set_modified(delivered_at)?;
             Ok(report)

@@ -1359,6 +1359,7 @@ fn run_in_another_directory_is_only_named() {
     let run = TestRun::new();
     run.apply(&[&run.result(0).write("a", "1")]);
     let result = undo(&UndoRequest {
+        is_forced: false,
         trash: &run.trash(),
         job: None,
         directory: &run.root,
@@ -2566,6 +2567,7 @@ fn undo_latest(run: &TestRun) -> UndoReport {
 
 fn try_undo(run: &TestRun, job: Option<&str>, is_dry_run: bool) -> Result<UndoReport, UndoError> {
     undo(&UndoRequest {
+        is_forced: false,
         trash: &run.trash(),
         job,
         directory: &run.root.join("work"),

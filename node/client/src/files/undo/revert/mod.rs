@@ -4,11 +4,13 @@
 //! reversed. So each step looks at the file, and does what is still missing.
 //!
 //! See also: `moves`, `in_place` and `directories` reverse those kinds of change. `exclusions`
-//! protects excluded files, and `dependents` databases and repositories. `skipped` has the messages.
+//! protects excluded files, and `dependents` databases and repositories. `skipped` has the messages,
+//! and `forced` what `--force` adds.
 
 mod dependents;
 mod directories;
 mod exclusions;
+mod forced;
 mod in_place;
 mod index;
 mod moves;
@@ -191,7 +193,7 @@ impl<'a> RunReverter<'a> {
     }
 
     /// Fails only if the log cannot be written.
-    pub(super) fn run(mut self) -> io::Result<UndoReport> {
+    pub(super) fn run(mut self, is_forced: bool) -> io::Result<UndoReport> {
         self.repeat_warnings_about_edits();
         let log_time = FileStatus::from_stat(&rustix::fs::fstat(&self.log.file)?).modified;
         let mut changes = pending_changes(self.entries, log_time);
@@ -233,7 +235,11 @@ impl<'a> RunReverter<'a> {
                 continue;
             }
             self.revert_rules_for(change, &mut rule_changes)?;
-            match self.revert(change) {
+            let reverted = match self.revert(change) {
+                Err(reason) if is_forced => self.revert_by_force(change, reason),
+                reverted => reverted,
+            };
+            match reverted {
                 Ok(()) => self.mark_undone(change)?,
                 Err(reason) => {
                     self.skip(change, reason);

@@ -85,6 +85,7 @@ impl<'a> RunReverter<'a> {
             }
             _ => String::new(),
         };
+        self.report.has_held_back_original |= !original.is_empty();
         let path = change.path.display_from(&self.base);
         let reason = match reason {
             SkipReason::Consequence if self.lost_moves.contains(&change.entry.offset) => {

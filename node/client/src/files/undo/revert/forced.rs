@@ -1,0 +1,77 @@
+//! `swarm undo --force`: restores the originals that an undo would otherwise hold back.
+//!
+//! Invariant: what is at an original's path stays beside it, since it may be a later edit, or all that is
+//! left of another file. Excluded files, databases and open files keep their protection.
+
+use swarm_workspace::selector::{CONFLICT_INFIX, is_ignore_file};
+
+use super::{PendingChange, RunReverter, SkipReason, StepResult};
+use crate::files::apply::is_open_for_writing;
+use crate::files::trash::log::{OriginalFate, RecordedChange};
+
+impl RunReverter<'_> {
+    /// Restores the original of a change that has been skipped for this `reason`, or returns a reason.
+    pub(super) fn revert_by_force(
+        &mut self,
+        change: &PendingChange<'_>,
+        reason: SkipReason,
+    ) -> StepResult {
+        let path = change.path;
+        let is_precaution = matches!(
+            reason,
+            SkipReason::Changed
+                | SkipReason::Occupied
+                | SkipReason::MayBeLastCopy
+                | SkipReason::WrittenMeanwhile
+                | SkipReason::RepositoryChanged(_)
+                | SkipReason::Consequence
+        );
+        let mut closed_directories = self
+            .skipped_directories
+            .iter()
+            .chain(&self.unguarded_directories);
+        if !is_precaution
+            || is_ignore_file(path)
+            || self.blocked_paths.contains(path)
+            || closed_directories.any(|it| path.starts_with(it))
+        {
+            return Err(reason);
+        }
+        let current = self.status(path)?;
+        if let RecordedChange::RemovedDirectory { mode, attributes } = change.change {
+            return self.create_directory(change, current, *mode, attributes.as_ref());
+        }
+        let original = change.change.original();
+        let Some(old) = original.filter(|it| matches!(it.fate, OriginalFate::Kept(_))) else {
+            return Err(reason);
+        };
+        if let Err(reason @ SkipReason::DatabaseChanged(_)) =
+            self.dependents.check_change(change, &self.index)
+        {
+            return Err(reason);
+        }
+        if self.is_in_place(change, old) || current.is_some_and(|it| it.is_directory()) {
+            return Err(reason);
+        }
+        if is_open_for_writing(&mut self.tree, path) {
+            return Err(SkipReason::OpenForWriting);
+        }
+        let source = self.find_original(change, old)?;
+        if let Some(current) = current {
+            let beside = self
+                .tree
+                .unused_path(path, &format!("{CONFLICT_INFIX}undone"))?;
+            if !self.is_dry_run() {
+                self.tree.rename_examined(path, &current, &beside)?;
+            }
+            let [path, beside] = [path, &beside].map(|it| it.display_from(&self.base));
+            let links = match current.links {
+                1 => "",
+                _ => ", with its other hard links",
+            };
+            let warning = format!("what was at `{path}` is kept as `{beside}`{links}");
+            self.report.warnings.push(warning);
+        }
+        self.restore(&source, path, old)
+    }
+}
