@@ -1293,14 +1293,15 @@ def test_state_of_the_calling_thread_is_compared(
     [
         ("Shouting().install()", "_('a')", "A"),
         ("builtins.SCALE = 2", "SCALE", "2"),
+        ("sys.set_int_max_str_digits(0)", "int('1' * 5000) % 10", "1"),
         ("gettext.textdomain('app')", "gettext.textdomain()", "app"),
     ],
 )
-def test_translations_and_added_builtins_are_inherited(
+def test_settings_of_the_interpreter_are_inherited(
     tmp_path: Path, setup: str, expression: str, expected: str
 ) -> None:
     script = f"""
-        import builtins, gettext, multiprocessing
+        import builtins, gettext, multiprocessing, sys
         class Shouting(gettext.NullTranslations):
             def gettext(self, text): return text.upper()
         gettext.install("app")

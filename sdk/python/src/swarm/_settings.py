@@ -127,6 +127,13 @@ def read_gettext(gettext: Any) -> Values:
     return changed(values, {"_current_domain": "messages", "_localedirs": {}})
 
 
+def read_digit_limit(sys: Any) -> Values:
+    if not hasattr(sys, "get_int_max_str_digits"):  # before Python 3.10.7
+        return {}
+    default = sys.int_info.default_max_str_digits
+    return changed({"": sys.get_int_max_str_digits()}, {"": default})
+
+
 def read_tempfile(tempfile: Any) -> Values:
     # The module also stores the directory that it has found by itself.
     exported = filter(None, map(os.getenv, ["TMPDIR", "TEMP", "TMP"]))
@@ -202,6 +209,11 @@ GROUPS = {
         lambda it, values: set_attributes(it.getcontext(), values),
     ),
     "gettext": SettingsGroup("gettext", read_gettext, set_attributes),
+    "integers": SettingsGroup(
+        "sys",
+        read_digit_limit,
+        lambda _, values: sys.set_int_max_str_digits(values[""]),
+    ),
     "locale": SettingsGroup(
         "locale",
         read_locale,
