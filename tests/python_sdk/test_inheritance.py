@@ -1313,3 +1313,28 @@ def test_settings_of_the_interpreter_are_inherited(
             print(*swarm.map(work, [1]))
     """
     assert run_script(script, tmp_path).stdout == f"{expected}\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("change", ["options.update(scale=10)", "count = 10"])
+def test_changed_options_of_a_decorator_reach_calls(
+    tmp_path: Path, change: str
+) -> None:
+    script = f"""
+        import functools
+        def configurable(function):
+            options, count = dict(), 1
+            @functools.wraps(function)
+            def wrapper(x): return count * function(x, **options)
+            def configure():
+                nonlocal count
+                {change}
+            wrapper.configure = configure
+            return wrapper
+        @configurable
+        def score(x, scale=1): return x * scale
+        if __name__ == "__main__":
+            score.configure()
+            print(*swarm.map(score, [2]))
+    """
+    assert run_script(script, tmp_path).stdout == "20\n"

@@ -2,8 +2,8 @@
 
 The script's functions and classes are sent by name, so their pickles have no variables. A
 variable is a global one, an attribute of one of the script's classes or functions, or a default
-value or free variable that is the same object as a global one, or a free variable with a string or
-a path.
+value or free variable that is the same object as a global one, or a free variable with plain data
+or a path.
 
 See also: `_worker.script` assigns those that differ from the worker's.
 """
@@ -39,6 +39,8 @@ from ._stand_ins import Original, UnsentObject
 # Other metaclasses, as of an ORM, keep their own objects in a class.
 ORDINARY_METACLASSES = (type, abc.ABCMeta)
 PLAIN_TYPES = (bool, bytes, float, int, str, types.NoneType)
+# What a decorator keeps its options in, which the program may change later.
+OPTION_TYPES = (bool, dict, float, int, list, set)
 # NumPy takes 128 bits from the operating system.
 CHOSEN_SEED_BITS_MAX = 64
 # How `DataFrame.query` refers to a variable of its caller.
@@ -225,10 +227,14 @@ class ScriptVariables:
                     self.add(_wire.VariableKey(function, parameter))
 
     def _add_arguments_of_decorator(self, function: types.FunctionType) -> None:
-        """Add the strings and paths in a closure, which another import may compute differently."""
+        """Add the plain data in a closure, which another import may compute differently."""
         values = _wire.bound_values(function)
         for name in _wire.closure_cells(function):
-            if isinstance(values.get(name), (str, pathlib.PurePath)):
+            value = values.get(name)
+            if (
+                isinstance(value, (str, pathlib.PurePath))
+                or type(value) in OPTION_TYPES
+            ):
                 self.add(_wire.VariableKey(function, name))
 
     def _add_those_of_class(self, cls: type) -> None:
