@@ -1338,3 +1338,24 @@ def test_changed_options_of_a_decorator_reach_calls(
             print(*swarm.map(score, [2]))
     """
     assert run_script(script, tmp_path).stdout == "20\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("value", ["Config()", "argparse.Namespace(limit=1)"])
+def test_attribute_that_changes_after_the_start_of_a_pool_is_reported(
+    tmp_path: Path, value: str
+) -> None:
+    script = f"""
+        import argparse, dataclasses, multiprocessing
+        @dataclasses.dataclass
+        class Config: limit: int = 1
+        CONFIG = {value}
+        def work(_): return CONFIG.limit
+        if __name__ == "__main__":
+            multiprocessing.set_start_method("fork")
+            with swarm.Pool(1) as pool:
+                pool.map(work, [1])
+                CONFIG.limit = 2
+                pool.map(work, [1])
+    """
+    assert "`CONFIG` has changed" in run_script(script, tmp_path).stderr

@@ -14,7 +14,7 @@ from typing import Any
 
 from ._errors import print_message
 from ._main_script import instructions_of, nested_code
-from ._module_state import attributes_of, digest_deeply
+from ._module_state import RECORD_MODULES, attributes_of, digest_deeply
 from ._string_hashes import has_fixed_seed
 
 SCALAR_TYPES = (bool, bytes, float, int, str, types.NoneType)
@@ -92,6 +92,9 @@ def summarize(value: Any) -> tuple[Any, ...]:
     pandas = sys.modules.get("pandas")
     if kind in (getattr(pandas, "DataFrame", None), getattr(pandas, "Series", None)):
         return (kind, value.shape, hash(digest_deeply(value.head(SAMPLE_ITEMS_MAX))))
+    if kind.__module__ in RECORD_MODULES:
+        attributes = itertools.islice(attributes_of(value).values(), SAMPLE_ITEMS_MAX)
+        return (kind, *map(scalar_or_type, attributes))
     if kind not in (dict, list, set, tuple):
         return (scalar_or_type(value),)
     sample = list(
