@@ -67,6 +67,22 @@ class TestUndo:
         machine.run(f"{later}; swarm undo {option}")
         assert machine.succeed("git show stash@{0}:a").stdout == "2\n"
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "name, later",
+        [
+            ("a", "touch a-wal"),
+            ("a", "ln -s a .swarmignore"),
+            (".git/packed-refs", "touch .git/HEAD"),
+        ],
+    )
+    def test_force_keeps_a_file_on_which_others_depend(self, machine, name, later):
+        machine.write({name: "old\n", ".git/HEAD": ""})
+        machine.succeed(f"swarm run --once 'echo new > {name}'")
+
+        undo = machine.run(f"echo later >> {name}; {later}; swarm undo --force")
+        assert undo.exit_code != 0 and machine.read(name) == "new\nlater\n", str(undo)
+
     @pytest.mark.parametrize("command", ["mv -b", "ln -sb"])
     def test_file_that_a_rename_replaces_outlives_its_backup(self, machine, command):
         machine.write({"a": "old", "b": "new"})

@@ -68,7 +68,7 @@ pub struct UndoReport {
     pub actions: BTreeMap<String, UndoAction>,
     /// A sentence for each change that was not reversed.
     pub skipped: Vec<String>,
-    /// Whether one of those has an original in the trash.
+    /// Whether a [forced](UndoRequest::is_forced) undo may restore one of those.
     pub has_held_back_original: bool,
     pub warnings: Vec<String>,
     /// The directories that have received the files of the run, one for each mount.

@@ -1,13 +1,30 @@
 //! `swarm undo --force`: restores the originals that an undo would otherwise hold back.
 //!
 //! Invariant: what is at an original's path stays beside it, since it may be a later edit, or all that is
-//! left of another file. Excluded files, databases and open files keep their protection.
+//! left of another file. Exclusions, journals, open files and a repository's later changes keep their protection.
 
 use swarm_workspace::selector::{CONFLICT_INFIX, is_ignore_file};
 
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
 use crate::files::apply::is_open_for_writing;
+use crate::files::compound::database_companions;
 use crate::files::trash::log::{OriginalFate, RecordedChange};
+use crate::files::tree::FileStatus;
+
+impl SkipReason {
+    /// Whether restoring the original would lose nothing, as long as the current file is kept.
+    pub(super) const fn is_precaution(&self) -> bool {
+        matches!(
+            self,
+            Self::Changed
+                | Self::Occupied
+                | Self::MayBeLastCopy
+                | Self::WrittenMeanwhile
+                | Self::RepositoryChanged(_)
+                | Self::Consequence
+        )
+    }
+}
 
 impl RunReverter<'_> {
     /// Restores the original of a change that has been skipped for this `reason`, or returns a reason.
@@ -17,21 +34,13 @@ impl RunReverter<'_> {
         reason: SkipReason,
     ) -> StepResult {
         let path = change.path;
-        let is_precaution = matches!(
-            reason,
-            SkipReason::Changed
-                | SkipReason::Occupied
-                | SkipReason::MayBeLastCopy
-                | SkipReason::WrittenMeanwhile
-                | SkipReason::RepositoryChanged(_)
-                | SkipReason::Consequence
-        );
         let mut closed_directories = self
             .skipped_directories
             .iter()
             .chain(&self.unguarded_directories);
-        if !is_precaution
+        if !reason.is_precaution()
             || is_ignore_file(path)
+            || !self.directories_with_rules_in(path).is_empty()
             || self.blocked_paths.contains(path)
             || closed_directories.any(|it| path.starts_with(it))
         {
@@ -45,8 +54,18 @@ impl RunReverter<'_> {
         let Some(old) = original.filter(|it| matches!(it.fate, OriginalFate::Kept(_))) else {
             return Err(reason);
         };
-        if let Err(reason @ SkipReason::DatabaseChanged(_)) =
-            self.dependents.check_change(change, &self.index)
+        // A database needs the journal that belongs to its version.
+        for companion in database_companions(path) {
+            if self.index.logged_times.contains_key(&companion)
+                || self.status(&companion)?.is_some()
+            {
+                return Err(reason);
+            }
+        }
+        // Git would no longer see the later references that such a file has.
+        let is_as_left = |current: FileStatus| matches!(change.change, RecordedChange::Placed { new, .. } if current.is_unchanged_since(new));
+        if let Err(reason) = self.dependents.check_change(change, &self.index)
+            && !current.is_none_or(is_as_left)
         {
             return Err(reason);
         }

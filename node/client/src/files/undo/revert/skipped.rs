@@ -85,7 +85,10 @@ impl<'a> RunReverter<'a> {
             }
             _ => String::new(),
         };
-        self.report.has_held_back_original |= !original.is_empty();
+        self.report.has_held_back_original |= reason.is_precaution()
+            && !original.is_empty()
+            && !is_ignore_file(change.path)
+            && old.is_some_and(|it| matches!(it.fate, OriginalFate::Kept(_)));
         let path = change.path.display_from(&self.base);
         let reason = match reason {
             SkipReason::Consequence if self.lost_moves.contains(&change.entry.offset) => {
