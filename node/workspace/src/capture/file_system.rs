@@ -300,9 +300,10 @@ pub(super) fn is_lock_contended(path: &WorkspacePath, is_exclusive: bool) -> boo
     };
     is_lockable
         && fs::File::open(local).is_ok_and(|file| {
-            would_block(file.try_lock_shared())
+            // On NFS, the other tests take a record lock, which this one would find.
+            matches!(fcntl_getlk(&file, &first_byte), Ok(Some(_)))
+                || would_block(file.try_lock_shared())
                 || (is_exclusive && would_block(file.try_lock()))
-                || matches!(fcntl_getlk(&file, &first_byte), Ok(Some(_)))
         })
 }
 
