@@ -1765,7 +1765,7 @@ class TestLaterRuns:
     def test_task_cannot_lift_configured_patterns(self, machine, change):
         machine.write({"w/.git/config": "[core]\nexcludesFile = ../rules/pay\n"})
         machine.write({"rules/pay": "salary\n", "w/salary": "1", "w/plain": "1"})
-        machine.write({"change": change})
+        machine.write({"change": change, ".gitignore": "!salary\n"})
         machine.succeed("swarm run --once sh change")
 
         sent = machine.succeed("swarm run --dry-run true ::: 1").stderr

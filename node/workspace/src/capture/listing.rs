@@ -14,9 +14,7 @@ use super::CaptureError;
 use super::file_system::{DirectoryKind, LocalFile, local_path};
 use super::named::is_script;
 use super::plan::{PathUse, WorkspacePlanner};
-use crate::selector::{
-    FileSelector, WithheldFileReason, is_credential, is_hidden, is_temporary_directory,
-};
+use crate::selector::{WithheldFileReason, is_credential, is_hidden, is_temporary_directory};
 
 /// Maximum number of listed entries, besides the children of the working directory. Each costs a
 /// placeholder and a watch in every sandbox.
@@ -59,9 +57,9 @@ struct ListingWalk {
     private_targets: HashSet<WorkspacePath>,
     /// The devices and inodes of the files among those neighbors.
     private_inodes: HashSet<(u64, u64)>,
-    /// The directories whose patterns have another name or lie elsewhere, so that they may change unnoticed.
+    /// The directories whose `.gitignore` has another name, through which it may change unnoticed.
     linked_rule_directories: HashSet<WorkspacePath>,
-    /// What git ignores below those.
+    /// What git ignores below those, or by a repository's patterns that lie elsewhere.
     ignored_by_linked_rules: Vec<WorkspacePath>,
 }
 
@@ -218,11 +216,8 @@ impl WorkspacePlanner<'_> {
         }
         let is_linked_rules = |(path, file): &(WorkspacePath, Rc<LocalFile>)| {
             let has_hard_links = || local_path(path).metadata().is_ok_and(|it| it.nlink() > 1);
-            match path.file_name() {
-                Some(b".gitignore") => file.file_type.is_symlink() || has_hard_links(),
-                Some(b".git") => FileSelector::has_distant_git_rules(directory),
-                _ => false,
-            }
+            path.file_name() == Some(b".gitignore")
+                && (file.file_type.is_symlink() || has_hard_links())
         };
         if children.iter().any(is_linked_rules) {
             walk.linked_rule_directories.insert(directory.clone());
@@ -264,9 +259,12 @@ impl WorkspacePlanner<'_> {
             if budget.is_none() && !has_private_name && file.file_type.is_file() {
                 walk.later_candidates.push(path.clone());
             }
-            if has_linked_rules
-                && budget.is_some()
-                && self.selector.is_hidden_or_git_ignored(&path, is_directory)
+            if budget.is_some()
+                && ((has_linked_rules
+                    && self.selector.is_hidden_or_git_ignored(&path, is_directory))
+                    || self
+                        .selector
+                        .is_ignored_by_distant_file(&path, is_directory))
             {
                 walk.ignored_by_linked_rules.push(path.clone());
             }

@@ -65,13 +65,18 @@ impl ConfiguredPatterns {
     fn read(mut pending: Vec<PathBuf>, work_tree: &Path) -> Self {
         let mut configured = Self::default();
         while let Some(file) = pending.pop() {
+            let mut is_include_section = false;
             for line in read_lines(std::slice::from_ref(&file)) {
+                if let Some(header) = line.trim_start().strip_prefix('[') {
+                    is_include_section = header.to_ascii_lowercase().starts_with("include");
+                }
                 match parse_setting(&line) {
                     Some((key, value)) if key.eq_ignore_ascii_case("excludesFile") => {
                         configured.pattern_files.push(work_tree.join(value));
                     }
                     Some((key, value))
-                        if key.eq_ignore_ascii_case("path")
+                        if is_include_section
+                            && key.eq_ignore_ascii_case("path")
                             && configured.settings_files.len() < SETTINGS_FILES_MAX =>
                     {
                         pending.push(file.with_file_name("").join(value));

@@ -34,12 +34,21 @@ static GLOBAL_FILES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
 pub(super) struct GitIgnoreRules {
     project: WorkspacePath,
     /// The patterns of each directory that has been examined.
-    patterns: HashMap<(WorkspacePath, Spelling), Gitignore>,
+    patterns: HashMap<(WorkspacePath, Spelling), DirectoryPatterns>,
     /// The result of [`linked_identities`] for each directory that has been examined.
     linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
-    /// For each of those, the result of [`read_configured_patterns`].
-    configured: HashMap<(WorkspacePath, Spelling), Vec<Gitignore>>,
     case_probe: CaseProbe,
+}
+
+/// The patterns that are anchored at one directory. Each configured file has its own matcher, so that
+/// none can lift the patterns of another.
+struct DirectoryPatterns {
+    /// Those of the [`PATTERN_FILES`].
+    own: Gitignore,
+    /// Those that the repository of a work tree configures.
+    repository: Vec<Gitignore>,
+    /// The user's, which apply at every work tree, and at the project, which need not be in one.
+    user: Vec<Gitignore>,
 }
 
 /// How paths and patterns are compared. git too ignores case where the file system does.
@@ -55,7 +64,6 @@ impl GitIgnoreRules {
             project: project.clone(),
             patterns: HashMap::new(),
             linked_files: HashMap::new(),
-            configured: HashMap::new(),
             case_probe: CaseProbe::default(),
         }
     }
@@ -98,29 +106,63 @@ impl GitIgnoreRules {
                 && self.matches(path, is_directory, Spelling::Folded))
     }
 
+    /// Whether the path itself matches a pattern that a repository keeps outside the [`PATTERN_FILES`].
+    pub(super) fn is_ignored_by_distant_file(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> bool {
+        let is_match = |it: &Gitignore| it.matched(local_path(path), is_directory).is_ignore();
+        let mut directories = path.ancestors().skip(1);
+        directories.any(|it| {
+            self.patterns_at(it, Spelling::Exact)
+                .repository
+                .iter()
+                .any(is_match)
+        }) && self.is_ignored(path, is_directory)
+    }
+
     fn matches(&mut self, path: &WorkspacePath, is_directory: bool, spelling: Spelling) -> bool {
         let spelled = spelling.of(path);
-        let verdict = |patterns: &Gitignore| {
-            let matched = patterns.matched(&spelled, is_directory);
-            (!matched.is_none()).then(|| matched.is_ignore())
-        };
+        let is_match = |it: &Gitignore| it.matched(&spelled, is_directory).is_ignore();
+        let mut is_ignored_by_user = false;
         for directory in path.ancestors().skip(1) {
-            let patterns = self.patterns.entry((directory, spelling));
-            let patterns = patterns.or_insert_with_key(|(directory, _)| {
-                let files = PATTERN_FILES.map(|name| local_path(directory).join(name));
-                read_patterns(&files, directory, &self.project, spelling)
-            });
-            if let Some(is_ignored) = verdict(patterns) {
-                return is_ignored;
+            let patterns = self.patterns_at(directory, spelling);
+            let matched = patterns.own.matched(&spelled, is_directory);
+            if !matched.is_none() {
+                return matched.is_ignore() || is_ignored_by_user;
             }
+            if patterns.repository.iter().any(is_match) {
+                return true;
+            }
+            is_ignored_by_user |= patterns.user.iter().any(is_match);
         }
-        path.ancestors().skip(1).any(|directory| {
-            let configured = self.configured.entry((directory, spelling));
-            let configured = configured.or_insert_with_key(|(it, _)| {
-                read_configured_patterns(it, &self.project, spelling)
-            });
-            configured.iter().any(|it| verdict(it) == Some(true))
-        })
+        is_ignored_by_user
+    }
+
+    fn patterns_at(&mut self, directory: WorkspacePath, spelling: Spelling) -> &DirectoryPatterns {
+        self.patterns
+            .entry((directory, spelling))
+            .or_insert_with_key(|(it, _)| DirectoryPatterns::read(it, &self.project, spelling))
+    }
+}
+
+impl DirectoryPatterns {
+    fn read(directory: &WorkspacePath, project: &WorkspacePath, spelling: Spelling) -> Self {
+        let local = local_path(directory);
+        let read = |files: &[PathBuf]| read_patterns(files, directory, project, spelling);
+        let repository_files = ConfiguredPatterns::of_work_tree(local).pattern_files;
+        let mut user_files = Vec::new();
+        if directory == project || local.join(".git").exists() {
+            user_files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
+            // As in a container with another user's `HOME`. git goes on too.
+            user_files.retain(|it| !is_unreadable(it));
+        }
+        Self {
+            own: read(&PATTERN_FILES.map(|name| local.join(name))),
+            repository: repository_files.chunks(1).map(read).collect(),
+            user: user_files.chunks(1).map(read).collect(),
+        }
     }
 }
 
@@ -151,12 +193,6 @@ impl Spelling {
     }
 }
 
-/// Whether a directory is a work tree with patterns in other files than [`PATTERN_FILES`].
-pub(super) fn has_configured_patterns(directory: &WorkspacePath) -> bool {
-    let configured = ConfiguredPatterns::of_work_tree(local_path(directory));
-    configured.pattern_files.iter().any(|it| it.exists())
-}
-
 /// The [`identities_behind`] those of a directory's pattern files that have another name, and behind
 /// the configured ones and their settings.
 fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
@@ -180,22 +216,6 @@ fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
         }
     }
     linked
-}
-
-/// The patterns that git's configuration anchors at a directory, with a matcher for each file. The user's
-/// apply at every work tree, and at the project, which need not be in one.
-fn read_configured_patterns(
-    directory: &WorkspacePath,
-    project: &WorkspacePath,
-    spelling: Spelling,
-) -> Vec<Gitignore> {
-    let local = local_path(directory);
-    let mut files = ConfiguredPatterns::of_work_tree(local).pattern_files;
-    if directory == project || local.join(".git").exists() {
-        files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
-    }
-    let read = |file: &[PathBuf]| read_patterns(file, directory, project, spelling);
-    files.chunks(1).map(read).collect()
 }
 
 /// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.

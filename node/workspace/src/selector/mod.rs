@@ -392,9 +392,14 @@ impl FileSelector {
             || (is_directory && has_directory_marker(path))
     }
 
-    /// Whether a work tree has patterns in files that a change anywhere else could take away.
-    pub(crate) fn has_distant_git_rules(work_tree: &WorkspacePath) -> bool {
-        git_rules::has_configured_patterns(work_tree)
+    /// Whether git ignores an entry by a file that a change anywhere else could take away.
+    pub(crate) fn is_ignored_by_distant_file(
+        &mut self,
+        path: &WorkspacePath,
+        is_directory: bool,
+    ) -> bool {
+        self.git_rules
+            .is_ignored_by_distant_file(path, is_directory)
     }
 
     /// The directories in which git applies the patterns of `file`.
