@@ -3,15 +3,17 @@
 //! Source: gitignore(5) and fnmatch(3).
 
 /// The named classes that may stand in a bracket expression.
-const CHARACTER_CLASSES: [(&str, &str); 8] = [
+const CHARACTER_CLASSES: [(&str, &str); 9] = [
     ("[:alnum:]", "0-9A-Za-z"),
     ("[:alpha:]", "A-Za-z"),
     ("[:blank:]", " \t"),
     ("[:digit:]", "0-9"),
     ("[:lower:]", "a-z"),
-    ("[:punct:]", "#-/:-@[-`{-~!\""),
+    // Without the slash, which would anchor the pattern.
+    ("[:punct:]", "#-.:-@[-`{-~!\""),
     ("[:space:]", " \t-\r"),
     ("[:upper:]", "A-Z"),
+    ("[:xdigit:]", "0-9A-Fa-f"),
 ];
 
 /// A line that matches what git matches with `line`. For git, braces are ordinary characters, and a
@@ -65,6 +67,8 @@ fn translate_brackets(mut rest: &str) -> Option<(String, &str)> {
             '\\' => match take_character(&mut rest)? {
                 ']' => first = "]",
                 '-' => last = "-",
+                // At the start, it would negate the expression. No name has a NUL.
+                escaped @ ('!' | '^') => members.extend(['\0', escaped]),
                 escaped => members.push(escaped),
             },
             member => members.push(member),
@@ -97,7 +101,8 @@ mod tests {
             (r"[x\]]", "]", "y"),
             ("[]a]", "]", "b"),
             ("[![:digit:]_]x", "ax", "1x"),
-            ("[[:punct:]]", "!", "a"),
+            ("[[:punct:]]", "d/!", "a"),
+            (r"[\!a]", "!", "b"),
             (r"\{a}", "{a}", "a"),
             (&escape("a[1] {b}*"), "a[1] {b}*", "a1 b"),
         ] {

@@ -95,7 +95,10 @@ impl PatternList {
         // Braces also stand for alternatives, as in a shell.
         let readings = lines.into_iter().flat_map(|line| {
             let as_in_git = git_syntax::translate(&line);
-            let has_alternatives = line != as_in_git && line.contains('{') && line.contains(',');
+            let has_alternatives = line != as_in_git
+                && line.contains('{')
+                && (line.contains(',') || !line.starts_with('!'))
+                && compile(local_path(anchor), std::slice::from_ref(&line)).is_ok();
             [Some(as_in_git), has_alternatives.then_some(line)]
         });
         let lines = readings.flatten().collect();
