@@ -253,9 +253,10 @@ impl IgnoreRules {
                 named.filter(|it| !anchor.starts_with(it)),
             )
         };
-        let by_path = verdict(&mut self.excluded_paths, &self.working_directory)?;
-        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory)?.or(by_path)
-        {
+        if verdict(&mut self.excluded_paths, &self.working_directory)? == Some(true) {
+            return Ok(vec![self.working_directory.clone()]);
+        }
+        if let Some(is_ignored) = verdict(&mut self.excludes, &self.working_directory)? {
             return Ok(Vec::from_iter(
                 is_ignored.then(|| self.working_directory.clone()),
             ));
@@ -400,7 +401,14 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
     }
     let rest = path.strip_prefix(directory).ok()?.to_str()?;
     let location = git_syntax::escape(location.to_str()?.trim_end_matches('/'));
-    Some(format!("{location}/{rest}"))
+    let absolute = format!("{location}/{rest}");
+    // For a project below `/data`, the pattern `/data/**` means its own directory of that name.
+    let mut builder = GitignoreBuilder::new("/");
+    let matcher = builder.add_line(None, &absolute).ok()?.build().ok()?;
+    matcher
+        .matched(local_path(working_directory), true)
+        .is_none()
+        .then_some(absolute)
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
@@ -450,6 +458,19 @@ mod tests {
                 .unwrap()
         );
         assert!(is_credential_parent(&path("/project/GH")));
+    }
+
+    #[test]
+    fn anchored_pattern_does_not_exclude_a_project_below_its_name() {
+        let path = |text: &str| WorkspacePath::new(text).unwrap();
+        let mut rules = IgnoreRules::new(&path("/usr/project"), &["/usr/**".to_owned()]).unwrap();
+        let mut is_excluded = |text| {
+            let anchors = rules.excluding_directories(&path(text), false, None);
+            !anchors.unwrap().is_empty()
+        };
+
+        assert!(is_excluded("/usr/project/usr/a"));
+        assert!(!is_excluded("/usr/project/a"));
     }
 
     #[test]
