@@ -762,6 +762,15 @@ class TestStateOfTheMachine:
         assert run.stdout == "2\n" and "mount points" in run.stderr, str(run)
         assert machine.succeed("swarm run --once ./clean.sh").stderr == ""
 
+    @pytest.mark.full
+    def test_scan_may_start_at_a_mount_point(self, machine):
+        machine.write({"d/a": "1"})
+        disk = ["--perms", "0777", "--tmpfs", f"{HOME}/project/d"]
+        line = "echo 2 > d/a; swarm run --once find d -xdev -name a -delete; ls d"
+
+        run = assert_succeeded(machine.start(line, mounts=disk))
+        assert (run.stdout, run.stderr) == ("", "")
+
     def test_lock_counts_although_its_file_was_truncated(self, machine):
         machine.write({"once.sh": script("exec 9> job.lock; flock -n 9 && touch ran")})
 

@@ -54,9 +54,11 @@ pub(super) fn of_options(call: &StoppedCall, is_regular_file: bool) -> UnsentMet
             && call.has_argument(|it| it == b"--one-file-system" || has_short_option(it))
     };
     if is_regular_file {
-        used.remove(UnsentMetadata::MOUNT_POINT);
-    } else if is_one_of(&["findmnt", "mountpoint"]) || stays_on_one_mount() {
+        used.remove(UnsentMetadata::DEVICE);
+    } else if is_one_of(&["findmnt", "mountpoint"]) {
         used.insert(UnsentMetadata::MOUNT_POINT);
+    } else if stays_on_one_mount() {
+        used.insert(UnsentMetadata::DEVICE);
     }
     used
 }
@@ -69,7 +71,7 @@ fn of_find(call: &StoppedCall) -> UnsentMetadata {
             UnsentMetadata::OWNER
         }
         b"-inum" | b"-links" | b"-samefile" => UnsentMetadata::LINK_COUNT,
-        b"-fstype" | b"-mount" | b"-xdev" => UnsentMetadata::MOUNT_POINT,
+        b"-fstype" | b"-mount" | b"-xdev" => UnsentMetadata::DEVICE,
         _ => UnsentMetadata::empty(),
     };
     call.command_line()

@@ -148,6 +148,8 @@ bitflags::bitflags! {
         const WRITE_PERMISSION = 1 << 8;
         /// It has asked whether the directory is a mount point. A workspace is one file system.
         const MOUNT_POINT = 1 << 9;
+        /// It has examined the directory in a scan that stays on one file system.
+        const DEVICE = 1 << 10;
     }
 }
 

@@ -279,7 +279,13 @@ fn find_differences<'a>(
         if used.contains(UnsentMetadata::INDEXED_STATUS) {
             add(UnsentState::GitIndex);
         }
-        if used.contains(UnsentMetadata::MOUNT_POINT)
+        // A scan that starts at a mount point stays on that mount here too.
+        let is_entered = used.contains(UnsentMetadata::DEVICE)
+            && path
+                .parent()
+                .and_then(|it| log.unsent_metadata.get(&it))
+                .is_some_and(|it| it.contains(UnsentMetadata::DEVICE));
+        if (used.contains(UnsentMetadata::MOUNT_POINT) || is_entered)
             && file.is_dir()
             && is_mount_point(as_std_path(path))
         {
@@ -406,7 +412,7 @@ impl UnsentState {
                 "a task went on without `{path}`, which may hold credentials; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
             ),
             Self::SystemSetting | Self::ProbedSetting => format!(
-                "a task did not find `{path}`, because most of `/etc` is not sent; `--include` sends it, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
+                "a task did not find `{path}`, because most of `/etc` is not sent; `--include` sends single files, and `--without` accepts that it is missing (`include=` and `without=` in Python)"
             ),
             Self::TemporaryFile => format!(
                 "a task did not find `{path}`, which you have in `TMPDIR`; for tasks that is `/tmp`, so name the file by its own path"
