@@ -1359,3 +1359,24 @@ def test_attribute_that_changes_after_the_start_of_a_pool_is_reported(
                 pool.map(work, [1])
     """
     assert "`CONFIG` has changed" in run_script(script, tmp_path).stderr
+
+
+@pytest.mark.full
+def test_each_worker_fills_the_cache_of_a_decorator(tmp_path: Path) -> None:
+    script = """
+        import functools, threading
+        def memoize(function):
+            cache = {}
+            @functools.wraps(function)
+            def wrapper(key):
+                if key not in cache: cache[key] = function(key)
+                return cache[key]
+            return wrapper
+        @memoize
+        def lock(name): return threading.Lock()
+        def work(name): return lock(name).locked()
+        if __name__ == "__main__":
+            lock("a")
+            print(*swarm.map(work, ["a"]))
+    """
+    assert run_script(script, tmp_path).stdout == "False\n"

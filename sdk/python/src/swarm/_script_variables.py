@@ -39,8 +39,8 @@ from ._stand_ins import Original, UnsentObject
 # Other metaclasses, as of an ORM, keep their own objects in a class.
 ORDINARY_METACLASSES = (type, abc.ABCMeta)
 PLAIN_TYPES = (bool, bytes, float, int, str, types.NoneType)
-# What a decorator keeps its options in, which the program may change later.
-OPTION_TYPES = (bool, dict, float, int, list, set)
+# A larger container in a closure is a cache, which each worker fills for itself.
+OPTION_ITEMS_MAX = 32
 # NumPy takes 128 bits from the operating system.
 CHOSEN_SEED_BITS_MAX = 64
 # How `DataFrame.query` refers to a variable of its caller.
@@ -231,10 +231,7 @@ class ScriptVariables:
         values = _wire.bound_values(function)
         for name in _wire.closure_cells(function):
             value = values.get(name)
-            if (
-                isinstance(value, (str, pathlib.PurePath))
-                or type(value) in OPTION_TYPES
-            ):
+            if name in values and is_option(value):
                 self.add(_wire.VariableKey(function, name))
 
     def _add_those_of_class(self, cls: type) -> None:
@@ -339,6 +336,22 @@ def wrapped_objects(value: Any) -> Iterator[Any]:
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # it is empty
                 yield cell.cell_contents
+
+
+def is_option(value: Any) -> bool:
+    """Return whether a value is a plain one, or a small table of those under plain names."""
+    if type(value) is dict:
+        is_named = len(value) <= OPTION_ITEMS_MAX and set(map(type, value)) <= {str}
+        return is_named and is_option(list(value.values()))
+    if type(value) in (list, set):
+        return len(value) <= OPTION_ITEMS_MAX and set(map(type, value)) <= set(
+            PLAIN_TYPES
+        )
+    return isinstance(value, (str, pathlib.PurePath)) or type(value) in (
+        bool,
+        float,
+        int,
+    )
 
 
 def is_special(name: str) -> bool:
