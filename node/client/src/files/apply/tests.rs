@@ -281,7 +281,7 @@ fn excluded_file_does_not_move_while_an_ignore_file_is_invalid() {
         .sent(".swarmignore", "d/secret")
         .placeholder("d/secret", "1")
         .named("d");
-    fs::write(run.local(".swarmignore"), "d/secret\n{typo").unwrap();
+    fs::write(run.local(".swarmignore"), "d/secret\n[z-a]").unwrap();
     let result = run
         .result(0)
         .directory("e")
