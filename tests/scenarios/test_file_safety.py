@@ -1286,6 +1286,16 @@ class TestLaterRuns:
         for _ in range(2):
             machine.succeed("swarm run --joblog log true ::: 1")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "log", ["/dev/stdout >>", "/dev/stderr 2>>", "/dev/fd/7 7>>"]
+    )
+    def test_job_log_does_not_truncate_the_file_of_a_descriptor(self, machine, log):
+        machine.write({"all": "history\n"})
+
+        machine.succeed(f"swarm run --joblog {log} all true ::: 1")
+        assert machine.read("all").startswith("history\nSeq\t")
+
     @pytest.mark.parametrize("log", ["thesis", "missing/log"])
     def test_job_with_an_unusable_log_is_not_submitted(self, machine, log):
         machine.write({"thesis": "years of work"})

@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read as _, Write};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -35,12 +36,7 @@ impl JobLogWriter {
         let file = (target.path != Path::new(STDOUT_PATH)).then(|| {
             let path = working_directory.join(&target.path);
             check_destination(&path, target.append)?;
-            OpenOptions::new()
-                .create(true)
-                .write(true)
-                .append(target.append)
-                .truncate(!target.append)
-                .open(path)
+            open_destination(&path, target.append)
         });
         let file = file
             .transpose()
@@ -130,10 +126,7 @@ fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
     };
     let is_behind_link = entry.len() > 0 && path.ancestors().any(Path::is_symlink);
     let is_link = is_behind_link || (entry.is_file() && entry.nlink() > 1);
-    let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd"]
-        .iter()
-        .any(|it| path.starts_with(it));
-    let is_stream = is_descriptor || path.metadata().is_ok_and(|it| !it.is_file());
+    let is_stream = is_descriptor(path) || path.metadata().is_ok_and(|it| !it.is_file());
     if is_stream || is_job_log(path) {
         Ok(())
     } else if is_link {
@@ -147,6 +140,31 @@ fn check_destination(path: &Path, appends: bool) -> io::Result<()> {
     } else {
         Ok(())
     }
+}
+
+/// On Linux, opening a descriptor's path opens its file anew, with another position, and can truncate it.
+fn open_destination(path: &Path, appends: bool) -> io::Result<File> {
+    let appends = appends || is_descriptor(path);
+    match path.to_str() {
+        Some("/dev/stdout" | "/dev/fd/1") => {
+            io::stdout().as_fd().try_clone_to_owned().map(File::from)
+        }
+        Some("/dev/stderr" | "/dev/fd/2") => {
+            io::stderr().as_fd().try_clone_to_owned().map(File::from)
+        }
+        _ => OpenOptions::new()
+            .create(true)
+            .write(true)
+            .append(appends)
+            .truncate(!appends)
+            .open(path),
+    }
+}
+
+fn is_descriptor(path: &Path) -> bool {
+    ["/dev/stdout", "/dev/stderr", "/dev/fd"]
+        .iter()
+        .any(|it| path.starts_with(it))
 }
 
 fn is_job_log(path: &Path) -> bool {
