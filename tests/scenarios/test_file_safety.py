@@ -380,6 +380,39 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo"), "cannot undo the change to `z`")
 
+    @pytest.mark.full
+    def test_last_job_does_not_stand_for_an_earlier_one(self, machine):
+        machine.succeed("swarm run --once touch a; swarm run true ::: 1")
+
+        assert_failed(machine.run("swarm undo @last"), "give the job's id")
+        assert machine.path("a").exists()
+
+    @pytest.mark.full
+    def test_other_destination_keeps_its_originals_despite_no_trash(self, machine):
+        machine.write({"a": "old\n", "../copy/a": "old\n"})
+        machine.succeed("swarm run --no-trash --once 'echo new > a'")
+
+        machine.succeed("cd ../copy; swarm attach @last --to . && swarm undo")
+        assert machine.read("../copy/a") == "old\n"
+
+    @pytest.mark.full
+    def test_new_file_with_a_later_attribute_stays(self, machine):
+        machine.succeed("swarm run --once 'echo 1 > a'")
+        os.setxattr(machine.path("a"), "user.comment", b"notes")
+
+        assert_failed(machine.run("swarm undo"), "changed")
+        assert os.getxattr(machine.path("a"), "user.comment") == b"notes"
+
+    @pytest.mark.full
+    def test_open_file_is_not_moved_by_copying_it(self, machine):
+        machine.write({"log": "one\n"})
+        disk = ["--perms", "0777", "--tmpfs", f"{HOME}/project/d"]
+        line = "exec 7>> log; swarm run --once mv log d/old; code=$?; echo two >&7"
+
+        run = machine.start(f"{line}; exit $code", mounts=disk)
+        assert_failed(run, "open for writing")
+        assert machine.read("log") == "one\ntwo\n"
+
     def test_job_with_two_destinations_is_undone_in_the_current_one(self, machine):
         machine.write({"a": "old\n"})
         machine.succeed(
@@ -388,7 +421,7 @@ class TestUndo:
 
         assert (
             f"also delivered to `{HOME}/copy`"
-            in machine.succeed("swarm undo @last").stderr
+            in machine.succeed("swarm undo echo").stderr
         )
         assert (machine.read("a"), machine.read("../copy/a")) == ("old\n", "new\n")
 

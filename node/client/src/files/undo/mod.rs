@@ -43,7 +43,7 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct UndoRequest<'a> {
     /// The `trash` in the user's state directory.
     pub trash: &'a Path,
-    /// A job of the run, by its id, its name or `@last`. `None` for the latest run that has changed
+    /// A job of the run, by its id or its name. `None` for the latest run that has changed
     /// files in `directory`.
     pub job: Option<&'a str>,
     /// The canonical current directory, to which the report's paths are relative.
@@ -94,6 +94,10 @@ pub enum UndoError {
     },
     #[error("there is nothing to undo: `{0}` has not recently changed files on this machine")]
     UnknownJob(String),
+    #[error(
+        "`{LAST_JOB_ALIAS}` cannot be undone, because the last job need not be the last one that changed files"
+    )]
+    LastJobAlias,
     #[error("another process is still delivering or undoing {0}")]
     Busy(String),
     #[error("cannot use the undo log `{}`", path.display())]
@@ -244,6 +248,9 @@ impl UndoError {
             Self::UnknownJob(_) => {
                 Some("run `swarm undo` where the results were delivered, within 7 days".to_owned())
             }
+            Self::LastJobAlias => {
+                Some("run `swarm undo` in the job's directory, or give the job's id".to_owned())
+            }
             Self::Busy(_) => Some("wait for that process to exit, or stop it".to_owned()),
             Self::Log { .. } | Self::Journal(_) => None,
         }
@@ -251,6 +258,10 @@ impl UndoError {
 }
 
 fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
+    // The last job may have changed no files, and only a node knows which one it is.
+    if request.job == Some(LAST_JOB_ALIAS) {
+        return Err(UndoError::LastJobAlias);
+    }
     // A name may look like the id of another job.
     let is_known_id = request.job.is_some_and(|reference| {
         let directories = runs_newest_first(request.trash).into_iter();
@@ -259,7 +270,7 @@ fn find_run(request: &UndoRequest<'_>) -> Result<LoggedRun, UndoError> {
     });
     let is_wanted = |run: &LoggedRun, delivery: &DeliveryRecord| match request.job {
         Some(reference) if is_known_id => is_id_of(reference, &delivery.job),
-        Some(reference) => reference == LAST_JOB_ALIAS || reference == name_of(&delivery.job),
+        Some(reference) => reference == name_of(&delivery.job),
         None => run.belongs_to(delivery, request.directory),
     };
     let mut latest = None;
