@@ -132,14 +132,12 @@ impl LocalRunState {
                 Hash::of(&[self.run_key.as_bytes(), path].concat()).to_hex()
             }
         };
+        // The submitter can only give up the files from which the job was made.
+        let keeps_originals = self.keeps_originals || !matches!(destination, Destination::InPlace);
         ApplyOptions {
             destination,
             trash: trash.unwrap_or_else(|| {
-                RunTrash::shared(
-                    self.directory.join(TRASH_DIRECTORY),
-                    &name,
-                    self.keeps_originals,
-                )
+                RunTrash::shared(self.directory.join(TRASH_DIRECTORY), &name, keeps_originals)
             }),
             journal: self.directory.join("journals").join(name),
             job,
