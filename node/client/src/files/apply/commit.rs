@@ -24,7 +24,7 @@ use super::error::duplicate;
 use super::journal::{JournalRecord, ResultKey};
 use super::layout::{appended_suffix, conflict_suffix};
 use super::originals::PlanContext;
-use super::overwrite::OverwriteStep;
+use super::overwrite::{OverwriteStep, is_open_for_writing};
 use super::problem::{ConflictCause, ConflictResolution, ProblemKind};
 use super::version::PathClaim;
 use super::{AppliedChanges, ApplyError, ApplyProblem, ChangeApplier, interruption_point};
@@ -835,6 +835,11 @@ impl ChangeApplier {
                 cause,
                 ConflictResolution::NotRemoved,
             )));
+        }
+        // A move that had to copy the file would send the program's next writes to the trash.
+        if status.links == 1 && is_open_for_writing(&mut self.tree, path) {
+            let cause = "a program has it open for writing".to_owned();
+            return Ok(Some(ProblemKind::NotRemoved(cause)));
         }
         let problem = self.move_to_trash(context, path, status, file)?;
         self.summary.files_removed += u64::from(problem.is_none());
