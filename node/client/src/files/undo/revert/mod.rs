@@ -37,7 +37,7 @@ use self::moves::undone_moves;
 use self::skipped::{SkipReason, StepResult};
 use super::{LoggedRemoval, UndoAction, UndoReport};
 use crate::files::apply::is_open_for_writing;
-use crate::files::attributes::FileOwner;
+use crate::files::attributes::{FileOwner, has_user_attributes};
 use crate::files::compound::database_of_journal;
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{
@@ -644,7 +644,11 @@ impl<'a> RunReverter<'a> {
             // An equal file in its place may be the only copy of something else.
             let is_copy = current.inode != new.inode
                 && (is_moved || self.tree.has_stable_inodes(change.path));
+            // No delivery sets those on the content that it writes.
+            let has_later_attributes =
+                change.change.writes_content() && has_user_attributes(as_std_path(change.path));
             if is_copy
+                || has_later_attributes
                 || current.mode != new.mode
                 || !self.is_as_delivered(change, &current, new)?
             {
