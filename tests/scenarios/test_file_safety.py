@@ -287,6 +287,30 @@ class TestUndo:
 
         assert_failed(machine.run("swarm undo"), "__pycache__")
 
+    @pytest.mark.full
+    @pytest.mark.parametrize(
+        "before, command",
+        [
+            ("swarm run --once 'echo new >> log'", "undo"),
+            ("swarm run --once 'echo new > log'", "undo"),
+            ("true", "run --once 'echo new > log'"),
+        ],
+    )
+    def test_append_just_before_a_truncation_survives(self, machine, before, command):
+        require_installed("delayed system calls", ["strace"])
+        machine.write({"log": "old\n"})
+        machine.succeed(f"ln log other; {before}")
+
+        delay = "-P $PWD/log -e trace=ftruncate -e inject=ftruncate:delay_enter=1s"
+        machine.run(
+            f"""
+            strace -f -o ../trace {delay} swarm {command} &
+            until grep -qs ftruncate ../trace; do sleep 0.01; done
+            echo later >> log; wait
+            """
+        )
+        assert "later\n" in machine.read("log")
+
     def test_original_survives_a_write_through_an_open_file(self, machine):
         machine.write({"a": "1\n2\n"})
         edit = "printf x >&7; touch -d @1 /dev/fd/7"

@@ -166,7 +166,9 @@ impl ChangeApplier {
             if DiskSpace::of(as_std_path(path))?.available < growth {
                 return Err(Errno::NOSPC.into());
             }
-            file.set_len(0)?;
+            if !truncate_if_unchanged(&file, &status, 0)? {
+                return Ok(Some(ConflictCause::ChangedLocally));
+            }
             interruption_point();
         } else {
             staged.seek(SeekFrom::Start(status.len))?;
@@ -284,11 +286,39 @@ pub(super) fn has_record_lock(tree: &mut FileTree, path: &WorkspacePath) -> bool
         && tree.open(path, OFlags::RDONLY).is_ok_and(is_locked)
 }
 
+/// Truncates a file unless it has changed since it was `examined`, and returns whether it has done so.
+///
+/// A lease makes another program's `open` wait from the check until the truncation. None is granted if the
+/// file has another descriptor or owner, or on most network file systems.
+pub(in crate::files) fn truncate_if_unchanged(
+    file: &File,
+    examined: &FileStatus,
+    len: u64,
+) -> io::Result<bool> {
+    let _best_effort = set_lease(file, libc::F_WRLCK);
+    let truncate = || {
+        let is_unchanged =
+            FileStatus::from_stat(&rustix::fs::fstat(file)?).is_unchanged_since(examined);
+        if is_unchanged {
+            file.set_len(len)?;
+        }
+        Ok(is_unchanged)
+    };
+    let truncated = truncate();
+    let _there_may_be_none = set_lease(file, libc::F_UNLCK);
+    truncated
+}
+
 /// Linux grants a write lease only on a file that has no other open descriptor, and a read lease
 /// only on one that nobody can write to.
+fn refuses_lease(file: &File, lease: impl Into<libc::c_int>) -> bool {
+    let leased = set_lease(file, lease).and_then(|()| set_lease(file, libc::F_UNLCK));
+    leased.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "rustix has no interface to leases")]
-fn refuses_lease(file: &File, lease: impl Into<libc::c_int>) -> bool {
+fn set_lease(file: &File, lease: impl Into<libc::c_int>) -> io::Result<()> {
     use std::os::fd::AsRawFd;
 
     /// The `libc` crate lacks this command.
@@ -302,13 +332,11 @@ fn refuses_lease(file: &File, lease: impl Into<libc::c_int>) -> bool {
         }
     };
     // Opening a leased file signals the holder. SIGIO would kill it, whereas SIGURG is ignored.
-    let leased = control(F_SETSIG, libc::SIGURG)
-        .and_then(|()| control(libc::F_SETLEASE, lease.into()))
-        .and_then(|()| control(libc::F_SETLEASE, libc::F_UNLCK));
-    leased.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    control(F_SETSIG, libc::SIGURG)?;
+    control(libc::F_SETLEASE, lease.into())
 }
 
 #[cfg(not(target_os = "linux"))]
-fn refuses_lease(_file: &File, _lease: impl Into<libc::c_int>) -> bool {
-    false
+fn set_lease(_file: &File, _lease: impl Into<libc::c_int>) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }

@@ -17,7 +17,9 @@ use swarm_workspace::selector::FileSelector;
 
 use super::exclusions::change_time;
 use super::{PendingChange, RunReverter, SkipReason, StepResult};
-use crate::files::apply::{has_only_appenders, interruption_point, is_open_for_writing};
+use crate::files::apply::{
+    has_only_appenders, interruption_point, is_open_for_writing, truncate_if_unchanged,
+};
 use crate::files::on_demand::OnDemandKeeper;
 use crate::files::trash::log::{Original, OriginalFate, RecordState, RecordedChange, UndoRecord};
 use crate::files::trash::roots::DiskSpace;
@@ -63,7 +65,9 @@ impl RunReverter<'_> {
             self.keep_content(change, &current, old.len)?;
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
-            truncate_if_unchanged(&file, &current, old.len)?;
+            if !truncate_if_unchanged(&file, &current, old.len)? {
+                return Err(SkipReason::Changed);
+            }
             // Writing to a file clears its setuid and setgid bits.
             if old.mode & 0o6000 != 0 && current.mode & 0o1777 == old.mode & 0o1777 {
                 self.tree.set_mode(path, old.mode)?;
@@ -161,7 +165,9 @@ impl RunReverter<'_> {
             }
             self.log
                 .set_state(change.entry.offset, RecordState::Started)?;
-            truncate_if_unchanged(&file, &current, 0)?;
+            if !truncate_if_unchanged(&file, &current, 0)? {
+                return Err(SkipReason::Changed);
+            }
             interruption_point();
             io::copy(&mut original, &mut file)?;
             file.sync_data()?;
@@ -381,13 +387,4 @@ impl RunReverter<'_> {
         let unique = Hash::of(&codec::encode(&(self.log.path.as_os_str(), path))).to_hex();
         format!("{TRASH_NAME_PREFIX}{}-", &unique[..16])
     }
-}
-
-/// Copying a large file to the trash leaves time for another program to write to it.
-fn truncate_if_unchanged(file: &File, examined: &FileStatus, len: u64) -> StepResult {
-    let stat = rustix::fs::fstat(file).map_err(io::Error::from)?;
-    if !FileStatus::from_stat(&stat).is_unchanged_since(examined) {
-        return Err(SkipReason::Changed);
-    }
-    Ok(file.set_len(len)?)
 }
