@@ -405,10 +405,10 @@ fn as_absolute_pattern(pattern: &str, working_directory: &WorkspacePath) -> Opti
     // For a project below `/data`, the pattern `/data/**` means its own directory of that name.
     let mut builder = GitignoreBuilder::new("/");
     let matcher = builder.add_line(None, &absolute).ok()?.build().ok()?;
-    matcher
+    let matches_project = !matcher
         .matched(local_path(working_directory), true)
-        .is_none()
-        .then_some(absolute)
+        .is_none();
+    (!matches_project || !pattern.starts_with('/')).then_some(absolute)
 }
 
 fn read_ignore_file(directory: &WorkspacePath) -> Result<Option<PatternList>, IgnorePatternError> {
