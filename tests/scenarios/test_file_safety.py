@@ -1760,6 +1760,15 @@ class TestLaterRuns:
         assert machine.succeed("swarm run --once sh own.sh").stdout == "canary\n"
 
     @pytest.mark.full
+    def test_script_from_a_task_may_become_executable_later(self, machine):
+        machine.write({"../own.sh": "#!/bin/sh\necho canary\n"})
+        machine.write({"edit": "printf '#!/bin/sh\\n. ../own.sh\\n' > job"})
+        machine.succeed("swarm run --once 'sh < edit'; chmod +x job ../own.sh")
+
+        run = machine.run("swarm run --once ./job")
+        assert_failed(run, "a task may have written its name")
+
+    @pytest.mark.full
     @pytest.mark.parametrize(
         "destination", ["tool/lib", "site-packages", "library/package"]
     )

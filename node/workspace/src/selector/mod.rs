@@ -338,7 +338,9 @@ impl FileSelector {
         path: &WorkspacePath,
         is_executable: bool,
     ) -> std::io::Result<()> {
-        match is_executable || has_shell_extension(local_path(path)) {
+        let local = local_path(path);
+        // The user may make a file without an extension executable.
+        match is_executable || has_shell_extension(local) || local.extension().is_none() {
             true => self.delivered_scripts.add(state_directory, path),
             false => Ok(()),
         }
