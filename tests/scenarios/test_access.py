@@ -159,6 +159,30 @@ class TestMissesInTheProject:
         assert not [it for it in sent_files(machine, "--once ./read") if "state" in it]
 
     @pytest.mark.full
+    @pytest.mark.parametrize("destination", ["d", "new/deep"])
+    @pytest.mark.parametrize(
+        "rename", ["mv p q; cd q", "mv p/r .", "cd p/r; mv new old"]
+    )
+    def test_file_stays_on_demand_in_a_renamed_directory(
+        self, machine, destination, rename
+    ):
+        machine.write({"p/r/.notes": "1", "p/r/d/a": "1"})
+        move = f"mkdir -p {destination}; mv .notes {destination}/notes"
+        machine.succeed(f"cd p/r; swarm run --once '{move}'")
+
+        sent = machine.succeed(f"{rename}; swarm run --dry-run true ::: 1").stderr
+        assert "d/a (1B)" in sent and "notes (1B)" not in sent, sent
+
+    @pytest.mark.full
+    def test_record_that_is_in_use_does_not_expire(self, machine):
+        machine.write({".notes": "1", "a": "1"})
+        machine.succeed("swarm run --once mv .notes notes")
+        machine.succeed("touch -d '91 days ago' ~/.local/state/swarm/on-demand/*")
+
+        machine.succeed("swarm run wc ::: a")
+        assert sent_files(machine, "wc ::: a") == {"a"}
+
+    @pytest.mark.full
     def test_file_stays_on_demand_for_a_job_in_its_new_directory(self, machine):
         machine.write({".gitignore": "private/\n", "private/notes": "1"})
         machine.succeed(

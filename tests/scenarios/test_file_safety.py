@@ -1872,6 +1872,13 @@ class TestLaterRuns:
             machine.run("swarm run --once 'mv conf c; ln -s c conf'"), "refused"
         )
 
+    @pytest.mark.full
+    def test_link_from_a_task_is_not_trusted_in_a_renamed_project(self, machine):
+        machine.write({"notes/a": "canary", "p/plant": "mkdir r; ln -s ../notes/a r/a"})
+        machine.succeed("cd p; swarm run --once sh plant; cd ..; mv p q; mv q/r/a q")
+
+        assert_failed(machine.run("cd q; swarm run cat ::: a"), "a task created it")
+
     @pytest.mark.parametrize("command", ["mv", "cp -r"])
     def test_link_from_a_task_is_not_trusted_outside_the_project(
         self, machine, command

@@ -80,6 +80,22 @@ pub(crate) fn is_state_directory(directory: &Path) -> bool {
     })
 }
 
+/// A name for a file or directory that outlasts its renaming. The time of its creation tells it from a later
+/// one with its inode number and, unlike the number of its device, survives a restart.
+pub(crate) fn inode_identity(file: &fs::Metadata) -> String {
+    let created = file.created().ok();
+    let qualifier = created
+        .and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok())
+        .map_or(file.dev().into(), |it| it.as_nanos());
+    format!("{}-{qualifier}", file.ino())
+}
+
+/// Marks a record as used, since the files that it is about may well outlive it.
+pub(crate) fn postpone_expiry(record: &Path) {
+    let now = std::time::SystemTime::now();
+    let _the_disk_may_be_read_only = fs::File::open(record).and_then(|it| it.set_modified(now));
+}
+
 /// Waits until a record in a subdirectory of the state directory is on disk, with its path.
 pub(crate) fn sync_record(record: &std::path::Path) -> std::io::Result<()> {
     std::fs::File::open(record)?.sync_data()?;

@@ -22,6 +22,9 @@ use walkdir::WalkDir;
 
 use super::tree::{as_std_path, to_workspace_path};
 
+/// Maximum number of moved files per result whose inodes are recorded too. Each costs a file and a sync.
+const MOVED_INODES_MAX: usize = 100;
+
 /// Is told of all changes of a result or an undo, before the first is made.
 pub(super) struct OnDemandKeeper<'a> {
     selector: &'a mut FileSelector,
@@ -38,6 +41,7 @@ pub(super) struct OnDemandKeeper<'a> {
     /// The files that return from the trash to a path which git ignores, as long as its patterns stay.
     restored_ignored_files: Vec<WorkspacePath>,
     changes_git_rules: bool,
+    moved_inode_count: usize,
     /// Also has the patterns that match the working directory. Created when a file leaves that.
     outside_selector: Option<FileSelector>,
     /// The targets of the new links that are not private, unless another link makes them so.
@@ -71,6 +75,7 @@ impl<'a> OnDemandKeeper<'a> {
             public_arrivals: Vec::new(),
             restored_ignored_files: Vec::new(),
             changes_git_rules: false,
+            moved_inode_count: 0,
             outside_selector: None,
             public_aliases: HashMap::new(),
             error: None,
@@ -106,6 +111,14 @@ impl<'a> OnDemandKeeper<'a> {
         }
         if is_public {
             self.public_arrivals.push(path.clone());
+        } else if self.moved_inode_count < MOVED_INODES_MAX
+            && path.parent().is_some_and(|it| !as_std_path(&it).exists())
+            && let Ok(file) = as_std_path(source).symlink_metadata()
+            && file.is_file()
+        {
+            // No other record follows the renaming of a directory that does not exist yet.
+            self.moved_inode_count += 1;
+            self.keep_inode(&file, None);
         }
     }
 

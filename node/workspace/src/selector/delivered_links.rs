@@ -3,8 +3,8 @@
 //! A delivery checks where a link leads, but a move, or another link on its way, can later take it
 //! out of the project. Links are known by their text, which survives moves and copies.
 //!
-//! Each project has one file in the state directory, with one hash per line: of a link's text, or of
-//! its text and destination.
+//! Each project has a file in the state directory, with one hash per line: of a link's text, or of
+//! its text and destination. A copy that is named after the project's inode outlasts its renaming.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use swarm_protocol::workspace::WorkspacePath;
 use super::{
     can_be_project, is_installed_program, is_public_system_path, links_on_the_way, local_path,
 };
-use crate::state::{own_state_directories, sync_record};
+use crate::state::{inode_identity, own_state_directories, postpone_expiry, sync_record};
 
 /// The subdirectory of the state directory that has the records.
 pub const DELIVERED_LINKS_DIRECTORY: &str = "links";
@@ -31,6 +31,10 @@ pub struct ApprovedLink {
 
 /// The links that the tasks of one project have created.
 pub struct DeliveredLinks {
+    records: Vec<LinkRecord>,
+}
+
+struct LinkRecord {
     path: PathBuf,
     /// Read when first needed.
     hashes: Option<HashSet<blake3::Hash>>,
@@ -40,16 +44,21 @@ pub struct DeliveredLinks {
 pub(super) struct DivertedLinkFinder {
     working_directory: WorkspacePath,
     home: Option<WorkspacePath>,
-    records: HashMap<WorkspacePath, Vec<DeliveredLinks>>,
+    records: HashMap<WorkspacePath, Vec<LinkRecord>>,
 }
 
 impl DeliveredLinks {
     /// Refers to the record for the canonical directory `project`, which need not exist yet.
     pub fn new(state_directory: &Path, project: &WorkspacePath) -> Self {
-        let name = blake3::hash(project.as_bytes()).to_string();
-        Self {
+        let by_path = blake3::hash(project.as_bytes()).to_string();
+        let by_inode = local_path(project).metadata().map(|it| inode_identity(&it));
+        let names = [Some(by_path), by_inode.ok()].into_iter().flatten();
+        let records = names.map(|name| LinkRecord {
             path: state_directory.join(DELIVERED_LINKS_DIRECTORY).join(name),
             hashes: None,
+        });
+        Self {
+            records: records.collect(),
         }
     }
 
@@ -62,6 +71,12 @@ impl DeliveredLinks {
         if links.is_empty() {
             return Ok(());
         }
+        self.records.iter_mut().try_for_each(|it| it.add(links))
+    }
+}
+
+impl LinkRecord {
+    fn add(&mut self, links: &[ApprovedLink]) -> io::Result<()> {
         let known = self.hashes()?;
         let hashes = links
             .iter()
@@ -95,6 +110,7 @@ impl DeliveredLinks {
     fn hashes(&mut self) -> io::Result<&mut HashSet<blake3::Hash>> {
         if self.hashes.is_none() && self.path.try_exists()? {
             let content = fs::read(&self.path)?;
+            postpone_expiry(&self.path);
             let lines = content.split(|byte| *byte == b'\n');
             self.hashes = Some(lines.flat_map(blake3::Hash::from_hex).collect());
         }
@@ -218,8 +234,8 @@ fn hash_link(text: &[u8], destination: Option<&WorkspacePath>) -> blake3::Hash {
 }
 
 /// The records of a project in each state directory that belongs to the user.
-fn records_of(project: &WorkspacePath) -> Vec<DeliveredLinks> {
+fn records_of(project: &WorkspacePath) -> Vec<LinkRecord> {
     own_state_directories()
-        .map(|directory| DeliveredLinks::new(&directory, project))
+        .flat_map(|directory| DeliveredLinks::new(&directory, project).records)
         .collect()
 }

@@ -7,14 +7,13 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::local_path;
 use super::path_records::{PathRecords, sync_records};
-use crate::state::own_state_directories;
+use crate::state::{inode_identity, own_state_directories};
 
 /// The subdirectory of the state directory that has the records.
 pub const ON_DEMAND_DIRECTORY: &str = "on-demand";
@@ -59,7 +58,7 @@ impl OnDemandRecords {
         only_name: Option<&WorkspacePath>,
     ) -> io::Result<()> {
         let directory = state_directory.join(ON_DEMAND_INODES_DIRECTORY);
-        let name = inode_record_name(file);
+        let name = OsString::from(inode_identity(file));
         let path = directory.join(&name);
         fs::create_dir_all(directory)?;
         let mut record = File::options().create(true).append(true).open(&path)?;
@@ -87,7 +86,7 @@ impl OnDemandRecords {
         // Most users have none, and need no system call for each file.
         let records = Some(self.inodes()).filter(|it| !it.is_empty())?;
         let file = local_path(path).symlink_metadata().ok()?;
-        records.get(&inode_record_name(&file))
+        records.get(&OsString::from(inode_identity(&file)))
     }
 
     fn inodes(&mut self) -> &mut HashMap<OsString, PathBuf> {
@@ -98,14 +97,4 @@ impl OnDemandRecords {
             records.map(|it| (it.file_name(), it.path())).collect()
         })
     }
-}
-
-/// The time of its creation tells a file from a later one with its number and, unlike the number of
-/// its device, survives a restart.
-fn inode_record_name(file: &Metadata) -> OsString {
-    let created = file.created().ok();
-    let qualifier = created
-        .and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok())
-        .map_or(file.dev().into(), |it| it.as_nanos());
-    format!("{}-{qualifier}", file.ino()).into()
 }

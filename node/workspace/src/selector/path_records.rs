@@ -1,9 +1,13 @@
 //! A set of paths that outlasts the process.
 //!
-//! Each directory with such entries has one file in the state directory, with their names. Case is
+//! Each directory with such entries has files in the state directory, with their names. Case is
 //! ignored, since a file system may list a name in another one than it was created in.
+//!
+//! One file is named after the directory's path, which outlasts its replacement. Another is named after
+//! its inode, or that of its nearest ancestor that exists, which outlasts the renaming of a project.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -11,15 +15,20 @@ use std::path::{Path, PathBuf};
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::to_lowercase;
-use crate::state::{own_state_directories, sync_record};
+use super::local_path;
+use crate::state::{inode_identity, own_state_directories, postpone_expiry, sync_record};
 
 /// Reads each record once.
 pub(super) struct PathRecords {
     /// The subdirectory of the state directory that has the records.
     subdirectory: &'static str,
-    /// Those that exist. Found when first needed.
-    record_directories: Option<Vec<PathBuf>>,
+    /// The records in all state directories, by their names. Listed when first needed.
+    records: Option<HashMap<OsString, Vec<PathBuf>>>,
+    /// The [`inode_identity`] of each directory, if it exists.
+    identities: HashMap<WorkspacePath, Option<String>>,
     names: HashMap<WorkspacePath, HashSet<Vec<u8>>>,
+    /// The names in each record to which this process has added.
+    own_records: HashMap<PathBuf, HashSet<Vec<u8>>>,
     unsynced_records: HashSet<PathBuf>,
 }
 
@@ -27,7 +36,9 @@ impl PathRecords {
     pub(super) fn new(subdirectory: &'static str) -> Self {
         Self {
             subdirectory,
-            record_directories: None,
+            records: None,
+            identities: HashMap::new(),
+            own_records: HashMap::new(),
             names: HashMap::new(),
             unsynced_records: HashSet::new(),
         }
@@ -44,13 +55,29 @@ impl PathRecords {
             return Ok(());
         };
         let records = state_directory.join(self.subdirectory);
-        let record = record_path(&records, &to_lowercase(directory.as_bytes()));
-        let is_known = !self.names_in(directory).insert(to_lowercase(name));
+        let by_path = record_name(&to_lowercase(directory.as_bytes()));
+        // Changes may have replaced a directory since it was examined.
+        let by_inode = directory.ancestors().find_map(|ancestor| {
+            let identity = identity_of(&ancestor)?;
+            Some(record_name_below(&ancestor, &identity, &directory))
+        });
+        self.names_in(directory).insert(to_lowercase(name));
+        for record in [Some(by_path), by_inode].into_iter().flatten() {
+            self.add_to_record(records.join(record), name)?;
+        }
+        Ok(())
+    }
+
+    fn add_to_record(&mut self, record: PathBuf, name: &[u8]) -> io::Result<()> {
+        let known = self.own_records.entry(record.clone());
+        let known = known.or_insert_with_key(|it| HashSet::from_iter(read_names(it)));
         // A known name only postpones the record's expiry.
-        if is_known && let Ok(file) = File::open(&record) {
+        if !known.insert(to_lowercase(name))
+            && let Ok(file) = File::open(&record)
+        {
             return file.set_modified(std::time::SystemTime::now());
         }
-        fs::create_dir_all(records)?;
+        fs::create_dir_all(record.with_file_name(""))?;
         let mut file = File::options().create(true).append(true).open(&record)?;
         self.unsynced_records.insert(record);
         // The separator comes first, in case an earlier write was interrupted.
@@ -62,26 +89,34 @@ impl PathRecords {
     }
 
     fn names_in(&mut self, directory: WorkspacePath) -> &mut HashSet<Vec<u8>> {
-        let record_directories = self.record_directories.get_or_insert_with(|| {
-            own_state_directories()
-                .map(|it| it.join(self.subdirectory))
-                .filter(|it| it.exists())
-                .collect()
+        let records = self.records.get_or_insert_with(|| {
+            let mut records = HashMap::<_, Vec<_>>::new();
+            let listings =
+                own_state_directories().flat_map(|it| fs::read_dir(it.join(self.subdirectory)));
+            for record in listings.flatten().flatten() {
+                let namesakes = records.entry(record.file_name()).or_default();
+                namesakes.push(record.path());
+            }
+            records
         });
         self.names.entry(directory).or_insert_with_key(|directory| {
+            if records.is_empty() {
+                return HashSet::new();
+            }
             // Earlier versions used the exact spelling.
-            let spellings = HashSet::from([
-                to_lowercase(directory.as_bytes()),
-                directory.as_bytes().to_vec(),
+            let mut candidates = HashSet::from([
+                record_name(&to_lowercase(directory.as_bytes())),
+                record_name(directory.as_bytes()),
             ]);
-            let records = record_directories
-                .iter()
-                .flat_map(|records| spellings.iter().map(|it| record_path(records, it)));
-            let content = Vec::from_iter(records.flat_map(fs::read)).concat();
-            content
-                .split(|byte| *byte == b'/')
-                .map(to_lowercase)
-                .collect()
+            for ancestor in directory.ancestors() {
+                let identity = self.identities.entry(ancestor.clone());
+                if let Some(identity) = identity.or_insert_with_key(identity_of) {
+                    candidates.insert(record_name_below(&ancestor, identity, directory));
+                }
+            }
+            let found = candidates.iter().filter_map(|it| records.get(it));
+            let found = found.flatten().inspect(|it| postpone_expiry(it));
+            found.flat_map(|it| read_names(it)).collect()
         })
     }
 }
@@ -98,6 +133,29 @@ pub(super) fn sync_records(records: impl Iterator<Item = PathBuf>) -> io::Result
     Ok(())
 }
 
-fn record_path(records: &Path, directory: &[u8]) -> PathBuf {
-    records.join(blake3::hash(directory).to_string())
+fn read_names(record: &Path) -> Vec<Vec<u8>> {
+    let content = fs::read(record).unwrap_or_default();
+    content
+        .split(|byte| *byte == b'/')
+        .map(to_lowercase)
+        .collect()
+}
+
+fn identity_of(directory: &WorkspacePath) -> Option<String> {
+    let metadata = local_path(directory).symlink_metadata().ok()?;
+    metadata.is_dir().then(|| inode_identity(&metadata))
+}
+
+/// The name of the record for a `directory` in or at an `ancestor` with this `identity`.
+fn record_name_below(
+    ancestor: &WorkspacePath,
+    identity: &str,
+    directory: &WorkspacePath,
+) -> OsString {
+    let relative = &directory.as_bytes()[ancestor.as_bytes().len()..];
+    record_name(&[identity.as_bytes(), b"\0", &to_lowercase(relative)].concat())
+}
+
+fn record_name(key: &[u8]) -> OsString {
+    blake3::hash(key).to_string().into()
 }
