@@ -1848,6 +1848,40 @@ class TestLaterRuns:
         assert "plain (1B)" in sent and "salary (1B)" not in sent, sent
 
     @pytest.mark.full
+    @pytest.mark.parametrize(
+        "change",
+        ["echo build > .gitignore", "rm .gitignore", "echo !pay >> .gitignore"],
+    )
+    def test_pattern_that_a_task_has_lifted_covers_later_files(self, machine, change):
+        machine.write({"p/.gitignore": "pay\n"})
+        machine.succeed(f"cd p; swarm run --once '{change}'; cd ..; mv p q")
+        machine.write({"q/d/pay": "1", "q/d/plain": "1"})
+
+        sent = machine.succeed("cd q; swarm run --dry-run true ::: 1").stderr
+        assert "plain (1B)" in sent and "pay (1B)" not in sent, sent
+
+    @pytest.mark.full
+    @pytest.mark.parametrize("change", ["mv git moved", "chmod 600 git"])
+    def test_global_patterns_that_have_become_unreadable_still_count(
+        self, machine, change
+    ):
+        machine.write({"../dot/git/ignore": "pay\n", "pay": "1"})
+        machine.succeed("mkdir -p ~/.config/git; ln -s ~/dot/git/ignore ~/.config/git")
+        machine.succeed(f"cd ~/dot; swarm run --once {change}")
+
+        assert (
+            "pay (1B)" not in machine.succeed("swarm run --dry-run true ::: 1").stderr
+        )
+
+    @pytest.mark.full
+    def test_exclusion_counts_although_it_matches_the_project(self, machine):
+        machine.write({"../d/projections": "1", "../d/plain": "1"})
+
+        line = "swarm run --dry-run --exclude '~/**/proj*' ls ::: ../d"
+        sent = machine.succeed(line).stderr
+        assert "plain (1B)" in sent and "projections (1B)" not in sent, sent
+
+    @pytest.mark.full
     @pytest.mark.parametrize("pattern", ["$PWD/../d/pay", "../d/pay", "'~/d/p*y'"])
     def test_exclusion_may_be_a_path(self, machine, pattern):
         machine.write({"../d/pay": "1", "../d/plain": "1", "salary": "1"})

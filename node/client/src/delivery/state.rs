@@ -14,8 +14,8 @@ use swarm_api::replace_file_durably;
 use swarm_api::{ApiError, ErrorCode};
 use swarm_protocol::{Hash, codec};
 use swarm_workspace::selector::{
-    DELIVERED_LINKS_DIRECTORY, DELIVERED_SCRIPTS_DIRECTORY, ON_DEMAND_DIRECTORY,
-    ON_DEMAND_INODES_DIRECTORY,
+    DELIVERED_LINKS_DIRECTORY, DELIVERED_SCRIPTS_DIRECTORY, FORMER_PATTERNS_DIRECTORY,
+    ON_DEMAND_DIRECTORY, ON_DEMAND_INODES_DIRECTORY,
 };
 use swarm_workspace::state::{create_state_directory, fallback_state_directory};
 
@@ -112,6 +112,7 @@ impl LocalRunState {
         remove_expired_records(&records);
         remove_expired_records(&self.directory.join(DELIVERED_LINKS_DIRECTORY));
         remove_expired_records(&self.directory.join(DELIVERED_SCRIPTS_DIRECTORY));
+        remove_expired_records(&self.directory.join(FORMER_PATTERNS_DIRECTORY));
         remove_expired_records(&self.directory.join(ON_DEMAND_DIRECTORY));
         remove_expired_records(&self.directory.join(ON_DEMAND_INODES_DIRECTORY));
         Ok(())

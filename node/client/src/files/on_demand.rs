@@ -193,8 +193,16 @@ impl<'a> OnDemandKeeper<'a> {
         }
     }
 
-    /// Notes that a file is about to be created, changed or removed, in case it has rules.
+    /// Notes that a task's change is about to create, change or remove a file, in case it has rules.
     pub(super) fn before_change(&mut self, path: &WorkspacePath) {
+        if let Err(error) = FileSelector::keep_patterns(self.state_directory, path) {
+            self.error = Some(error);
+        }
+        self.keep_ruled_entries(path);
+    }
+
+    /// Keeps the existing entries that are private only because of what is at `path`.
+    fn keep_ruled_entries(&mut self, path: &WorkspacePath) {
         for directory in self.selector.directories_with_git_rules_in(path) {
             self.changes_git_rules = true;
             self.keep_ignored_entries(&directory);
@@ -228,7 +236,7 @@ impl<'a> OnDemandKeeper<'a> {
     /// Like [`Self::before_change`]. Since the job, which recorded the targets of private links, the user
     /// may have made one that leads through a link at `path`.
     pub(super) fn before_undoing_change(&mut self, path: &WorkspacePath) {
-        self.before_change(path);
+        self.keep_ruled_entries(path);
         if let Ok(text) = as_std_path(path).read_link() {
             let mut targets = targets_of(path, &text);
             targets.retain(|it| !path.starts_with(it) && self.selector.is_in_project(it));

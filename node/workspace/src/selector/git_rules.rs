@@ -14,6 +14,7 @@ use rustix::process::geteuid;
 use swarm_protocol::workspace::WorkspacePath;
 
 use super::case_folding::{CaseProbe, build_folded, fold_path};
+use super::former_patterns::FormerPatterns;
 use super::git_config::ConfiguredPatterns;
 use super::{git_syntax, identities_behind, local_path};
 
@@ -37,6 +38,7 @@ pub(super) struct GitIgnoreRules {
     patterns: HashMap<(WorkspacePath, Spelling), DirectoryPatterns>,
     /// The result of [`linked_identities`] for each directory that has been examined.
     linked_files: HashMap<WorkspacePath, Vec<(u64, u64)>>,
+    former_patterns: FormerPatterns,
     case_probe: CaseProbe,
 }
 
@@ -45,6 +47,8 @@ pub(super) struct GitIgnoreRules {
 struct DirectoryPatterns {
     /// Those of the [`PATTERN_FILES`].
     own: Gitignore,
+    /// The versions of its `.gitignore` that tasks have replaced or removed.
+    former: Vec<Gitignore>,
     /// Those that the repository of a work tree configures.
     repository: Vec<Gitignore>,
     /// The user's, which apply at every work tree, and at the project, which need not be in one.
@@ -64,6 +68,7 @@ impl GitIgnoreRules {
             project: project.clone(),
             patterns: HashMap::new(),
             linked_files: HashMap::new(),
+            former_patterns: FormerPatterns::default(),
             case_probe: CaseProbe::default(),
         }
     }
@@ -128,6 +133,9 @@ impl GitIgnoreRules {
         let mut is_ignored_by_user = false;
         for directory in path.ancestors().skip(1) {
             let patterns = self.patterns_at(directory, spelling);
+            if patterns.former.iter().any(is_match) {
+                return true;
+            }
             let matched = patterns.own.matched(&spelled, is_directory);
             if !matched.is_none() {
                 return matched.is_ignore() || is_ignored_by_user;
@@ -143,12 +151,20 @@ impl GitIgnoreRules {
     fn patterns_at(&mut self, directory: WorkspacePath, spelling: Spelling) -> &DirectoryPatterns {
         self.patterns
             .entry((directory, spelling))
-            .or_insert_with_key(|(it, _)| DirectoryPatterns::read(it, &self.project, spelling))
+            .or_insert_with_key(|(directory, _)| {
+                let former_versions = self.former_patterns.versions_in(directory);
+                DirectoryPatterns::read(directory, &self.project, spelling, &former_versions)
+            })
     }
 }
 
 impl DirectoryPatterns {
-    fn read(directory: &WorkspacePath, project: &WorkspacePath, spelling: Spelling) -> Self {
+    fn read(
+        directory: &WorkspacePath,
+        project: &WorkspacePath,
+        spelling: Spelling,
+        former_versions: &[Vec<u8>],
+    ) -> Self {
         let local = local_path(directory);
         let read = |files: &[PathBuf]| read_patterns(files, directory, project, spelling);
         let repository_files = ConfiguredPatterns::of_work_tree(local).pattern_files;
@@ -156,10 +172,16 @@ impl DirectoryPatterns {
         if directory == project || local.join(".git").exists() {
             user_files.extend(USER_PATTERNS.pattern_files.iter().map(|it| local.join(it)));
             // As in a container with another user's `HOME`. git goes on too.
-            user_files.retain(|it| !is_unreadable(it));
+            user_files.retain(|it| !is_locked_by_other_user(it));
+        }
+        let mut former = Vec::new();
+        for content in former_versions {
+            let lines = lines_of(content);
+            former.push(compile_for_project(lines, directory, project, spelling));
         }
         Self {
             own: read(&PATTERN_FILES.map(|name| local.join(name))),
+            former,
             repository: repository_files.chunks(1).map(read).collect(),
             user: user_files.chunks(1).map(read).collect(),
         }
@@ -218,23 +240,31 @@ fn linked_identities(directory: &WorkspacePath) -> Vec<(u64, u64)> {
     linked
 }
 
-/// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.
 fn read_patterns(
     files: &[PathBuf],
     directory: &WorkspacePath,
     project: &WorkspacePath,
     spelling: Spelling,
 ) -> Gitignore {
-    let mut lines = read_lines(files);
-    let build = |lines: &[String]| spelling.compile(directory, lines);
     // A task may have locked the user out of a repository around the project.
     let is_own = || {
         let owner = local_path(directory).metadata().map(|it| it.uid());
         directory.starts_with(project) || owner.is_ok_and(|it| it == geteuid().as_raw())
     };
     if files.iter().any(|it| is_unreadable(it)) && is_own() {
-        return build(&["*".to_owned()]);
+        return spelling.compile(directory, &["*".to_owned()]);
     }
+    compile_for_project(read_lines(files), directory, project, spelling)
+}
+
+/// Patterns that match the project itself, as the `*` of a repository of dotfiles does, are left out.
+fn compile_for_project(
+    mut lines: Vec<String>,
+    directory: &WorkspacePath,
+    project: &WorkspacePath,
+    spelling: Spelling,
+) -> Gitignore {
+    let build = |lines: &[String]| spelling.compile(directory, lines);
     let matches_project = |patterns: &Gitignore| {
         let mut around_project = project
             .ancestors()
@@ -251,20 +281,25 @@ fn read_patterns(
 }
 
 pub(super) fn read_lines(files: &[PathBuf]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for content in files
+    let contents = files
         .iter()
         .filter(|it| it.is_file())
-        .flat_map(std::fs::read)
-    {
-        let text = String::from_utf8_lossy(&content);
-        lines.extend(
-            text.trim_start_matches('\u{feff}')
-                .lines()
-                .map(str::to_owned),
-        );
-    }
-    lines
+        .flat_map(std::fs::read);
+    contents.flat_map(|it| lines_of(&it)).collect()
+}
+
+fn lines_of(content: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(content);
+    let lines = text.trim_start_matches('\u{feff}').lines();
+    lines.map(str::to_owned).collect()
+}
+
+/// Whether access to a file is denied at a place that no task of this user can have changed.
+fn is_locked_by_other_user(file: &Path) -> bool {
+    let access = rustix::fs::access(file, rustix::fs::Access::READ_OK);
+    let nearest = file.ancestors().find_map(|it| it.symlink_metadata().ok());
+    access == Err(rustix::io::Errno::ACCESS)
+        && nearest.is_some_and(|it| it.uid() != geteuid().as_raw())
 }
 
 /// Whether a file is behind a link that leads to no regular file, or may not be read.

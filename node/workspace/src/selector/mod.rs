@@ -13,6 +13,7 @@
 
 mod case_folding;
 mod delivered_links;
+mod former_patterns;
 mod git_config;
 mod git_rules;
 mod git_syntax;
@@ -33,6 +34,8 @@ use swarm_protocol::workspace::{WorkspacePath, is_cache_name, is_trash_name};
 
 use self::delivered_links::DivertedLinkFinder;
 pub use self::delivered_links::{ApprovedLink, DELIVERED_LINKS_DIRECTORY, DeliveredLinks};
+pub use self::former_patterns::FORMER_PATTERNS_DIRECTORY;
+use self::former_patterns::FormerPatterns;
 use self::git_rules::GitIgnoreRules;
 pub use self::ignore_rules::{
     APPENDED_INFIX, CONFLICT_INFIX, IGNORE_FILE_NAME, IgnorePatternError, is_credential,
@@ -325,6 +328,22 @@ impl FileSelector {
         only_name: Option<&WorkspacePath>,
     ) -> std::io::Result<()> {
         self.on_demand.add_inode(state_directory, file, only_name)
+    }
+
+    /// Records the patterns of a `.gitignore` that a task is about to change or remove, so that they
+    /// still apply in later jobs. Does nothing for other files.
+    ///
+    /// # Errors
+    ///
+    /// If the record in `state_directory` cannot be written.
+    pub fn keep_patterns(state_directory: &Path, file: &WorkspacePath) -> std::io::Result<()> {
+        match file
+            .file_name()
+            .is_some_and(|it| it.eq_ignore_ascii_case(b".gitignore"))
+        {
+            true => FormerPatterns::add(state_directory, file),
+            false => Ok(()),
+        }
     }
 
     /// Records that a task has chosen the content of a file, if that may be run as a script.
