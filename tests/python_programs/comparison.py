@@ -24,12 +24,15 @@ TRACEBACK_FRAME = re.compile(r'^  File ".*\n(?:    .*\n)*', re.MULTILINE)
 REMEDY = re.compile(r"^\s*hint: \S", re.MULTILINE)
 # Only the end of standard error is shown.
 STDERR_LINES_MAX = 14
-# Repeating `swarm undo` names the run before, if a line starts Python several times.
+# Elsewhere, `swarm undo` names the latest run. Repeating it names the run before, if a line starts Python several times.
 UNDO_ALL_RUNS = r"""
-    job=@last
+    suggested_job() {
+        swarm undo "$@" 2>&1 | sed -nE 's/^hint: `swarm undo ([^`]*)` undoes the (latest run|run before).*/\1/p'
+    }
+    job=$(cd /usr; suggested_job --dry-run)
     while [ -n "$job" ]; do
         swarm undo "$job"
-        job=$(swarm undo "$job" 2>&1 | sed -n 's/^hint: `swarm undo \(.*\)` undoes the run before.*/\1/p')
+        job=$(suggested_job "$job")
     done
 """
 
