@@ -315,7 +315,10 @@ class TestMissesInTheProject:
             "git init -q && git add a && git -c user.name=A -c user.email=a@b commit -qm one"
         )
 
-        run = machine.succeed("swarm run git log --format=%s -- ::: a")
+        # A file in /etc would get a warning, and only some machines have one.
+        run = machine.succeed(
+            "GIT_CONFIG_NOSYSTEM=1 swarm run git log --format=%s -- ::: a"
+        )
         assert (run.stdout, run.stderr) == ("one\n", "")
         assert ".git/HEAD" in sent_files(machine, "git log --format=%s -- ::: b")
         assert sent_files(machine, "wc ::: a") == {"a"}
