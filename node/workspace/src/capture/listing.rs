@@ -159,7 +159,7 @@ impl WorkspacePlanner<'_> {
         let mut inside = path
             .ancestors()
             .take_while(|it| !self.script_directories.contains(it));
-        !is_script(path)
+        !(is_script(path) || self.quoted_neighbors.contains(path))
             || inside.any(|it| self.selector.is_hidden_or_git_ignored(&it, it != *path))
     }
 

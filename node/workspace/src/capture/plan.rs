@@ -63,6 +63,8 @@ pub(super) struct WorkspacePlanner<'a> {
     pub named_directories: BTreeSet<WorkspacePath>,
     /// The directories outside the project from which a line passes a script to an interpreter.
     pub script_directories: BTreeSet<WorkspacePath>,
+    /// The paths beside a module outside the project whose names its source has in quotes.
+    pub quoted_neighbors: BTreeSet<WorkspacePath>,
     /// Directories that contain a named file.
     pub parent_directories: BTreeSet<WorkspacePath>,
     /// The local file for each path in a system directory that is sent.
@@ -123,6 +125,7 @@ impl<'a> WorkspacePlanner<'a> {
             used_shares: BTreeSet::new(),
             named_directories: BTreeSet::new(),
             script_directories: BTreeSet::new(),
+            quoted_neighbors: BTreeSet::new(),
             parent_directories: BTreeSet::new(),
             system_files: BTreeMap::new(),
             caches: BTreeSet::new(),

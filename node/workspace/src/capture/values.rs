@@ -6,14 +6,21 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 
+use swarm_protocol::workspace::WorkspacePath;
+
 use super::CaptureError;
+use super::file_system::local_path;
 use super::file_system::{DirectoryKind, ResolvedPath};
 use super::named::is_script;
 use super::plan::{PathUse, PathUses, WorkspacePlanner};
 use super::shell::WordRole;
+
+/// How much of a module is searched for the names of its neighbors.
+const SCANNED_SOURCE_BYTES_MAX: u64 = 1 << 20;
 
 /// A string of a function call that may be a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -88,6 +95,9 @@ impl WorkspacePlanner<'_> {
         if resolved.is_file() && is_script(&resolved.path) && !text.ends_with(b".py") {
             self.check_template_variables(&resolved);
         }
+        if !is_argument && resolved.is_file() && text.ends_with(b".py") {
+            self.note_quoted_neighbors(&resolved.path);
+        }
         match value {
             PathValue::Argument(_) => self.add_argument(&resolved, uses),
             PathValue::Mention(_) if resolved.is_fifo() => Ok(()),
@@ -96,6 +106,22 @@ impl WorkspacePlanner<'_> {
             }
             PathValue::SearchDirectory(_) => self.add_search_directory(&resolved, uses),
         }
+    }
+
+    /// A module may read a file beside it while it is imported, before any call can name that.
+    fn note_quoted_neighbors(&mut self, module: &WorkspacePath) {
+        let Some(directory) = module
+            .parent()
+            .filter(|_| !self.selector.is_in_project(module))
+        else {
+            return;
+        };
+        let mut source = Vec::new();
+        let _an_unreadable_one_quotes_nothing = fs::File::open(local_path(module))
+            .and_then(|file| file.take(SCANNED_SOURCE_BYTES_MAX).read_to_end(&mut source));
+        let pieces = source.split(|byte| matches!(byte, b'"' | b'\''));
+        self.quoted_neighbors
+            .extend(pieces.flat_map(|name| directory.join(name)));
     }
 
     /// The user has not named such a directory, so outside the project it counts as that of a script.
