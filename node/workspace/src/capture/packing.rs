@@ -4,7 +4,10 @@
 //! log-structured merge tree. The number of packs, and how often a byte is sent again, therefore
 //! grow with the logarithm of the number of changes.
 //!
-//! Invariant: a member's hash is that of the bytes that were packed, also if its file has changed.
+//! Invariants:
+//! - A member's hash is that of the bytes that were packed, also if its file has changed.
+//! - A pack's unused members are earlier versions of files that are still sent. Any other may have
+//!   been excluded since, and would be uploaded again with the pack.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::OpenOptions;
@@ -39,6 +42,8 @@ const WASTE_RATIO: u64 = 4;
 #[derive(Default)]
 pub(super) struct PackSet {
     packs: Vec<StoredPack>,
+    /// The path at which each member was last used.
+    member_paths: HashMap<Hash, WorkspacePath>,
 }
 
 struct StoredPack {
@@ -83,8 +88,12 @@ impl PackSet {
                 *content = FileContent::Placeholder;
             }
         }
-        self.absorb_into(&mut pending, &used);
+        let withdrawn = self.find_withdrawn_members(manifest, &used);
+        self.absorb_into(&mut pending, &used, &withdrawn);
         self.packs.extend(pending.into_packs());
+        let packs = &self.packs;
+        self.member_paths
+            .retain(|hash, _| packs.iter().any(|pack| pack.members.contains_key(hash)));
         manifest.packs = self.blobs().map(|blob| blob.hash).collect();
     }
 
@@ -98,9 +107,39 @@ impl PackSet {
         self.packs.iter().map(|pack| &pack.blob)
     }
 
-    /// Removes the packs that are small or mostly unused, and adds their `used` content to
-    /// `pending`.
-    fn absorb_into(&mut self, pending: &mut PendingMembers, used: &HashSet<Hash>) {
+    /// Notes the paths of the `used` content, and returns the other members whose paths are no longer sent.
+    fn find_withdrawn_members(
+        &mut self,
+        manifest: &WorkspaceManifest,
+        used: &HashSet<Hash>,
+    ) -> HashSet<Hash> {
+        let mut sent_paths = HashSet::new();
+        for (path, entry) in &manifest.entries {
+            if let EntryKind::File {
+                content: FileContent::Sent(hash),
+                ..
+            } = &entry.kind
+            {
+                sent_paths.insert(path);
+                if used.contains(hash) && self.member_paths.get(hash) != Some(path) {
+                    self.member_paths.insert(*hash, path.clone());
+                }
+            }
+        }
+        let members = self.member_paths.iter();
+        let withdrawn =
+            members.filter(|(hash, path)| !used.contains(hash) && !sent_paths.contains(path));
+        withdrawn.map(|(hash, _)| *hash).collect()
+    }
+
+    /// Removes the packs that are small, are mostly unused or have a `withdrawn` member, and adds their
+    /// `used` content to `pending`.
+    fn absorb_into(
+        &mut self,
+        pending: &mut PendingMembers,
+        used: &HashSet<Hash>,
+        withdrawn: &HashSet<Hash>,
+    ) {
         for position in (0..self.packs.len()).rev() {
             let pack = &self.packs[position];
             let members = pack.members.iter().filter(|(hash, _)| used.contains(hash));
@@ -108,7 +147,8 @@ impl PackSet {
             let used_bytes: u64 = lengths.map(|len| len + INDEX_ENTRY_BYTES).sum();
             let is_small = used_bytes <= pending.bytes * MERGE_RATIO
                 && used_bytes + pending.bytes <= PACK_TARGET_BYTES;
-            if is_small || used_bytes * WASTE_RATIO < pack.blob.len {
+            let has_withdrawn_member = withdrawn.iter().any(|it| pack.members.contains_key(it));
+            if is_small || has_withdrawn_member || used_bytes * WASTE_RATIO < pack.blob.len {
                 members.for_each(|(hash, range)| pending.insert(*hash, pack.content(range)));
                 self.packs.remove(position);
             }

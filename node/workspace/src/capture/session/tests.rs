@@ -84,6 +84,26 @@ fn small_files_share_a_pack_and_changes_add_few_small_ones() {
 }
 
 #[test]
+fn pack_loses_a_file_that_is_no_longer_sent() {
+    let mut names = Vec::from_iter((0..50).map(|it| format!("old{it}")));
+    names.extend(["excluded", "removed"].map(String::from));
+    let mut caller = TestCaller::with_files(&Vec::from_iter(names.iter().map(String::as_str)));
+    let [excluded, removed] =
+        ["excluded", "removed"].map(|it| Hash::of(&fs::read(caller.local(it)).unwrap()));
+    caller.capture([argument("")]);
+    assert!(caller.session.packs.contains(excluded));
+
+    fs::write(caller.local(".swarmignore"), "excluded").unwrap();
+    caller.capture([argument("")]);
+    assert!(!caller.session.packs.contains(excluded));
+    assert!(caller.session.packs.contains(removed));
+
+    fs::remove_file(caller.local("removed")).unwrap();
+    caller.capture([argument("")]);
+    assert!(!caller.session.packs.contains(removed));
+}
+
+#[test]
 fn only_an_argument_sends_a_whole_directory_and_no_string_sends_a_credential() {
     let mut caller = TestCaller::with_files(&["../.ssh/id_rsa", "data/key.pem"]);
     let huge = fs::File::create(caller.local("data/huge")).unwrap();
