@@ -195,6 +195,27 @@ list(swarm.map(os.system, ["sh second.sh"]))
         assert "kept `.swarmignore`" in workstation.run("swarm undo").stderr
 
 
+@pytest.mark.full
+def test_running_process_stops_shipping_a_file_once_it_is_excluded(workstations):
+    package = """import os
+def is_shipped(name):
+    from swarm._wire import OWN_MODULES_DIRECTORY
+    return name in os.listdir(os.path.join(OWN_MODULES_DIRECTORY, "package"))
+"""
+    program = """import os, sys, swarm
+sys.path.insert(0, os.path.expanduser("~/lib"))
+import package
+print(*swarm.map(package.is_shipped, ["pay"]))
+os.system("echo pay > ~/lib/.swarmignore")
+print(*swarm.map(package.is_shipped, ["pay"]))
+"""
+    files = {"../lib/package/__init__.py": package, "../lib/package/pay": SECRET}
+    with workstations.create() as workstation:
+        workstation.write(files | {"main.py": program})
+
+        assert workstation.succeed("python main.py").stdout == "True\nFalse\n"
+
+
 @pytest.mark.parametrize("target", ["../.private", "../local"])
 @pytest.mark.full
 def test_link_of_a_task_brings_no_ignored_file_into_a_package(workstations, target):

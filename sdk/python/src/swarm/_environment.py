@@ -10,6 +10,7 @@ See also: `_packages` selects the files, and the helper adds the interpreter and
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import math
@@ -47,6 +48,7 @@ Layer = dict[str, Any]
 
 # Functions are sent as bytecode, so tasks must run the same minor version of Python.
 PYTHON_COMMAND = f"python{sys.version_info.major}.{sys.version_info.minor}"
+IGNORE_FILE_NAME = ".swarmignore"
 # The labels of a node that determine which variant of an environment it needs.
 PLATFORM_LABELS = ("system-fingerprint=", "command.any=")
 # One of these changes when system software is installed. The local node then no longer matches
@@ -175,6 +177,9 @@ def prepare(
             frozenset(map(files_stamp, selection.own_modules.values())),
             options,
             tuple(map(extra_stamp, options.extra)),
+            exclusions_stamp(
+                [os.curdir, *selection.own_locations.values(), *options.extra]
+            ),
         )
         if not (value := cache.get(key, client)):
             value = pack(connection, pack_request(selection, options))
@@ -233,6 +238,20 @@ def files_stamp(files: Files) -> Hashable:
     return frozenset(
         (path, it.st_ino, it.st_size, it.st_ctime_ns) for path, it in statuses
     )
+
+
+def exclusions_stamp(locations: Iterable[str]) -> Hashable:
+    """Return a value that changes with the ignore files in and around some paths."""
+    directories: set[Path] = set()
+    for location in map(os.path.expanduser, locations):
+        for path in map(Path, (os.path.abspath(location), os.path.realpath(location))):
+            directories.update((path, *path.parents))
+    stamps = set()
+    for directory in directories:
+        with contextlib.suppress(OSError):
+            status = os.stat(directory / IGNORE_FILE_NAME)
+            stamps.add((directory, status.st_ino, status.st_size, status.st_ctime_ns))
+    return frozenset(stamps)
 
 
 def extra_stamp(name: str) -> Hashable:
