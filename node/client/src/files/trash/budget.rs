@@ -27,6 +27,8 @@ pub(super) struct TrashBudget {
     measured_at: Instant,
     /// Whether the other runs have been measured in the current batch.
     are_others_current: bool,
+    /// Whether their files have been measured, rather than their cached sizes read.
+    has_scanned_others: bool,
 }
 
 /// A section of a run that has files.
@@ -83,6 +85,7 @@ impl TrashBudget {
             evicted: Vec::new(),
             measured_at: Instant::now(),
             are_others_current: true,
+            has_scanned_others: false,
         }
     }
 
@@ -167,11 +170,22 @@ impl TrashBudget {
         {}
     }
 
-    /// Returns whether there was another candidate.
+    /// Returns whether there was another candidate. The first call only corrects the sizes, since the
+    /// user may have taken files out of the trash by hand.
     fn evict_oldest(&mut self) -> bool {
+        if !std::mem::replace(&mut self.has_scanned_others, true) {
+            for directory in self.others.iter().flat_map(|it| &it.directories) {
+                roots::forget_sizes(&directory.path);
+            }
+            self.are_others_current = false;
+            self.update_others();
+            return true;
+        }
         let Some(candidate) = self.others.pop_front() else {
             return false;
         };
+        // Even if it has to stay for now, no other run gives way in its place.
+        self.others_bytes -= candidate.bytes;
         // An undo has checked that the originals exist, and is taking away what was made from them.
         let Ok(_lock) = candidate.directories[0].lock(&self.main_root) else {
             return true;
@@ -179,7 +193,6 @@ impl TrashBudget {
         for directory in &candidate.directories {
             directory.evict(candidate.section.subdirectories());
         }
-        self.others_bytes -= candidate.bytes;
         self.evicted.push(candidate.section);
         true
     }

@@ -236,7 +236,9 @@ pub(super) fn create_private(directory: &Path) -> io::Result<()> {
 pub(super) fn disk_usage(path: &Path) -> u64 {
     let entries = walkdir::WalkDir::new(path).follow_root_links(false);
     let metadata = entries.into_iter().flatten().flat_map(|it| it.metadata());
-    let files = metadata.filter(|it| !it.is_dir());
+    let mut linked_inodes = std::collections::HashSet::new();
+    let files =
+        metadata.filter(|it| !it.is_dir() && (it.nlink() == 1 || linked_inodes.insert(it.ino())));
     files.map(|it| it.blocks().saturating_mul(512)).sum()
 }
 
