@@ -38,7 +38,7 @@ pub(super) struct PlanContext<'a> {
     content_hashes: &'a BTreeMap<WorkspacePath, Hash>,
     /// The hashes of the files that the plan puts at each path, unless they were not sent.
     new_content: HashMap<&'a WorkspacePath, Hash>,
-    /// The sent files whose paths get another entry, and the databases that a journal will change.
+    /// The sent files whose paths get another entry, the others whose paths get new content, and the databases that a journal will change.
     rewritten: HashSet<&'a WorkspacePath>,
 }
 
@@ -109,10 +109,12 @@ impl ChangeApplier {
         let move_sources = links
             .clone()
             .filter_map(|(staged, source)| Some((staged, (source, obsolete.get(source)?.status))));
-        let rewritten = plan
-            .placements
-            .iter()
-            .filter(|step| step.replaces.is_some_and(|it| !it.is_only_copy));
+        let rewritten = plan.placements.iter().filter(|step| {
+            // Files that were not sent may be large, and a swap or a rotation leaves no backup to delete.
+            let is_written = plan.content_hashes.contains_key(&step.staged);
+            step.replaces
+                .is_some_and(|it| is_written || !it.is_only_copy)
+        });
         let evicted = plan.preparations.iter().filter_map(|step| match step {
             PreparationStep::Evict(it) if !it.file.is_only_copy => Some(&it.path),
             _ => None,
@@ -252,7 +254,7 @@ impl ChangeApplier {
                 let allotted = self.trash.lock().allot(context.id, path, &status, purpose);
                 match allotted {
                     Ok(kept) => {
-                        self.copy_if_linked(context, path, &status, &kept);
+                        self.copy_if_linked(context, path, &status, file, &kept)?;
                         OriginalFate::Kept(kept)
                     }
                     Err(cause) => {
@@ -338,30 +340,36 @@ impl ChangeApplier {
     }
 
     /// Copies an original that can still be edited through another hard link or a descriptor. The link is kept too,
-    /// so that an undo can join the names again.
+    /// so that an undo can join the names again. Fails if there is no room for the copy of a file that was not sent.
     fn copy_if_linked(
         &mut self,
         context: &PlanContext<'_>,
         path: &WorkspacePath,
         status: &FileStatus,
+        file: &ObsoleteFile,
         kept: &WorkspacePath,
-    ) {
+    ) -> Result<(), KeepError> {
         // Removing a file that is being written is a conflict, so only a replaced one can have a writer.
-        let is_shared = status.links > 1
-            || (context.rewritten.contains(path) && is_open_for_writing(&mut self.tree, path));
+        let may_have_writer = file.is_only_copy || context.rewritten.contains(path);
+        let is_shared =
+            status.links > 1 || (may_have_writer && is_open_for_writing(&mut self.tree, path));
         if status.kind != LocalFileKind::Regular || !is_shared {
-            return;
+            return Ok(());
         }
         // An interrupted step has got past the copy, and may have made the only other link.
         if self.tree.status(kept).is_ok_and(|it| it.is_some()) {
-            return;
+            return Ok(());
         }
         let copied = self
             .allot_copy(context, path, status)
             .and_then(|_| Ok(self.copy_to_trash(path, status, &spare_copy_path(kept)?)?));
-        if let Err(error) = copied {
-            let path = self.layout.display(path);
-            self.warnings.push(format!("cannot copy `{path}` to the trash, so `swarm undo` needs its other hard links unchanged: {error}"));
+        match copied {
+            Err(error) if !file.is_only_copy => {
+                let path = self.layout.display(path);
+                self.warnings.push(format!("cannot copy `{path}` to the trash, so `swarm undo` needs its other hard links unchanged: {error}"));
+                Ok(())
+            }
+            copied => copied,
         }
     }
 

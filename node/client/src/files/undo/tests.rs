@@ -552,12 +552,12 @@ fn new_file_stays_if_it_may_be_all_that_is_left_of_an_original() {
 #[test]
 fn what_was_derived_from_a_moved_file_stays_if_that_is_gone() {
     let run = TestRun::new().sent("all", "0").placeholder("log", "1");
-    let result = run.result(0).link("log.1", "log").write("log", "");
+    let result = run.result(0).link("log.1", "log").remove("log");
     run.apply(&[&result.write("log.1.gz", "zip").append("all", "1")]);
     fs::remove_file(run.local("log.1")).unwrap();
 
     undo_latest(&run);
-    assert_eq!(run.files(), ["all=01", "log=", "log.1.gz=zip"]);
+    assert_eq!(run.files(), ["all=01", "log.1.gz=zip"]);
 }
 
 #[test]
@@ -1000,7 +1000,8 @@ fn moved_original_survives_the_removal_of_temporary_files() {
         let mut result = run.result(0).link("a.bak", "a").write("a", "new");
         result.entries[0].0.modified = run.manifest.entries[&run.path("a")].modified;
         if run_until_point(points, || run.apply(&[&result])) {
-            assert!(run.trashed_files().is_empty());
+            // Only the copy stays, and no temporary link.
+            assert_eq!(run.trashed_files().len(), 1);
             break;
         }
         for entry in fs::read_dir(run.local("")).unwrap().flatten() {
@@ -1765,7 +1766,7 @@ fn copy_of_a_linked_original_does_not_overfill_the_trash() {
     let Some(_mount) = SmallFileSystem::mount(run.local("")) else {
         return swarm_test_support::skip_unsupported(NO_MOUNTS);
     };
-    let run = run.placeholder("a", &"a".repeat(60 << 10));
+    let run = run.sent("a", &"a".repeat(60 << 10));
     fs::hard_link(run.local("a"), run.local("b")).unwrap();
     run.apply(&[&run.result(0).remove("a")]);
 
