@@ -13,6 +13,8 @@ use super::tree::as_std_path;
 const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-journal", b".wal"];
 /// How SQLite's write-ahead log and an unfinished rollback journal start (its file format, §3 and §4.1).
 const JOURNAL_SIGNATURES: [[u8; 3]; 2] = [[0x37, 0x7f, 0x06], [0xd9, 0xd5, 0x05]];
+/// The size of the header of a rollback journal (§3).
+const JOURNAL_HEADER_BYTES: usize = 28;
 /// A DuckDB file starts with a checksum.
 const DUCKDB_SIGNATURE_OFFSET: u64 = 8;
 /// The entries by which git recognizes a bare repository.
@@ -48,6 +50,14 @@ pub(super) fn is_hot_journal(path: &WorkspacePath) -> bool {
     // DuckDB's log has no signature.
     let is_duckdb = || read_bytes(&database, DUCKDB_SIGNATURE_OFFSET) == Some(*b"DUCK");
     read_bytes(path, 0).is_some_and(|start| JOURNAL_SIGNATURES.contains(&start) || is_duckdb())
+}
+
+/// Whether a local journal is empty, or has the zeroed header with which SQLite keeps it after a commit.
+pub(super) fn has_no_transaction(journal: &WorkspacePath) -> bool {
+    let is_empty = as_std_path(journal)
+        .metadata()
+        .is_ok_and(|it| it.len() == 0);
+    is_empty || read_bytes(journal, 0) == Some([0; JOURNAL_HEADER_BYTES])
 }
 
 /// Returns `None` unless the path leads to a regular file that is long enough.

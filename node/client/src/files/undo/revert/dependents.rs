@@ -10,7 +10,9 @@ use walkdir::WalkDir;
 use super::exclusions::change_time;
 use super::index::UndoLogIndex;
 use super::{DeliverySpan, PendingChange, SkipReason, StepResult};
-use crate::files::compound::{database_companions, is_repository};
+use crate::files::compound::{
+    database_companions, database_of_journal, has_no_transaction, is_repository,
+};
 use crate::files::trash::log::{RecordState, RecordedChange};
 use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, to_workspace_path};
 
@@ -99,9 +101,14 @@ impl<'a> DependentFileFinder<'a> {
     ) -> StepResult {
         // A backup that has been put in place keeps its old modification time.
         let is_replaced = |it: &WorkspacePath| {
-            self.is_foreign(it, delivery, index, |_, changed| {
-                changed > delivery.started_at
-            })
+            // A query leaves an empty journal.
+            let is_idle_journal = database_of_journal(it).is_some()
+                && !index.logged_times.contains_key(it)
+                && has_no_transaction(it);
+            !is_idle_journal
+                && self.is_foreign(it, delivery, index, |_, changed| {
+                    changed > delivery.started_at
+                })
         };
         if let Some(companion) = database_companions(path).into_iter().find(is_replaced) {
             return Err(SkipReason::DatabaseChanged(companion));
