@@ -46,6 +46,8 @@ pub(super) struct OnDemandKeeper<'a> {
     outside_selector: Option<FileSelector>,
     /// The targets of the new links that are not private, unless another link makes them so.
     public_aliases: HashMap<WorkspacePath, WorkspacePath>,
+    /// Where each link that has been noted leads.
+    link_targets: HashMap<WorkspacePath, WorkspacePath>,
     error: Option<io::Error>,
 }
 
@@ -78,6 +80,7 @@ impl<'a> OnDemandKeeper<'a> {
             moved_inode_count: 0,
             outside_selector: None,
             public_aliases: HashMap::new(),
+            link_targets: HashMap::new(),
             error: None,
         }
     }
@@ -168,12 +171,15 @@ impl<'a> OnDemandKeeper<'a> {
 
     /// Notes that one file is about to have all of these names.
     pub(super) fn before_hard_links(&mut self, names: &[&WorkspacePath]) {
+        let is_inside = |name: &&WorkspacePath| self.selector.is_in_project(name);
+        let is_partly_outside = names.iter().any(is_inside) && !names.iter().all(is_inside);
         let is_private = |name: &&WorkspacePath| {
             name.ancestors()
                 .take_while(|it| !names.iter().all(|other| other.starts_with(it)))
                 .any(|it| self.selector.is_private_entry(&it, it != **name))
         };
-        if names.iter().any(is_private) {
+        // The user does not expect later edits outside the project to be sent.
+        if is_partly_outside || names.iter().any(is_private) {
             names.iter().for_each(|it| self.keep(it));
         }
     }
@@ -182,6 +188,23 @@ impl<'a> OnDemandKeeper<'a> {
     pub(super) fn before_symlink(&mut self, link: &WorkspacePath, text: &[u8]) {
         for target in targets_of(link, Path::new(OsStr::from_bytes(text))) {
             self.before_alias(link, &target);
+            self.link_targets.insert(link.clone(), target);
+        }
+    }
+
+    /// Also keeps the real locations of the kept paths that are about to lead through a new link.
+    fn keep_paths_behind_new_links(&mut self) {
+        let follow_link = |path: &WorkspacePath| {
+            let mut directories = path.ancestors().skip(1);
+            let (link, target) = directories.find_map(|it| self.link_targets.get_key_value(&it))?;
+            let rest = as_std_path(path).strip_prefix(as_std_path(link)).ok()?;
+            to_workspace_path(&real_location(&as_std_path(target).join(rest))).ok()
+        };
+        let routes = self.kept.iter().flat_map(|path| {
+            std::iter::successors(follow_link(path), follow_link).take(SYMLINKS_MAX)
+        });
+        for path in Vec::from_iter(routes) {
+            self.keep(&path);
         }
     }
 
@@ -310,6 +333,7 @@ impl<'a> OnDemandKeeper<'a> {
                 self.keep(&path);
             }
         }
+        self.keep_paths_behind_new_links();
         let synced = self.selector.sync_records();
         self.error.or(synced.err()).map(|error| format!("later jobs may send files that were hidden or git-ignored, because their paths cannot be recorded: {error}"))
     }
@@ -363,11 +387,21 @@ fn targets_of(link: &WorkspacePath, text: &Path) -> Vec<WorkspacePath> {
         let next = resolve_lexically(&target, &text);
         targets.push(std::mem::replace(&mut target, next));
     }
-    targets.push(target.canonicalize().unwrap_or(target));
+    targets.push(real_location(&target));
     targets
         .iter()
         .flat_map(|it| to_workspace_path(it))
         .collect()
+}
+
+/// Resolves the links in the part of a path that exists.
+fn real_location(path: &Path) -> PathBuf {
+    let resolved = path.ancestors().find_map(|ancestor| {
+        let mut location = ancestor.canonicalize().ok()?;
+        location.extend(path.strip_prefix(ancestor).ok()?);
+        Some(location)
+    });
+    resolved.unwrap_or_else(|| path.to_owned())
 }
 
 /// Where a `link` with this `text` leads if no other is on the way.

@@ -31,7 +31,7 @@ use swarm_workspace::selector::{
 };
 
 use self::dependents::DependentFileFinder;
-use self::exclusions::run_directory;
+use self::exclusions::{change_time, run_directory};
 use self::index::{FileIdentity, UndoLogIndex};
 use self::moves::undone_moves;
 use self::skipped::{SkipReason, StepResult};
@@ -285,8 +285,26 @@ impl<'a> RunReverter<'a> {
         let mut selector = FileSelector::for_ignore_files(&self.run_directory);
         let removed_paths = self.index.created_paths.iter().copied().cloned().collect();
         let mut keeper = OnDemandKeeper::new(&mut selector, self.trash.main_root(), removed_paths);
-        for PendingChange { path, change, .. } in changes {
+        for PendingChange {
+            path,
+            change,
+            delivered_at,
+            ..
+        } in changes
+        {
             keeper.before_undoing_change(path);
+            // Its other names may have become private ones. Renaming a link renews the change time.
+            if let Some(Original {
+                fate: OriginalFate::Kept(kept),
+                status,
+                ..
+            }) = change.original()
+                && status.kind == LocalFileKind::Regular
+                && status.links > 1
+                && change_time(kept).is_ok_and(|it| it > *delivered_at)
+            {
+                keeper.keep(path);
+            }
             if change.original().is_some_and(|it| it.was_ignored) {
                 keeper.before_restoring_ignored(path);
             }
