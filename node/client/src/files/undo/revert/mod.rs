@@ -967,7 +967,12 @@ impl<'a> RunReverter<'a> {
         let kept = kept.map_err(io::Error::other)?;
         // An earlier undo of the same run may have put another version there.
         let kept = self.tree.unused_path(&kept, "")?;
-        self.tree.rename_examined(path, status, &kept)
+        match self.tree.rename_examined(path, status, &kept) {
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                self.rename_or_copy(path, &kept)
+            }
+            renamed => renamed,
+        }
     }
 
     /// Removes one of a file's names by way of the trash, unless that has no room for a directory.

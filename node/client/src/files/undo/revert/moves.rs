@@ -18,11 +18,13 @@ use crate::files::trash::TrashPurpose;
 use crate::files::trash::log::{
     LogEntry, Original, OriginalFate, RecordState, RecordedChange, TaskResultId, UndoRecord,
 };
-use crate::files::tree::{FileStatus, as_std_path, contains_at};
+use crate::files::tree::{FileStatus, LocalFileKind, as_std_path, contains_at};
 use crate::files::undo::UndoAction;
 
 /// Ends the name of the directory that takes an original whose path is occupied.
 const ORIGINAL_SUFFIX: &str = ".swarm-original";
+/// The name of a copy until it is complete.
+const COPY_NAME: &str = ".swarm-tmp-copy";
 
 impl<'a> RunReverter<'a> {
     pub(super) fn link_moved_file<'b>(
@@ -182,7 +184,38 @@ impl<'a> RunReverter<'a> {
             self.note(&name, UndoAction::MovedBack);
             return self.tree.remove_file(source);
         }
-        self.tree.rename(source, path)
+        self.rename_or_copy(source, path)
+    }
+
+    /// Even within one mount, no rename crosses between encryption keys or project quotas.
+    pub(super) fn rename_or_copy(
+        &mut self,
+        source: &WorkspacePath,
+        path: &WorkspacePath,
+    ) -> io::Result<()> {
+        let error = match self.tree.rename(source, path) {
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => error,
+            renamed => return renamed,
+        };
+        let status = self.tree.status(source)?;
+        let status = status
+            .filter(|it| it.kind == LocalFileKind::Regular)
+            .ok_or(error)?;
+        let directory = path.parent().unwrap_or_else(WorkspacePath::root);
+        let stem = directory
+            .join(COPY_NAME.as_bytes())
+            .map_err(io::Error::other)?;
+        let copy = self.tree.unused_path(&stem, "")?;
+        let mut file = self.tree.open(source, OFlags::RDONLY)?;
+        self.tree.copy_to(&mut file, &copy, &status)?;
+        if let Err(error) = self.tree.rename(&copy, path) {
+            self.tree.remove_file(&copy)?;
+            return Err(error);
+        }
+        // The source may be the only durable version.
+        rustix::fs::fsync(self.tree.open(&directory, OFlags::DIRECTORY)?)?;
+        self.tree.check_unchanged(source, &status)?;
+        self.tree.remove_file(source)
     }
 
     /// A moved file must not go back if it also keeps its new name: writing to one would destroy both.
